@@ -58,8 +58,6 @@ def _describe(fields: dict[str, Any], exits: list[str], *, is_awaited: bool) -> 
         text += "; reverted if it fails"
     if substitutes := fields.get("substitutes"):
         text += f"; comes back if {abridge(substitutes, ' or ')} fails"
-    if fields.get("untimed"):
-        text += "; without start_timeout, a hang is not a failure"
     return text
 
 

@@ -132,7 +132,7 @@ def _report_failure(
 ) -> int:
     """Print the error of an `apply`, and then its result, with the removed daemons that remain."""
     code = report_error(call, error)
-    result = "apply timed out; the deployment continues unless you revert the file and apply it"
+    result = "apply timed out; the deployment continues"
     removed, plan = changes.get("removed", ()), changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
         name = error.answer.get("failed") or error.answer.get("name")

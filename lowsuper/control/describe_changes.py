@@ -10,7 +10,7 @@ from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.signals import signal_name
-from lowsuper.core.base.units import format_duration
+from lowsuper.core.base.units import NO_LIMIT, format_duration
 from lowsuper.core.reload.changes import ADD, START
 from lowsuper.core.spec.values import (
     BindMount,
@@ -72,7 +72,7 @@ def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, ob
     leaving = {name for before, _ in waits for name in before}
     kept = [each for each in changes.plan if each.name not in leaving]
     beside = {name for names in {x.successors or x.substitutes for x in kept} for name in names}
-    daemons, untimed = {}, frozenset(changes.untimed)
+    daemons = {}
     for each in changes.plan:
         stays = each.name not in leaving and (each.successors or each.dependents)
         fields = {
@@ -82,7 +82,6 @@ def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, ob
             "awaits": list(each.awaited),
             "reverts": each.previous is not None,
             "substitutes": list(each.substitutes),
-            "untimed": each.name in untimed,
         }
         daemons[each.name] = {key: value for key, value in fields.items() if value}
     return {
@@ -152,7 +151,7 @@ def _format_number(field: str, value_type: str, value: int) -> str | None:
     if isinstance(value, bool):
         return "true" if value else "false"
     if value_type in (values.TIME, values.TIME_RANGE):
-        return format_duration(value)
+        return "none" if field == "start_timeout" and value == NO_LIMIT else format_duration(value)
     if value_type == values.SIGNAL:
         return signal_name(value) or str(value or "none")
     if value_type == values.MODE:

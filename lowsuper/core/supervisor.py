@@ -11,6 +11,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
+from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, is_recycled
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
@@ -76,7 +77,7 @@ from lowsuper.core.master import legion, plan
 from lowsuper.core.master.conditions import has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
-from lowsuper.core.master.pending import find_owner, find_previous
+from lowsuper.core.master.pending import find_owner, find_previous, has_reversible_trial
 from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ScheduledRunBlocked
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
@@ -261,6 +262,13 @@ class Supervisor:
         is_down = is_due and type(self.states.get(name)) is machine.Down
         return is_down and self.specs[name].pidfile is not None
 
+    def limit_start(self, spec: DaemonSpec) -> DaemonSpec:
+        """Add the default `start_timeout` in a reversible trial, so that a hang is undone too."""
+        can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
+        if can_hang and has_reversible_trial(self.spec, self.master, spec.name):
+            return spec.replace(start_timeout=DEFAULT_START_TIMEOUT)
+        return spec
+
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table
         spec, before = table.specs[name], table.states[name]
@@ -269,7 +277,7 @@ class Supervisor:
         ):
             self._step_daemon(name, stop)
             spec, before = table.specs[name], table.states[name]
-        state, actions = machine.step(spec, before, event, self._effects.now())
+        state, actions = machine.step(self.limit_start(spec), before, event, self._effects.now())
         if state is not before:
             table.states[name] = state
             self._effects.on_state_changed(name, state)

@@ -14,6 +14,7 @@ from lowsuper.core.events import (
     SpawnFailed,
     TimerExpired,
 )
+from lowsuper.core.master.pending import has_reversible_trial
 from lowsuper.core.spec.model import (
     can_name_successor,
     has_lifecycle_commands,
@@ -219,8 +220,10 @@ class DaemonRunner:
         self._loop.set_timer((DAEMON_TIMER, name), at, lambda: self._on_timer(name, run))
 
     def _on_timer(self, name: str, run: RunId) -> None:
-        if self._context.monitor is not None:
-            extended_deadline = self._context.monitor.extended_deadline(name, run)
+        if (monitor := self._context.monitor) is not None:
+            supervisor = self._context.supervisor
+            is_strict = has_reversible_trial(supervisor.spec, supervisor.master, name)
+            extended_deadline = monitor.extended_deadline(name, run, is_strict=is_strict)
             if extended_deadline > monotonic_ns():
                 self.set_timer(name, run, extended_deadline)
                 return

@@ -175,9 +175,13 @@ class ReadinessMonitor:
         self.probes.set_suspended(name, is_suspended=is_suspended)
         self.notifications.set_suspended(name, is_suspended=is_suspended)
 
-    def extended_deadline(self, name: str, run: RunId) -> Ns:
-        """Return the time to which a run's start timeout has been extended, or 0."""
-        return max(self.notifications.extended_deadline(name, run), self.probes.unknown_until(name))
+    def extended_deadline(self, name: str, run: RunId, *, is_strict: bool) -> Ns:
+        """Return the time to which a run's start timeout has been extended, or 0.
+
+        Unless `is_strict` is set, a probe that cannot be run extends it too.
+        """
+        requested = self.notifications.extended_deadline(name, run)
+        return requested if is_strict else max(requested, self.probes.unknown_until(name))
 
     def replace_run(self, name: str, daemon_run: TrackedRun) -> None:
         """Continue monitoring a run that another object tracks from now on."""

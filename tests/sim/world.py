@@ -26,6 +26,7 @@ from lowsuper.core.events import (
     HealthCheckResult,
     HookFinished,
     KillDomainEmpty,
+    Ready,
     ReloadFileTouched,
     SignalReceived,
     SpawnFailed,
@@ -61,6 +62,7 @@ class Behaviour:
     clone_errno: int = 0  # clone itself fails
     fails: tuple[str, int] | None = None  # step and errno of the helper's failure
     exec_after: int | None = 0
+    ready_after: int | None = 0  # time from execve until a readiness probe succeeds
     lives: int | None = FOREVER  # time from execve to an unprompted exit
     status: int = 0
     stops_after: int | None = 0  # time from the stop signal to exit
@@ -268,7 +270,8 @@ class SimulatedMaster:
                 self.rule(False, f"{name} has no pending health check")
             if isinstance(state, Up):
                 doubting = state.pidfile_state in (PIDFILE_SUSPECT, PIDFILE_UNWRITABLE)
-                limited = self.supervisor.specs[name].start_timeout is not None
+                spec = self.supervisor.limit_start(self.supervisor.specs[name])
+                limited = spec.start_timeout is not None
                 awaits = doubting or bool(state.confirm_at) or (limited and not state.ready)
                 self.rule(
                     (name in self.timers) == awaits,
@@ -426,6 +429,11 @@ class SimulatedMaster:
             daemon_run.children = 0
             if not daemon_run.main:
                 self._post(daemon_run, KillDomainEmpty(daemon_run.run))
+
+    def await_ready(self, spec: DaemonSpec, run: int) -> None:
+        daemon_run = self.live[spec.name]
+        if daemon_run.behaviour.ready_after is not None:
+            self.at(daemon_run.behaviour.ready_after, self._post, daemon_run, Ready(run))
 
     def schedule_health_check(self, spec: DaemonSpec, run: int, at: int) -> None:
         self.rule(at >= self.time, f"{spec.name}.{run}: a check in the past")

@@ -216,6 +216,11 @@ def parse_timeout(text: str) -> units.Ns:
     return timeout
 
 
+def parse_start_timeout(text: str) -> units.Ns:
+    """Parse a timeout, or `none`."""
+    return units.NO_LIMIT if text.strip().lower() == "none" else parse_timeout(text)
+
+
 def parse_stop_signal(text: str) -> int:
     """Parse a signal, or `none`, which is stored as 0."""
     return 0 if text.strip().lower() == "none" else parse_signal(text)
@@ -374,7 +379,7 @@ KEYS = (
         ("no_restart_codes",), lazy("daemon.restart.parse_codes"), "no_restart_codes", "CODE,..."
     ),
     KeyDefinition(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
-    KeyDefinition(("start_timeout",), parse_timeout, "start_timeout", values.TIME),
+    KeyDefinition(("start_timeout",), parse_start_timeout, "start_timeout", values.TIME),
     KeyDefinition(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
     KeyDefinition(("watchdog",), parse_timeout, "watchdog", values.TIME),
     KeyDefinition(

@@ -30,7 +30,7 @@ _DURATION_UNITS = {
     "d": 86_400 * SECOND,
 }
 _SIZE_UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
-_MAX_DURATION = 100 * 365 * 86_400 * SECOND
+NO_LIMIT = 100 * 365 * 86_400 * SECOND  # the longest duration
 
 
 def parse_bool(text: str) -> bool:
@@ -104,7 +104,7 @@ def parse_duration(text: str) -> Ns:
         scale = _DURATION_UNITS[unit]
         total += int(whole or "0") * scale
         total += int(fraction or "0") * scale // 10 ** len(fraction)
-    if total > _MAX_DURATION:
+    if total > NO_LIMIT:
         raise ValueError("must not exceed 100 years")
     return total
 

@@ -146,6 +146,8 @@ def _reset_failed_checks(state: Up) -> Up:
 
 
 def _on_start_timeout(spec: DaemonSpec, state: Up, now: Ns) -> Result:
+    if spec.start_timeout is None:
+        return state, ()  # the timer belongs to a trial that can no longer be undone
     fallback = (
         "the command is still running" if spec.kind == "oneshot" else "readiness was not reported"
     )

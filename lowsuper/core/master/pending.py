@@ -99,6 +99,15 @@ def is_substitute(state: MasterState, name: str) -> bool:
     return any(name in each.substitutes for each in state.deployment.changes)
 
 
+def has_reversible_trial(spec: MasterSpec, state: MasterState, name: str) -> bool:
+    """Return whether a daemon is on trial, and a failure would bring an earlier release back."""
+    deployment, changes = state.deployment, changes_of(state)
+    if name in deployment.pinned or not any(each.name == name for each in deployment.trials):
+        return False
+    related = (changes[each] for each in index_of(spec).siblings(name) if each in changes)
+    return any(x.previous and not x.is_undone for x in related) or is_substitute(state, name)
+
+
 def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
     """Return the daemons that may run on this node and were not stopped manually."""
     manually_stopped, allowed_legions = frozenset(state.manually_stopped), (None, *state.lord_of)

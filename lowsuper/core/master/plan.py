@@ -58,7 +58,6 @@ def make_plan(  # noqa: PLR0917
         plan=tuple(planner.changes.values()),
         successions=tuple(planner.waits),
         untouched=tuple(each.name for each in after.daemons if each.name not in planner.changes),
-        untimed=planner.find_untimed(),
     )
 
 
@@ -296,13 +295,6 @@ class _Planner:
             elif change.method != IN_PLACE or not {*fields.get(name, ())}.isdisjoint(HEALTH_FIELDS):
                 self._add_trial(daemon, change)
         self._add_awaited(leaving)
-
-    def find_untimed(self) -> Names:
-        """Return the daemons that could keep an earlier release from returning by hanging."""
-        changes = self.changes.values()
-        names = {x.name for x in changes if x.previous and x.method != IN_PLACE}
-        daemons = self._index.select(names.union(*(each.substitutes for each in changes)))
-        return tuple(x.name for x in daemons if x.ready and x.start_timeout is None)
 
     def _add_trial(self, daemon: DaemonSpec, change: Change) -> None:
         name, old = daemon.name, self._old[daemon.name]

@@ -105,7 +105,6 @@ class ConfigDiff(Record):
     plan: tuple[Change, ...] = ()
     successions: Successions = ()
     untouched: tuple[str, ...] = ()
-    untimed: tuple[str, ...] = ()  # a failure would be undone, but a hang does not count as one
 
     def __bool__(self) -> bool:
         """Whether anything differs."""

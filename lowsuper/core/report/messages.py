@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 ENOENT, ENOEXEC, EACCES, EAGAIN, EPERM = 2, 8, 13, 11, 1
 
+_SLOW_START = " (if it is only slow, set a longer start_timeout)"
+
 ERRNO_HINTS = {
     ("execve", ENOENT): "the program or its interpreter does not exist",
     ("execve", ENOEXEC): "expected a binary for this architecture or a script with a #! line",
@@ -159,7 +161,7 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  
         case log_events.DaemonReady(pid=pid, elapsed=elapsed):
             return f"{_pid_prefix(pid)}is ready after {format_duration(elapsed)}"
         case log_events.StartTimedOut(waited=waited, detail=detail):
-            return f"not ready after {format_duration(waited)}: {detail}; stopping"
+            return f"not ready after {format_duration(waited)}: {detail}; stopping{_SLOW_START}"
         case log_events.WatchdogExpired(pid=pid, silence=silence):
             return (
                 f"{_pid_prefix(pid)}sent no watchdog ping for {format_duration(silence)}; stopping"
@@ -251,7 +253,7 @@ def _format_pidfile_failure(event: log_events.PidfileWaitFailed) -> str:
     else:
         launcher = "no process is running"
     after = (
-        "stopping its remaining processes"
+        f"stopping its remaining processes{_SLOW_START}"
         if event.has_processes
         else _format_retry(event.retry_delay)
     )

@@ -64,24 +64,23 @@ def test_diff_shows_the_plan_that_apply_follows(masters):
         assert (kept, client.diff()["changed"]) == ({"db", "proxy"}, {})
 
 
-def test_plan_tells_which_inactive_daemons_start_and_which_trials_can_hang(masters):
+def test_plan_tells_which_inactive_daemons_start_and_which_are_reverted(masters):
     def text(version):
         web = f"command = echo >&4; exec sleep 100{version}\nready = fd:4\n"
         return (
             f"auto-revert = true\n[daemon:migrate]\ntype = oneshot\ncommand = true {version}\n"
             f"[daemon:tool]\n{SLEEP}env = V={version}\nstart = manual\n"
-            f"[daemon:web]\n{web}[daemon:api]\n{web}start_timeout = 1m\n"
+            f"[daemon:web]\n{web}"
         )
 
     masters.start(text(1))
     with connect(masters) as client:
-        client.wait(["migrate", "web", "api"], "ready", timeout=DEADLINE)
+        client.wait(["migrate", "web"], "ready", timeout=DEADLINE)
         masters.write(text(2))
         assert client.diff()["plan"]["daemons"] == {
             "migrate": {"method": "start"},
             "tool": {"method": "start", "deferred": True},
-            "web": {"method": "stop-first", "reverts": True, "untimed": True},
-            "api": {"method": "stop-first", "reverts": True},
+            "web": {"method": "stop-first", "reverts": True},
         }
         assert "migrate: started\n" in run(masters, "diff")[1]
 
@@ -178,6 +177,23 @@ def test_start_timeout_that_is_added_ends_a_hanging_trial(masters):
         masters.write(text("sleep 1001", "start_timeout = 0.1s"))
         client.apply()
         client.wait("web", "ready", timeout=DEADLINE)
+
+
+def test_probe_that_cannot_be_run_does_not_prevent_a_revert(masters):
+    def text(version):
+        probe = "true" if version == 1 else "cd / && /no/such/program"
+        return (
+            f"auto-revert = true\n[daemon:web]\n{SLEEP}{QUICK}ready = exec:{probe}\n"
+            f"start_timeout = {'none' if version == 1 else '0.5s'}\n"
+        )
+
+    masters.start(text(1))
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        masters.write(text(2))
+        assert "start_timeout: none -> " in run(masters, "diff")[1]
+        code, output = run(masters, "apply", "-q")
+        assert (code, "start_timeout" in output, [*serving(client)]) == (1, True, ["web"])
 
 
 def test_failure_names_an_indirect_dependency(masters):

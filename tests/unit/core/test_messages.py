@@ -200,7 +200,10 @@ LINES = [
     (DaemonReady("web", 77, SECOND), "web: pid 77 is ready after 1 s"),
     (
         StartTimedOut("web", 77, 5 * SECOND, "nobody listens"),
-        "web: not ready after 5 s: nobody listens; stopping",
+        (
+            "web: not ready after 5 s: nobody listens; stopping"
+            " (if it is only slow, set a longer start_timeout)"
+        ),
     ),
     (
         HealthCheckFailed("web", 77, 1, "sh: exited with 1"),
@@ -338,6 +341,7 @@ LINES = [
         (
             "web: not ready after 10 s: the pidfile /x.pid is empty; the start command or a"
             " child process is still running; stopping its remaining processes"
+            " (if it is only slow, set a longer start_timeout)"
         ),
     ),
     (

@@ -1,0 +1,99 @@
+"""The default `start_timeout` of a trial that `apply` can undo."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.units import NO_LIMIT, SECOND
+from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.report.log_events import StartTimedOut
+from lowsuper.core.spec.values import ProbeSpec
+from lowsuper.core.supervisor import Supervisor
+from tests.sim.exploration.adapter import Master, save_and_load
+from tests.sim.host import Program
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+
+NOTIFY = ProbeSpec("notify")
+QUICK, SLOW, HANGS = (Behaviour(ready_after=x) for x in (0, 200 * SECOND, None))
+WEB = daemon("web", ready=NOTIFY, auto_revert=True)
+
+
+def deploy(before, after, **scripts):
+    world = SimulatedMaster(config(*before), 0, scripts).boot().run(300 * SECOND)
+    world.apply(config(*after))
+    return world
+
+
+def serving(world):
+    """Map each serving daemon to its `nice` value, which stands for its release."""
+    specs, states = world.supervisor.specs, world.supervisor.states
+    return {name: specs[name].nice for name in specs if is_serving(states[name])}
+
+
+def timeouts(world):
+    return [(each.name, each.waited // SECOND) for each in world.logged(StartTimedOut)]
+
+
+def reexec(world):
+    saved = save_and_load(Master.snapshot(world))
+    states = world.supervisor.states
+    world.supervisor = Supervisor(saved.spec.value, world)
+    daemons = [(spec.value, states[spec.value.name]) for spec, _ in saved.daemons]
+    world.supervisor.resume(saved.master, daemons)
+
+
+@pytest.mark.parametrize(("limit", "waited"), [(None, 90), (120 * SECOND, 120)])
+def test_hanging_release_is_reverted_to_one_that_may_be_slow(limit, waited):
+    world = deploy([WEB], [WEB.replace(nice=1, start_timeout=limit)], web=[SLOW, HANGS, SLOW])
+    world.run(500 * SECOND)
+    assert (timeouts(world), serving(world)) == ([("web", waited)], {"web": None})
+
+
+@pytest.mark.parametrize("keys", [{"auto_revert": False}, {"start_timeout": NO_LIMIT}], ids=str)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_slow_release_succeeds_without_the_limit(keys, overlap):
+    web = WEB.replace(overlap=overlap, **keys)
+    world = deploy([web], [web.replace(nice=1)], web=[QUICK, SLOW]).run(500 * SECOND)
+    assert (timeouts(world), serving(world)) == ([], {"web": 1})
+
+
+def test_limit_ends_with_the_trial():
+    runs = [QUICK, Behaviour(lives=20 * SECOND), SLOW]
+    world = deploy([WEB], [WEB.replace(nice=1)], web=runs).run(500 * SECOND)
+    assert (timeouts(world), serving(world)) == ([], {"web": 1})
+
+
+def test_limit_covers_a_replica_that_is_added_with_the_release():
+    first, second = (WEB.replace(name=f"web-{n}", replica=n, groups=("web",)) for n in (1, 2))
+    after = [first.replace(nice=1), second.replace(nice=1)]
+    world = deploy([first], after, **{"web-2": [HANGS]}).run(500 * SECOND)
+    assert (timeouts(world), serving(world)) == ([("web-2", 90)], {"web-1": None})
+
+
+def with_database(name, **keys):
+    return [daemon(name, **(keys or {"ready": NOTIFY})), daemon("web", requires=(name,))]
+
+
+@pytest.mark.parametrize("reexec_after", [None, 50, 100])
+def test_exchanged_dependency_comes_back_after_two_hanging_trials(reexec_after):
+    world = deploy(with_database("db"), with_database("pg"), db=[SLOW], pg=[HANGS])
+    if reexec_after:
+        reexec(world.run(reexec_after * SECOND))
+    world.run(500 * SECOND)
+    assert (timeouts(world), {*serving(world)}) == ([("pg", 90)] * 2, {"db", "web"})
+
+
+def test_exchanged_dependency_comes_back_if_no_pidfile_appears():
+    after = with_database("pg", pidfile="/pg.pid")
+    world = deploy(with_database("db"), after, pg=[Program(writes="never")])
+    assert {*serving(world.run(170 * SECOND))} == {"web"}
+    assert {*serving(world.run(30 * SECOND))} == {"db", "web"}
+
+
+def test_limit_ends_if_the_old_dependency_is_configured_again():
+    before, after = with_database("db"), with_database("pg")
+    world = deploy(before, after, pg=[SLOW]).run(10 * SECOND)
+    world.audited = False  # the timer remains, and is ignored
+    world.apply(config(before[0], *after))
+    world.run(500 * SECOND)
+    assert (timeouts(world), {*serving(world)}) == ([], {"db", "pg", "web"})
