@@ -44,6 +44,7 @@ _DAEMON_TYPES = {key.field: key.value_type for key in keys.KEYS}
 _MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
 # Version 1 of the protocol sends this duration in nanoseconds; the client formats it for display.
 _DAEMON_TYPES["idle_stop"] = values.INTEGER
+_DAEMON_TYPES["default_uptime"] = values.TIME  # it has no key
 
 
 def describe_changes(

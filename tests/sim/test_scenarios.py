@@ -774,3 +774,18 @@ def test_checks_change_while_the_daemon_runs(seed):
     world.run(60 * SECOND)
     assert world.state("a").run == 2
     assert stop(world).code == 0
+
+
+def test_default_uptime_delays_no_start_and_shortens_no_trial():
+    def timeline(uptime):
+        keys = {"default_uptime": uptime, "exponential_backoff": True, "auto_revert": True}
+        db, web = daemon("db", **keys), daemon("web", requires=("db",), **keys)
+        runs = [Behaviour(lives=x, status=256) for x in (SECOND // 2, 20 * SECOND, 3 * SECOND)]
+        world = SimulatedMaster(config(db, web), 0, {"web": [*runs, Behaviour()]}).boot()
+        world.requested["web"] = 100 * SECOND  # permits an immediate restart
+        world.run(10 * SECOND).apply(config(db, web.replace(nice=1)))
+        world.run(10 * SECOND)
+        assert world.supervisor.specs["web"].nice is None
+        return world.spawned, [at for at, x in world.notes if isinstance(x, StartupCompleted)]
+
+    assert timeline(SECOND) == timeline(None)

@@ -6,6 +6,7 @@ from lowsuper.config.edition import env
 from lowsuper.config.read.arguments import COMMAND_LINE, ENVIRONMENT
 from lowsuper.config.read.requests import join_path
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec import hook, template
 from lowsuper.core.spec.model import EARLY, FILES_ONLY, RFC3339
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -132,6 +133,8 @@ def _complete(daemon: DaemonSpec, directory: str) -> DaemonSpec:
         daemon = daemon.replace(chdir=join_path(directory, daemon.chdir or "."))
     if daemon.exponential_backoff is None and daemon.backoff is None:
         daemon = daemon.replace(exponential_backoff=True)
+    if not (daemon.ready or daemon.pidfile or daemon.kind == "oneshot"):
+        daemon = daemon.replace(default_uptime=SECOND)  # nothing else would reveal a failed start
     return daemon
 
 

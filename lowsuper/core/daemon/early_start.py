@@ -25,7 +25,7 @@ SUPPORTED_FIELDS = frozenset(
         *("quick_restart", "user", "group", "chdir", "env", "clean_env", "tty", "ns_init", "freq"),
         *("limits", "nice", "oom_score", "umask", "no_new_privs", "caps", "seccomp"),
         *("no_restart_codes", "ignore_sigpipe", "stop_first", "auto_revert"),
-        "exponential_backoff",
+        *("exponential_backoff", "default_uptime"),
     )
 )
 """The fields that an early daemon may set.

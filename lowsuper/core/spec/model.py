@@ -193,6 +193,7 @@ class DaemonSpec(Record):
     protect_home: str = ""  # "true", "read-only" or "tmpfs"
     standard_mounts: bool = False  # provide /dev, /proc and so on in a disposable `root`
     devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
+    default_uptime: Ns | None = None  # stands in for `min_uptime`, but shortens no trial
     # Set only in the specification that a daemon was started with; see `core.daemon_table`.
     generation: Generation | None = None  # None: the master's current settings
     original: DaemonSpec | None = None  # as launched, if since renamed, or adopted after a change
@@ -450,12 +451,14 @@ def is_scheduled(spec: DaemonSpec) -> bool:
 def min_uptime_of(spec: DaemonSpec) -> Ns:
     """Return how long a ready process must stay up before its start counts as successful.
 
-    The default is not stored in the specification, so it also applies to one saved by a release
-    without this key, and does not appear as a configuration change.
+    The default for `overlap` is not stored in the specification, so it also applies to one saved by
+    a release without this key, and does not appear as a configuration change.
     """
     if spec.min_uptime is not None:
         return spec.min_uptime
-    return OVERLAP_MIN_UPTIME if spec.overlap and not is_scheduled(spec) else Ns(0)
+    if spec.overlap and not is_scheduled(spec):
+        return OVERLAP_MIN_UPTIME
+    return spec.default_uptime or Ns(0)
 
 
 def outlives_master(spec: DaemonSpec) -> bool:
@@ -495,7 +498,7 @@ POLICY_FIELDS = (
     *("post_stop", "stop_command", "reload_command", "on_failure", "start_timeout", "min_uptime"),
     *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
     *("no_restart_codes", "overlap", "stop_first", "auto_revert", *HEALTH_FIELDS),
-    "exponential_backoff",
+    *("exponential_backoff", "default_uptime"),
 )
 """The fields that only the master uses, so that `apply` changes them in place."""
 

@@ -116,6 +116,17 @@ def test_variables_come_from_the_image(tmp_path, layout):
         assert host.output("cat /run/out/result").strip() == "image-hidden"
 
 
+def test_restart_reports_a_release_that_crashes_at_once(masters):
+    masters.start(
+        f"{HEAD}[daemon:worker]\nlog = ring\n"
+        "command = if test -e broken; then echo bad release; exit 3; fi; exec sleep 1000\n"
+    )
+    assert masters.launch("restart", "-n", "test", "worker").wait() == 0
+    (masters.directory / "broken").touch()
+    restart = masters.launch("restart", "-n", "test", "worker")
+    assert (restart.wait(), "bad release" in restart.text) == (1, True)
+
+
 def test_variables_expand_at_each_start_and_after_a_reexec(masters):
     envfile, log = masters.directory / ".env", masters.directory / "web.log"
     envfile.write_text("A=1\n")

@@ -10,6 +10,7 @@ from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon.early_start import refusal_reason, unsupported_fields
 from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.core.spec.model import min_uptime_of
 from lowsuper.process.plan import build_environment
 from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
 
@@ -242,6 +243,22 @@ def test_defaults_can_be_overridden():
     assert defaults(load("backoff = 1s", "auto-revert = no\nlog-mkdir = no")) == (False,) * 3
 
 
+@pytest.mark.parametrize(
+    ("keys", "seconds"),
+    [
+        ("", 1),
+        ("min_uptime = 0", 0),
+        ("min_uptime = 3s", 3),
+        ("ready = notify", 0),
+        ("pidfile = /run/web.pid", 0),
+        ("type = oneshot", 0),
+        ("every = 1h", 0),
+    ],
+)
+def test_default_min_uptime(keys, seconds):
+    assert min_uptime_of(load(keys).daemons[0]) == seconds * 10**9
+
+
 def test_includes_are_covered_unless_they_are_for_uwsgi():
     files = {
         f"{CWD}/d/new.ini": "[daemon:new]\ncommand = %n %(here)\n",
@@ -251,6 +268,7 @@ def test_includes_are_covered_unless_they_are_for_uwsgi():
     new, old, _ = load("", options, files).daemons
     assert (new.command.text, new.exponential_backoff) == (f"%n {CWD}/d", True)
     assert (old.command.text, old.exponential_backoff, old.auto_revert) == ("old 1", None, False)
+    assert min_uptime_of(old) == 0
 
 
 def test_included_file_does_not_change_the_one_that_includes_it():
