@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.spec.command import ends_with_exec, parse_command
+from lowsuper.core.spec.command import ends_with_exec, parse_command, split_literal
 from lowsuper.core.spec.model import EARLY
 from lowsuper.core.spec.values import Command, ConfigProblem
 
@@ -86,9 +86,10 @@ def parse_entrypoint(text: str) -> tuple[str, ...]:
     if text == "none":
         return ()
     command = parse_command(text)
-    if command.shell:
+    argv = split_literal(text) if command.shell else command.argv
+    if not argv:
         raise ValueError("must not contain shell syntax; use /bin/sh -c 'SCRIPT'")
-    return command.argv
+    return argv
 
 
 def name_after(reference: str) -> str:

@@ -299,6 +299,16 @@ def _parse_shell_syntax(text: str) -> Command:
     return Command(text, ("/bin/sh", "-c", text), True, not execs)
 
 
+def split_literal(text: str) -> tuple[str, ...]:
+    """Return the words of a valid command line, or () if it has shell syntax.
+
+    Unlike in `parse_command`, the first word names a program even if a shell has it built in.
+    """
+    words = list(_ShellTokenizer(text).scan())
+    has_syntax = "=" in words[0].value or any(word.operator or word.expands for word in words)
+    return () if has_syntax else tuple(word.value for word in words)
+
+
 def find_program_name(text: str) -> str:
     """Return the base name of the first program that a command line runs, or "".
 

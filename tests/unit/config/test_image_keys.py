@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.config.daemon.images import parse_entrypoint
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
 
@@ -19,6 +20,8 @@ DAEMON = "[daemon:a]\nimage = docker://example.org/a\n"
         ("namespace = /srv\nnamespace-image = oci:a", "namespace-image"),
         ("[daemon:a]\ncommand = a\nentrypoint = b", "entrypoint"),
         (DAEMON + "entrypoint = a | b", "entrypoint"),
+        (DAEMON + "entrypoint = A=1 b", "entrypoint"),
+        (DAEMON + "entrypoint = echo $A", "entrypoint"),
         (DAEMON + "root = /srv", "root"),
         (DAEMON + "pidfile = /run/a.pid", "pidfile"),
         (DAEMON + "credential = a:/etc/a", "credential"),
@@ -32,6 +35,11 @@ def test_invalid_setting_gives_one_error(tmp_path, text, key):
     with pytest.raises(ConfigError) as caught:
         load_config([str(path)], {})
     assert [each.origin.key for each in caught.value.problems if each.is_error] == [key]
+
+
+@pytest.mark.parametrize(("text", "argv"), [("true", ("true",)), ("echo 'a b'", ("echo", "a b"))])
+def test_entrypoint_may_be_named_like_a_shell_builtin(text, argv):
+    assert parse_entrypoint(text) == argv
 
 
 @pytest.mark.parametrize(
