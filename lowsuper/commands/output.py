@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any
 
+    from lowsuper.client import Client
     from lowsuper.commands.procs import MemoryUsageReader
     from lowsuper.commands.subcommands import Invocation
 
@@ -70,6 +71,29 @@ def _format_degraded_boot(response: dict[str, Any]) -> str:
     if files[0] != FALLBACK or not os.path.exists(DEGRADED):
         return ""
     return f"degraded boot: using {FALLBACK}; see {DEGRADED} for the reason\n"
+
+
+def _is_reverted(fields: dict[str, Any]) -> bool:
+    """Return whether a daemon is stopped after a failed deployment, so that NAME~RUN may serve."""
+    return (fields.get("state"), fields.get("rollout")) == ("stopped", "failed")
+
+
+def add_old_instances(master: Client, daemons: list[dict[str, Any]]) -> None:
+    """Add the old instances of reverted daemons to the list of a status response."""
+    if owners := {each["name"] for each in daemons if _is_reverted(each)}:
+        listed = {each["name"] for each in daemons}
+        others = (x for x in master.request("status")["daemons"] if x["name"] not in listed)
+        daemons += (each for each in others if each["name"].partition("~")[0] in owners)
+
+
+def prefer_old_instances(daemons: list[Daemon]) -> dict[str, Daemon]:
+    """Map each name to its daemon, or to the old instance that serves in its place."""
+    found = {each.name: each for each in daemons}
+    owners = {each.name for each in daemons if _is_reverted(vars(each))}
+    for each in daemons:
+        if (owner := each.name.partition("~")[0]) in owners and each.is_active:
+            found[owner] = found.pop(each.name)
+    return found
 
 
 def status_exit_code(daemons: Iterable[Daemon]) -> int:

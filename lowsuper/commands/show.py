@@ -15,7 +15,9 @@ from lowsuper.commands.devices import (
     split_names,
 )
 from lowsuper.commands.output import (
+    add_old_instances,
     format_notices,
+    prefer_old_instances,
     print_daemons,
     print_json,
 )
@@ -69,12 +71,14 @@ def _test_states(
     call: Invocation, predicate: Callable[[Daemon], bool], combine: Callable[[Iterable[bool]], bool]
 ) -> int:
     with call.connect() as master:
-        daemons = master.status(call.names).values()
+        listed = [vars(each) for each in master.status(call.names).values()]
+        add_old_instances(master, listed)
+    daemons = prefer_old_instances([*map(Daemon, listed)])
     if call.has("json"):
-        print_json({"states": {daemon.name: daemon.state for daemon in daemons}})
+        print_json({"states": {name: daemon.state for name, daemon in daemons.items()}})
     elif not call.has("quiet"):
-        screen.write("".join(f"{screen.escape(daemon.state)}\n" for daemon in daemons))
-    return 0 if combine(map(predicate, daemons)) else STATUS_NOT_RUNNING
+        screen.write("".join(f"{screen.escape(each.state)}\n" for each in daemons.values()))
+    return 0 if combine(map(predicate, daemons.values())) else STATUS_NOT_RUNNING
 
 
 # why

@@ -8,6 +8,8 @@ from lowsuper.client import ClientError, discovery
 from lowsuper.commands import screen
 from lowsuper.commands.devices import request_status, select_devices
 from lowsuper.commands.output import (
+    add_old_instances,
+    prefer_old_instances,
     print_json,
     render_status,
     status_exit_code,
@@ -34,14 +36,14 @@ def status(call: Invocation) -> int:
     daemons: list[Daemon] = []
     for number, (heading, response, memory) in enumerate(results):
         text, listed = render_status(call, response, memory)
-        daemons += listed
+        daemons += prefer_old_instances(listed).values() if call.names else ()
         if not all(each["available"] for each in select_devices(response, call.names)):
             code = code or STATUS_NOT_RUNNING
         if len(results) > 1 and not call.has("json"):
             text = "\n" * (number > 0) + f"{heading}\n{text}"
         if not call.has("quiet"):
             screen.write(text)
-    return code or (status_exit_code(daemons) if call.names else 0)
+    return code or status_exit_code(daemons)
 
 
 def query_masters(
@@ -63,6 +65,8 @@ def query_masters(
         try:
             with discovery.connect_instance(each, call.response_deadline) as master:
                 response = request_status(master, call.names)
+                if call.names:
+                    add_old_instances(master, response["daemons"])
                 instance = response.get("instance")
                 memory = MemoryUsageReader(
                     pids_visible=master.sees(instance), jail=master.find_jail(instance)

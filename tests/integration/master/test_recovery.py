@@ -160,6 +160,8 @@ def test_auto_revert_restores_the_previous_generation(masters, keys):
         assert "v1" not in (masters.directory / "2.log").read_text()
         assert len(client.diff()["changed"]) == count
         assert "failed" in {each.rollout for each in client.status().values()}
+        assert run(masters, "is-ready", "web") == (0, "ready\n" * count)
+        assert run(masters, "status", "web")[0] == 0
         apply(client, masters, text(1))
         assert not any(each.rollout for each in client.status().values())
 

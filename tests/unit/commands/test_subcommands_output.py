@@ -480,6 +480,13 @@ def test_changes_show_old_and_new_value():
     ]
 
 
+@pytest.mark.parametrize("stage", [None, "queued", "active"])
+def test_progress_names_a_trial(capfd, stage):
+    daemon = Daemon({"name": "web", "ready": True, "words": "up", "rollout": stage})
+    progress.ProgressLine(subcommands.Invocation("apply", (), {})).show_daemons([daemon])
+    assert ("trial" in capfd.readouterr().err) == (stage == "active")
+
+
 def test_shutdown_names_the_remaining_daemons():
     fields = {"name": "db", "pid": None, "seconds": 3.2, "process_state": "T"}
     assert (
