@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from typing import Never
 
     from lowsuper.core.saved_state import SavedInit
+    from lowsuper.linux.bytecode_archive import Archive
     from lowsuper.master.start import ControllerChannel
 
 
@@ -122,7 +123,7 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
             return _start(args)
         case [name, *rest] if name in _MODULES:
             if name == "check":
-                _prepare_many_imports()
+                _prepare_many_imports().update()
             return _call(_MODULES[name], rest)
         case _:
             return _control_or_start(args)
@@ -201,19 +202,23 @@ def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
     return bool(invalid_keys) and len(files) == 2 and not os.path.exists(files[1])
 
 
-def _prepare_many_imports() -> None:
+def _prepare_many_imports() -> Archive:
     """Speed up the loading of a master or of `check`. A client loads too little to gain."""
     gc.set_threshold(_GC_THRESHOLD)
     from lowsuper.linux.bytecode_archive import ARCHIVE
 
     ARCHIVE.open()
+    return ARCHIVE
 
 
 def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
-    _prepare_many_imports()
+    archive = _prepare_many_imports()
     from lowsuper.master.start import start_master
 
-    return start_master(list(args), listener)
+    code = start_master(list(args), listener)
+    if os.getpid() != 1:  # a container's files are usually discarded with it
+        archive.update()  # only now, so that no daemon waits for it
+    return code
 
 
 def _resume() -> int:

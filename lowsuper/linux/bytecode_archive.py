@@ -40,14 +40,24 @@ class Archive:
         """The file of each module that the archive lacks, because it had no valid .pyc file."""
         self._entries: dict[str, tuple[str, int]] = {}  # source file and offset, by module
         self._tag = b""
+        self._installed_at = 0  # the ctime of `_SOURCE`, if `open` has rejected the archive
 
     def open(self) -> None:
-        """Let the finder use the archive, after updating it if that is necessary and permitted."""
+        """Let the finder use the archive, if it is valid."""
         with suppress(OSError):  # a missing archive only costs time
+            source = os.stat(_SOURCE)
+            if not self._map(importer.cache_path(_SOURCE), source):
+                self._installed_at = source.st_ctime_ns
+
+    def update(self) -> None:
+        """Replace an archive that `open` has rejected, if that is permitted.
+
+        After an upgrade, this process does not know which modules the installed release needs.
+        """
+        with suppress(OSError):
             source, path = os.stat(_SOURCE), importer.cache_path(_SOURCE)
-            if not self._map(path, source) and _may_replace(path, source):
+            if source.st_ctime_ns == self._installed_at and _may_replace(path, source):
                 _replace(path, source)
-                self._map(path, source)
 
     def _map(self, path: str, source: os.stat_result) -> bool:
         """Map the archive if it is trusted, complete and up to date."""

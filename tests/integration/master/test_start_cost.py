@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import py_compile
 import re
 import shutil
 import subprocess
@@ -74,6 +75,24 @@ def test_start_imports_no_heavy_or_deferred_modules(file):
     loaded = set(done.stdout.split())
     assert HEAVY & loaded == set()
     assert DEFERRED_MODULES & loaded == set()
+
+
+@pytest.mark.parametrize("is_pid_1", [False, pytest.param(True, marks=needs_root)])
+def test_master_writes_the_archive_only_after_its_daemons_and_not_as_pid_1(tmp_path, is_pid_1):
+    shutil.copytree(PACKAGE, tmp_path / "lowsuper", ignore=shutil.ignore_patterns("archive.*.pyc"))
+    archive = Path(py_compile.compile(tmp_path / "lowsuper/archive.py"))
+    empty = archive.read_bytes()
+    (tmp_path / "copy.ini").write_text(f"[uwsgi]\nattach-control-daemon = cp {archive} seen\n")
+    prefix = ("unshare", "--pid", "--fork", "--mount-proc") if is_pid_1 else ()
+    subprocess.run(
+        [*prefix, sys.executable, "-S", "-m", "lowsuper", "copy.ini"],
+        cwd=tmp_path,
+        env=ENV | {"PYTHONPATH": ENV["PACKAGES"], "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"},
+        check=True,
+        timeout=60,
+    )
+    assert (tmp_path / "seen").read_bytes() == empty
+    assert (archive.read_bytes() == empty) == is_pid_1
 
 
 def test_outer_process_of_a_jail_imports_no_heavy_modules(tmp_path):

@@ -39,6 +39,7 @@ from lowsuper import importer
 from lowsuper.linux import pinning
 """
 OPEN = "importer.install(); pinning.ARCHIVE.open()\n"
+UPDATE = f"{OPEN}pinning.ARCHIVE.update()\n"
 LATE_USES = r"""
 import _pickle, datetime, difflib, hashlib, json, random, re, traceback, warnings, yaml
 from xml.parsers import expat
@@ -97,7 +98,7 @@ def test_master_never_imports_the_packages_of_clients():
     assert imported & set(CLIENT_PACKAGES) == set()
 
 
-@pytest.mark.parametrize("start", ["", OPEN], ids=["separate files", "archive"])
+@pytest.mark.parametrize("start", ["", UPDATE + OPEN], ids=["separate files", "archive"])
 def test_every_import_of_a_master_works_without_files(start):
     """On failure, add the missing module to `LIBRARY_MODULES`."""
     script = (
@@ -107,7 +108,7 @@ def test_every_import_of_a_master_works_without_files(start):
     assert run(script + "\n".join(list_import_statements())) == ""
 
 
-@pytest.mark.parametrize("start", ["", OPEN], ids=["separate files", "archive"])
+@pytest.mark.parametrize("start", ["", UPDATE + OPEN], ids=["separate files", "archive"])
 def test_libraries_find_the_modules_that_they_import_on_demand(start):
     run(f"{start}pinning.pin_modules(); importer.seal()\n{LATE_USES}")
 
@@ -156,8 +157,8 @@ def source(tmp_path):
 
 
 def write_archive(source):
-    """Start like a master with a restrictive umask, and return the path of the archive."""
-    run(f"os.umask(0o77); sys.dont_write_bytecode = True\n{OPEN}", source.parents[1])
+    """Run like a master with a restrictive umask, and return the path of the archive."""
+    run(f"os.umask(0o77); sys.dont_write_bytecode = True\n{UPDATE}", source.parents[1])
     return Path(cache_from_source(source.with_name("archive.py")))
 
 
@@ -273,11 +274,19 @@ def test_archive_is_written_only_if_the_installer_has_compiled_the_package(sourc
     assert not write_archive(source).exists()
 
 
+def test_archive_is_not_written_for_a_release_that_was_installed_meanwhile(source):
+    module = str(source.with_name("archive.py"))
+    archive = Path(cache_from_source(module))
+    empty = archive.read_bytes()
+    run(f"{OPEN}os.utime({module!r}); pinning.ARCHIVE.update()", source.parents[1])
+    assert archive.read_bytes() == empty
+
+
 def test_writer_removes_the_file_of_a_killed_writer(source):
     """Otherwise the directory would survive `pip uninstall`, as a namespace package."""
     kill = "os.fsync = lambda fd: os._exit(0)\n"
     before = set(source.parent.glob("__pycache__/*"))
-    run(kill + OPEN, source.parents[1])
+    run(kill + UPDATE, source.parents[1])
     assert set(source.parent.glob("__pycache__/*")) > before
     write_archive(source)
     assert set(source.parent.glob("__pycache__/*")) == before
