@@ -35,25 +35,32 @@ _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.b
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
+    "lowsuper.cgroup": ("leaf", "paths", "tree"),
     "lowsuper.check": ("changes", "jail", "preflight", "problems", "users"),
+    "lowsuper.config": ("paths",),
     "lowsuper.config.advice": ("uwsgi_options",),
+    "lowsuper.config.daemon": ("images",),
     "lowsuper.config.read": ("keyval",),
-    "lowsuper.control": ("socket",),
+    "lowsuper.control": ("permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
         *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),
-        *("apply", "plan", "recovery", "rollout"),
+        *("apply", "plan", "recovery", "reloading", "rollout"),
     ),
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.spec": ("hook", "template"),
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
-    "lowsuper.linux": ("capabilities", "files", "pathpolicy", "statedir"),
-    "lowsuper.log": ("relay", "streams"),
-    "lowsuper.master": ("exec_commands",),
-    "lowsuper.process": ("credentials", "entry_point", "input_pipes", "listen", "variables"),
+    "lowsuper.linux": ("capabilities", "files", "inotify", "listener", "pathpolicy", "statedir"),
+    "lowsuper.log": ("relay", "reopen", "streams"),
+    "lowsuper.master": ("exec_commands", "relays"),
+    "lowsuper.process": (
+        *("credentials", "entry_point", "envfile"),
+        *("input_pipes", "listen", "variables"),
+    ),
 }
 """The modules of each package that a master does not need to start a plain daemon.
 
+A plain daemon needs `cgroup`, but not in a jail.
 `from PACKAGE import MODULE` yields a stand-in for them. Any other form of import executes them.
 """
 

@@ -14,7 +14,7 @@ from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import HOOK_PHASES, LOG_FILE_HOOKS, has_volumes
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import passwd
-from lowsuper.linux.inotify import locate_file
+from lowsuper.linux.safepath import locate_file
 from lowsuper.process import exposure
 from lowsuper.process.plan import change_environment
 from lowsuper.process.user import resolve_options

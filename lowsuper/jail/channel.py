@@ -18,7 +18,7 @@ from __future__ import annotations
 import marshal
 import os
 
-from lowsuper.control.permissions import ClientIdentity
+from lowsuper.control import permissions
 from lowsuper.core.base.serialize import find_classes, from_plain
 from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.report.messages import format_log_event
@@ -184,7 +184,7 @@ class InnerChannel:
             discard.close_connection(connection)  # the master is exiting
             return
         allowed = None if subcommands == "*" else frozenset(subcommands.split(","))
-        self.server().admit(connection, ClientIdentity(pid, uid, allowed), data)
+        self.server().admit(connection, permissions.ClientIdentity(pid, uid, allowed), data)
 
     @property
     def has_pending_daemons(self) -> bool:

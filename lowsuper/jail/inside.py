@@ -14,7 +14,7 @@ from errno import ESRCH
 from time import monotonic
 
 from lowsuper import importer
-from lowsuper.cgroup.leaf import write_at
+from lowsuper.cgroup import leaf
 from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
@@ -82,7 +82,7 @@ def run_jail(
         # Only the outer process should receive Ctrl-C from the terminal; it forwards the signal.
         os.setsid()
         for fd in cgroups:
-            write_at(fd, "cgroup.procs", b"0")
+            leaf.write_at(fd, "cgroup.procs", b"0")
         code = _enter_and_run(spec, channel, outer_pidfd, supervise, joined)
     except SpawnPlanError as error:
         text, code = _format_problem(error.problem), error.exit_code

@@ -23,7 +23,7 @@ from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
 from lowsuper.linux.primitives import _socket
-from lowsuper.log.reopen import share_pipe
+from lowsuper.log import reopen
 from lowsuper.network import namespace
 
 TYPE_CHECKING = False
@@ -85,8 +85,8 @@ def enter(
     mount.unshare(flags if userns_fd < 0 else mount.NEWNS)
     mount.make_private("/")
     if userns_fd >= 0:
-        share_pipe(1)
-        share_pipe(2)
+        reopen.share_pipe(1)
+        reopen.share_pipe(2)
     private_trees: list[tuple[str, int]] = []
     trees: list[tuple[BindMount, int]] = []
     assert jail.root is not None

@@ -26,6 +26,7 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import native, pathpolicy, proc
+from lowsuper.linux.safepath import absolute_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -79,29 +80,6 @@ SHARED_FSTYPES = {
 }
 """File system types that other hosts can modify without an inotify event."""
 _EVENT = Struct("iIII")  # struct inotify_event: watch, mask, cookie, length of the name
-
-
-def absolute_path(path: str, directory: str = "") -> str:
-    """Make a path absolute, by default in the working directory.
-
-    Unlike `os.path.abspath`, this keeps "..", whose meaning depends on the links before it.
-    """
-    if not path.startswith("/"):
-        path = f"{directory or os.getcwd()}/{path}"
-    return "/" + "/".join(name for name in path.split("/") if name not in ("", "."))
-
-
-def locate_file(path: str) -> str:
-    """Return the absolute path of a log, pidfile or input file.
-
-    Earlier releases removed ".." as text, even after a link. A path keeps that meaning as long as
-    the resulting directory exists. Otherwise it has the meaning of path_resolution(7).
-    """
-    collapsed = os.path.abspath(path)
-    if ".." not in path or os.path.isdir(os.path.dirname(collapsed)):
-        return collapsed
-    literal = absolute_path(path)
-    return literal if os.path.isdir(os.path.dirname(literal)) else collapsed
 
 
 def parse_events(events: bytes) -> Iterator[tuple[int, int, bytes]]:

@@ -1,6 +1,6 @@
-"""Open directories that must be private to the master: those that no other user can redirect.
+"""Make paths absolute, and open the master's private directories, which no other user may redirect.
 
-This is stricter than `pathpolicy`, which applies to all other paths.
+The latter is stricter than `pathpolicy`, which applies to all other paths.
 
 A path is resolved one component at a time through descriptors. It is trusted if every directory
 involved, including those that contain symbolic links, is owned by root or our user and is not
@@ -37,6 +37,29 @@ def expect_containers() -> None:
     """Make `open_trusted` obey the guard of the path policy from now on."""
     global _has_containers  # noqa: PLW0603  # like the guard, it belongs to the process
     _has_containers = True
+
+
+def absolute_path(path: str, directory: str = "") -> str:
+    """Make a path absolute, by default in the working directory.
+
+    Unlike `os.path.abspath`, this keeps "..", whose meaning depends on the links before it.
+    """
+    if not path.startswith("/"):
+        path = f"{directory or os.getcwd()}/{path}"
+    return "/" + "/".join(name for name in path.split("/") if name not in ("", "."))
+
+
+def locate_file(path: str) -> str:
+    """Return the absolute path of a log, pidfile or input file.
+
+    Earlier releases removed ".." as text, even after a link. A path keeps that meaning as long as
+    the resulting directory exists. Otherwise it has the meaning of path_resolution(7).
+    """
+    collapsed = os.path.abspath(path)
+    if ".." not in path or os.path.isdir(os.path.dirname(collapsed)):
+        return collapsed
+    literal = absolute_path(path)
+    return literal if os.path.isdir(os.path.dirname(literal)) else collapsed
 
 
 def canonical_path(path: str) -> str:

@@ -16,9 +16,9 @@ from select import PIPE_BUF, POLLOUT, poll
 from lowsuper.core.base.errors import LowsuperError, escape_unprintable, suppress
 from lowsuper.core.spec.model import RFC3339, is_rotated, master_log_use
 from lowsuper.linux import pathpolicy, safepath
-from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import locate_file
 from lowsuper.process.user import drop_privileges, resolve_gid, resolve_master, resolve_uid
 
 TYPE_CHECKING = False

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.linux.inotify import locate_file
+from lowsuper.linux.safepath import locate_file
 from lowsuper.log.streams import stderr_spec, uses_logger
 from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG, FdSource
 

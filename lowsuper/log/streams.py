@@ -10,8 +10,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import pathpolicy, safepath
-from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import lib
+from lowsuper.linux.safepath import locate_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

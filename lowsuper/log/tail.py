@@ -13,8 +13,8 @@ from fcntl import F_SETFL, fcntl
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
-from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.native import move_high
+from lowsuper.linux.safepath import locate_file
 from lowsuper.log.streams import read_ring, uses_logger
 
 TYPE_CHECKING = False

@@ -84,8 +84,7 @@ class ConfigApplier:
         New `watch` patterns also cover the changes after `since` (CLOCK_REALTIME; default: now).
         """
         context, base = self._context, self._directory.base
-        post, post_daemon = context.post_master, context.post_daemon
-        for problem in watch_files(context.watcher, spec, post, post_daemon, base, locate):
+        for problem in watch_files(context, spec, context.post_daemon, base, locate):
             context.log.put(problem)
         if self._watches is None and [each for each in spec.daemons if each.watch]:
             from lowsuper.master.watch import DaemonWatches

@@ -17,7 +17,7 @@ from lowsuper.core.events import (
     PidfileChanged,
     ReloadFileTouched,
 )
-from lowsuper.linux.inotify import absolute_path
+from lowsuper.linux.safepath import absolute_path
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedAccess
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.jail.setns import NamespaceServer
-    from lowsuper.linux.inotify import FileWatcher
     from lowsuper.linux.listener import ConnectionAcceptor
     from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.process.plan import UserIdentity
@@ -310,10 +309,9 @@ class MasterInterfaces:
             self._runtime.attempt(lambda: service_manager.close(code))
 
 
-def watch_files(  # noqa: PLR0917
-    watcher: FileWatcher,
+def watch_files(
+    runtime: ProcessRuntime,
     spec: MasterSpec,
-    post: Callable[[MasterEvent], None],
     post_daemon: Callable[[str, DaemonEvent], None],
     directory: str,
     locate: Callable[[str], str],
@@ -328,7 +326,7 @@ def watch_files(  # noqa: PLR0917
         return lambda: post_daemon(name, event)
 
     def master_callback(event: MasterEvent) -> Callable[[], None]:
-        return lambda: post(event)
+        return lambda: runtime.post_master(event)
 
     files = (path for each in spec.daemons for path in each.touch)
     touched: list[tuple[str, MasterEvent]] = [
@@ -344,4 +342,4 @@ def watch_files(  # noqa: PLR0917
         for daemon in spec.daemons
         if daemon.pidfile is not None
     ]
-    return watcher.replace(watched, pidfiles)
+    return runtime.replace_watches(watched, pidfiles)

@@ -10,8 +10,8 @@ import os
 from stat import S_ISREG
 
 from lowsuper.linux.native import lib
-from lowsuper.log.relay import only_option
-from lowsuper.master.relays import LogRelays
+from lowsuper.log import relay
+from lowsuper.master import relays
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 
 TYPE_CHECKING = False
@@ -19,14 +19,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.process.context import ProcessContext
 
 NAME = "jail"
 
 
-class JailOutput(LogRelays):
+class JailOutput:
     """The relays between a jail and the output of the outer process."""
 
     _current: os.stat_result | None = None  # the file that the jail's standard error leads to
+    _relays: relays.LogRelays | None = None  # created on first use
+
+    def __init__(self, context: ProcessContext) -> None:
+        self._context = context
 
     def connect(self, jail: JailSpec, targets: Iterable[int], opened: list[int]) -> list[FdSource]:
         """Return a pipe for each of this process's descriptors `targets` that needs one.
@@ -37,12 +42,18 @@ class JailOutput(LogRelays):
             OSError: A relay cannot be started.
         """
         files = [fd for fd in targets if jail.has_separate_root and S_ISREG(os.fstat(fd).st_mode)]
+        if not files:
+            self._current = None
+            return []
+        if self._relays is None:
+            context = self._context
+            self._relays = relays.LogRelays(context.loop, context.spawner, context.log_line)
         fds = tuple(FdSource(fd, fd) for fd in files)
         plan = SpawnPlan(name=NAME, role=EXEC, programs=(), argv=(), envp=(), fds=fds)
         # Without a PID namespace, smart daemons keep writing after the master has exited.
         options = 0 if "pid" in jail.namespaces else lib.LOWSUPER_RELAY_SURVIVES
-        arguments = dict.fromkeys(files, only_option(options))
-        pipes = self.open_pipes(plan, arguments, None, opened)
+        arguments = dict.fromkeys(files, relay.only_option(options))
+        pipes = self._relays.open_pipes(plan, arguments, None, opened)
         self._current = os.fstat(2) if 2 in files else None
         return pipes
 
@@ -63,4 +74,10 @@ class JailOutput(LogRelays):
 
     def flush_exited(self) -> None:
         """Wait briefly until the output of an exited jail is in the log."""
-        self.flush(NAME)
+        if self._relays is not None:
+            self._relays.flush(NAME)
+
+    def close(self) -> None:
+        """Deliver the remaining output."""
+        if self._relays is not None:
+            self._relays.close()

@@ -32,7 +32,7 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.report.messages import format_log_event
-from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+from lowsuper.core.spec import hook as hook_actions
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.jail import cgroups, ids, lifecycle, resolver, setns
@@ -41,9 +41,8 @@ from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
 from lowsuper.jail.root import CreatedMountPoint, locate_sources
 from lowsuper.linux import pidfd
-from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import READ, format_traceback
-from lowsuper.linux.statedir import close_all
+from lowsuper.linux.safepath import absolute_path
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces
@@ -142,7 +141,7 @@ class JailSupervisor:
             log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
         )
         self._loop = self._runtime.loop
-        self._output = JailOutput(self._loop, self._runtime.spawner, log.put)
+        self._output = JailOutput(self._runtime)
         self._directory = self._runtime.exec_context.directory
         self._directory.set_start(loader.start_directory)
         self._interfaces = MasterInterfaces(self._runtime, self, find_jail=self._find_jail)
@@ -425,7 +424,7 @@ class JailSupervisor:
             case SelectFifo(slot=slot):
                 self._interfaces.select_fifo(slot)
             case lifecycle.StopWatching():
-                self._runtime.watcher.prepare_close()
+                self._runtime.stop_watching()
             case ExitMaster(code=code):
                 self._exit_code = code
             case _:
@@ -517,7 +516,8 @@ class JailSupervisor:
             self._loop.watch(jail_process.pidfd, READ, self._on_jail_exit)
             self._loop.watch(jail_process.channel.fileno(), READ, self._on_packets)
         finally:
-            close_all([*opened, ids_fd] if ids_fd >= 0 else opened)
+            for fd in [*opened, ids_fd] if ids_fd >= 0 else opened:
+                os.close(fd)
 
     def _create_cgroup(self, jail_spec: JailSpec) -> int | None:
         """Return the value of `InnerChannel.cgroup_fd` for a new jail."""
@@ -621,7 +621,7 @@ class JailSupervisor:
             (absolute_path(path, self._directory.base), self._touch_callback(path))
             for path in spec.touch_reload
         ]
-        for problem in self._runtime.watcher.replace(watched, []):
+        for problem in self._runtime.replace_watches(watched, []):
             self._log.put(problem)
 
     def _touch_callback(self, path: str) -> Callable[[], None]:
@@ -665,7 +665,7 @@ class JailSupervisor:
     # Hooks.
 
     def _run_hook(self, hook: Hook) -> None:
-        if isinstance(hook.action, ChangeDirectory | SetVariable):
+        if isinstance(hook.action, hook_actions.ChangeDirectory | hook_actions.SetVariable):
             self._queue.append(self._runtime.exec_context.apply_hook(hook.action))
             return
         environment = self._runtime.exec_context.environment

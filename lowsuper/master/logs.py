@@ -8,7 +8,8 @@ from stat import S_ISREG
 
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.model import has_processed_output, is_rotated
-from lowsuper.linux.inotify import FileWatcher, locate_file
+from lowsuper.linux import inotify
+from lowsuper.linux.safepath import locate_file
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
 from lowsuper.log.master import make_log_directory
@@ -210,7 +211,7 @@ class LogManager:
 
         loop, watcher = self._runtime.loop, self._runtime.watcher
         if worker_loop is not None:
-            loop, watcher = worker_loop, FileWatcher(worker_loop)
+            loop, watcher = worker_loop, inotify.FileWatcher(worker_loop)
         uid, rings = self._users.uid_of(spec), self.find_rings(spec)
         return LogFollower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 

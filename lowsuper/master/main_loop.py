@@ -143,7 +143,7 @@ class MainLoop:
     def _close(self, code: int) -> None:
         attempt = self._context.attempt
         self._master.subsystems.close(self._run_iteration)
-        attempt(self._context.watcher.prepare_close)
+        attempt(self._context.stop_watching)
         if self._master.reexec is not None:
             attempt(self._master.reexec.close)
         state = self._supervisor.master

@@ -13,8 +13,7 @@ from time import monotonic_ns
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.signals import SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.events import SignalReceived
-from lowsuper.linux import pidfd, proc
-from lowsuper.linux.inotify import FileWatcher
+from lowsuper.linux import inotify, pidfd, proc
 from lowsuper.linux.loop import DuplicateSignals, EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
 from lowsuper.linux.primitives import _signal
@@ -24,7 +23,7 @@ from lowsuper.process.spawn import Spawner
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
@@ -108,6 +107,7 @@ class ProcessRuntime(ProcessContext):
 
     _next_search: Ns = 0
     _runner: HookRunner | None = None  # created on first use
+    _watcher: inotify.FileWatcher | None = None  # likewise
     failures = 0  # failures of the event loop itself
     wake_guard: Callable[[], None] | None = None  # see `continue_stopped`
     _iterations = 0
@@ -148,7 +148,6 @@ class ProcessRuntime(ProcessContext):
         super().__init__(
             loop, spawner or Spawner(), log.put, log_event, null_fd=null_fd, limits=limits
         )
-        self.watcher = FileWatcher(self.loop)
         gc.disable()
         gc.freeze()  # startup objects are permanent, so the collector can skip them
 
@@ -233,6 +232,26 @@ class ProcessRuntime(ProcessContext):
             self._runner = HookRunner(self, self.post_master)
         return self._runner
 
+    @property
+    def watcher(self) -> inotify.FileWatcher:
+        """The file watcher, created on first use."""
+        if self._watcher is None:
+            self._watcher = inotify.FileWatcher(self.loop)
+        return self._watcher
+
+    def replace_watches(
+        self, files: Sequence[inotify.WatchRequest], pidfiles: Sequence[inotify.WatchRequest]
+    ) -> list[str]:
+        """Watch only these touch files and pidfiles; see `FileWatcher.replace`."""
+        if self._watcher is None and not (files or pidfiles):
+            return []
+        return self.watcher.replace(files, pidfiles)
+
+    def stop_watching(self) -> None:
+        """Remove all watches, so that `close` is fast."""
+        if self._watcher is not None:
+            self._watcher.prepare_close()
+
     def run_iteration(
         self,
         process_events: Callable[[], None],
@@ -271,7 +290,9 @@ class ProcessRuntime(ProcessContext):
 
     def close(self) -> None:
         """Drain the log, and close the watcher, the spawner and the event loop."""
-        self.attempt(self.watcher.close, self.spawner.close, self.log.drain, self.loop.close)
+        if self._watcher is not None:
+            self.attempt(self._watcher.close)
+        self.attempt(self.spawner.close, self.log.drain, self.loop.close)
         os.close(self.null_fd)
 
 

@@ -10,8 +10,7 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import DaemonFileTouched
 from lowsuper.core.report.log_events import WatchLoopDetected
 from lowsuper.core.spec.patterns import select, split_lists
-from lowsuper.linux.inotify import absolute_path
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.safepath import absolute_path, canonical_path
 from lowsuper.linux.tree_watcher import TreeWatcher
 
 TYPE_CHECKING = False

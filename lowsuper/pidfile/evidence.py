@@ -6,7 +6,7 @@ import os
 
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import procfs
-from lowsuper.linux.inotify import locate_file
+from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches
 from lowsuper.process import program

@@ -20,7 +20,7 @@ from lowsuper.core.events import (
     ProcessNotFound,
 )
 from lowsuper.linux import procfs, statedir
-from lowsuper.linux.inotify import locate_file
+from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.adopt import Adopter
 from lowsuper.pidfile.domain import KillDomainFinder

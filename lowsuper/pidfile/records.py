@@ -27,9 +27,9 @@ from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
 from lowsuper.linux.files import unlink_if_exists, write_and_rename
 from lowsuper.linux.inherited_fds import InheritedFd
-from lowsuper.linux.inotify import locate_file
 from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
+from lowsuper.linux.safepath import locate_file
 from lowsuper.linux.statedir import close_all, open_directory
 from lowsuper.pidfile.verify import DaemonRecord
 

@@ -13,8 +13,9 @@ from functools import partial
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import captures_output
 from lowsuper.linux.fork import CHANNEL_FD, set_name
-from lowsuper.linux.inotify import file_signature, locate_file
+from lowsuper.linux.inotify import file_signature
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import locate_file
 from lowsuper.log.relay import OutputRelays
 from lowsuper.log.streams import read_ring
 from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve

@@ -14,8 +14,8 @@ from lowsuper.core.base.errors import KernelError, suppress
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy, safepath
-from lowsuper.linux.inotify import absolute_path, locate_file
 from lowsuper.linux.native import lib
+from lowsuper.linux.safepath import absolute_path, locate_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -12,12 +12,7 @@ from __future__ import annotations
 import os
 from errno import EPERM
 
-from lowsuper.config.paths import (
-    list_daemon_paths,
-    list_jail_paths,
-    list_master_paths,
-    list_private_paths,
-)
+from lowsuper.config import paths
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.protection import is_below
@@ -26,7 +21,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib
 from lowsuper.linux.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
-from lowsuper.process.envfile import has_privileged_command, is_in_container
+from lowsuper.process import envfile
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -100,8 +95,9 @@ def check_master(spec: MasterSpec) -> list[ConfigProblem]:
     """Return an error for each path of the master or its jail that a container has redirected."""
     if not (exposed := pack(spec)):
         return []
-    private = (each.replace(path=_find_existing(each.path)) for each in list_private_paths(spec))
-    return list(_check((*list_master_paths(spec), *list_jail_paths(spec), *private), exposed))
+    used = [*paths.list_master_paths(spec), *paths.list_jail_paths(spec)]
+    used += (x.replace(path=_find_existing(x.path)) for x in paths.list_private_paths(spec))
+    return list(_check(used, exposed))
 
 
 def _find_existing(path: str) -> str:
@@ -121,23 +117,28 @@ def add_warnings(spec: MasterSpec, inputs: Iterable[InputFile]) -> MasterSpec:
 
 def check_files(spec: MasterSpec) -> list[ConfigProblem]:
     """Return a warning for each of the host's files and directories in a container's reach."""
-    exposed = pack(spec)
+    if not (exposed := pack(spec)):
+        return []
     reason = "root in a container can modify this file, and so run commands on the host"
     found = [
-        (ConfigOrigin(x, 0, "", ""), reason) for x in spec.files if is_in_container(x, exposed)
+        (ConfigOrigin(x, 0, "", ""), reason)
+        for x in spec.files
+        if envfile.is_in_container(x, exposed)
     ]
     found += (
         (each.origin, "root in a container can modify this directory, and so control the master")
-        for each in list_private_paths(spec)
-        if is_in_container(f"{each.path}/.", exposed)
+        for each in paths.list_private_paths(spec)
+        if envfile.is_in_container(f"{each.path}/.", exposed)
     )
     untrusted = pack_for_daemons(spec)
     found += (
         (daemon.origin.of_key(key, path), reason)
         for daemon in (spec.daemons if untrusted else ())
-        for key, paths in (("envfile", daemon.envfile), ("expand_file", daemon.expand_file))
-        for path in (paths if daemon.image is None else ())
-        if is_in_container(os.path.join(spec.chdir or "", path.removeprefix("-")), untrusted)
+        for key, files in (("envfile", daemon.envfile), ("expand_file", daemon.expand_file))
+        for path in (files if daemon.image is None else ())
+        if envfile.is_in_container(
+            os.path.join(spec.chdir or "", path.removeprefix("-")), untrusted
+        )
     )
     return [ConfigProblem(*each, advice=_MOVE_ADVICE, is_error=False) for each in found]
 
@@ -146,8 +147,8 @@ def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[Confi
     """Return an error for each path of one of `daemons` that leaves an exposed directory."""
     if spec.jail is not None or not (exposed := pack(spec)):
         return []
-    paths = (x for each in daemons if each.image for x in list_daemon_paths(each, is_root=True))
-    return list(_check((each for each in paths if each.path.startswith("/")), exposed))
+    used = (y for x in daemons if x.image for y in paths.list_daemon_paths(x, is_root=True))
+    return list(_check((each for each in used if each.path.startswith("/")), exposed))
 
 
 def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigProblem]:
@@ -157,7 +158,7 @@ def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigPr
     problems = []
     for each in dict.fromkeys(inputs) if exposed else ():
         path = each.path.removesuffix("/.")
-        is_untrusted = any(is_in_container(x, untrusted) for x in {each.path, each.target})
+        is_untrusted = any(envfile.is_in_container(x, untrusted) for x in {each.path, each.target})
         if directory := _find_left_by_input(each.path, each.target, exposed):
             reason = f"{path}: {LEADS_OUT.format(path=directory)}"
             problems.append(ConfigProblem(origin, reason, advice=LEADS_OUT_ADVICE))
@@ -174,7 +175,8 @@ def _stays_in_container(spec: MasterSpec, file: InputFile) -> bool:
     def is_confined(daemon: DaemonSpec) -> bool:
         if file.key != "env":  # a template could disclose the master's variables
             return is_inside(daemon) and not daemon.expand_command
-        return is_inside(daemon) and (spec.jail is not None or not has_privileged_command(daemon))
+        uses_host = spec.jail is None and envfile.has_privileged_command(daemon)
+        return is_inside(daemon) and not uses_host
 
     def is_inside(daemon: DaemonSpec) -> bool:
         return spec.jail is not None or daemon.image is not None
@@ -210,9 +212,9 @@ def create_guard(spec: MasterSpec) -> Callable[[str], bytes] | None:
         return None
     safepath.expect_containers()
     daemons = (each.replace(mounts=()) for each in spec.daemons if each.image is not None)
-    paths = [x for each in daemons for x in list_daemon_paths(each, is_root=True)]
-    paths += (*list_master_paths(spec), *list_jail_paths(spec))
-    guarded = {each.path for each in paths if each.root is None}
+    used = [x for each in daemons for x in paths.list_daemon_paths(each, is_root=True)]
+    used += (*paths.list_master_paths(spec), *paths.list_jail_paths(spec))
+    guarded = {each.path for each in used if each.root is None}
     guarded.update(_list_private(spec))
     absolute = {os.path.normpath(each) for each in guarded if each.startswith("/")}
     relative = [each for each in guarded if not each.startswith("/")]
@@ -232,7 +234,7 @@ def create_guard(spec: MasterSpec) -> Callable[[str], bytes] | None:
 def _list_private(spec: MasterSpec) -> Iterator[str]:
     """Yield the paths by which the master opens its private directories and its control socket."""
     socket = spec.control_socket or (spec.runtime_dir and f"{spec.runtime_dir}/{spec.name}.sock")
-    for path in filter(None, (socket, *(each.path for each in list_private_paths(spec)))):
+    for path in filter(None, (socket, *(x.path for x in paths.list_private_paths(spec)))):
         yield from (path, os.path.dirname(path.rstrip("/")))
 
 
@@ -241,14 +243,14 @@ def require_image(daemon: DaemonSpec, exposed: bytes) -> None:
 
     `lowsuper image pull REFERENCE` has no configuration, and so knows no exposed directories.
     """
-    paths = (each for each in list_daemon_paths(daemon, is_root=True) if each.origin.key == "image")
-    if exposed and (problem := next(_check(paths, exposed), None)):
+    used = (x for x in paths.list_daemon_paths(daemon, is_root=True) if x.origin.key == "image")
+    if exposed and (problem := next(_check(used, exposed), None)):
         origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"
         raise KernelError(origin.key, EPERM, origin.value, advice)
 
 
-def _check(paths: Iterable[ConfiguredPath], exposed: bytes) -> Iterator[ConfigProblem]:
-    for each in paths:
+def _check(used: Iterable[ConfiguredPath], exposed: bytes) -> Iterator[ConfigProblem]:
+    for each in used:
         if each.root is None and (directory := pathpolicy.find_left(each.path, each.use, exposed)):
             reason = LEADS_OUT.format(path=directory)
             yield ConfigProblem(each.origin, reason, each.daemon, LEADS_OUT_ADVICE)

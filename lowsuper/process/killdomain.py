@@ -12,9 +12,9 @@ from errno import EBUSY, EOPNOTSUPP, ETIME, ETIMEDOUT
 from time import CLOCK_BOOTTIME, clock_gettime_ns
 from zlib import crc32
 
+from lowsuper.cgroup import leaf as leaves
 from lowsuper.cgroup import paths
-from lowsuper.cgroup.leaf import LeafCgroup
-from lowsuper.cgroup.tree import CgroupTree, InstanceLockedError, open_tree, sweep_unlocked
+from lowsuper.cgroup import tree as trees
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
@@ -30,7 +30,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.cgroup.limits import MasterCgroup
+    from lowsuper.cgroup.tree import CgroupTree
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedKillDomainManager
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -125,7 +127,7 @@ class KillDomainManager:
 
             self._master_cgroup = MasterCgroup(spec, instance_id(spec), saved["origin"])
         if saved["tree"] is not None:
-            self._tree = CgroupTree(*saved["tree"])
+            self._tree = trees.CgroupTree(*saved["tree"])
         if saved["guard"] is not None:
             pid, pidfd, channel_fd = saved["guard"]
             self._watch_guard(GuardProcess(ChildProcess(pid, pidfd, -1, channel_fd)))
@@ -135,7 +137,7 @@ class KillDomainManager:
     def open_leaf(self, path: str, directory_fd: int, *, limited: bool) -> LeafCgroup:
         """Return the leaf cgroup of an already running daemon. The caller closes it."""
         assert self._tree is not None, "a leaf requires a cgroup tree"
-        leaf = LeafCgroup(
+        leaf = leaves.LeafCgroup(
             path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers
         )
         leaf.limited = limited
@@ -177,12 +179,12 @@ class KillDomainManager:
         self._tried = True
         try:
             if self._existing_tree is None:
-                sweep_unlocked(f"{COMMAND_LINE}-")
-                self._tree = open_tree(instance_id(spec))
+                trees.sweep_unlocked(f"{COMMAND_LINE}-")
+                self._tree = trees.open_tree(instance_id(spec))
                 killed = self._tree.sweep()
             else:
-                self._tree, killed = CgroupTree(*self._existing_tree), 0
-        except InstanceLockedError as error:
+                self._tree, killed = trees.CgroupTree(*self._existing_tree), 0
+        except trees.InstanceLockedError as error:
             holder = f"with pid {error.pid}" if error.pid else "in another pid namespace"
             raise InstanceRunningError(
                 f"{spec.files[0] if spec.files else spec.name} is already in use by a "

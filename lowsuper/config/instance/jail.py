@@ -6,7 +6,7 @@ A jail can have a root directory (`namespace`, `chroot` or `pivot-root`), new na
 
 from __future__ import annotations
 
-from lowsuper.config.daemon.images import IMAGE_ROOT, parse_reference
+from lowsuper.config.daemon import images
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import parse_bool, parse_int
 from lowsuper.core.spec.jail import AUTO_ID_RANGE, CHROOT, NAMESPACE, PIVOT, UNSHARE, JailSpec
@@ -287,7 +287,8 @@ def _read_root(
         if method == NAMESPACE:
             return JailSpec(*parse_namespace(option.value))
         if method == "image":
-            return JailSpec(IMAGE_ROOT, image=parse_reference(option.value), standard_mounts=True)
+            reference = images.parse_reference(option.value)
+            return JailSpec(images.IMAGE_ROOT, image=reference, standard_mounts=True)
         if method == CHROOT:
             return bare.replace(root=parse_root(option.value))
         root, old_root = parse_pivot(option.value)

@@ -3,8 +3,8 @@
 `step` is a pure function that accepts any event in any state, like that of `core.daemon`. It is
 defined in `phases`. `states` defines the state, and `pending` tells what it holds for one daemon.
 `start_order` and `stop_order` follow the dependencies, and `requests` handles commands for
-individual daemons. `plan` decides on a deployment, which `apply`, `rollout` and `recovery` carry
-out. `decode`, `hooks` and `throttle` also serve the supervisor of a jail.
+individual daemons. `reloading` restarts them all. `plan` decides on a deployment, which `apply`,
+`rollout` and `recovery` carry out. `decode`, `hooks` and `throttle` also serve a jail's supervisor.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ from lowsuper.core.master import (
     overlap,
     reconfigure,
     recovery,
+    reloading,
     rollout,
     start_order,
     stop_order,
@@ -49,7 +50,7 @@ def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     log = Log(ApplyStarted(event.added, tuple(n for n in removed if "~" not in n), changed))
     state = reconfigure.forget_removed_stops(spec, state)
     state = state.with_order(restarting=state.order.restarting.intersection(index.by_name))
-    state = reconfigure.add_successions(state, event.successions, daemons, ())
+    state = reloading.add_successions(state, event.successions, daemons, ())
     if state.resigned:
         state = legion.forget_reconfigured(spec, state, tuple(plan))
     # The other changes take effect as soon as their daemons are not pinned.
@@ -61,7 +62,7 @@ def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     state, stops = _remove(spec, state, [n for n in removed if n not in handled], daemons)
     names = tuple(name for name, each in plan.items() if each.method not in (IN_PLACE, REMOVE))
     state, updates = _update(spec, state, tuple(n for n in names if n not in handled), daemons)
-    discarded = reconfigure.remove_unconfigured(spec, state, daemons)
+    discarded = reloading.remove_unconfigured(spec, state, daemons)
     return state, (log, *discarded, *stops, *updates)
 
 

@@ -61,6 +61,7 @@ from lowsuper.core.master import (
     outcomes,
     reconfigure,
     recovery,
+    reloading,
     requests,
     rollout,
     start_order,
@@ -222,7 +223,7 @@ def _handle_event(  # noqa: C901, PLR0912
             return _on_config_loaded(spec, state, event, daemons, now)
         case ConfigRestored():
             state, actions = _advance(spec, state, daemons, now)
-            return state, (*reconfigure.remove_unconfigured(spec, state, daemons), *actions)
+            return state, (*reloading.remove_unconfigured(spec, state, daemons), *actions)
         case ConfigRejected():
             return state.with_reload(
                 loading=False
@@ -510,7 +511,7 @@ def _on_config_loaded(
     now: Ns,
 ) -> Result:
     """Update the daemons to match the newly activated configuration."""
-    state = reconfigure.inherit_stops(spec, state, event.added, daemons)
+    state = reloading.inherit_stops(spec, state, event.added, daemons)
     state = disabled.keep_stopped(spec, state.with_reload(loading=False))
     if state.phase in (STOPPING, ENDED):
         return state, ()
@@ -519,7 +520,7 @@ def _on_config_loaded(
         outdated=state.order.outdated.intersection(index_of(spec).by_name),
     )
     if isinstance(event, ConfigReloaded):
-        state, actions = reconfigure.reload_all(spec, state, event, daemons, now)
+        state, actions = reloading.reload_all(spec, state, event, daemons, now)
     else:
         state, actions = apply.begin(spec, state, event, daemons)
     state, more = _advance(spec, state, daemons, now)

@@ -1,48 +1,32 @@
-"""Stopping and starting daemons to match a new configuration.
-
-A reload restarts every plain daemon, unlike `apply`. Steps that have to wait are added to the state
-as tasks, which `phases` performs.
-"""
+"""Starting a configuration's daemons, and the progress of a startup or reload; see `reloading`."""
 
 from __future__ import annotations
 
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
-from lowsuper.core.events import Broadcast, Dispatch, Kill, Reload, RemoveDaemon, StopIfRunning
+from lowsuper.core.events import Dispatch, StopIfRunning
 from lowsuper.core.master import (
     disabled,
     legion,
-    overlap,
-    rollout,
     start_order,
-    stop_order,
     survivors,
 )
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
-from lowsuper.core.master.pending import is_stopped, select_autostart
+from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
-    COMMIT,
-    DRAIN,
     NONE,
-    RELOAD,
     RELOADING,
-    START,
     STARTED,
     MasterState,
-    Ordering,
 )
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import find_hooks, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Iterable
 
-    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.events import ConfigReloaded
-    from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.master.states import Actions, Daemons, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
@@ -96,33 +80,6 @@ def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Da
     return state.replace(active_count=state.active_count + len(actions)), actions
 
 
-def remove_unconfigured(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Actions:
-    """Discard the inactive daemons that are no longer configured and cannot come back."""
-    kept = {each.name for each in state.deployment.changes if each.substitutes}
-    return tuple(
-        RemoveDaemon(name)
-        for name, current in daemons.items()
-        if name not in index_of(spec).by_name and name not in kept and is_inactive(current)
-    )
-
-
-def inherit_stops(
-    spec: MasterSpec, state: MasterState, added: Names, daemons: Daemons
-) -> MasterState:
-    """Keep a daemon or replica set stopped if only its number of replicas makes it new."""
-    if not (added and state.manually_stopped):
-        return state
-    index, stopped = index_of(spec), frozenset(state.manually_stopped)
-    previous: dict[str, set[str]] = {}  # by the name of the daemon or set
-    for name in daemons.keys() - {*added}:
-        stem, _, number = name.rpartition("-")
-        is_surplus = name not in index.by_name and number.isdecimal()
-        previous.setdefault(index.set_of.get(name, stem if is_surplus else name), set()).add(name)
-    nodes = {node for node, names in previous.items() if names <= stopped}
-    heirs = (name for name in added if index.set_of.get(name, name) in nodes)
-    return state.replace(manually_stopped=tuple(dict.fromkeys((*state.manually_stopped, *heirs))))
-
-
 def forget_removed_stops(spec: MasterSpec, state: MasterState) -> MasterState:
     """Forget the manual stops of removed daemons, once the configuration is certain to stay."""
     if not state.manually_stopped:
@@ -135,19 +92,6 @@ def may_revert(state: MasterState) -> bool:
     """Return whether the current reload has hooks left, whose failure would undo it."""
     has_hooks = state.hook is not None or not all(isinstance(each, str) for each in state.tasks)
     return state.phase == RELOADING and has_hooks
-
-
-def add_successions(
-    state: MasterState, successions: Successions, daemons: Daemons, kept: Collection[str]
-) -> MasterState:
-    """Make successors wait for their predecessors to exit, except for the `kept` processes."""
-    pairs = (
-        (tuple(n for n in before if not (n in kept or is_stopped(state, n, daemons))), after)
-        for before, after in successions
-    )
-    return state.with_order(
-        successions=(*state.order.successions, *(pair for pair in pairs if pair[0]))
-    )
 
 
 def is_replacing(state: MasterState) -> bool:
@@ -178,116 +122,3 @@ def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     state, starts = start_order.start(state, wanted)
     state, more = start_order.start_waiting(spec, state, daemons)
     return state, (*restarts, *stops, *starts, *more)
-
-
-def _resume_triggered(
-    spec: MasterSpec, state: MasterState, overlapping: Names, daemons: Daemons
-) -> MasterState:
-    """Arrange for active manual, on-demand and scheduled daemons to start after the reload."""
-    reload = state.reload
-    covered = {name for name, alias in state.deployment.old_instances if alias in reload.survivors}
-    interrupted, due = set(), list(state.due)
-    for each in spec.daemons:
-        if starts_with_master(each) or each.name in reload.survivors:
-            continue
-        is_active = not is_inactive(daemons.get(each.name))
-        is_repeated_job = each.name in reload.repeated and each.name in index_of(spec).oneshots
-        if each.name in overlapping or (not is_active and each.name in covered):
-            due.append(each.name)
-        elif is_active and not (reload.forced and is_repeated_job):
-            interrupted.add(each.name)
-    return state.replace(due=tuple(dict.fromkeys(due))).with_reload(
-        interrupted=frozenset(interrupted)
-    )
-
-
-def _begin_reload(
-    spec: MasterSpec, state: MasterState, overlapping: Names, daemons: Daemons, now: Ns
-) -> MasterState:
-    """Enter the reloading phase."""
-    old, kept = state.deployment, state.reload.survivors
-    background = (n for n in state.order.background | kept if is_start_pending(daemons.get(n)))
-    state = rollout.suspend_all(state).replace(
-        phase=RELOADING,
-        since=now,
-        touch_hooks=(),
-        resigned=(),
-        order=state.order.replace(restarting=NONE, background=frozenset(background)),
-        reload=state.reload.replace(old_exit_hooks=()),
-    )
-    covered = {name for name, alias in old.old_instances if alias in kept}
-    state = overlap.begin_trials(spec, state, covered.union(overlapping))
-    return _resume_triggered(spec, state, overlapping, daemons)
-
-
-def reload_all(
-    spec: MasterSpec, state: MasterState, event: ConfigReloaded, daemons: Daemons, now: Ns
-) -> Result:
-    """Restart the daemons for a reload.
-
-    Each daemon restarts independently, unless hooks or dependencies require all daemons to stop
-    first. Queued touch hooks belong to the old configuration and are discarded.
-    """
-    index, forced = index_of(spec), state.reload.forced
-    phases = ("as-user",) if state.dropped else ("as-root", "as-user")
-    # uWSGI runs the atexit hooks on reload; some configurations use them to stop a smart daemon.
-    hooks = (*state.reload.old_exit_hooks, *find_hooks(spec, *phases))
-    state = survivors.choose(spec, state, event.changed, daemons)
-    kept = state.reload.survivors
-    state = add_successions(state, event.successions, daemons, kept)
-    overlapping: Names = ()
-    if not (hooks or index.has_order or forced):
-        overlapping = overlap.find_replaceable(spec, state, index.by_name, daemons)
-    # An old instance inherits the pin, which records that it is on an earlier configuration.
-    outdated = {*overlapping}.intersection(event.changed)
-    state = state.with_deployment(pinned=state.deployment.pinned | outdated)
-    state, renames = overlap.rename_old_instances(state, overlapping, daemons)
-    state = _begin_reload(spec, state, overlapping, daemons, now)
-    stopped = tuple(name for name in daemons if name not in overlapping and name not in kept)
-    is_ordered = index.has_order or bool(
-        state.order.former_dependencies and not (overlapping or forced)
-    )
-    actions: Actions
-    if is_ordered and not forced:
-        state = start_order.drop_waiting(state, state.order.waiting)
-        state, actions = stop_order.stop(spec, state, stopped, RELOAD, daemons)
-    else:
-        order = state.order
-        state = state.replace(
-            order=Ordering(
-                background=order.background,
-                restart_waiting=order.restart_waiting,
-                successions=order.successions,
-                outdated=order.outdated,
-            )
-        )
-        # Reload follows Kill so that the killed daemons are started again.
-        actions = (Broadcast(Kill()), Broadcast(Reload())) if forced else (Broadcast(Reload()),)
-        if overlapping or kept:
-            actions = (*renames, *(Dispatch(name, Reload()) for name in reversed(stopped)))
-    actions = (*remove_unconfigured(spec, state, daemons), *actions)
-    if hooks:
-        return state.replace(tasks=(DRAIN, *hooks, COMMIT, START)), actions
-    state = forget_removed_stops(spec, rollout.release_all(state))
-    if is_ordered:
-        return state.replace(tasks=(DRAIN, START)), actions
-    state, starts = _start_independently(spec, state, overlapping, daemons)
-    return state, (*actions, *starts)
-
-
-def _start_independently(
-    spec: MasterSpec, state: MasterState, overlapping: Names, daemons: Daemons
-) -> Result:
-    """Start the daemons that are down already. Each of the others starts when it has stopped."""
-    kept = state.reload.survivors
-    autostart = [each for each in select_autostart(state, spec.daemons) if each.name not in kept]
-    inactive = [x for x in autostart if x.name in overlapping or is_inactive(daemons.get(x.name))]
-    # A start already in progress reports its own outcome, in addition to that of the new start.
-    # Daemons that an earlier reload is still stopping are counted in `autostart`.
-    pending = sum(map(is_start_pending, daemons.values()))
-    state = state.replace(pending_starts=pending + len(autostart), tasks=(STARTED,))
-    state = survivors.repeat_oneshots(spec, state, daemons)
-    state, stops = stop_disallowed(state, spec.daemons, daemons)
-    state, starts = start_order.start(state, inactive, is_counted=True)
-    state, more = start_order.start_waiting(spec, state, daemons)  # for a mount or link
-    return state, (*stops, *starts, *more)

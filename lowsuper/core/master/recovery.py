@@ -7,7 +7,7 @@ dependency makes room for a substitute that fails beside it, and comes back if t
 from __future__ import annotations
 
 from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
-from lowsuper.core.master import overlap, reconfigure, rollout, stop_order, trials
+from lowsuper.core.master import overlap, reloading, rollout, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.pending import (
@@ -63,7 +63,7 @@ def _make_room(
     # One that has no process yet has lost no attempt.
     new = index_of(spec).in_file_order(n for n in tried if not is_stopped(state, n, daemons))
     waiting = tuple(sorted(tried | {name}))
-    state = reconfigure.add_successions(state, ((old, waiting),), daemons, ())
+    state = reloading.add_successions(state, ((old, waiting),), daemons, ())
     state, stops = stop_order.stop(spec, state, {*old} - state.order.stopping, TERMINATE, daemons)
     state, restarts = stop_order.stop_and_start(spec, state, {name, *new}, TERMINATE, daemons)
     log = Log(RecoveryStarted(name, f"stopping {', '.join(old)} and trying once more"))

@@ -73,7 +73,7 @@ class Ordering(Record):
 
 
 class Reloading(Record):
-    """The requested and the current change of configuration; see `reconfigure`."""
+    """The requested and the current change of configuration; see `reloading`."""
 
     wire_name = "Reloading"
 

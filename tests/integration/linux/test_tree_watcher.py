@@ -15,8 +15,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.patterns import select
 from lowsuper.linux import native, tree_watcher
-from lowsuper.linux.inotify import absolute_path
 from lowsuper.linux.loop import EventLoop
+from lowsuper.linux.safepath import absolute_path
 from tests.support.masters import DEADLINE
 from tests.support.polling import attempts
 

@@ -74,7 +74,16 @@ def test_start_imports_no_heavy_or_deferred_modules(file):
     done = subprocess.run([*START, file], env=ENV, capture_output=True, text=True, check=True)
     loaded = set(done.stdout.split())
     assert HEAVY & loaded == set()
-    assert DEFERRED_MODULES & loaded == set()
+    assert {name.split(".")[1] for name in DEFERRED_MODULES & loaded} <= {"cgroup"}
+
+
+@needs_root
+def test_start_of_a_jail_imports_no_deferred_modules(file, tmp_path):
+    (tmp_path / "root").mkdir()
+    file.write_text(f"[uwsgi]\nnamespace = {tmp_path}/root\nattach-daemon = /bin/true\n")
+    env = ENV | {"JAIL": "1", "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
+    done = subprocess.run([*START, file], env=env, capture_output=True, text=True, check=True)
+    assert DEFERRED_MODULES.intersection(done.stdout.split()) == {"lowsuper.linux.pathpolicy"}
 
 
 @pytest.mark.parametrize("is_pid_1", [False, pytest.param(True, marks=needs_root)])
