@@ -18,6 +18,7 @@ checkout=${here%/*}
 home=${HOME:-/root}
 pip_files="/etc/pip.conf /etc/xdg/pip/pip.conf $home/.pip/pip.conf $home/.config/pip/pip.conf"
 marker=.lowsuper-fresh-root
+essential=var/lib/lowsuper-essential # a second, smaller system; see test_jail_debian.py
 
 # shellcheck disable=SC1091
 . "$here/provision/checkout.sh"
@@ -43,12 +44,20 @@ bootstrap() {
   echo "fresh-root: bootstrapping Debian $suite in $root" >&2
   mirrors=$(list_mirrors)
   proxies=$(apt-config dump --no-empty Acquire::http Acquire::https Acquire::Retries)
-  # Indexing manual pages and unpacking translations would slow down every installation.
+  copy_checkout "$checkout" "$temporary/src" &
+  copy=$!
+  # Indexing manual pages and unpacking documentation would slow down every installation.
+  # The package lists are kept, so that an update need not download them again.
   # The namespace keeps an interrupted mmdebstrap from leaving mounts behind.
   unshare --mount mmdebstrap --quiet --variant=minbase --include=git,python3,ca-certificates \
     --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/man/*/*.gz' \
-    --dpkgopt='path-exclude=/usr/share/locale/*/*.mo' ${proxies:+"--aptopt=$proxies"} \
+    --dpkgopt='path-exclude=/usr/share/locale/*/*.mo' --dpkgopt='path-exclude=/usr/share/doc/*' \
+    --skip=cleanup/apt ${proxies:+"--aptopt=$proxies"} \
+    --essential-hook="mkdir \"\$1/$essential\" && tar -cC \"\$1\" --one-file-system \
+      --exclude=./$essential --exclude='./var/*/apt' . | tar -xC \"\$1/$essential\"" \
     "$suite" "$root" ${mirrors:+"$mirrors"} </dev/null
+  wait "$copy"
+  mv "$temporary/src" "$root/src"
   copy_host_configuration
   touch "$root/$marker"
 }
@@ -137,7 +146,11 @@ clean_up() {
     kill -KILL ${init:-$child} 2>/dev/null || :
     wait "$child" || :
   fi
-  [ -z "$temporary" ] || rm -rf --one-file-system "$temporary"
+  wait # for the copy of the checkout
+  [ -n "$temporary" ] || return 0
+  # On a file system with the option discard, the removal of each file waits for the disk.
+  find "$temporary" -xdev -type f -print0 | xargs -0 --max-procs=16 --max-args=500 rm -f || :
+  rm -rf --one-file-system "$temporary"
 }
 
 root='' temporary='' child=''
@@ -166,13 +179,10 @@ trap 'exit 129' HUP
 trap 'exit 130' INT
 trap 'exit 143' TERM
 umask 022
-if [ -z "$root" ]; then
-  temporary=$(mktemp -d "${TMPDIR:-/var/tmp}/lowsuper-root.XXXXXX")
-  chmod 755 "$temporary" # apt downloads as an unprivileged user
-  root=$temporary/root
-fi
-[ -e "$root/$marker" ] || bootstrap
-copy_checkout "$checkout" "$root/src"
+temporary=$(mktemp -d "${TMPDIR:-/var/tmp}/lowsuper-root.XXXXXX")
+chmod 755 "$temporary" # apt downloads as an unprivileged user
+root=${root:-$temporary/root}
+if [ -e "$root/$marker" ]; then copy_checkout "$checkout" "$root/src"; else bootstrap; fi
 
 # Run in the background so that the traps can interrupt the wait. That would redirect stdin and
 # ignore SIGINT and SIGQUIT, so restore them.

@@ -23,11 +23,16 @@ pytestmark = [
 
 TIMEOUT = 300.0  # seconds for a slow mirror
 TOOLS = "/usr/sbin:/usr/bin:/sbin:/bin"
+ESSENTIAL = Path("/var/lib/lowsuper-essential")
+"""The same system, which vagrant/fresh-root.sh saves halfway through its own bootstrap."""
 
 
 @pytest.fixture(scope="session")
 def tree(tmp_path_factory):
     """Return the directory of a Debian system; tests write to overlays of it only."""
+    if ESSENTIAL.exists():
+        yield ESSENTIAL
+        return
     suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "")
     need(bool(suite), "a Debian or Ubuntu with a code name")
     path = tmp_path_factory.mktemp("ns") / "001"
