@@ -1,6 +1,9 @@
 # The Python interpreter and virtual environments. Sourced by provision.sh.
 # shellcheck shell=sh disable=SC2034,SC2154
 
+pip_advice='see the output above; the first installation requires network access'
+venv_package=
+
 # identify_python PYTHON: print the version and the resolved path of an interpreter.
 identify_python() {
   "$1" -c 'import os, sys; print(sys.version, os.path.realpath(sys.executable))' 2>/dev/null
@@ -34,7 +37,8 @@ print(kind or "partial", sys.executable)') || die "cannot run $python"
     ;;
   # Debian splits its Python into several packages.
   debian\ *)
-    build_packages="$build_packages python3-venv"
+    venv_package=python3-venv
+    build_packages="$build_packages $venv_package"
     [ -n "$wheels" ] || build_packages="$build_packages python3-dev"
     ;;
   esac
@@ -96,9 +100,8 @@ install_editable() {
   else
     requirement="${root}[legion,timers]" warnings_are_errors=OFF
   fi
-  run_step "installing lowsuper into $venv" \
-    'see the output above; the first installation requires network access' \
+  run_step "installing lowsuper into $venv" "$pip_advice" \
     pip_install "$venv" "--config-settings=cmake.define.LOWSUPER_WERROR=$warnings_are_errors" \
-    --editable "$requirement"
+    --compile --editable "$requirement"
   printf '%s %s\n' "$1" "$digest" >"$stamp"
 }

@@ -29,6 +29,7 @@ services='memcached redis-server nginx postgresql etcd docker-registry haproxy n
 policy=/usr/sbin/policy-rc.d
 clusters=/etc/postgresql-common/createcluster.d/lowsuper.conf
 policy_mark='made by lowsuper/vagrant/provision.sh'
+has_updated_lists=
 
 default_examples='quickstart memcached-smart postgresql celery delayed_job dropbear-jail nginx
   mongodb gunicorn node sidekiq cron test-services'
@@ -100,8 +101,9 @@ install_packages() {
     ;;
   esac
   export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
-  run_step 'updating the package lists' \
+  [ -n "$has_updated_lists" ] || run_step 'updating the package lists' \
     'check the network and /etc/apt/sources.list, then run this again' run_apt update
+  has_updated_lists=1
   # shellcheck disable=SC2086
   run_step "installing Debian packages: $missing" \
     "try \"apt-get install $missing\" manually" run_apt install --no-install-recommends $missing

@@ -18,7 +18,7 @@ announce_omissions() {
 # neither on the location of the checkout nor on the software of the host.
 test_in_fresh_root() {
   exec sh "$root/vagrant/fresh-root.sh" \
-    env LOWSUPER_TIER="$LOWSUPER_TIER" sh vagrant/provision.sh test
+    env LOWSUPER_TIER="$LOWSUPER_TIER" MYPY_CACHE_DIR=/dev/null sh vagrant/provision.sh test
 }
 
 # Prepare a run without privileges. It uses a copy, because the checkout and its virtual environment
@@ -58,6 +58,18 @@ install_test_programs() {
   unpack_kernel "$venv/vm" $vm_kernels
   unpack_sshd
   unpack_rsyslog
+}
+
+# Install the part of the extra "test" that needs no compiler.
+# shellcheck disable=SC2046
+install_test_tools() {
+  create_venv "$venv"
+  [ ! -e "$venv/lowsuper-stamp" ] || return 0
+  run_step "installing the test tools into $venv" "$pip_advice" pip_install "$venv" $("$python" -c '
+import sys, tomllib
+extra = tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["test"]
+print(*(each.replace(" ", "") for each in extra if not each.startswith("lowsuper")))
+' <"$root/pyproject.toml")
 }
 
 install_test_environment() {
@@ -104,8 +116,7 @@ run_pytest() {
 
 # Compile the tests once instead of once per worker. The real run reports collection errors.
 compile_tests() {
-  PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest --collect-only --quiet "$@" >/dev/null ||
-    true
+  "$venv/bin/python" -m pytest --collect-only --quiet "$@" >/dev/null || true
 }
 
 # run_with_retry LIST [ARGUMENT...]: run pytest. If only tests marked "timing" fail, run those once
@@ -125,13 +136,25 @@ run_with_retry() {
   cat "$retry_list" >&2
 }
 
+# Others than root, and other distributions, must provide these packages in advance.
+install_if_possible() {
+  if is_root && command -v dpkg-query >/dev/null; then install_packages "$@"; fi
+}
+
 # Install the Debian packages on one CPU and the Python packages on another, and run the linters.
 # shellcheck disable=SC2086
 set_up_and_lint() {
-  create_venv "$venv"
+  # Compile a module when it is first imported. Most modules of the tools never are.
+  export PIP_COMPILE=0
+  unset PYTHONDONTWRITEBYTECODE
+  in_background install_if_possible $build_packages $first_test_packages
+  compilers=$!
+  install_test_tools
+  wait "$compilers" || exit 1
   in_background install_test_programs
   programs=$!
   install_test_environment
+  unset PIP_COMPILE
   inform 'running ruff and mypy'
   "$venv/bin/python" -m ruff check . || die 'ruff found problems'
   "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py &
@@ -148,9 +171,7 @@ set_up_and_lint() {
 # The quick checks come first, and a failure among them ends the run.
 # shellcheck disable=SC2086
 run_all_checks() {
-  if is_root && command -v dpkg-query >/dev/null; then
-    install_packages $build_packages $first_test_packages
-  fi
+  install_if_possible git $venv_package
   [ -z "$(list_missing_privileges)" ] || prepare_restricted_run
   cd "$root"
   set_up_and_lint
