@@ -77,7 +77,7 @@ class Release:
 
 
 def read_release(commit: str, directory: Path) -> Path:
-    """Unpack the source of a release; this requires the full git history."""
+    """Unpack the source of a release, without its tests; this requires the full git history."""
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     has_git = shutil.which("git") is not None and (ROOT / ".git").exists()
     found = (
@@ -88,7 +88,8 @@ def read_release(commit: str, directory: Path) -> Path:
     )
     need(found, f"a clone whose history has the release {commit}: git fetch --unshallow")
     directory.mkdir()
-    archive = subprocess.run([*git, "archive", commit], capture_output=True, check=True).stdout
+    command = [*git, "archive", commit, ".", ":!tests"]
+    archive = subprocess.run(command, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
     return directory
 
@@ -96,7 +97,8 @@ def read_release(commit: str, directory: Path) -> Path:
 def build_release(source: Path) -> None:
     """Compile the programs and extensions of a release into its package directory."""
     need(shutil.which("cmake") is not None, "cmake")
-    backport_cmake(source / "csrc" / "CMakeLists.txt")
+    project = source / "csrc" / "CMakeLists.txt"
+    project.write_text(disable_optimization(backport_cmake(project.read_text())))
     build = source / "build"
     settings = ["-DSKBUILD_STATE=editable", "-DSKBUILD_SCRIPTS_DIR=bin"]
     settings.append(f"-DPython_EXECUTABLE={sys.executable}")
@@ -108,11 +110,16 @@ def build_release(source: Path) -> None:
         subprocess.run(["cmake", *arguments], stdout=subprocess.DEVNULL, check=True, timeout=600)
 
 
-def backport_cmake(project: Path) -> None:
+def backport_cmake(text: str) -> str:
     """Let Debian 12's CMake 3.25 build the first release, which uses the stable ABI of 3.26."""
-    text = project.read_text().replace("VERSION 3.26", "VERSION 3.25")
+    text = text.replace("VERSION 3.26", "VERSION 3.25")
     text = text.replace("Development.SABIModule", "Development.Module")
-    project.write_text(re.sub(r"USE_SABI \S+", "", text))
+    return re.sub(r"USE_SABI \S+", "", text)
+
+
+def disable_optimization(text: str) -> str:
+    """Change a CMake project so that it compiles in half the time."""
+    return re.sub(r" -O[s2] ", " -O0 -w ", text)
 
 
 def make_environment(directory: Path) -> Release:
