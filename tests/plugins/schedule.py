@@ -13,6 +13,10 @@ import pytest
 COSTS = {"tests/vm/": 8.0, "tests/integration/campaigns/": 8.0, "tests/property/": 2.0}
 """The typical time of a test function with all its parameters, relative to that of the others."""
 
+CPU_BOUND = ("tests/vm/", "tests/property/", "tests/sim/")
+BUSY_PART = 0.7
+"""The modules of `CPU_BOUND` start, in that order, within this fraction of the run."""
+
 REPORT_INTERVAL = 30.0
 
 
@@ -44,29 +48,18 @@ def pytest_collection():
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """In a parallel run, spread the VM tests evenly among the integration tests.
+    """In a parallel run, mix the modules that compute with those that mostly wait.
 
-    VM tests are CPU-bound, while integration tests mostly wait.
+    The former have the longest tests, so all of them start before the last part of the run.
     """
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
-    machines: dict[str, list[pytest.Item]] = {}
-    others, count = [], 0
-    for item in items:
-        if item.path.parent.name == "vm":
-            group = item.get_closest_marker("xdist_group")
-            machines.setdefault(group.args[0] if group else item.nodeid, []).append(item)
-        else:
-            others.append(item)
-            count += item.nodeid.startswith("tests/integration/")
-    distance = max(1, count // max(1, len(machines)))
-    spread = list(machines.values())
-    items[:] = [
-        item
-        for place, other in enumerate(others)
-        for item in (*(spread.pop(0) if spread and place % distance == 0 else ()), other)
-    ]
-    items += [item for machine in spread for item in machine]
+    modules = list(dict.fromkeys(item.nodeid.partition("::")[0] for item in items))
+    busy = [module for tier in CPU_BOUND for module in modules if module.startswith(tier)]
+    waiting = [module for module in modules if module not in busy]
+    start = {module: place / len(waiting) for place, module in enumerate(waiting)}
+    start |= {module: place / len(busy) * BUSY_PART for place, module in enumerate(busy)}
+    items.sort(key=lambda item: start[item.nodeid.partition("::")[0]])
 
 
 def estimate_costs(ids: list[str]) -> dict[str, float]:
