@@ -263,9 +263,10 @@ class Supervisor:
         return is_down and self.specs[name].pidfile is not None
 
     def limit_start(self, spec: DaemonSpec) -> DaemonSpec:
-        """Add the default `start_timeout` in a reversible trial, so that a hang is undone too."""
+        """Add the default `start_timeout` of `auto_revert`, so that a hang is undone too."""
         can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
-        if can_hang and has_reversible_trial(self.spec, self.master, spec.name):
+        is_on_trial = can_hang and has_reversible_trial(self.spec, self.master, spec.name)
+        if is_on_trial and plan.has_auto_revert(spec, self.spec):
             return spec.replace(start_timeout=DEFAULT_START_TIMEOUT)
         return spec
 

@@ -71,7 +71,15 @@ def test_limit_covers_a_replica_that_is_added_with_the_release():
 
 
 def with_database(name, **keys):
-    return [daemon(name, **(keys or {"ready": NOTIFY})), daemon("web", requires=(name,))]
+    database = daemon(name, auto_revert=True, **(keys or {"ready": NOTIFY}))
+    return [database, daemon("web", requires=(name,))]
+
+
+def test_exchanged_dependency_may_be_slow_without_auto_revert():
+    after = with_database("pg", ready=NOTIFY)
+    after[0] = after[0].replace(auto_revert=None)
+    world = deploy(with_database("db"), after, pg=[SLOW]).run(500 * SECOND)
+    assert (timeouts(world), {*serving(world)}) == ([], {"pg", "web"})
 
 
 @pytest.mark.parametrize("reexec_after", [None, 50, 100])
