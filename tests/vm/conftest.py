@@ -7,17 +7,24 @@ from pathlib import Path
 
 import pytest
 from container import Container
-from guest import Guest, Images, MissingError
+from guest import HERE, Guest, Images, MissingError
 from machine import Disk, open_hosts, open_machine
 from once import find_shared
 
 from tests.support.masters import IS_ROOT, need, needs_root
 
+os.environ.setdefault("ZSTD_CLEVEL", "1")  # the size of an appliance does not matter here
+
+SHARED_SCENARIOS = ("initramfs_jail.py", "limits.py", "timers.py")
+"""These run in one guest, in this order, since a boot takes longer than most scenarios."""
+
 
 def pytest_itemcollected(item):
     """Anyone can boot a plain guest, but building any other system takes mounts and owners."""
-    if {"boot", "run_guest"}.isdisjoint(item.fixturenames):
+    if {"boot", "results"}.isdisjoint(item.fixturenames):
         item.add_marker(needs_root)
+    if "results" in item.fixturenames:
+        item.add_marker(pytest.mark.xdist_group("results"))
 
 
 @pytest.fixture(scope="session")
@@ -80,41 +87,33 @@ def machine(whole_machine):
     whole_machine.pause()
 
 
-def make_boot(images, directory):
-    """Return a function that boots guests and the list that it adds them to."""
+@pytest.fixture
+def boot(images, tmp_path):
+    """Yield a function that boots a `Guest`. Guests are killed after the test."""
     guests = []
 
-    def boot(script, *arguments, **keywords):
+    def start(script, *arguments, **keywords):
         need(IS_ROOT or keywords.get("early") is None, "root")  # the plan is made in a chroot
-        place = directory / f"guest-{len(guests)}"
+        place = tmp_path / f"guest-{len(guests)}"
         try:
             guests.append(Guest(images, place, script, *arguments, **keywords))
         except MissingError as missing:  # this kernel lacks a required module
             pytest.skip(f"needs: {missing}")
         return guests[-1]
 
-    return boot, guests
-
-
-@pytest.fixture
-def boot(images, tmp_path):
-    """Yield a function that boots a `Guest`. Guests are killed after the test."""
-    start, guests = make_boot(images, tmp_path)
     yield start
     for guest in guests:
         guest.close()
 
 
-@pytest.fixture(scope="module")
-def run_guest(images, tmp_path_factory):
-    """Return a function that runs a guest to completion, for results shared by tests."""
-
-    def run(*arguments, **keywords):
-        start, guests = make_boot(images, tmp_path_factory.mktemp("vm"))
-        try:
-            return start(*arguments, **keywords).finish()
-        finally:
-            for guest in guests:
-                guest.close()
-
-    return run
+@pytest.fixture(scope="session")
+def results(images, tmp_path_factory):
+    """The results of `SHARED_SCENARIOS`, whose keys must be distinct."""
+    files = {f"/scenarios/{name}": HERE / "scenarios" / name for name in SHARED_SCENARIOS}
+    script = "import runpy, sys\nfor path in sys.argv[1:]: runpy.run_path(path)\n"
+    directory = tmp_path_factory.mktemp("vm")
+    guest = Guest(images, directory, script, *files, files=files, append="cgroup_no_v1=all")
+    try:
+        return guest.finish()
+    finally:
+        guest.close()

@@ -27,6 +27,7 @@ from image import (
     Archive,
     MissingError,
     append_plan,
+    compile_python,
     find_kernel,
     list_libraries,
     unpack,
@@ -130,8 +131,10 @@ def write_base(files: Mapping[str, Path], target: Path) -> None:
     for name, path in files.items():
         if name == "init":
             archive.file(name, path.read_bytes(), 0o755)
-        elif path.suffix == ".py":
+        elif path.suffix == ".py" and name.startswith(f"{SITE[1:]}/lowsuper/"):
             archive.python(path, name)
+        elif path.suffix == ".py":  # every boot would have to unpack the source too
+            archive.file(f"{name}c", compile_python(path, f"/{name}"))
         elif path.stat().st_size > LARGE:
             archive.binary(path, name)
         else:
@@ -251,7 +254,7 @@ class Guest(Qemu):
             disk: Root disk image, created if missing.
             early: If given, generate an early-boot plan and then overwrite these files.
             reads_console: If false, the console blocks after 64 kB of output.
-            memory: RAM in MB; the unpacked root uses about 90.
+            memory: RAM in MB; the unpacked root uses about 60.
             cpus: Number of CPUs.
             options: Additional QEMU arguments.
             pass_fds: Descriptors referenced by `options`.

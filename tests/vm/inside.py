@@ -137,7 +137,7 @@ def wait_until(condition, what: str, timeout: float = DEADLINE) -> None:
     deadline = time.monotonic() + timeout
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.02)  # tests/support/polling.py is not available in the guest
+        time.sleep(0.1)  # polling more often would take the only CPU from the master
 
 
 def is_alive(pid: int) -> bool:

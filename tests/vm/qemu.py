@@ -31,8 +31,15 @@ _UNUSED_INITCALLS = (
     *("ftrace_check_for_weak_functions", "bpf_tcp_ca_kfunc_init", "bpf_dummy_struct_ops_init"),
     "jent_mod_init",
 )
-MINIMAL = f"{QUICK} initcall_blacklist={','.join(_UNUSED_INITCALLS)}"
-"""Also skip the setup of tracing and of the jitter RNG, which takes a fifth of an emulated boot."""
+_NO_HARDENING = (
+    "norandmaps randomize_kstack_offset=0 init_on_alloc=0 hardened_usercopy=off rodata=off"
+    " apparmor=0 audit=0 noreplace-smp transparent_hugepage=never"
+)
+MINIMAL = f"{QUICK} {_NO_HARDENING} initcall_blacklist={','.join(_UNUSED_INITCALLS)}"
+"""Also skip tracing, the jitter RNG and hardening, which take half of an emulated run.
+
+In particular, QEMU translates a library again for each address at which it is mapped.
+"""
 
 
 class Qemu:
@@ -151,3 +158,21 @@ class Qemu:
         self._process.stdin.close()
         if self._process.stdout:
             self._process.stdout.close()
+
+
+class Console:
+    """Types on a guest's console, and waits for output that follows the previous match."""
+
+    def __init__(self, qemu: Qemu) -> None:
+        self._qemu, self._offset = qemu, 0
+
+    def expect(self, pattern: str, answer: str = "") -> str:
+        match = self._qemu.wait_text(rf"(?s)\A.{{{self._offset}}}.*?({pattern})", 600)
+        self._offset = match.end()
+        self._qemu.type(answer)
+        return match[1]
+
+    def log_in(self, password: str, command: str) -> str:
+        self.expect("login: ", "root\n")
+        self.expect("Password: ", f"{password}\n")
+        return self.expect("incorrect|# ", command)

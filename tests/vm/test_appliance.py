@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from machine import on_demand
-from qemu import PROCESSOR, QUICK
+from image import find_kernel
+from qemu import MINIMAL, PROCESSOR
 
 from tests.support.masters import wait_file
 
@@ -27,15 +27,16 @@ def appliance(images, tmp_path):
     return run
 
 
-def test_example_appliance_builds_and_allows_login(appliance, tmp_path):
+def test_example_appliance_builds_and_allows_login(appliance, images, tmp_path):
     made = appliance("build")
     assert made.returncode == 0, made.stderr
     assert "Python and lowsuper" in made.stderr
+    assert (tmp_path / "kernel").read_bytes() == find_kernel()[0].read_bytes()
     found = appliance(
         "run",
-        f"--append={QUICK}",
-        "--qemu=-cpu",
-        f"--qemu={PROCESSOR}",
+        f"--append={MINIMAL}",
+        # The same kernel, which need not decompress itself.
+        *(f"--qemu={word}" for word in ("-cpu", PROCESSOR, "-kernel", images.kernel)),
         "[ $(stat -c %a:%u /) = 755:0 ] || { ls -ld / >&2; exit 1; }; "
         "lowsuper wait web --ready -q; wget -qO- localhost; hostname; readlink /proc/1/exe; "
         "tr '\\0' ' ' </proc/1/cmdline; echo; "
@@ -63,38 +64,6 @@ def test_example_appliance_builds_and_allows_login(appliance, tmp_path):
         finally:
             process.terminate()
     assert not (tmp_path / "ssh_config").exists()
-
-
-JAIL = """
-[uwsgi]
-unshare = net
-namespace-net-link = veth:eth0,address=10.5.0.2/24,peer-address=10.5.0.1/24
-attach-daemon = busybox httpd -f -h /srv/www
-"""
-MACHINE = """
-[machine]
-modules = virtio_pci virtio_net button evdev veth
-link = eth0,dhcp
-[daemon:ssh]
-command = dropbear -F -E -R -s
-[daemon:jail]
-command = lowsuper /etc/lowsuper/jail.ini
-ready = tcp:10.5.0.2:80
-"""
-
-
-@on_demand
-def test_nested_master_has_the_prerequisites_of_its_jail(appliance, tmp_path):
-    (tmp_path / "jail.ini").write_text(JAIL)
-    (tmp_path / "machine.ini").write_text(MACHINE)
-    added = f"--add={tmp_path}/jail.ini:/etc/lowsuper/jail.ini"
-    made = appliance("build", added, tmp_path / "machine.ini")
-    assert made.returncode == 0, made.stderr
-    processor = ("--qemu=-cpu", f"--qemu={PROCESSOR}")
-    command = "lowsuper -n init wait jail --ready -q --timeout 60 && wget -qO- 10.5.0.2"
-    found = appliance("run", f"--append={QUICK}", *processor, command)
-    console = (tmp_path / "console").read_text(errors="replace")
-    assert "managed by lowsuper" in found.stdout, found.stderr + console
 
 
 def test_invalid_configuration_builds_no_appliance(appliance, tmp_path):

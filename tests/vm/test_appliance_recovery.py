@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from machine import on_demand
-from qemu import QUICK, Qemu
+from qemu import QUICK, Console, Qemu
 from test_boot_faults import CONFIG, FALLBACK, build, call, run
 
 PASSWORD = "correct horse"
@@ -54,24 +54,6 @@ AFTER_CRASH = (
     "lowsuper wait -q app && lowsuper status | grep crash && grep crash /data/log/master"
     ' && echo "restarted $(wc -l </run/once)"; echo "end $?"\n'
 )
-
-
-class Console:
-    """Types on a guest's console, and waits for output that follows the previous match."""
-
-    def __init__(self, qemu: Qemu) -> None:
-        self._qemu, self._offset = qemu, 0
-
-    def expect(self, pattern: str, answer: str = "") -> str:
-        match = self._qemu.wait_text(rf"(?s)\A.{{{self._offset}}}.*?({pattern})", 600)
-        self._offset = match.end()
-        self._qemu.type(answer)
-        return match[1]
-
-    def log_in(self, password: str, command: str) -> str:
-        self.expect("login: ", "root\n")
-        self.expect("Password: ", f"{password}\n")
-        return self.expect("incorrect|# ", command)
 
 
 @on_demand

@@ -30,6 +30,7 @@ link = eth0,dhcp
 fsck = sh -c 'echo checked >>/run/checks'
 mount = data:/data:tmpfs
 """
+EARLY = "[daemon:early]\ncommand = sleep 100000\nstart = early\n"
 FSTAB = """\
 /dev/nvme0n1 / ext4 rw,noatime 0 1
 none /data tmpfs size=1m 0 0
@@ -130,17 +131,19 @@ def make_next(directory):
     return {"/next/kernel": find_kernel()[0], "/next/initrd": directory / "next"}
 
 
-@on_demand
 def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
+    """The error was introduced after the early-boot plan had been generated."""
     files = {"/srv/good.ini": describe(MENDED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
-    text = MENDED.replace("hostname", "hostnme")
-    guest = boot("report_state.py", **describe(text + DAEMONS, files=files))
+    broken = describe(MENDED.replace("hostname", "hostnme") + DAEMONS)["files"][CONFIG]
+    planned = describe(MENDED + EARLY + DAEMONS, files=files, early={CONFIG: broken})
+    guest = boot("report_state.py", **planned)
     guest.wait_text("emergency shell")
+    assert f"init.plan ignored: {CONFIG} has changed" in guest.text
     assert "init.ini:3: error: hostnme" in guest.text
     guest.type("busybox cp /srv/good.ini /etc/lowsuper/init.ini; exit\n")
     # The network is also unavailable; the boot continues without it.
     found = guest.wait("alive")
-    assert (found["alive"], found["hostname"]) == (True, "mended")
+    assert (found["alive"], found["hostname"], found["sleeps"]) == (True, "mended", 2)
     found = guest.wait("checks")
     assert found["checks"] == "checked\n"
     assert found["mounts"].count("/data") == 1

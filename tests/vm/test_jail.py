@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 
-def test_jail_on_an_initramfs_has_its_own_root_and_changes_no_mount(run_guest):
-    found = run_guest("initramfs_jail.py")
-    assert found["root"] == "rootfs"
-    assert found["same"] is True
-    assert sorted(found["seen"])[:3] == ["bin", "dev", "proc"]
-    assert "srv" not in found["seen"]
-    assert found["host"] == "cell"
-    assert found["code"] == 0
-    assert set(found["points"]) <= {"/", "/proc", "/dev", "/dev/null", "/dev/pts"}
+def test_jail_on_an_initramfs_has_its_own_root_and_changes_no_mount(results):
+    assert results["root"] == "rootfs"
+    assert results["same_mounts"] is True
+    assert sorted(results["seen"])[:3] == ["bin", "dev", "proc"]
+    assert "srv" not in results["seen"]
+    assert results["host"] == "cell"
+    assert results["cell_code"] == 0
+    assert set(results["points"]) <= {"/", "/proc", "/dev", "/dev/null", "/dev/pts"}

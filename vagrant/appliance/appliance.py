@@ -7,6 +7,7 @@ busybox, dropbear, and the configured daemons with their shared libraries.
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 from pathlib import Path
 
@@ -119,4 +120,5 @@ def parse_port(text: str) -> tuple[str, str]:
 
 
 if __name__ == "__main__":
+    gc.disable()  # it would traverse the syntax trees of all modules, which have no cycles
     sys.exit(main())

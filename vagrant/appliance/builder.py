@@ -292,7 +292,8 @@ def write_initramfs(archive: Archive, directory: Path) -> int:
     archive.entries["."] = Entry(stat.S_IFDIR | 0o755)
     archive.write(plain := directory / "cpio")
     size = plain.stat().st_size
-    run_quietly("zstd", "--quiet", "-10", "--rm", plain, "-o", directory / "initrd")
+    os.environ.setdefault("ZSTD_CLEVEL", "10")
+    run_quietly("zstd", "--quiet", "--rm", plain, "-o", directory / "initrd")
     return size
 
 

@@ -109,8 +109,13 @@ def list_imports(tree: ast.AST, package: str, *, deep: bool) -> Iterator[tuple[s
                 yield resolve_name(name, package), [alias.name for alias in node.names]
             case ast.FunctionDef() | ast.AsyncFunctionDef() if not deep:
                 pass
-            case ast.If(test=test) if not _NEVER_TRUE.isdisjoint(_list_words(test)):
-                yield from list_imports(ast.Module(node.orelse, []), package, deep=deep)
+            case ast.If(test=test, body=body, orelse=orelse):
+                found = [*list_imports(ast.Module(body, []), package, deep=deep)]
+                if found and _NEVER_TRUE.isdisjoint(_list_words(test)):
+                    yield from found
+                yield from list_imports(ast.Module(orelse, []), package, deep=deep)
+            case ast.Assign() | ast.Expr() | ast.Return():  # most statements, for speed
+                pass
             case _:
                 yield from list_imports(node, package, deep=deep)
 

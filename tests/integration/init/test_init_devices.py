@@ -1,4 +1,4 @@
-"""Late, slow and damaged devices in `lowsuper boot`. See tests/vm/test_hotplug.py for disks."""
+"""Late, slow and damaged devices in `lowsuper boot`. test_appliance_running.py has real disks."""
 
 from __future__ import annotations
 

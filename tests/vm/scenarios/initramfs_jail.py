@@ -6,7 +6,7 @@ from pathlib import Path
 
 import inside
 
-ROOT = "/srv/jail"
+ROOT = "/srv/cell"
 SCRIPT = f"""\
 namespace = {ROOT}:cell
 namespace-keep-mount = /dev/null
@@ -35,9 +35,9 @@ during = read_mounts()
 code = master.stop()
 inside.report(
     root=next(line.split()[8] for line in before.splitlines() if line.split()[4] == "/"),
-    same=before == during == read_mounts(),
+    same_mounts=before == during == read_mounts(),
     seen=Path(f"{ROOT}/seen").read_text().split(),
     host=Path(f"{ROOT}/host").read_text().strip(),
     points=[line.split()[1] for line in Path(f"{ROOT}/mounts").read_text().splitlines()],
-    code=code,
+    cell_code=code,
 )

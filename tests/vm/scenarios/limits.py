@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import inside
@@ -18,6 +17,26 @@ ROOT = Path("/sys/fs/cgroup")
 HOG = "/usr/bin/python3 -IS /srv/hog.py"
 BOMB = "/usr/bin/python3 -IS /srv/bomb.py"
 OUT_OF = r"after .*: out of memory \(memory\.max 24M\)"
+HOG_SOURCE = """import os, sys
+if sys.argv[1:]:  # a FIFO: grow when somebody writes to it
+    if not os.path.exists(sys.argv[1]):
+        os.mkfifo(sys.argv[1])
+    open(sys.argv[1]).read()
+kept = []
+while True:
+    kept.append(bytearray(b"x" * (1 << 20)))
+"""
+BOMB_SOURCE = """import os, signal
+count = 0
+try:
+    while True:
+        if os.fork() == 0:
+            signal.pause()
+        count += 1
+except OSError as error:
+    print(f"bomb stopped at {count}: {error.strerror}", flush=True)
+signal.pause()
+"""
 
 
 def made(name, *controllers):
@@ -312,5 +331,8 @@ def jailed_hog():
     )
 
 
-for name in sys.argv[1:]:
-    globals()[name]()
+Path("/srv").mkdir(exist_ok=True)
+Path("/srv/hog.py").write_text(HOG_SOURCE)
+Path("/srv/bomb.py").write_text(BOMB_SOURCE)
+for part in (in_the_root, in_a_cgroup, jail, jailed_hog, refused, smart, option, dropped, systemd):
+    part()

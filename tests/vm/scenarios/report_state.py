@@ -11,7 +11,7 @@ import lowsuper
 
 inside.open_port()
 KEXEC_FILE_LOAD = 320
-NEXT_LINE = b"console=ttyS0 quiet panic=-1 no_timer_check\0"
+NEXT_LINE = Path("/proc/cmdline").read_bytes().strip() + b" rdinit=/init\0"
 
 
 def find_daemons():
