@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.log.test_logger import find_logger, read_all
-from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone
+from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.releases import RELEASES, find_place, find_source, install_release
 from tests.support.smart_daemons import SOLE
@@ -95,6 +95,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     logger = find_logger(tmp_path)
     assert logger
     stored = {file for file in (tmp_path / "state").rglob("*") if file.suffix != ".new"}
+    wait_text(journal := tmp_path / "plain.journal", " up$")
 
     old.kill()
     wait_gone(before["plain"])
@@ -113,7 +114,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     assert read_pids(masters, release.program) == after
     for name in SOLES:
         assert (tmp_path / f"{name}.journal").read_text().count(" up\n") == 1
-    assert re.fullmatch(r"\d+ up\n\d+ up\n", (tmp_path / "plain.journal").read_text())
+    assert re.fullmatch(r"\d+ up\n\d+ up\n", wait_text(journal, r" up\n(?s:.*) up\n").string)
 
     # After more output, no line since the first is missing.
     (ring,) = (tmp_path / "state").glob("log-*/ring.ring")

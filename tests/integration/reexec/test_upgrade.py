@@ -70,7 +70,7 @@ def install(wheels: Path) -> None:
         ["sh", ROOT / "vagrant" / "provision.sh", "install"],
         env=os.environ
         | {RUNTIME: f"{wheels.parent}/.no-masters"}
-        | {"LOWSUPER_WHEELS": str(wheels), "PYTHON": sys._base_executable, "PIP_NO_COMPILE": "1"},
+        | {"LOWSUPER_WHEELS": str(wheels), "PYTHON": sys._base_executable, "PIP_COMPILE": "0"},
         capture_output=True,
         text=True,
         check=False,
