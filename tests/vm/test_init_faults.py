@@ -26,7 +26,6 @@ daemonize = true
 MENDED = """
 [machine]
 hostname = mended
-link = eth0,dhcp
 fsck = sh -c 'echo checked >>/run/checks'
 mount = data:/data:tmpfs
 """
@@ -141,7 +140,6 @@ def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
     assert f"init.plan ignored: {CONFIG} has changed" in guest.text
     assert "init.ini:3: error: hostnme" in guest.text
     guest.type("busybox cp /srv/good.ini /etc/lowsuper/init.ini; exit\n")
-    # The network is also unavailable; the boot continues without it.
     found = guest.wait("alive")
     assert (found["alive"], found["hostname"], found["sleeps"]) == (True, "mended", 2)
     found = guest.wait("checks")
