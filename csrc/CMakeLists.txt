@@ -77,8 +77,9 @@ foreach(program lowsuper-helper lowsuper-init)
     target_compile_options(${program} PRIVATE -Os -ffunction-sections -fdata-sections
       -fno-asynchronous-unwind-tables)
     # noseparate-code: fewer segments mean fewer page faults at each start.
+    # sort-section: see LARGE_VARIABLE in helper.h.
     target_link_options(${program} PRIVATE -static -no-pie -s -Wl,--gc-sections
-      -Wl,--build-id=none -Wl,-z,noseparate-code)
+      -Wl,--build-id=none -Wl,-z,noseparate-code -Wl,--sort-section=name)
   endif()
 endforeach()
 

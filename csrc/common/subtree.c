@@ -69,7 +69,7 @@ static pid_t parent_of(pid_t pid)
 /* Call `action` for each directory entry whose name is a number. */
 static int for_each_number(const char *path, void (*action)(int number, int value), int value)
 {
-	static char buffer[32768] __attribute__((aligned(8)));
+	char buffer[4096] __attribute__((aligned(8)));
 	const int fd = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 	ssize_t size;
 

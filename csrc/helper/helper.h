@@ -9,6 +9,12 @@
 #include "common/pathpolicy.h"
 #include "protocol/plan.h"
 
+/*
+ * The linker sorts sections by name, so a static variable with this attribute follows all others.
+ * The small variables, including those of the C library, then occupy one page in each process.
+ */
+#define LARGE_VARIABLE __attribute__((section(".bss.zzz")))
+
 struct task {
 	struct lowsuper_head head;
 	const struct lowsuper_plan *plan;
@@ -106,6 +112,9 @@ void continue_on_input(int fd);
 
 /* process.c: map memory whose pages are allocated on first use. Returns NULL on failure. */
 char *map_buffer(size_t size);
+
+/* process.c: free the stack pages that earlier calls have used below the caller's frame. */
+void release_stack(void);
 
 /* pipes.c: return the limit for the total capacity of this process's pipes, in bytes. */
 int pipe_budget(void);

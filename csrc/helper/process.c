@@ -13,6 +13,9 @@
 #include "common/syscalls.h"
 #include "helper/helper.h"
 
+#define STACK_MARGIN 256	/* for the frames of release_stack() and madvise() */
+#define STACK_RELEASED 65536
+
 void close_fds_except(int *fds, int count)
 {
 	unsigned next = 0;
@@ -96,4 +99,13 @@ char *map_buffer(size_t size)
 		return NULL;
 	madvise(bytes, size, MADV_NOHUGEPAGE);
 	return bytes;
+}
+
+/* Not inlined, because the frame address must be below the variables of the caller. */
+__attribute__((noinline)) void release_stack(void)
+{
+	const uintptr_t end = (uintptr_t)__builtin_frame_address(0) - STACK_MARGIN;
+
+	madvise((void *)(end - end % (uintptr_t)getpagesize() - STACK_RELEASED), STACK_RELEASED,
+		MADV_DONTNEED);
 }

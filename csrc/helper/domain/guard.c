@@ -524,7 +524,7 @@ static void set_up(struct task *task, struct guard *guard)
 
 void guard_run(struct task *task)
 {
-	static struct guard guard;
+	static struct guard guard LARGE_VARIABLE;
 
 	if (task->plan->fds != 3 || task->plan->programs != 1)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 5);

@@ -38,8 +38,8 @@
 
 enum source { SOURCE_CONTROL = STREAMS_MAX, SOURCE_LISTEN, SOURCE_TIMER };
 
-static struct stream streams[STREAMS_MAX];
-static uint8_t ready[STREAMS_MAX];
+static struct stream streams[STREAMS_MAX] LARGE_VARIABLE;
+static uint8_t ready[STREAMS_MAX] LARGE_VARIABLE;
 
 /* Streams. */
 

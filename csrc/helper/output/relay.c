@@ -11,6 +11,7 @@
 #include <signal.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
@@ -150,22 +151,22 @@ static void read_request(struct relay *relay)
 }
 
 /* This waits for the master, because any line can be the one that reports readiness. */
-static void send_copy(struct relay *relay, const char *bytes, size_t size)
+static void send_copy(struct relay *relay, char *bytes, size_t size)
 {
-	char packet[LOWSUPER_RELAY_PACKET_MAX];
+	char type = LOWSUPER_RELAY_OUTPUT;
 
-	packet[0] = LOWSUPER_RELAY_OUTPUT;
 	while (size && relay->is_capturing) {
 		struct pollfd channel = { relay->channel, POLLIN | POLLOUT | POLLRDHUP, 0 };
-		const size_t part = size < sizeof packet ? size : sizeof packet - 1;
+		const size_t part = MIN(size, LOWSUPER_RELAY_PACKET_MAX - sizeof type);
+		struct iovec parts[] = { { &type, sizeof type }, { bytes, part } };
+		const struct msghdr packet = { .msg_iov = parts, .msg_iovlen = 2 };
 
-		memcpy(packet + 1, bytes, part);
 		poll(&channel, 1, -1);
 		if (channel.revents & ~(POLLIN | POLLOUT)) {
 			relay->is_capturing = 0;
 		} else if (channel.revents & POLLIN) {
 			read_request(relay);
-		} else if (send(relay->channel, packet, part + 1, MSG_NOSIGNAL) > 0) {
+		} else if (sendmsg(relay->channel, &packet, MSG_NOSIGNAL) > 0) {
 			bytes += part;
 			size -= part;
 		}
@@ -281,21 +282,27 @@ static void write_next(struct relay *relay, size_t size)
 
 /* Reading. */
 
-/* Make room for a line that is longer than BLOCK. Returns whether that was possible. */
-static int grow(struct relay *relay)
+static size_t mapping_size(const struct relay *relay, size_t capacity)
+{
+	return capacity + (relay->options & LOWSUPER_RELAY_STAMPS ? capacity + STAMP_MARGIN : 0);
+}
+
+/* Create or enlarge the backlog and the buffer for timestamps. Returns whether that was possible. */
+static int allocate(struct relay *relay, size_t capacity)
 {
 	struct backlog *backlog = &relay->backlog;
-	char *const bytes =
-		map_buffer(LINE_MAX_BYTES + (relay->stamped ? LINE_MAX_BYTES + STAMP_MARGIN : 0));
+	char *const bytes = map_buffer(mapping_size(relay, capacity));
 
 	if (!bytes)
 		return 0;
-	if (relay->stamped) {
-		munmap(relay->stamped, BLOCK + STAMP_MARGIN);
-		relay->stamped = bytes + LINE_MAX_BYTES;
+	if (backlog->bytes) {
+		memcpy(bytes, backlog->bytes, backlog->size);
+		munmap(backlog->bytes, mapping_size(relay, backlog->capacity));
 	}
-	backlog->bytes = memcpy(bytes, backlog->bytes, backlog->size);
-	backlog->capacity = LINE_MAX_BYTES;
+	backlog->bytes = bytes;
+	backlog->capacity = capacity;
+	if (relay->options & LOWSUPER_RELAY_STAMPS)
+		relay->stamped = bytes + capacity;
 	return 1;
 }
 
@@ -344,7 +351,7 @@ static int read_more(struct relay *relay)
 
 	if (relay->at_eof || backlog->size >= (relay->syslog.queue ? SYSLOG_LINE_MAX : LINE_MAX_BYTES))
 		return 0;
-	if (backlog->size == backlog->capacity && !grow(relay))
+	if (backlog->size == backlog->capacity && !allocate(relay, LINE_MAX_BYTES))
 		return 0;
 	if (relay->takes_requests)
 		read_request(relay);
@@ -374,10 +381,8 @@ static void copy_until_eof(struct relay *relay)
 static int serve(void *argument)
 {
 	struct relay *relay = argument;
-	char block[BLOCK] __attribute__((aligned(4096)));
 
-	madvise(block, sizeof block, MADV_DONTNEED); /* free the stack that the setup has used */
-	relay->backlog.bytes = block;
+	release_stack();
 	prctl(PR_SET_NAME, "lowsuper-relay", 0, 0, 0);
 	copy_until_eof(relay);
 	if (relay->syslog.queue)
@@ -385,6 +390,7 @@ static int serve(void *argument)
 	relay->log.lost = writer_take_lost(&relay->log);
 	report_loss(relay);
 	report(relay, LOWSUPER_RELAY_DONE, 0);
+	close(relay->channel); /* a restart waits for this, and an exit would first free the memory */
 	_exit(0);
 }
 
@@ -435,15 +441,8 @@ static _Noreturn void send_log(const struct task *task)
 	_exit(0);
 }
 
-static void set_up_options(struct task *task, struct relay *relay)
+static void set_up_syslog(struct task *task, struct relay *relay)
 {
-	if (relay->options & LOWSUPER_RELAY_STAMPS) {
-		relay->stamped = map_buffer(relay->backlog.capacity + STAMP_MARGIN);
-		if (!relay->stamped)
-			_exit(127);
-	}
-	if (!*task->programs[2])
-		return;
 	relay->syslog = (struct syslog){
 		.receiver = { task->programs[2], task->programs[3], task->exposed, .fd = -1,
 			      .lookup_fd = -1 },
@@ -462,8 +461,7 @@ void relay_run(struct task *task)
 	int destination = opens_log ? -1 : task->fds[1].fd;
 	int fds[] = { task->fds[0].fd, task->head.channel_fd, destination };
 	struct relay relay = { .source = fds[0], .channel = fds[1], .path = task->log,
-			       .log = { .fd = -1 }, .new_log = -1,
-			       .backlog = { .capacity = BLOCK }, .takes_requests = opens_log };
+			       .log = { .fd = -1 }, .new_log = -1, .takes_requests = opens_log };
 	struct lowsuper_refusal refusal;
 	char *stack = NULL;
 
@@ -474,10 +472,13 @@ void relay_run(struct task *task)
 	close_fds_except(fds, 3);
 	if (task->plan->programs == 4) {
 		relay.options = parse_decimal(task->programs[0]);
-		set_up_options(task, &relay);
+		if (*task->programs[2])
+			set_up_syslog(task, &relay);
 	}
 	if (relay.options & LOWSUPER_RELAY_OPENER)
 		send_log(task);
+	if (!allocate(&relay, BLOCK))
+		_exit(127);
 	if (relay.options & LOWSUPER_RELAY_SURVIVES && !(stack = map_buffer(STACK_SIZE)))
 		_exit(127);
 	relay.is_capturing = !opens_log || relay.options & LOWSUPER_RELAY_CAPTURES;

@@ -19,6 +19,7 @@
 #include "common/channel.h"
 #include "common/logfile.h"
 #include "common/syscalls.h"
+#include "helper/helper.h"
 #include "helper/output/logger.h"
 #include "helper/output/text.h"
 #include "protocol/constants.h"
@@ -32,7 +33,7 @@
 #define BATCH_BYTES (1 << 20)		/* per stream and iteration, for fairness */
 #define UNLIMITED UINT64_MAX
 
-static char buffer[READ_SIZE];
+static char buffer[READ_SIZE] LARGE_VARIABLE;
 
 int64_t stream_now(void)
 {

@@ -2,6 +2,7 @@
 #define _GNU_SOURCE
 #include <string.h>
 
+#include "helper/helper.h"
 #include "helper/output/tee.h"
 #include "helper/output/text.h"
 
@@ -39,7 +40,7 @@ static size_t stage_labelled(struct output *output, int slot, const char *bytes,
 /* Return the first `size` unsent bytes in one piece, even if they wrap around the ring. */
 const char *unsent_bytes(struct lowsuper_ring *ring, size_t size)
 {
-	static char joined[RING_SIZE];
+	static char joined[RING_SIZE] LARGE_VARIABLE;
 	const size_t pos = (size_t)(ring->sent % RING_SIZE), first = (size_t)RING_SIZE - pos;
 
 	if (size <= first)

@@ -9,10 +9,11 @@
 #include <termios.h>
 #include <unistd.h>
 
+#include "helper/helper.h"
 #include "helper/output/tee.h"
 #include "helper/output/text.h"
 
-struct tee self;
+struct tee self LARGE_VARIABLE;
 
 /*
  * O_NONBLOCK would affect every process that shares the open file description, so reopen a pipe or

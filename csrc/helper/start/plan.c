@@ -97,10 +97,12 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 
 void task_read(struct task *task, int fd)
 {
+	/* A plan that fits here, like that of a relay, needs no page of its own. */
+	static _Alignas(8) char small[2304];
 	struct lowsuper_head head;
 	struct stat status;
-	size_t size, done = 0, pointer_bytes;
-	char *bytes;
+	size_t size, done = 0, capacity;
+	char *bytes = small;
 
 	/* Use pread because the master's write left the shared file offset at the end. */
 	if (pread(fd, &head, sizeof head, 0) != (ssize_t)sizeof head || fstat(fd, &status))
@@ -108,9 +110,9 @@ void task_read(struct task *task, int fd)
 	*task = (struct task){ .head = head, .log_fd = -1, .reaper_fd = -1 };
 	size = (size_t)status.st_size - sizeof head;
 	/* Reserve pointers for at most `size` strings and for the terminators of 10 arrays. */
-	pointer_bytes = (size + 8 + 10) * sizeof(char *);
-	bytes = mmap(NULL, size + 8 + pointer_bytes, PROT_READ | PROT_WRITE,
-		     MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+	capacity = size + 8 + (size + 8 + 10) * sizeof(char *);
+	if (capacity > sizeof small)
+		bytes = mmap(NULL, capacity, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	if (bytes == MAP_FAILED)
 		task_fail(task, LOWSUPER_STEP_PLAN, errno, 2);
 	while (done < size) {
