@@ -171,7 +171,10 @@ def _join(strings: Sequence[bytes], name: str) -> bytes:
 
 PROGRAMS, ENVIRONMENT = 0, 1
 _joined: list[tuple[Sequence[bytes], bytes]] = [((), b""), ((), b"")]
-"""Cache of the last joined program list and environment; most daemons share them."""
+"""Cache of the last joined program list and environment; most daemons share them.
+
+The plan of a helper, which has no `argv`, must not displace them.
+"""
 
 
 def _join_shared(kind: int, strings: Sequence[bytes], name: str) -> bytes:
@@ -219,9 +222,9 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
     name = plan.name
     texts = (
         _join(strings, name),
-        _join_shared(PROGRAMS, programs, name),
+        _join_shared(PROGRAMS, programs, name) if argv else _join(programs, name),
         _join(argv, name),
-        _join_shared(ENVIRONMENT, envp, name),
+        _join_shared(ENVIRONMENT, envp, name) if argv else _join(envp, name),
         _join(paths, name) + plan.exposed,
     )
     caps = plan.caps or 0
