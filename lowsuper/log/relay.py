@@ -123,11 +123,18 @@ class OutputRelay:
         programs = tuple(map(os.fsencode, arguments))
         zone = os.environb.get(b"TZ")  # for the timestamps of syslog
         envp = () if zone is None else (b"TZ=" + zone,)
-        plan = SpawnPlan(name="relay", role=EXEC, programs=programs, argv=(), envp=envp, fds=fds)
-        if self.file is not None:
-            plan = plan.replace(fds=fds[:1], log=os.fsencode(self.file[0]), uid=self.file[1])
-        path = self.file[0] if self.file is not None else "".join(arguments[2:3])  # or a socket
-        plan = plan.replace(exposed=pathpolicy.find_exposed(path))
+        path, uid = self.file or ("".join(arguments[2:3]), None)  # a log or a socket
+        plan = SpawnPlan(
+            name="relay",
+            role=EXEC,
+            programs=programs,
+            argv=(),
+            envp=envp,
+            fds=fds[:1] if self.file else fds,
+            uid=uid,
+            log=os.fsencode(path) if self.file else None,
+            exposed=pathpolicy.find_exposed(path),
+        )
         child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)
         os.close(child.error_fd)
         os.close(child.pidfd)  # end of file on the channel reports the exit
