@@ -230,12 +230,14 @@ def open_log(path: str, use: PathUse = "master-log") -> int:
 
 def make_log_directory(path: str) -> None:
     """Create the missing directories of a log file with mode 0755, or raise KernelError."""
+    if os.path.isdir(directory := os.path.dirname(path)):
+        return
     umask = os.umask(0o022)
     try:
         with pathpolicy.ResolvedPath(path, "inspect", parents=True):
             pass
     except OSError as error:
-        if not os.path.isdir(directory := os.path.dirname(path)):  # else the open reports it
+        if not os.path.isdir(directory):  # else the open reports it
             raise pathpolicy.wrap("mkdir", directory, error) from None
     finally:
         os.umask(umask)
