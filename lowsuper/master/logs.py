@@ -118,14 +118,17 @@ class LogManager:
         """Return the descriptors that need a relay, to be processed or to be reopened."""
         if plan.has_tty:
             return []
-        targets = self._select_master_file(plan)
-        is_restricted = plan.uid or os.geteuid() or self._is_jailed or spec.root is not None
+        targets = []
         if has_processed_output(spec):
-            targets += self.get_relays().select_processed(spec)
-        elif not (is_restricted or (spec.log and spec.log.piped)):
-            return targets
-        elif not (spec.log or spec.log_stderr or any(each.fd in (1, 2) for each in plan.fds)):
+            targets = [*self.get_relays().select_processed(spec)]
+        elif not (spec.log or spec.log_stderr or [x for x in plan.fds if x.fd in (1, 2)]):
             return []  # the pipes of the tee
+        if targets == [1, 2]:
+            return targets
+        targets += self._select_master_file(plan)
+        is_restricted = plan.uid or os.geteuid() or self._is_jailed or spec.root is not None
+        if not (is_restricted or has_processed_output(spec) or (spec.log and spec.log.piped)):
+            return targets
         from lowsuper.log.reopen import select_streams
 
         return [*{*targets, *select_streams(spec, plan, is_jailed=self._is_jailed)}]
