@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import platform
 import re
 import shutil
+from pathlib import Path
 
 import pytest
 
 from lowsuper.linux.native import lib
-from tests.support.masters import has_cgroups, need, status_of
+from lowsuper.process.spawn import HELPER
+from tests.support.masters import children_of, has_cgroups, name_of, need, status_of
 
 FEW, MANY = 60, 160  # the first daemons fit into the heap that the imports have left free
 PER_ITERATION = re.compile(
@@ -20,6 +23,12 @@ CALLS_TO_START = 45  # 14 of them for a pipe of its own
 CALLS_TO_STOP = 18.9  # one checks for unwritten output; four pass the cgroup to the guard
 BYTES = 5_800  # about 5,500
 
+PLAIN = "attach-daemon2 = cmd=sleep 1000,name=d{0}\n"
+LOGGED = "[daemon:d{0}]\ncommand = sleep 1000\nlog = {{T}}/{0}.log\n"
+EDITION_2 = "[lowsuper]\nedition = 2\nstate-dir = {T}/state\n"
+LOGGED_CALLS_TO_START = 70.8  # about 67.5
+RELAY_BYTES = 15_900  # one page of data, and two or three of stack
+
 
 @pytest.fixture
 def measure(masters, tmp_path):
@@ -27,18 +36,22 @@ def measure(masters, tmp_path):
     need(bool(shutil.which("strace")), "strace")
     need(has_cgroups(), "cgroup v2")
 
-    def run(count):
+    def run(count, daemon=PLAIN, options=""):
         path = tmp_path / f"{count}.calls"
-        daemons = "".join(f"attach-daemon2 = cmd=sleep 1000,name=d{i}\n" for i in range(count))
+        daemons = options + "".join(map(daemon.format, range(count)))
         # -D: the master itself is our child.
         master = masters.start(daemons, prefix=("strace", "-D", "-qq", "-s", "0", "-o", str(path)))
-        memory = int(status_of(master.pid)["RssAnon"].split()[0]) * 1024
+        memory = memory_of(master.pid)
         assert master.stop() == 0
         master.wait_end_of_output()
         start, signal, stop = path.read_text().partition("pidfd_send_signal(")
         return count_calls(start), count_calls(signal + stop), memory
 
     return run
+
+
+def memory_of(pid: int) -> int:
+    return int(status_of(pid)["RssAnon"].split()[0]) * 1024
 
 
 def count_calls(trace: str) -> int:
@@ -56,6 +69,23 @@ def test_per_daemon_cost_is_within_budget(measure):
         stop,
         memory,
     )
+
+
+@pytest.mark.timing
+def test_start_of_a_daemon_with_a_log_is_within_budget(measure):
+    measure(1)
+    few, many = measure(FEW, LOGGED, EDITION_2), measure(MANY, LOGGED, EDITION_2)
+    assert 0 < (many[0] - few[0]) / (MANY - FEW) <= LOGGED_CALLS_TO_START
+
+
+def test_memory_of_an_idle_relay_is_within_budget(masters):
+    need(platform.machine() == "x86_64", "x86-64")
+    need(b"GLIBC" not in Path(HELPER).read_bytes(), "a helper that is linked with musl")
+    master = masters.start(EDITION_2 + "".join(map(LOGGED.format, range(MANY))))
+    master.wait_idle()
+    relays = [pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-relay"]
+    assert len(relays) == MANY
+    assert sum(map(memory_of, relays)) / MANY <= RELAY_BYTES
 
 
 @pytest.mark.parametrize("keys", ["", "log_maxsize = 1M"], ids=["plain", "rotated"])
