@@ -9,6 +9,7 @@ The modules in `DEFERRED` are executed only when they are first used.
 
 from __future__ import annotations
 
+import _frozen_importlib
 import sys
 from _frozen_importlib import BuiltinImporter, FrozenImporter, ModuleSpec
 from _frozen_importlib_external import MAGIC_NUMBER, SourceFileLoader, cache_from_source
@@ -33,6 +34,7 @@ READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
 _IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.base.errors")
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
+_default_find_and_load = _frozen_importlib._find_and_load  # type: ignore[attr-defined]
 
 DEFERRED = {
     "lowsuper.cgroup": ("leaf", "paths", "tree"),
@@ -213,6 +215,34 @@ def install() -> None:
         for name in _IMPORTED_EVERYWHERE:  # other loaders create these
             __import__(name)
             sys.modules[name].__class__ = _OwnModule
+
+
+def use_archive(find: Callable[[str], BytecodeLoader | None]) -> None:
+    """Import the modules that `find` returns, bypassing importlib for those of lowsuper.
+
+    The interpreter calls importlib's `_find_and_load` for each new module. Its locks and generic
+    steps would add a tenth to a master's startup.
+    """
+    FINDER.find_archived = find
+    _frozen_importlib._find_and_load = _find_and_load  # type: ignore[attr-defined]
+
+
+def _find_and_load(name: str, import_parent: object) -> object:
+    parent, _, member = name.rpartition(".")
+    is_simple = name.startswith(PREFIX) and parent in sys.modules and name not in sys.modules
+    loader = FINDER.find_archived(name) if is_simple and "threading" not in sys.modules else None
+    if loader is None:
+        return _default_find_and_load(name, import_parent)
+    spec = _build_spec(name, loader, loader.path)
+    module = sys.modules[name] = loader.create_module(spec)
+    module.__spec__ = spec
+    try:
+        loader.exec_module(module)
+    except BaseException:
+        del sys.modules[name]
+        raise
+    setattr(sys.modules[parent], member, module)
+    return module
 
 
 def load_deferred(*packages: str) -> None:

@@ -78,7 +78,7 @@ class Archive:
         finally:
             os.close(fd)
         self._tag, self._entries, self.uncompiled = tag, entries, uncompiled
-        importer.FINDER.find_archived = self._find
+        importer.use_archive(self._find)
         return True
 
     def _find(self, name: str) -> BytecodeLoader | None:

@@ -253,6 +253,22 @@ def test_archive_is_replaced_only_after_a_change(source):
     assert b"edited since" in archive.read_bytes()
 
 
+def test_archived_module_is_registered_only_after_it_has_been_executed(source):
+    source.write_text("import sys; sys.attempts -= 1; assert not sys.attempts")
+    compileall.compile_file(source, quiet=1, force=True)
+    write_archive(source)
+    script = f"""{OPEN}import lowsuper
+sys.attempts = 2
+for _ in range(3):
+    try:
+        import lowsuper.late
+        print(lowsuper.late.__spec__.name)
+    except AssertionError:
+        print("lowsuper.late" in sys.modules, hasattr(lowsuper, "late"))
+"""
+    assert run(script, source.parents[1]) == "False False\nlowsuper.late\nlowsuper.late\n"
+
+
 def test_archive_does_not_hide_a_new_module(source):
     os.utime(source.parent, (1, 1))
     write_archive(source)
