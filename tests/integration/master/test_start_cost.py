@@ -33,9 +33,9 @@ DEFERRED_MODULES = {f"{package}.{name}" for package, names in DEFERRED.items() f
 # Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
 # built; these leave about 5% of headroom with Debian 12's Python.
 MAX_STATUS_RATIO = 1.57
-MAX_START_RATIO = 4.5
-MAX_JAIL_RATIO = 5.48
-MAX_CHECK_RATIO = 3.93
+MAX_START_RATIO = 4.26
+MAX_JAIL_RATIO = 4.92
+MAX_CHECK_RATIO = 3.74
 
 
 def count(tmp_path, *command, **env):
