@@ -11,7 +11,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
-from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
+from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, is_recycled
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
@@ -267,7 +267,7 @@ class Supervisor:
         can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
         is_on_trial = can_hang and has_reversible_trial(self.spec, self.master, spec.name)
         if is_on_trial and plan.has_auto_revert(spec, self.spec):
-            return spec.replace(start_timeout=DEFAULT_START_TIMEOUT)
+            return spec.replace(start_timeout=commands.DEFAULT_START_TIMEOUT)
         return spec
 
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
