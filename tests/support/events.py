@@ -14,6 +14,7 @@ import itertools
 import os
 import re
 import signal
+from typing import NamedTuple
 
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.report import log_events
@@ -87,12 +88,28 @@ class Event:
 
     def search(self, text: str) -> re.Match[str] | None:
         """Find the event in a line or a log. Its other fields are named groups, such as `pid`."""
-        return next(filter(None, (form.search(text) for form in self._forms)), None)
+        for phrases, pattern in self._forms:
+            # An event can have hundreds of forms, and compiling them all would be slow.
+            if all(map(text.__contains__, phrases)) and (match := _compile(pattern).search(text)):
+                return match
+        return None
+
+
+class _Form(NamedTuple):
+    """One form of an event's message."""
+
+    phrases: list[str]  # every line that matches contains these
+    pattern: str
 
 
 @functools.cache
-def _list_forms(event: str, /, **fields: object) -> list[re.Pattern[str]]:
-    """Return a pattern for each form of an event's message, the most specific first."""
+def _compile(pattern: str) -> re.Pattern[str]:
+    return re.compile(pattern, re.MULTILINE)
+
+
+@functools.cache
+def _list_forms(event: str, /, **fields: object) -> list[_Form]:
+    """Return each form of an event's message, the most specific first."""
     kind = getattr(log_events, event)
     unknown = fields.keys() - {*kind.__match_args__}
     assert not unknown, f"{event} has no field {unknown}"
@@ -115,11 +132,9 @@ def _list_forms(event: str, /, **fields: object) -> list[re.Pattern[str]]:
         record = kind(*values)
         message = format_log_event(record)
         if all(_shows(record, name, samples[name]) for name in fields):
-            forms[message] = rf"{PREFIX}{_generalize(message, wildcards)}\r*$"
+            forms[message] = _generalize(message, wildcards)
     assert forms, f"no message of {event} shows all of {fields}"
-    return [
-        re.compile(forms[message], re.MULTILINE) for message in sorted(forms, key=len, reverse=True)
-    ]
+    return [forms[message] for message in sorted(forms, key=len, reverse=True)]
 
 
 def _list_samples(name: str, annotation: str, marker: int) -> tuple[list, dict[str, str]]:
@@ -162,24 +177,25 @@ def _shows(record, name: str, samples: list) -> bool:
     return any(format_log_event(record.replace(**{name: value})) != message for value in samples)
 
 
-def _generalize(message: str, wildcards: dict[str, tuple[str, str]]) -> str:
-    """Return a pattern for a message, with a named group in place of each marker."""
+def _generalize(message: str, wildcards: dict[str, tuple[str, str]]) -> _Form:
+    """Return the form of a message, with a named group in place of each marker."""
     # Any other number as large as a marker is a count that was computed from one.
     markers = "|".join([*map(_whole_word, wildcards), r"-?\d{12,}"])
-    pattern, seen = "", set()
+    phrases, pattern, seen = [], PREFIX, set()
     for number, part in enumerate(re.split(rf"({markers})", message)):
         if number % 2 == 0:
             literal = re.escape(part)
             # The noun after a count can be singular.
             is_counted = pattern.endswith(r"\d+)")
             pattern += re.sub(r"^(\\ \w+s)\b", r"\1?", literal) if is_counted else literal
+            phrases.append(re.sub(r"^ \w+s\b", "", part) if is_counted else part)
         elif part in wildcards:
             name, wildcard = wildcards[part]
             pattern += f"(?:{wildcard})" if name in seen else f"(?P<{name}>{wildcard})"
             seen.add(name)
         else:
             pattern += r"(?:\d+)"
-    return pattern
+    return _Form(sorted(phrases, key=len, reverse=True), rf"{pattern}\r*$")
 
 
 def _whole_word(marker: str) -> str:
