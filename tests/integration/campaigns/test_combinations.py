@@ -126,5 +126,7 @@ def test_slow_stop_during_startup_does_not_delay_an_on_demand_start(tmp_path, ne
 @needs_root
 def test_slice_of_the_campaign(tmp_path, previous):
     campaign = runner.Campaign(tmp_path, runner.PROGRAM, previous)
-    campaign.run(plan.scenarios(0), seconds=times(120), jobs=4)
+    scenarios = list(islice(plan.scenarios(0), max(6, times(24))))
+    assert any("upgrade" in each["operations"] for each in scenarios)
+    campaign.run(scenarios, math.inf, jobs=6)
     assert not campaign.violations, "replay with life.py --only combinations --seed N"

@@ -200,7 +200,10 @@ def keys_of(features: set[str]) -> dict[str, str]:
 
 
 def can_work(features: set[str]) -> bool:
-    return not any(all(features & group for group in triple) for triple in _UNWORKABLE)
+    for first, second, third in _UNWORKABLE:
+        if features & first and features & second and features & third:
+            return False
+    return True
 
 
 def writes_pidfile(features: set[str]) -> bool:

@@ -91,6 +91,7 @@ class _Planner:
     def __init__(self, block: int):
         self.random = random.Random(block)
         self.counts: Counter[tuple[str, ...]] = Counter()
+        self.partners: dict[str, set[str]] = {name: set() for name in FEATURES}
 
     def rarest(self, choices, *context: str) -> list[str]:
         """Sort choices by how often they have occurred in a context."""
@@ -139,27 +140,22 @@ class _Planner:
             names.sort(key=lambda name: self.counts["during", operation, name] > 0)
         first = next(ways for name in names if (ways := minimal_features(state, {name})))
         features = self.random.choice(first)
-
-        def novelty(name: str) -> float:
-            pairs = sum(not self.counts["with", name, other] for other in features)
-            contexts = (("in", state), ("during", operation), (operation, state))
-            return (
-                pairs
-                + sum(not self.counts[*each, name] for each in contexts)
-                + self.random.random()
-            )
+        contexts = (("in", state), ("during", operation), (operation, state))
+        novelty = {
+            name: sum(not self.counts[*each, name] for each in contexts) for name in available
+        }
 
         while len(features) < MAX_FEATURES:
             compatible = available.intersection(*(_COMPATIBLE[name] for name in features))
-            choices = [
-                name for name in sorted(compatible) if STATES[state].allows({*features, name})
-            ]
-            features.add(max(choices, key=novelty))
+            scores = {
+                name: len(features - self.partners[name]) + novelty[name] + self.random.random()
+                for name in sorted(compatible)
+                if STATES[state].allows({*features, name})
+            }
+            features.add(max(scores, key=scores.get))
         for name in features:
-            self.counts.update(
-                [("in", state, name), ("during", operation, name), (operation, state, name)]
-            )
-            self.counts.update(("with", name, other) for other in features)
+            self.counts.update((*each, name) for each in contexts)
+            self.partners[name] |= features
         is_cold = state in COLD_STATES and self.random.random() < 0.3
         return Daemon(features=sorted(features), state=state, is_cold=is_cold)
 
