@@ -47,6 +47,12 @@ printf '%s\n' 'HostKey /run/guest/key' 'AuthorizedKeysFile /run/guest/key.pub' '
 echo ready
 read -r line || :
 """
+# The agent polls /proc/net/tcp. With the host's hash table, each read takes milliseconds.
+SMALL_TCP_TABLE = """\
+setting=/proc/sys/net/ipv4/tcp_child_ehash_entries  # since Linux 6.1
+[ ! -w $setting ] || echo 1024 >$setting
+exec "$@"
+"""
 SSH_CONFIG = """\
 Host default
   User {user}
@@ -103,7 +109,8 @@ def open_guest(directory: Path) -> Iterator[Guest]:
     check_requirements()
     keygen = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / "key"]
     subprocess.run(keygen, check=True)
-    unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+    unshare = ["unshare", "--net", "sh", "-c", SMALL_TCP_TABLE, "sh"]
+    unshare += ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
     with subprocess.Popen(
         # Unlike dash, bash reaps orphans while it waits for input.
         [*unshare, "bash", "-ec", SETUP, "bash", ROOT, sys.prefix],

@@ -225,7 +225,7 @@ def test_absolute_links_and_read_only_directory_without_sudo(project):
             services.restart("web")
             assert fetch(services.address) == b"new"
         """
-    project.run(tests)
+    project.run(tests, "test_it.py")  # pytest would otherwise search all of /usr/bin
 
 
 def test_function_scope_without_sudo(project):
