@@ -12,6 +12,7 @@ import shutil
 
 import pytest
 
+from tests.support.effort import sample
 from tests.support.image_host import IMAGE, Host
 from tests.support.jails import make_root
 from tests.support.masters import needs_root
@@ -145,13 +146,19 @@ def start(host, text, is_settled):
     host.output("cp app.ini /run; lowsuper /run/app.ini >>log 2>&1 & master=$!")
     host.wait("test -S /run/lowsuper/app.sock")
     daemons = {}
-    for _ in attempts(lambda: f"not settled: {[x for x in daemons.values() if not is_settled(x)]}"):
+
+    def describe_failure():
+        return f"not settled: {[x for x in daemons.values() if not is_settled(x)]}"
+
+    for _ in attempts(describe_failure, interval=0.2):  # each attempt starts a client
         if (daemons := read_status(host)) and all(map(is_settled, daemons.values())):
             break
     return daemons
 
 
-@pytest.mark.parametrize("context", CONTEXTS)
+@pytest.mark.parametrize(
+    "context", sample(CONTEXTS, "uid", "uid option", "private_tmp", "root", "image", "jail")
+)
 def test_check_start_and_apply_agree(host, context):
     mistakes = list_mistakes(context)
     if context == "image":

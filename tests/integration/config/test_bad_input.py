@@ -11,6 +11,7 @@ import signal
 import pytest
 
 from tests.integration.process.test_daemons_misbehaving import unprivileged
+from tests.support.effort import sample
 from tests.support.events import RELOAD_REFUSED
 from tests.support.masters import IS_ROOT, Masters, is_alive, need
 
@@ -124,14 +125,24 @@ BAD = {
     ),
 }
 
-each_row = pytest.mark.parametrize("row", BAD)
+STAGES = (  # one error from each stage of loading a configuration
+    "NUL byte",
+    "missing file",
+    "unterminated for",
+    "unknown key of a daemon",
+    "unknown user",
+    "unknown user of the master",
+    "two with one pidfile",
+    "missing chdir of the master",
+)
+each_stage = pytest.mark.parametrize("row", sample(BAD, *STAGES))
 
 
 def is_one_line(master, pattern):
     return sum(bool(re.search(pattern, line)) for line in master.lines) == 1
 
 
-@each_row
+@pytest.mark.parametrize("row", BAD)
 def test_bad_input_at_the_start_exits_with_78_and_one_line(masters: Masters, row):
     text, pattern = BAD[row]
     master = masters.begin("[uwsgi]\n" + FINE + text)
@@ -140,7 +151,7 @@ def test_bad_input_at_the_start_exits_with_78_and_one_line(masters: Masters, row
     master.expect_silence("Traceback|started")
 
 
-@each_row
+@each_stage
 def test_bad_input_at_a_reload_leaves_the_daemons_alone(masters, row):
     text, pattern = BAD[row]
     master = masters.start("[uwsgi]\n" + FINE)
@@ -154,7 +165,7 @@ def test_bad_input_at_a_reload_leaves_the_daemons_alone(masters, row):
     assert master.stop() == 0
 
 
-@each_row
+@each_stage
 def test_check_finds_bad_input(masters, row):
     text, pattern = BAD[row]
     masters.write("[uwsgi]\n" + FINE + text)

@@ -357,8 +357,8 @@ def test_permissions_are_checked_per_request(site):
 
 @pytest.mark.timing
 def test_loop_iterations_stay_short_with_many_clients_and_daemons():
-    best = min(max(measure(1000, 100).work) for _ in range(3))
-    assert best < 0.02, "see figure_control.py for the figure; this bound is for busy machines"
+    """See figure_control.py for the figure; this bound is for busy machines."""
+    assert any(max(measure(1000, 100).work) < 0.02 for _ in range(3))
 
 
 def test_one_of_many_clients_gets_a_prompt_response(site):
