@@ -30,6 +30,12 @@ from tests.support.polling import DEADLINE, attempts
 ROOT = Path(__file__).resolve().parents[2]
 SUPPORT = ROOT / "tests" / "support"
 DAEMONS = ROOT / "tests" / "daemons"
+PROGRAM = (sys.executable, "--", str(Path(sys.executable).with_name("lowsuper")))
+"""The installed command, which starts and exits faster than `python -m lowsuper`.
+
+A test can replace its three words in a shell prefix, with `shift 3`.
+"""
+
 MARK = "TEST_MASTER_MARK"
 RUNTIME = "LOWSUPER_RUNTIME_DIR"
 NOBODY = 65534
@@ -59,7 +65,7 @@ def _search(patterns: Sequence[Pattern], line: str) -> re.Match[str] | None:
 class Master:
     """A `lowsuper` process and its captured output."""
 
-    program: tuple[str, ...] = (sys.executable, "-m", "lowsuper")
+    program: tuple[str, ...] = PROGRAM
 
     def __init__(
         self,
@@ -490,7 +496,7 @@ def read_environ(pid: str) -> bytes:
     """Return a process's environment, or b"" if it has exited or is inaccessible."""
     for _ in range(20):
         try:
-            if environ := Path(f"/proc/{pid}/environ").read_bytes():
+            if environ := _read_bytes(f"/proc/{pid}/environ"):
                 return environ
             os.readlink(f"/proc/{pid}/exe")  # fails for kernel threads and zombies
             stat = Path(f"/proc/{pid}/stat").read_text()
@@ -502,6 +508,18 @@ def read_environ(pid: str) -> bytes:
         # The environment is briefly empty during execve(2).
         time.sleep(0.001)
     return b""
+
+
+def _read_bytes(path: str) -> bytes:
+    """Read a file at a fraction of the cost of `Path.read_bytes`: each test scans all of /proc."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        data = b""
+        while more := os.read(fd, 65536):
+            data += more
+        return data
+    finally:
+        os.close(fd)
 
 
 def children_of(pid: int) -> list[int]:

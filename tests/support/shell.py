@@ -10,12 +10,12 @@ import re
 import select
 import struct
 import subprocess
-import sys
 import termios
 import time
 from pathlib import Path
 
-PROGRAM = [sys.executable, "-m", "lowsuper"]
+from tests.support.masters import PROGRAM
+
 DEADLINE = 20.0
 
 

@@ -15,9 +15,9 @@ from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import BindMount, ConfigOrigin
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, has_cgroups, need, needs_root, own_cgroup
+from tests.support.masters import DEADLINE, PROGRAM, has_cgroups, need, needs_root, own_cgroup
 
-DOCTOR = (sys.executable, "-m", "lowsuper", "doctor")
+DOCTOR = (*PROGRAM, "doctor")
 
 FILTER = """
 import ctypes, os, struct, sys

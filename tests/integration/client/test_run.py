@@ -19,6 +19,7 @@ from tests.support.jails import make_root
 from tests.support.masters import (
     DEADLINE,
     MARK,
+    PROGRAM,
     RUNTIME,
     children_of,
     find_marked,
@@ -35,7 +36,7 @@ from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
 from tests.support.tracing import suspended
 
-RUN = (sys.executable, "-m", "lowsuper", "run")
+RUN = (*PROGRAM, "run")
 ONE = "attach-daemon = sleep 1000\n"
 READY = """
 [daemon:web]

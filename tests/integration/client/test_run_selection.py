@@ -11,9 +11,9 @@ import pytest
 
 import lowsuper
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, RUNTIME, needs_root
+from tests.support.masters import DEADLINE, PROGRAM, RUNTIME, needs_root
 
-LOWSUPER = shlex.join([sys.executable, "-m", "lowsuper"])
+LOWSUPER = shlex.join(PROGRAM)
 DB = "[daemon:db]\ncommand = sleep 1000\n"
 STOP_AND_REPORT = '$L stop -q db; $L is-active db -n "$CASE"'
 

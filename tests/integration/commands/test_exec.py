@@ -15,6 +15,7 @@ from tests.support.descriptors import wait_fds
 from tests.support.jails import make_root
 from tests.support.masters import (
     DEADLINE,
+    PROGRAM,
     RUNTIME,
     need,
     needs_root,
@@ -25,7 +26,6 @@ from tests.support.masters import (
 from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
 
-LOWSUPER = (sys.executable, "-m", "lowsuper")
 DAEMON = "[uwsgi]\n[daemon:web]\ncommand = sleep 1000\n"
 NAMESPACES = ("pid", "mnt", "net", "ipc", "uts", "cgroup")
 PRIVILEGES = ("Uid", "Gid", "Groups", "CapPrm", "CapBnd", "CapAmb", "NoNewPrivs", "Seccomp")
@@ -37,7 +37,7 @@ def environment(masters):
 
 def lowsuper(masters, *words, text=""):
     return subprocess.run(
-        [*LOWSUPER, *words],
+        [*PROGRAM, *words],
         input=text,
         capture_output=True,
         text=True,
@@ -56,7 +56,7 @@ def shell(masters, script, name="web"):
 def begin(masters, script):
     """Start a command and wait for its first line."""
     process = subprocess.Popen(
-        [*LOWSUPER, "exec", "web", "--", "sh", "-c", script],
+        [*PROGRAM, "exec", "web", "--", "sh", "-c", script],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -110,7 +110,7 @@ def test_exit_status_of_failures(masters):
 )
 def test_stream_that_cannot_be_relayed(masters, script, redirection, code):
     masters.start(DAEMON)
-    command = shlex.join([*LOWSUPER, "exec", "web", "--", "sh", "-c", script])
+    command = shlex.join([*PROGRAM, "exec", "web", "--", "sh", "-c", script])
     result = subprocess.run(
         ["bash", "-o", "pipefail", "-c", f"exec 3</proc/self/mem; {command} {redirection}; exit"],
         stdin=subprocess.DEVNULL,
@@ -158,7 +158,7 @@ def test_command_gets_a_terminal_of_its_own(masters, tmp_path, layout):
         keys = f"[uwsgi]\nnamespace = {root}\n"
     masters.start(DAEMON + keys)
     script = "busybox stat -Lc dev=%d:%i /proc/self/fd/0"
-    command = shlex.join(("env", f"{RUNTIME}={masters.directory}/.run", *LOWSUPER, "exec", "web"))
+    command = shlex.join(("env", f"{RUNTIME}={masters.directory}/.run", *PROGRAM, "exec", "web"))
     with closing(Terminal()) as terminal:
         size = "unset LINES COLUMNS; busybox stty size"
         terminal.type(f"{script}; {command} -- sh -c '{script}; {size}; exec cat'\n")
@@ -193,7 +193,7 @@ def test_command_stays_in_the_container_of_a_chrooted_master(masters, tmp_path):
     (tmp_path / "outer").mkdir()
     path = masters.write(DAEMON + container(tmp_path))
     script = 'mount --rbind / outer && exec chroot outer "$@"'
-    command = ("unshare", "-m", "sh", "-c", script, "sh", *LOWSUPER, str(path))
+    command = ("unshare", "-m", "sh", "-c", script, "sh", *PROGRAM, str(path))
     with subprocess.Popen(command, cwd=tmp_path, env=environment(masters)) as master:
         try:
             wait_until(lambda: lowsuper(masters, "is-active", "web").returncode == 0)
