@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 
 import pytest
+from once import make_once
 
+from lowsuper.image.cache import ImageCache
 from tests.support.guides import Shell, Step
 from tests.support.images import build_image, require
 
@@ -21,9 +24,10 @@ in_both_layouts = pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUT
 
 
 class Host(Shell):
-    def __init__(self, directory: Path):
+    def __init__(self, directory: Path, shared: Path | None = None):
+        """Create the namespaces. `preload` needs the directory `shared`; see `find_shared`."""
         super().__init__(directory, {"LOWSUPER_IMAGE_DIR": CACHE, "SECRET": "host"})
-        self.directory = directory
+        self.directory, self._shared = directory, shared
 
     def __enter__(self) -> Host:
         super().__enter__()
@@ -47,6 +51,26 @@ class Host(Shell):
 
     def build_service(self, version: str) -> None:
         self.build(files={"/version": f"{version}\n"}, Cmd=["sh", "-c", SERVICE])
+
+    def preload(self) -> None:
+        """Fill the empty cache with app.tar. Equal archives are pulled only once per test run."""
+        archive = self.directory / "app.tar"
+
+        def pull(path: Path) -> None:
+            self.output(f"lowsuper image pull {IMAGE}")
+            self.output(f"tar -C {CACHE} --exclude 'references/*' -cf {path} . && rm -r {CACHE}")
+
+        name = f"image-cache-{hashlib.sha256(archive.read_bytes()).hexdigest()}.tar"
+        saved = make_once(self._shared / name, pull)
+        digest = self.output(f"mkdir {CACHE} && tar -C {CACHE} -xf {saved} && ls {CACHE}/roots")
+        cache = ImageCache(f"/proc/{self._process.pid}/root{CACHE}")
+        cache.set_reference(f"oci-archive:{archive}", digest.strip(), f"{cache.directory}/scratch")
+
+    def start_service(self, text: str) -> None:
+        """Start a configuration whose image is version 1 of the service, and is cached."""
+        self.build_service("1")
+        self.preload()
+        self.start(text)
 
     def write(self, text: str) -> None:
         (self.directory / "app.ini").write_text(f"[uwsgi]\nkill-domain = shim\n{text}\n")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from once import find_shared
 
-from tests.support.image_host import IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -15,10 +16,11 @@ SNAPSHOT = "stat -c '%n %u %s' /run/private /run/empty /run/private/*"
 
 
 @pytest.fixture
-def host(tmp_path):
-    """Yield a host, and verify afterwards that its private directories are unchanged."""
-    with Host(tmp_path) as shell:
+def host(tmp_path, tmp_path_factory):
+    """Yield a host with a cached image; verify that its private directories remain unchanged."""
+    with Host(tmp_path, find_shared(tmp_path_factory)) as shell:
         shell.build(files={"/data": {"uid": 4321}, "/data/seed": "x"}, Cmd=["sleep", "1000"])
+        shell.preload()
         shell.output("mkdir /run/private /run/empty /run/out/d; chmod 755 /run/out")
         shell.output("seq -f secret%g 2000 >/run/private/file")
         before = shell.output(SNAPSHOT)
@@ -145,7 +147,7 @@ SOURCES = {  # the reference, and a command that redirects it
 @in_both_layouts
 @pytest.mark.parametrize(("reference", "command"), SOURCES.values(), ids=SOURCES)
 def test_image_is_not_imported_through_a_link(host, layout, reference, command):
-    host.output(command)
+    host.output(f"rm -r {CACHE}; {command}")
     host.write(f"{layout.replace(IMAGE, reference)}command = true\ncontrol = true")
     assert "a link leads out" in host.output("lowsuper image pull app.ini", 1)
     assert "a link leads out" in host.output("lowsuper app.ini", 78)
@@ -164,7 +166,7 @@ def test_image_is_not_imported_through_a_link_of_the_container_that_it_replaces(
 
 @pytest.mark.parametrize("reference", ["oci-archive:/run/out/d/app.tar", "oci:/run/out/d"])
 def test_image_is_imported_through_a_link_that_stays_inside(host, reference):
-    host.output("cp app.tar /run/out/d; tar -C /run/out/d -xf app.tar")
+    host.output(f"rm -r {CACHE}; cp app.tar /run/out/d; tar -C /run/out/d -xf app.tar")
     redirect(host, "old")
     host.start(DAEMON.replace(IMAGE, reference))
     assert host.images() == [(1, True)]
@@ -204,14 +206,14 @@ def test_privileged_command_gets_variables_that_a_container_can_only_read(host):
 
 def test_check_warns_about_a_configuration_file_that_a_container_can_modify(host):
     host.write(DAEMON)
-    host.output("lowsuper image pull app.ini; cp app.ini /run/out")
+    host.output("cp app.ini /run/out")
     assert "a container can modify" not in host.output("lowsuper check app.ini")
     assert "a container can modify" in host.output("lowsuper check /run/out/app.ini")
 
 
 def test_container_that_can_modify_the_files_of_root_counts_as_root(host):
     redirect(host)
-    host.output(f"lowsuper image pull {IMAGE}; ln -s $PWD/app.tar /run/out")
+    host.output("ln -s $PWD/app.tar /run/out")
     for caps, status in (("chown", 78), ("setuid", 78), ("net_bind_service,dac_read_search", 0)):
         host.write(f"{DAEMON}uid = 4321\ncaps = {caps}\nmounts = /run/out/d:/d")
         host.output("lowsuper check app.ini", status)
@@ -283,7 +285,7 @@ def test_files_of_a_container_can_supply_its_variables_and_arguments(host, layou
 
 
 def test_replicas_can_take_a_variable_from_their_files(host):
-    host.output(f"echo 1 >/run/out/A; lowsuper image pull {IMAGE}")
+    host.output("echo 1 >/run/out/A")
     host.write(f"{DAEMON}replicas = 2\nenv = A=@(/run/out/A)")
     assert "a container can modify" not in host.output("lowsuper check app.ini")
 
@@ -369,7 +371,6 @@ def test_private_directories_follow_a_link_that_stays_inside(host):
 
 
 def test_check_reports_a_mount_that_does_not_fit_the_image(host):
-    host.output(f"lowsuper image pull {IMAGE}")
     host.write(f"{DAEMON}mounts = /run/empty:/data/seed")
     assert "/data/seed" in host.output("lowsuper check app.ini", 78)
 
@@ -377,7 +378,8 @@ def test_check_reports_a_mount_that_does_not_fit_the_image(host):
 def test_long_chain_of_links_affects_only_the_daemon_that_uses_it(host):
     second = DAEMON.replace("daemon:app", "daemon:b") + "restart = never\nmounts = /run/out/d:/d\n"
     host.start(DAEMON + second)
-    host.output("cd /run/out; for i in $(seq 1100); do ln -s $((i + 1)) $i; done; cd -")
+    link = "import os; [os.symlink(str(i + 1), f'/run/out/{i}') for i in range(1, 1101)]"
+    host.output(f'python -IS -c "{link}"')
     redirect(host, "1")
     assert "Traceback" not in host.run("lowsuper check app.ini; lowsuper apply; cat log")[1]
     host.stop()

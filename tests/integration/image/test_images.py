@@ -11,9 +11,11 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from once import find_shared
 
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.image.resolve import _join
+from tests.support.effort import sample
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import need, needs_root
 
@@ -23,8 +25,8 @@ CAPS = f"{sum(1 << cap for cap in CONTAINER_CAPS):016x}"
 
 
 @pytest.fixture
-def host(tmp_path):
-    with Host(tmp_path) as shell:
+def host(tmp_path, tmp_path_factory):
+    with Host(tmp_path, find_shared(tmp_path_factory)) as shell:
         yield shell
 
 
@@ -103,6 +105,7 @@ def test_stop_does_not_wait_for_a_shell_that_is_no_initializing_script(host, key
     listener = """httpd -f -p 80 &
         until wget -S 127.0.0.1 2>&1 | grep -q HTTP; do sleep 0.05; done; touch /out/began; wait"""
     host.build(files={"/server": script, "/listener": listener})
+    host.preload()
     host.start(f"{LAYOUTS['daemon']}stop_timeout = 1h\n{keys}")
     host.wait("test -e /run/out/began")
     host.stop()
@@ -119,6 +122,7 @@ def test_stop_does_not_wait_for_a_shell_that_is_no_initializing_script(host, key
 def test_private_network_permits_ping_and_user_may_include_a_group(host, layout):
     script = "echo $(id -u) $(id -G) $(cat /proc/sys/net/ipv4/ping_group_range) >/out/result"
     host.build(Cmd=["sh", "-c", script])
+    host.preload()
     keys = f"{layout.replace(':/out', ':/out:rw')}user = 1000:1001"
     uid, gid, first, last = map(int, host.run_once(keys).split())
     assert (uid, gid) == (1000, 1001)
@@ -180,8 +184,7 @@ def test_prune_after_a_rollback_keeps_the_image_while_its_file_exists(host, layo
 @in_both_layouts
 @pytest.mark.parametrize(("status", "runs"), [(0, "1 2"), (1, "1 1")])
 def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, status, runs):
-    host.build_service("1")
-    host.start(layout)
+    host.start_service(layout)
     host.wait("cat /run/out/runs", "1")
     host.build_service("2")
     out, overlays = ("/out", 1) if layout == LAYOUTS["jail"] else ("/run/out", 0)
@@ -198,8 +201,7 @@ def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, stat
 
 
 def test_prune_keeps_only_the_latest_pending_update(host):
-    host.build_service("1")
-    host.start(LAYOUTS["daemon"])
+    host.start_service(LAYOUTS["daemon"])
     for version in "23":
         host.build_service(version)
         host.output("lowsuper image pull app.ini")
@@ -214,26 +216,25 @@ def test_prune_keeps_only_the_latest_pending_update(host):
 @pytest.mark.parametrize(
     "damage",
     [
-        "rm -r $entry/rootfs",
         "rm -r $entry/rootfs/*",
-        "rm -r $entry/rootfs; touch $entry/rootfs",
-        "truncate -s 0 $entry/config.json",
         "echo {} >$entry/config.json",
         "rm $entry/config.json; mkdir $entry/config.json",
+        "rm -r $entry/rootfs; touch $entry/rootfs",
         "rm -r $entry; touch $entry",
+        *sample(["rm -r $entry/rootfs", "truncate -s 0 $entry/config.json"]),  # see the next test
     ],
 )
 def test_pull_repairs_a_damaged_image(host, damage):
     host.build(Cmd=["sh", "-c", "echo intact >/out/result"])
-    host.output(f"lowsuper image pull {IMAGE}; entry=$(echo {CACHE}/roots/*); {damage}")
+    host.preload()
+    host.output(f"entry=$(echo {CACHE}/roots/*); {damage}")
     host.output(f"lowsuper image pull {IMAGE} && rm app.tar")
     assert host.run_once(LAYOUTS["daemon"]) == "intact"
 
 
 @in_both_layouts
 def test_reload_repairs_a_damaged_image(host, layout):
-    host.build_service("1")
-    host.start(layout)
+    host.start_service(layout)
     host.wait("cat /run/out/runs", "1")
     host.output(f"entry=$(echo {CACHE}/roots/*)")
     damages = ("truncate -s 0 $entry/config.json", "rm -r $entry/rootfs", "rm -r $entry")
@@ -248,8 +249,7 @@ def test_reload_repairs_a_damaged_image(host, layout):
 
 
 def test_repair_keeps_the_root_of_a_running_overlay(host):
-    host.build_service("1")
-    host.start(LAYOUTS["daemon"])
+    host.start_service(LAYOUTS["daemon"])
     inodes = f"stat -c %i {CACHE}/roots/* {CACHE}/roots/*/rootfs"
     before = host.output(inodes)
     host.output(f"rm {CACHE}/roots/*/config.json; lowsuper image pull {IMAGE}")
@@ -271,8 +271,7 @@ def test_stray_entries_in_the_cache_are_ignored(host):
 
 @in_both_layouts
 def test_next_start_removes_the_overlay_of_a_killed_master(host, layout):
-    host.build_service("1")
-    host.start(layout)
+    host.start_service(layout)
     host.wait(f"ls {CACHE}/scratch/*/upper/dirty")
     host.output("kill -9 $master; wait $master; rm app.tar")
     host.wait("! pgrep sleep")
@@ -294,8 +293,7 @@ def test_probes_and_commands_share_the_overlay_across_reexec(host):
 
 
 def test_overlapping_runs_have_separate_overlays(host):
-    host.build_service("1")
-    host.start(LAYOUTS["daemon"] + "overlap = true\nmin_uptime = 0\nready = file:/dirty")
+    host.start_service(LAYOUTS["daemon"] + "overlap = true\nmin_uptime = 0\nready = file:/dirty")
     host.build_service("2")
     host.output("lowsuper restart app && lowsuper image pull app.ini && lowsuper apply")
     host.wait("cat /run/out/runs", "1 1 2")
@@ -373,8 +371,7 @@ def test_check_warns_if_the_entry_point_gets_a_shell(host):
 
 
 def test_jail_without_daemons_runs_the_image(host):
-    host.build_service("1")
-    host.start(LAYOUTS["jail"].removesuffix("[daemon:app]\n"))
+    host.start_service(LAYOUTS["jail"].removesuffix("[daemon:app]\n"))
     host.wait("cat /run/out/runs", "1")
     host.stop()
 
@@ -423,8 +420,7 @@ def test_postgresql_from_a_registry_keeps_its_data_and_restarts_offline(host):
 
 
 def test_reload_survives_mistakes_in_a_jails_mounts(host):
-    host.build_service("1")
-    host.start(LAYOUTS["jail"])
+    host.start_service(LAYOUTS["jail"])
     host.wait("cat /run/out/runs", "1")
     host.write(f"namespace-keep-mount = /run/missing\n{LAYOUTS['jail']}")
     assert "/run/missing" in host.output("lowsuper reload", 1)
@@ -444,8 +440,7 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
 
 @in_both_layouts
 def test_diff_reports_an_image_that_is_not_cached(host, layout):
-    host.build_service("1")
-    host.start(layout)
+    host.start_service(layout)
     assert "uncached" not in json.loads(host.output("lowsuper diff --json"))["changes"]
     host.output(f"rm {CACHE}/references/*")
     assert json.loads(host.output("lowsuper diff --json"))["changes"]["uncached"] == [IMAGE]
@@ -454,8 +449,7 @@ def test_diff_reports_an_image_that_is_not_cached(host, layout):
 
 
 def test_refused_reload_announces_no_restart(host):
-    host.build_service("1")
-    host.start(LAYOUTS["jail"])
+    host.start_service(LAYOUTS["jail"])
     host.output(f"rm {CACHE}/references/*; truncate -s 1000 app.tar")
     lines = host.output("lowsuper reload 2>/dev/null", 1).splitlines()
     assert [line for line in lines if line[0] not in "~?"] == []
@@ -464,8 +458,7 @@ def test_refused_reload_announces_no_restart(host):
 
 @pytest.mark.parametrize("command", ["apply", "reload"])
 def test_each_problem_of_a_refused_configuration_has_a_line(host, command):
-    host.build_service("1")
-    host.start(LAYOUTS["daemon"])
+    host.start_service(LAYOUTS["daemon"])
     host.write(LAYOUTS["daemon"] + "nice = x\numask = y")
     problems = json.loads(host.output(f"lowsuper {command} --json", 1))["problems"]
     assert len(problems) > 1
@@ -488,8 +481,7 @@ def test_requests_report_why_a_jail_cannot_be_recreated(host):
 
 
 def test_diff_and_check_of_a_jail_whose_image_is_not_cached(host):
-    host.build_service("1")
-    host.start(LAYOUTS["jail"])
+    host.start_service(LAYOUTS["jail"])
     host.write(f"image-dir = /run/other\n{LAYOUTS['jail']}")
     assert "stop_signal" not in host.run("lowsuper diff")[1]
     assert "--image-dir /run/other" in host.run("lowsuper check app.ini")[1]
@@ -530,8 +522,9 @@ def test_check_reports_capabilities_that_the_user_of_a_jails_image_needs(host):
 def test_prune_keeps_an_image_while_an_apply_may_return_to_it(host, is_taken, runs):
     web = "[daemon:web]\ncommand = sleep 1000\nstop_timeout = 600\n"
     web += "post_stop = sh -c 'until test -e go; do sleep 0.05; done'\n"
-    host.build_service("1")
-    host.start(f"{LAYOUTS['daemon']}{web}listen = 127.0.0.1:80")  # in a private network namespace
+    host.start_service(
+        f"{LAYOUTS['daemon']}{web}listen = 127.0.0.1:80"
+    )  # in a private network namespace
     host.wait("lowsuper is-ready web >/dev/null && cat /run/out/runs", "1")
     host.build_service("2")
     host.write(f"{LAYOUTS['daemon']}{web}listen = 0.0.0.0:80")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tarfile
 
 import pytest
+from once import find_shared
 
 from lowsuper.config.daemon.isolation import parse_mounts
 from lowsuper.control.describe_changes import format_value
@@ -18,8 +19,8 @@ WAITS_FOR_LOCK = "grep -v ' 77 -> ' <(ls -l /proc/*/fd 2>&1) | grep '/roots$'"  
 
 
 @pytest.fixture
-def host(tmp_path):
-    with Host(tmp_path) as shell:
+def host(tmp_path, tmp_path_factory):
+    with Host(tmp_path, find_shared(tmp_path_factory)) as shell:
         yield shell
 
 
@@ -101,6 +102,7 @@ def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
 
 def test_second_run_of_a_file_does_not_share_a_volume(host):
     host.build(Cmd=["sleep", "1000"])
+    host.preload()
     host.output("export DATA=one")
     host.start(LAYOUTS["daemon"] + "mounts = /run/volumes/$(DATA):/data:copy")
     assert "/run/volumes/one" in host.output("lowsuper run app.ini -- true", 125)
@@ -110,6 +112,7 @@ def test_second_run_of_a_file_does_not_share_a_volume(host):
 
 def test_link_of_a_container_does_not_redirect_a_mount(host):
     host.build(Cmd=["sleep", "1000"])
+    host.preload()
     host.output("mkdir /run/private /run/out/v1; chmod 755 /run/out; ln -s v1 /run/out/conf")
     host.start(LAYOUTS["daemon"] + "mounts = /run/out/conf:/conf:ro\nrestart = never")
     host.output("ln -sfn /run/private /run/out/conf")
@@ -172,6 +175,7 @@ def test_volume_that_is_the_mount_point_of_a_hook_is_filled(host):
 
 def test_lost_volume_is_not_replaced(host):
     host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.preload()
     host.start(VOLUME)
     host.output("mv /run/volumes /run/lost && lowsuper apply && test ! -e /run/volumes")
     host.write(VOLUME.replace("data:/data", "data/:/other") + ";/run/volumes/data/a:/a:copy")
@@ -181,6 +185,7 @@ def test_lost_volume_is_not_replaced(host):
 
 def test_lost_volume_is_not_replaced_after_reexec(host):
     host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.preload()
     host.start(f"{VOLUME}\nrestart = never")
     host.output("mv /run/volumes /run/lost && lowsuper reexec")
     host.output("! lowsuper restart app && test ! -e /run/volumes")
@@ -229,6 +234,7 @@ def test_changed_mount_is_shown_with_its_options(options):
 )
 def test_volume_is_filled_after_its_disk_is_mounted(host, keys):
     host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.preload()
     host.output("mkdir -p /run/volumes/data")
     host.start(f"{VOLUME}\n{keys.format('mount -t tmpfs disk /run/volumes/data')}")
     assert host.output("ls -A /run/volumes/data") == "seed\n"
@@ -238,6 +244,7 @@ def test_volume_is_filled_after_its_disk_is_mounted(host, keys):
 
 def test_refused_apply_creates_no_volume(host):
     host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.preload()
     host.start(LAYOUTS["daemon"])
     host.write(f"{VOLUME}\ncommand = /missing")
     host.output("! lowsuper apply && test ! -e /run/volumes")
@@ -261,6 +268,7 @@ def test_apply_adds_a_volume_unless_it_cannot_be_created(host):
 @pytest.mark.parametrize("action", ["true", "lowsuper stop db", "lowsuper reexec"])
 def test_master_responds_while_a_volume_is_filled(host, action):
     host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.preload()
     keys = "requires = mount:/run/volumes\nmounts = /run/volumes/data:/data:copy"
     host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
     host.output(f"exec 77<{CACHE}/roots; flock 77; mkdir /run/volumes")
