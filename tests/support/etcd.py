@@ -426,7 +426,9 @@ class ContenderGroup:
     def wait(self, number: int, timeout: float = DEADLINE) -> dict:
         """Wait for the nth daemon start and return its journal entry."""
         for _ in attempts(
-            lambda: (self.entries, "\n\n".join(each.brief() for each in self.contenders)), timeout
+            lambda: (self.entries, "\n\n".join(each.brief() for each in self.contenders)),
+            timeout,
+            0.05,
         ):
             if len(found := self.of("up")) >= number:
                 break

@@ -120,9 +120,10 @@ def open_legion(directory: Path, seed: int, **options: object) -> Iterator[Legio
         native.set_child_subreaper(False)
 
 
-def start_etcd(legion: Legion) -> dict[int, EtcdMember]:
-    """Start an etcd server on each node. The caller must kill the servers."""
-    places, directory = legion.wire.places, legion.masters.directory
+def start_etcd(legion: Legion, *nodes: int) -> dict[int, EtcdMember]:
+    """Start an etcd server on these nodes, by default on all. The caller must kill the servers."""
+    places = {number: legion.wire.places[number] for number in nodes or legion.wire.places}
+    directory = legion.masters.directory
     peers = {f"m{number}": f"http://{place.address}:2380" for number, place in places.items()}
     servers = {}
     for number, place in places.items():

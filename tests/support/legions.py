@@ -24,6 +24,8 @@ PORT = 9191
 SECRET = "one secret for all that is long enough"
 FREQ, TOLERANCE = 1, 5
 """In seconds; shorter than the defaults to speed up the tests."""
+POLL = 0.1
+"""Seconds between two checks for the result of an election."""
 
 
 class Uwsgi(Master):
@@ -63,7 +65,7 @@ class Journal:
 
     def wait(self, count: int, timeout: float = DEADLINE) -> int:
         """Wait for the nth daemon to start and return its PID."""
-        for _ in attempts(lambda: f"no daemon start {count} in {self.lines}", timeout):
+        for _ in attempts(lambda: f"no daemon start {count} in {self.lines}", timeout, POLL):
             if len(self.pids) >= count:
                 break
         return self.pids[count - 1]

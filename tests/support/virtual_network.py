@@ -21,6 +21,8 @@ from collections.abc import Callable
 
 import pytest
 
+from lowsuper.linux import mount
+from tests.support.jails import BUSYBOX
 from tests.support.networks import Host
 
 TUNSETIFF = 0x400454CA
@@ -53,23 +55,22 @@ class NodeNamespace(Host):
         except BaseException:
             super().close()
             raise
-        for words in (
-            ("link", "set", "wire", "up", "mtu", "1500"),
-            ("addr", "add", f"{self.address}/24", "dev", "wire"),
-            ("-6", "addr", "add", f"{self.address6}/64", "dev", "wire"),
-            ("route", "add", "224.0.0.0/4", "dev", "wire"),
-        ):
-            self.busybox("ip", *words)
+        script = f"""
+            {BUSYBOX} ip link set wire up mtu 1500
+            {BUSYBOX} ip addr add {self.address}/24 dev wire
+            {BUSYBOX} ip -6 addr add {self.address6}/64 dev wire
+            {BUSYBOX} ip route add 224.0.0.0/4 dev wire
+        """
+        self.busybox("sh", "-ec", script)
 
     def _open(self) -> int:
         """Create the TUN device from a thread that enters the namespace."""
-        from pyroute2 import netns  # slow to import
-
         fds, errors = [], []
 
         def enter() -> None:
             try:
-                netns.setns(self.path)
+                with open(self.path, "rb") as namespace:
+                    mount.setns(namespace.fileno(), mount.NEWNET)
                 fd = open_tun()
                 fds.append(fd)
                 fcntl.ioctl(fd, TUNSETIFF, struct.pack("16sH", b"wire", IFF_TUN | IFF_NO_PI))

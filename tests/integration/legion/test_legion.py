@@ -62,7 +62,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", sample(WAYS, "multicast", "unicast6", "gcm"))
+@pytest.mark.parametrize("way", sample(WAYS, "multicast", "unicast6"))
 @pytest.mark.timing
 def test_takeover_is_immediate_when_the_lord_stops(legion, way):
     begin(legion, **WAYS[way])
@@ -137,7 +137,7 @@ def test_every_daemon_type_stops_when_leadership_is_lost(legion, kind):
     expect_takeover(legion, 1)
 
 
-@pytest.mark.parametrize("who", ["master", "agent", "both"])
+@pytest.mark.parametrize("who", sample(["master", "agent", "both"], "master", "agent"))
 def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who):
     pid = begin(legion, words="")
     pids = {"master": [legion.nodes[1].pid], "agent": [legion.agent_of(1)]}

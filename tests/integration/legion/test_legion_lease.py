@@ -10,8 +10,9 @@ import sys
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.effort import each_once
 from tests.support.legion_faults import start_etcd
-from tests.support.legions import TOLERANCE, freeze, thaw
+from tests.support.legions import POLL, TOLERANCE, freeze, thaw
 from tests.support.masters import RUNTIME, needs_root, wait_gone, wait_text
 from tests.support.polling import attempts
 
@@ -19,12 +20,14 @@ pytestmark = [needs_root, pytest.mark.timing]
 
 TAKEOVER = 4 * TOLERANCE
 RESIGNS = "restart = never\non_give_up = resign"
+ETCD_NODES = {"udp": (), "etcd": (3,), "etcd-cluster": (1, 2, 3)}
 
 
 @pytest.fixture(params=["udp", "etcd"])
 def either(request, legion):
-    """Yield a legion for each protocol; etcd has three members."""
-    servers = start_etcd(legion) if request.param == "etcd" else {}
+    """Yield a legion for each protocol."""
+    nodes = ETCD_NODES[request.param]
+    servers = start_etcd(legion, *nodes) if nodes else {}
     legion.options["etcd"] = ",".join(server.url for server in servers.values())
     yield legion
     for server in servers.values():
@@ -60,7 +63,7 @@ def wait_lord(legion, number):
 
 
 def wait_valor(legion, number, valor):
-    for _ in attempts(f"node {number} does not have valor {valor}", TAKEOVER):
+    for _ in attempts(f"node {number} does not have valor {valor}", TAKEOVER, POLL):
         if [node["valor"] for node in read_legion(legion, number)["nodes"][:1]] == [valor]:
             break
 
@@ -199,7 +202,9 @@ def test_graceful_handover_waits_for_post_stop(legion, tmp_path):
     assert path.read_text().split() == ["held", "next"]
 
 
-@pytest.mark.parametrize("direction", ["out", "in"])
+@pytest.mark.parametrize(
+    ("either", "direction"), each_once(["udp", "etcd-cluster"], ["out", "in"]), indirect=["either"]
+)
 def test_one_way_partition_cancels_a_rolling_restart(either, direction):
     begin(either, job("replicas = 2\nmin_uptime = 60s"))
     client = run_client(either, "restart", "--rolling", "job")
@@ -255,8 +260,7 @@ def test_new_configuration_ends_the_resignation_of_all_nodes(legion, tmp_path, v
     legion.journal.check()
 
 
-@pytest.mark.parametrize("verb", ["apply", "reload"])
-@pytest.mark.parametrize("is_removed", [True, False])
+@pytest.mark.parametrize(("verb", "is_removed"), each_once(["apply", "reload"], [True, False]))
 def test_lord_leaves_with_the_hooks_that_it_joined_with(legion, tmp_path, verb, is_removed):
     path = tmp_path / "released"
     begin(legion, f"legion-unlord = l cmd:echo old >> {path}")

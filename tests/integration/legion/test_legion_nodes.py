@@ -120,8 +120,9 @@ def test_leadership_survives_a_lord_hook_longer_than_the_tolerance(legion):
 
 
 @pytest.fixture
-def servers(legion):
-    found = start_etcd(legion)
+def servers(request, legion):
+    """Start etcd on node 3, or on the nodes in the parameter."""
+    found = start_etcd(legion, *getattr(request, "param", [3]))
     yield found
     for server in found.values():
         server.kill()
@@ -168,6 +169,7 @@ def test_stopped_etcd_lord_loses_its_daemon_in_time(legion, servers, who):
     legion.journal.check()
 
 
+@pytest.mark.parametrize("servers", [(1, 2, 3)], ids=["cluster"], indirect=True)
 def test_isolated_etcd_lord_stops_its_daemon_before_another_starts(legion, servers):
     begin_with_etcd(legion, servers, words="")
     count = len(legion.journal.pids)

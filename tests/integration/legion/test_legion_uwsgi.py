@@ -10,6 +10,7 @@ import signal
 
 import pytest
 
+from tests.support.effort import each_once, sample
 from tests.support.legions import TOLERANCE
 from tests.support.masters import needs_root
 
@@ -17,6 +18,7 @@ pytestmark = needs_root
 
 TAKEOVER = TOLERANCE + 8.0
 """Seconds: until a silent lord is given up, and what uWSGI needs for an election after that."""
+MIXTURES = ["llu", "lul", "luu", "ull", "ulu", "uul"]
 
 
 def start(legion, kinds, **options):
@@ -26,8 +28,9 @@ def start(legion, kinds, **options):
         begin(number, valor=40 - 10 * number, **options)
 
 
-@pytest.mark.parametrize("cipher", ["aes-128-cbc", "aes-256-cbc"])
-@pytest.mark.parametrize("kinds", ["lu", "ul"])
+@pytest.mark.parametrize(
+    ("cipher", "kinds"), each_once(["aes-128-cbc", "aes-256-cbc"], ["lu", "ul"])
+)
 def test_two_nodes_elect_the_higher_valor(legion, kinds, cipher):
     start(legion, kinds, cipher=cipher)
     legion.journal.wait(1, 30)
@@ -35,7 +38,7 @@ def test_two_nodes_elect_the_higher_valor(legion, kinds, cipher):
     legion.journal.check()
 
 
-@pytest.mark.parametrize("kinds", ["ull", "lul", "uul", "luu", "ulu", "llu"])
+@pytest.mark.parametrize("kinds", sample(MIXTURES, "ulu", "lul"))
 def test_takeover_when_the_lord_stops_gracefully(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)
@@ -50,7 +53,7 @@ def test_takeover_when_the_lord_stops_gracefully(legion, kinds):
     legion.journal.check()
 
 
-@pytest.mark.parametrize("kinds", ["llu", "luu", "lul", "ull", "ulu", "uul"])
+@pytest.mark.parametrize("kinds", sample(MIXTURES, "luu", "ulu"))
 def test_takeover_when_the_lord_is_killed(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)
@@ -59,7 +62,7 @@ def test_takeover_when_the_lord_is_killed(legion, kinds):
     legion.journal.check()
 
 
-@pytest.mark.parametrize("kinds", ["luu", "llu"])
+@pytest.mark.parametrize("kinds", sample(["luu", "llu"], "luu"))
 def test_lowsuper_lord_that_is_cut_off_stops_before_another_starts(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)

@@ -9,6 +9,7 @@ import pytest
 
 from lowsuper.client import connect
 from tests.support.control import Client, socket_of
+from tests.support.effort import times
 from tests.support.events import BECAME_LORD
 from tests.support.installed import BEGIN, RUN, install
 from tests.support.legion_faults import start_etcd
@@ -18,7 +19,7 @@ from tests.support.masters import Master, needs_root, wait_gone
 pytestmark = needs_root
 
 TAKEOVER = TOLERANCE + 4.0
-ROUNDS = 3
+ROUNDS = times(8)
 
 
 def connect_to(legion, number):
@@ -62,7 +63,7 @@ def test_other_nodes_do_not_notice_a_reexec(legion, kind):
 
 
 def test_etcd_lord_keeps_leadership(legion):
-    servers = start_etcd(legion)
+    servers = start_etcd(legion, 3)
     try:
         urls = ",".join(server.url for server in servers.values())
         legion.start(1, valor=30, etcd=urls)
