@@ -55,7 +55,8 @@ def find_running(word: str) -> set[int]:
     for entry in os.listdir("/proc"):
         if entry.isdigit() and int(entry) != os.getpid():
             try:
-                words = Path(f"/proc/{entry}/cmdline").read_bytes().split(b"\0")
+                with open(f"/proc/{entry}/cmdline", "rb", buffering=0) as file:
+                    words = file.read().split(b"\0")
             except OSError:
                 continue
             if wanted in words and is_alive(int(entry)):

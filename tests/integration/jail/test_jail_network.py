@@ -13,6 +13,7 @@ import sys
 
 import pytest
 
+from tests.support.effort import times
 from tests.support.events import JAIL_DIED
 from tests.support.jails import BUSYBOX, PatchedMaster, find_jail_init, make_root
 from tests.support.masters import DEADLINE, needs_root, send, wait_gone
@@ -186,7 +187,7 @@ def test_killed_outside_process_leaves_no_link(masters, host, root):
 def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
     before = host.links()
     text = jail(root, ON_BRIDGE, DAEMON)
-    for _ in range(2):
+    for _ in range(times(2)):
         master = masters.start(text, prefix=host.prefix)
         names = host.links() - before
         for number in range(4):

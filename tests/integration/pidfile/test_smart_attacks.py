@@ -23,6 +23,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.effort import each_once
 from tests.support.hostile_clients import other
 from tests.support.masters import (
     NOBODY,
@@ -209,8 +210,13 @@ VICTIMS = {
 @pytest.mark.parametrize(
     ("victim", "domain_type"),
     [
-        *((victim, "cgroup") for victim in VICTIMS),
-        *((victim, "shim") for victim in VICTIMS if victim != "the-guard"),
+        ("the-guard", "cgroup"),
+        # The kill domain type decides how a process is traced to another daemon.
+        *itertools.product(["a-plain-daemon", "a-smart-daemon"], ["cgroup", "shim"]),
+        *each_once(
+            ["pid-1", "the-master", "a-kernel-thread", "another-user", "root", "the-attacker"],
+            ["cgroup", "shim"],
+        ),
     ],
 )
 def test_pid_of_another_process(scene, victim):

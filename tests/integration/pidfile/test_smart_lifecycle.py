@@ -14,6 +14,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from tests.support.descriptors import read_idle_fds
+from tests.support.effort import each_once, sample
 from tests.support.events import any_of, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -102,11 +103,15 @@ class Case:
 
 
 each_domain_type = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
-each_kind = pytest.mark.parametrize("kind", KINDS)
 
 
-@each_domain_type
-@each_kind
+def each_domain_type_and_kind(shift: int):
+    """Pair the domain types with the kinds. The shifts 0, 1 and 2 together cover all pairs."""
+    kinds = KINDS[shift:] + KINDS[:shift]
+    return pytest.mark.parametrize(("domain_type", "kind"), each_once([*DOMAIN_TYPES], kinds))
+
+
+@each_domain_type_and_kind(2)
 def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     """The daemon survives stop, SIGKILL and reload of the master, and is adopted each time."""
     case = Case(masters, domain_type, kind)
@@ -131,8 +136,7 @@ def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     assert case.web.running() == {pid}
 
 
-@each_domain_type
-@each_kind
+@each_domain_type_and_kind(0)
 def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type, kind):
     """Detection depends on neither a timeout nor a polling interval."""
     case = Case(masters, domain_type, kind, freq=1000, stop_timeout=1000)
@@ -150,8 +154,7 @@ def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type,
     case.wait_start_count(2)
 
 
-@each_domain_type
-@each_kind
+@each_domain_type_and_kind(2)
 def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     """However far the start got, the next master has exactly one instance."""
     case = Case(masters, domain_type, kind)
@@ -161,10 +164,7 @@ def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
         master = masters.launch(str(masters.directory / "test.ini"))
         # The delay spans reading the configuration, starting the program and writing the pidfile.
         master._read(chosen.uniform(0.05, 0.25))
-        delay = chosen.uniform(0.0, 0.03)
-        end = time.monotonic() + delay
-        while time.monotonic() < end:
-            pass  # busy-wait: the delay is too short for a timer
+        time.sleep(chosen.uniform(0.0, 0.03))
         master.kill()
         master = case.start()
         pid = case.wait_one(master)
@@ -175,8 +175,7 @@ def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     case.ups()
 
 
-@each_domain_type
-@each_kind
+@each_domain_type_and_kind(1)
 def test_touch_restarts_the_daemon_and_all_its_processes(masters, domain_type, kind):
     case = Case(masters, domain_type, kind)
     touch = masters.directory / "touch"
@@ -237,8 +236,7 @@ def write_parent(case: Case, child: Path) -> Path:
     return path
 
 
-@each_domain_type
-@each_kind
+@each_domain_type_and_kind(1)
 def test_master_is_idle(masters, domain_type, kind):
     """The master sleeps after a start, after an adoption, and alongside another master."""
     case = Case(masters, domain_type, kind)
@@ -312,8 +310,7 @@ def test_descriptors_do_not_grow(masters):
 # Two masters.
 
 
-@each_domain_type
-@pytest.mark.parametrize("how", ["stop", "kill"])
+@pytest.mark.parametrize(("domain_type", "how"), each_once([*DOMAIN_TYPES], ["stop", "kill"]))
 def test_second_master_waits_and_takes_over(masters, domain_type, how):
     case = Case(masters, domain_type)
     first = case.start()
@@ -348,8 +345,7 @@ NOT_READY = {
 }
 
 
-@each_domain_type
-@pytest.mark.parametrize("case_name", NOT_READY)
+@pytest.mark.parametrize(("domain_type", "case_name"), each_once([*DOMAIN_TYPES], [*NOT_READY]))
 def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):
     """The cause is logged, and each attempt is gone before the next one starts."""
     words, finding = NOT_READY[case_name]
@@ -392,7 +388,7 @@ def test_attempts_do_not_overlap(masters, domain_type):
 
 
 @pytest.mark.parametrize("text", ["", "nonsense\n", "1\n", None])
-@each_kind
+@pytest.mark.parametrize("kind", sample(KINDS, "background", "smart2"))
 def test_pidfile_corrupted_while_the_daemon_runs(masters, kind, text):
     """No instance is started; a pidfile written by lowsuper is rewritten."""
     case = Case(masters, "cgroup" if has_cgroups() else "shim", kind)

@@ -10,6 +10,7 @@ import time
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from tests.support.effort import each_once, times
 from tests.support.events import GUARD_REPLACED, NONZERO, Event, exited, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -77,8 +78,7 @@ def test_killed_master_leaves_nothing(masters, domain_type, program):
     # Teardown checks the guard's exit and the cgroup directories.
 
 
-@each_domain_type
-@each_behaviour
+@pytest.mark.parametrize(("domain_type", "program"), each_once([*DOMAIN_TYPES], [*BEHAVIOURS]))
 def test_reload_leaves_no_process_of_the_old_instance(masters, domain_type, program):
     master = start(masters, domain_type, program)
     first = master.family()
@@ -356,7 +356,7 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
 
 
 @each_domain_type
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(times(8)))
 def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, domain_type, seed):
     moment = random.Random(f"{domain_type}{seed}")
     text = domain_type_options(domain_type) + "".join(

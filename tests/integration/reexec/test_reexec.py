@@ -15,12 +15,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.effort import times
 from tests.support.events import Event
 from tests.support.installed import BEGIN, RUN, install
 from tests.support.jails import make_root
 from tests.support.masters import ROOT, needs_root
 
-ROUNDS = 10 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
+ROUNDS = times(40)
 KEPT = ("state", "pid", "run", "restarts", "since")
 CAP_KILL = 5
 STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
