@@ -73,11 +73,11 @@ class FileTree:
                 mounts[prefix + path[len(inner) :]] = each
         self._mounts = mounts | {target: source}
 
-    def provide(self, path: str, file: File = EMPTY) -> None:
-        """Assume that a file and its parents are created, unless the path exists."""
+    def provide(self, path: str) -> None:
+        """Assume that a directory and its parents are created, unless the path exists."""
         with suppress(OSError):
             if self.lacks(path):
-                self._mounts[self.resolve(path)] = file
+                self._mounts[self.resolve(path)] = EMPTY
 
     def find_mount(self, path: str) -> tuple[str, File]:
         """Return the mount point and the source of the mount that contains a canonical path."""

@@ -85,23 +85,17 @@ def find_exposed_envfiles(
                 yield ConfigProblem(daemon.origin.of_key(key, path), error.advice, daemon.name)
 
 
-def find_refused_paths(
-    daemon: DaemonSpec, uid: int, directory: str, untrusted: bytes = b""
-) -> Iterator[ConfigProblem]:
+def _find_refused_paths(daemon: DaemonSpec, uid: int, untrusted: bytes) -> Iterator[ConfigProblem]:
     """Yield the paths for which the policy would refuse the next start of a daemon.
 
-    `uid` is the daemon's user, and `directory` the base of relative paths, or "" if unknown.
+    `uid` is the daemon's user. Relative paths start at the working directory.
     """
     for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, uid)):
-        path = os.path.join(directory, each.path) if each.root is None else each.path
-        if not (directory or path.startswith("/")):
-            continue
+        path = os.path.join(".", each.path) if each.root is None else each.path
         reason, is_link = find_refusal(each.replace(path=path), uid, 0)
         if is_link:
             yield ConfigProblem(each.origin, reason, daemon.name)
-    if directory:
-        is_other_user = uid != os.geteuid()
-        yield from find_exposed_envfiles(daemon, directory, untrusted, is_other_user=is_other_user)
+    yield from find_exposed_envfiles(daemon, ".", untrusted, is_other_user=uid != os.geteuid())
 
 
 def has_root_access(daemon: DaemonSpec, uid: int) -> bool:
@@ -127,7 +121,7 @@ def validate_upgrade(
         LowsuperError: A restart, a reload or the reopening of the log would fail.
     """
     untrusted = exposure.pack_for_daemons(spec)
-    problems = [x for each, uid in daemons for x in find_refused_paths(each, uid, ".", untrusted)]
+    problems = [x for each, uid in daemons for x in _find_refused_paths(each, uid, untrusted)]
     problems += exposure.check_daemons(spec, spec.daemons)
     reasons = [f"{x.daemon}: {x.origin.key}: {x.reason}" for x in problems]
     for each in list_master_paths(spec):

@@ -163,7 +163,7 @@ def build_rows(
                 str(daemon.pid) if daemon.pid else EMPTY_CELL,
                 EMPTY_CELL if since is None else format_short(now - since),
                 str(daemon.restarts),
-                EMPTY_CELL if daemon.exit is None else format_exit(daemon.exit, now),
+                format_exit(daemon.exit, now),
                 daemon.kill_domain or EMPTY_CELL,
                 format_size(size),
                 describe_note(daemon, now),

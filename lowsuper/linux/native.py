@@ -196,16 +196,14 @@ def read_peer_groups(fd: int) -> bytes:
     return bytes(ffi.buffer(buffer)[:size])
 
 
-def openat2(dir_fd: int, path: str, flags: int, *, mode: int = 0, resolve: int = 0) -> int:
+def openat2(dir_fd: int, path: str, flags: int, *, resolve: int = 0) -> int:
     """Open `path` relative to `dir_fd` with RESOLVE_* flags (Linux 5.6).
 
     `dir_fd` may be -100 (AT_FDCWD). O_CLOEXEC is not added automatically. The caller closes the
     result.
     """
     encoded = os.fsencode(path)
-    return _check_result(
-        lib.lowsuper_openat2(dir_fd, encoded, flags, mode, resolve), "openat2", path
-    )
+    return _check_result(lib.lowsuper_openat2(dir_fd, encoded, flags, 0, resolve), "openat2", path)
 
 
 def set_child_subreaper(on: bool = True) -> None:
@@ -233,12 +231,12 @@ def leave_keyring() -> None:
         _check_result(result, "keyctl")
 
 
-def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
+def close_range(first: int, last: int = 0xFFFFFFFF) -> None:
     """Close the descriptors from `first` to `last`.
 
     See close_range(2); Linux 5.9.
     """
-    _check_result(lib.lowsuper_close_range(first, last, flags), "close_range")
+    _check_result(lib.lowsuper_close_range(first, last, 0), "close_range")
 
 
 def map_file(fd: int) -> memoryview:

@@ -358,8 +358,6 @@ FIRST_LISTEN_FD = 3
 
 def add_sockets(plan: SpawnPlan, fds: Sequence[int], names: Sequence[str]) -> SpawnPlan:
     """Return a plan that passes listening sockets as sd_listen_fds_with_names(3) expects."""
-    if not fds:
-        return plan
     variables = (
         b"LISTEN_FDS=%d" % len(fds),
         b"LISTEN_FDNAMES=" + encode(":".join(names)),

@@ -106,10 +106,6 @@ class ConfigDiff(Record):
     successions: Successions = ()
     untouched: tuple[str, ...] = ()
 
-    def __bool__(self) -> bool:
-        """Whether anything differs."""
-        return bool(self.added or self.removed or self.changed or self.master)
-
     @property
     def restarted(self) -> tuple[str, ...]:
         """The changed daemons that must be restarted."""

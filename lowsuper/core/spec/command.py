@@ -276,9 +276,6 @@ def parse_command(text: str) -> Command:
             return Command(text, tuple(words_only))
     if "\0" in text:
         raise ValueError("must not contain a NUL byte")
-    plain = _split_plain(text)
-    if plain:
-        return Command(text, tuple(plain))
     return _parse_shell_syntax(text)
 
 

@@ -165,11 +165,6 @@ class EtcdDriver(ElectionDriver):
         preload_resolver(self._config.servers)
         self._eventfd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
 
-    @property
-    def fds(self) -> tuple[int, ...]:
-        """The descriptors that are open before the election starts."""
-        return (self._eventfd,)
-
     def fileno(self) -> int:
         """Return the eventfd that signals queued responses."""
         return self._eventfd
