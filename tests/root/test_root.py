@@ -21,6 +21,7 @@ from lowsuper.core.spec.values import BindMount
 from lowsuper.jail import root
 from lowsuper.linux import mount, native
 from lowsuper.linux.native import lib
+from tests.support.effort import times
 from tests.support.masters import needs_root
 from tests.support.mounts import MountSnapshot
 
@@ -485,9 +486,9 @@ def make_many(jail, count):
     return statuses, len(names("/proc/self/fd"))
 
 
-def test_two_hundred_jails_leave_nothing(tree):
+def test_many_jails_leave_nothing(tree):
     jail = JailSpec(str(tree), "testns", keeps=(BindMount("/dev", "/dev"),), net=False)
     few = run(make_many, jail, 1)["result"][1]
-    statuses, descriptors = run(make_many, jail, 200)["result"]
-    assert statuses == [1] * 200
+    statuses, descriptors = run(make_many, jail, times(200))["result"]
+    assert statuses == [1] * times(200)
     assert descriptors == few

@@ -438,7 +438,7 @@ def test_muted_lord_does_not_regain_leadership_from_old_promises(seed):
     assert len(world.starts) == begun + 1, world.format_trace()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(times(20)))
 def test_stable_majority_has_one_lord_and_the_rest_none(seed):
     source = random.Random(seed)
     size = source.choice([3, 4, 5, 5])
@@ -626,7 +626,7 @@ def test_mixed_legion_in_which_nothing_fails_has_one_daemon(batch):
 
 
 @pytest.mark.parametrize("kinds", ["lu", "luu", "lul", "llu"])
-@pytest.mark.parametrize("batch", range(2))
+@pytest.mark.parametrize("batch", range(times(2)))
 def test_isolated_lowsuper_lord_stops_before_uwsgi_takes_over(kinds, batch):
     size = len(kinds)
     for seed in range(batch * 10, batch * 10 + 10):
@@ -887,7 +887,7 @@ def test_rolling_quorum_change_has_a_lord_after_each_step(old, new, order):
 # A node that cannot be the lord still votes.
 
 
-@pytest.mark.parametrize("seed", range(BATCH))
+@pytest.mark.parametrize("seed", range(times(BATCH)))
 def test_no_two_daemons_run_with_slow_startup_hooks(seed):
     play(seed, SlowStarts)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import os
 import random
-from itertools import count
+from itertools import count, islice
 
 import pytest
 
@@ -657,7 +657,7 @@ def settle_three(seed, **settings):
 
 @pytest.mark.parametrize("fault", ["crash", "cut", "deaf"])
 def test_successor_does_not_yield_to_the_dead_lord(fault):
-    for seed in range(30):
+    for seed in range(times(30)):
         world = settle_three(seed)
         starts, ttl = world.starts, world.plan.ttl
         world.lows[1].occurred.clear()
@@ -761,7 +761,7 @@ def test_released_key_is_claimed_immediately(records_release):
 
 
 def test_former_lord_takes_over_again_when_it_returns():
-    for seed in range(30):
+    for seed in range(times(30)):
         world = settle_three(seed, expiry_delay=0)
         world.cut.add(0)
         world.run(3 * world.plan.ttl)
@@ -770,7 +770,7 @@ def test_former_lord_takes_over_again_when_it_returns():
 
 
 def test_hung_master_delays_the_failover_by_one_stop_timeout():
-    for seed in range(30):
+    for seed in range(times(30)):
         world = settle_three(seed, ttl=15 * SECOND, stop_timeout=5 * SECOND)
         world.lows[0].stop_master()
         world.run(23 * SECOND)
@@ -778,20 +778,20 @@ def test_hung_master_delays_the_failover_by_one_stop_timeout():
         assert not world.overlaps
 
 
-def overlaps(seeds):
-    found = 0
+def find_overlaps(seeds):
+    """Yield the seeds whose schedules have two lords."""
     for seed in seeds:
         try:
             play(seed)
         except AssertionError as error:
-            found += "two at once" in str(error) or "tokens grow" in str(error)
-    return found
+            if "two at once" in str(error) or "tokens grow" in str(error):
+                yield seed
 
 
 def test_simulation_detects_a_lease_that_lasts_too_long(monkeypatch):
     for module in (election, responses):
         monkeypatch.setattr(module, "safety_margin", lambda rules: -rules.ttl // 2)
-    assert overlaps(range(100)) > 3
+    assert len([*islice(find_overlaps(range(100)), 4)]) == 4
 
 
 def test_simulation_detects_a_key_that_is_deleted_too_early(monkeypatch):
@@ -800,4 +800,4 @@ def test_simulation_detects_a_key_that_is_deleted_too_early(monkeypatch):
         "on_master_event",
         lambda turn, event: setattr(turn, "node", turn.node.replace(busy=False)),
     )
-    assert overlaps(range(100)) > 3
+    assert len([*islice(find_overlaps(range(100)), 4)]) == 4
