@@ -36,7 +36,7 @@ from tests.support.effort import times
 
 ARGUMENT_CHARACTERS = st.sampled_from("ab1 \t'\"\\-_./=:,@%+^]}!#")
 KEY = st.text(st.sampled_from("abcxyz_-09"), min_size=1, max_size=8)
-VALUE = st.text(st.characters(codec="utf-8", exclude_characters="\0\r\n"), max_size=30)
+VALUE = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0\r\n"), max_size=30)
 PIECES = """%( $( @( ) ( % = a b ; , ' \\ ++ + 1 [uwsgi]| [daemon:x]| for=a_b| endfor| if-env=A|
     else| endif| attach-daemon=x| attach-daemon2=cmd=x, uid= pidfile=/a daemonize| freq=
     smart-attach-daemon=/a_x| smart-attach-daemon2=/b,1_x| set=a= set-ph= ini=: include=m.ini|

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import shutil
 import subprocess
@@ -27,6 +28,7 @@ USES = (
 )
 
 
+@functools.lru_cache(256)  # most expected results are the same for every name
 def meaning(*lines):
     """Return a specification without its source text and warnings, or None if it is invalid."""
     try:

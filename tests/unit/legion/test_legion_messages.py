@@ -53,7 +53,7 @@ ANSWERED = (
 )
 ALL = FROM_AGENT + FROM_MASTER
 
-TEXTS = st.text(st.characters(codec="utf-8"), max_size=20) | st.binary(max_size=20).map(
+TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=20) | st.binary(max_size=20).map(
     lambda data: data.decode("utf-8", "surrogateescape")
 )
 NUMBERS = st.integers(-(1 << 64), 1 << 64)

@@ -36,7 +36,7 @@ AS_LORD = (
 LAST = AS_LORD + b"\x04\x00dead\x01\x001"
 
 NUMBERS = st.integers(0, (1 << 64) - 1)
-TEXTS = st.text(st.characters(codec="utf-8"), max_size=40)
+TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
 BYTES = st.binary(max_size=40).map(lambda data: data.decode("utf-8", "surrogateescape"))
 OURS = st.text("0123456789abcdef-", min_size=36, max_size=36)
 UUIDS = OURS | st.text(st.characters(codec="ascii"), min_size=36, max_size=36)

@@ -96,6 +96,10 @@ class Imports(ast.NodeVisitor):
         self.when = "now"
         self.statements = Counter()
 
+    def generic_visit(self, node):
+        if not isinstance(node, ast.expr | ast.Assign | ast.Expr | ast.Return):  # for speed
+            super().generic_visit(node)
+
     def visit_If(self, node):
         if isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
             self._visit_as("types", node.body)
@@ -158,6 +162,7 @@ def is_pure(name):
     return name != READS_FILES and (name in PURE or layer(name) in PURE)
 
 
+@functools.cache
 def reach(name, *kinds):
     return own({text for kind in kinds for text in read_imports(name)[kind]}) - EXTENSIONS
 
