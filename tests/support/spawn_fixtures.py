@@ -46,6 +46,14 @@ def needs_compiler() -> None:
 
 
 @pytest.fixture(scope="session")
+def objects(needs_compiler, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with the object file of every C file, compiled once per test run."""
+    from tests.support.spawning import compile_objects
+
+    return make_once(find_shared(tmp_path_factory) / "objects", compile_objects)
+
+
+@pytest.fixture(scope="session")
 def public_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactory):
     """Return a function that builds a world-executable program once per test run."""
 

@@ -11,6 +11,7 @@ import shutil
 import signal
 import struct
 import subprocess
+import sysconfig
 import warnings
 from pathlib import Path
 
@@ -22,6 +23,7 @@ DEADLINE_MS = 20_000
 """Default timeout; generous because test hosts may be busy."""
 
 SOURCES = Path(__file__).parents[2] / "csrc"
+WARNINGS = ("-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Wvla", "-Wmissing-prototypes")
 NULL = FdSource(0, path=b"/dev/null")
 ALL_SIGNALS = 2**64 - 1
 
@@ -197,6 +199,32 @@ def list_sources(program: str) -> list[Path]:
     text = (SOURCES / "CMakeLists.txt").read_text()
     names = re.search(rf"add_executable\({program}\s([^)]*)", text)[1]
     return [SOURCES / name for name in names.split()]
+
+
+def find_object(directory: Path, source: Path) -> Path:
+    """Return the file that `compile_objects` writes for a C file."""
+    return directory / source.relative_to(SOURCES).with_suffix(".o")
+
+
+def compile_objects(directory: Path) -> None:
+    """Compile every C file for glibc. A warning is an error."""
+    compiler = shutil.which("cc") or "gcc"
+    flags = ("-std=gnu11", "-D_FILE_OFFSET_BITS=64", "-Os", *WARNINGS, "-Werror")
+    includes = (f"-I{SOURCES}", "-isystem", sysconfig.get_path("include"))
+    for source in SOURCES.rglob("*.c"):
+        target = find_object(directory, source)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        subprocess.run(
+            [compiler, *flags, *includes, "-c", "-o", target, source], check=True, timeout=300
+        )
+
+
+def link_program(path: Path, name: str, objects: Path) -> None:
+    """Link one of lowsuper's C programs statically from the result of `compile_objects`."""
+    files = [find_object(objects, source) for source in list_sources(name)]
+    compiler = shutil.which("cc") or "gcc"
+    subprocess.run([compiler, "-static", "-o", path, *files], check=True, timeout=300)
+    path.chmod(0o755)
 
 
 def build_program(path: Path, name: str, *flags: str, compiler: str | None = None) -> None:

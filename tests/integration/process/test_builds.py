@@ -38,7 +38,7 @@ from tests.integration.process.test_spawn_steps import (
     test_failed_step_reports_step_errno_and_index as check_step,
 )
 from tests.support.masters import SUPPORT, need
-from tests.support.spawning import SOURCES, build_program
+from tests.support.spawning import SOURCES, build_program, link_program
 
 pytestmark = [
     pytest.mark.usefixtures("root"),
@@ -54,7 +54,7 @@ It has a thread of its own, and lacks open_tree(2), openat2(2) and seccomp(2).
 
 
 @pytest.fixture(scope="session")
-def build(open_directory):
+def build(open_directory, objects):
     """Return a function that builds a program, once, and returns a path that runs it."""
 
     def build_once(kind: str, name: str) -> str:
@@ -66,7 +66,7 @@ def build(open_directory):
         for parent in (directory, directory.parent):
             parent.chmod(0o755)
         if kind == "glibc":
-            build_program(path, name, "-Os", "-static")
+            link_program(path, name, objects)
             return str(path)
         need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
         emulator = shutil.which(QEMU)
