@@ -255,7 +255,7 @@ def test_restarts_before_readiness_leak_nothing(masters, puppet, way):
     touched = masters.directory / "touched"
     touched.write_text("")
     way = way.replace("{T}", str(masters.directory)).replace("{P}", str(free_port()))
-    master = begin(masters, puppet, f"ready={way},touch={touched}")
+    master = begin(masters, puppet, f"ready={way},touch={touched}", "touch-settle = 100ms\n")
     fds = []
     for number in range(6):
         fds.append(count_fds(master))

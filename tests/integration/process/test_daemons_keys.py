@@ -157,6 +157,7 @@ def test_touch_restarts_the_daemon_for_every_kind_of_change(masters):
     one, two = directory / "one", directory / "two"
     two.write_text("old")
     master = masters.start(
+        "touch-settle = 200ms\n"
         f"attach-daemon2 = cmd=sleep 1000,name=web,touch={one};{two};{directory}/link\n"
         "attach-daemon2 = cmd=sleep 1000,name=other"
     )
