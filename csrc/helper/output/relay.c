@@ -5,6 +5,7 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
 #include <linux/capability.h>
 #include <poll.h>
 #include <sched.h>
@@ -30,6 +31,8 @@
 #include "protocol/relay_messages.h"
 
 #define BLOCK 65536		/* a whole pipe */
+#define FLOOD_READS 64		/* the pipe grows after this many reads have filled the buffer */
+#define FLOOD_PIPE_SIZE (4 * BLOCK)
 #define ORPHAN_TIMEOUT_MS 30000	/* for a stalled log, after the master has exited */
 #define COPY_TIMEOUT_MS 1000	/* for the copy of a smart daemon's syslog output */
 #define RESTART_DELAY_US 100000
@@ -56,6 +59,7 @@ struct relay {
 	int is_copy_stalled;	/* COPY_TIMEOUT_MS has expired */
 	int is_capturing, takes_requests;
 	int at_eof;
+	int full_reads;		/* counts up to FLOOD_READS */
 };
 
 /* Messages. */
@@ -306,6 +310,15 @@ static int allocate(struct relay *relay, size_t capacity)
 	return 1;
 }
 
+/* Let a flooding daemon write while we do. Other pipes stay small, because of the quota in pipe(7). */
+static void grow_flooded_pipe(struct relay *relay)
+{
+	if (relay->full_reads == FLOOD_READS || relay->backlog.size < BLOCK)
+		return;
+	if (++relay->full_reads == FLOOD_READS && fcntl(relay->source, F_GETPIPE_SZ) < FLOOD_PIPE_SIZE)
+		fcntl(relay->source, F_SETPIPE_SZ, FLOOD_PIPE_SIZE);
+}
+
 /* Read without blocking. Returns whether there was any output. */
 static int read_source(struct relay *relay)
 {
@@ -313,10 +326,12 @@ static int read_source(struct relay *relay)
 	const ssize_t nread =
 		read(relay->source, backlog->bytes + backlog->size, backlog->capacity - backlog->size);
 
-	if (nread > 0)
+	if (nread > 0) {
 		backlog->size += (size_t)nread;
-	else if (!nread || (errno != EAGAIN && errno != EINTR))
+		grow_flooded_pipe(relay);
+	} else if (!nread || (errno != EAGAIN && errno != EINTR)) {
 		relay->at_eof = 1; /* a pseudoterminal reports end of file as EIO */
+	}
 	return nread > 0;
 }
 

@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from datetime import datetime
 
@@ -306,3 +307,31 @@ def test_line_that_is_longer_than_the_relays_buffer_stays_whole(masters, tmp_pat
     wait_text(tmp_path / "log", "02$")
     lines = (tmp_path / "log").read_text().splitlines()
     assert [re.fullmatch(f"{STAMP}(.*)", x)[1] for x in lines] == [f"{n:0300000}" for n in (1, 2)]
+
+
+FLOOD = """
+import fcntl, os, time
+size = fcntl.fcntl(1, fcntl.F_GETPIPE_SZ)
+for count in range(1, 101):
+    print("quiet", flush=True)
+    while open("log").read().count("quiet") < count:
+        time.sleep(0.001)
+assert fcntl.fcntl(1, fcntl.F_GETPIPE_SZ) == size
+count = 0
+while count < 10_000 or fcntl.fcntl(1, fcntl.F_GETPIPE_SZ) == size:
+    assert count < 100_000
+    os.write(1, b"".join(b"%0999d\\n" % (count + i) for i in range(1000)))
+    count += 1000
+with open("count", "w") as file:
+    print(count, file=file)
+"""
+
+
+def test_pipe_grows_only_in_a_flood(masters, tmp_path):
+    (tmp_path / "flood.py").write_text(FLOOD)
+    keys = "type = oneshot\nchdir = {T}\nlog = {T}/log"
+    master = masters.start(stamped(daemon(f"{sys.executable} flood.py", keys)))
+    count = int(wait_text(tmp_path / "count", r"(\d+)\n")[1])
+    assert master.stop() == 0
+    numbers = re.findall(rf"^{STAMP}(\d{{999}})$", (tmp_path / "log").read_text(), re.MULTILINE)
+    assert list(map(int, numbers)) == list(range(count))
