@@ -12,7 +12,6 @@ import pytest
 from appliances import CONFIG, describe
 from guest import CLOCK, SITE
 from image import Archive, find_kernel
-from machine import on_demand
 
 DAEMONS = """
 [daemon:dumb]
@@ -173,7 +172,6 @@ def make_swap(pages=16):
     return head.ljust(4086, b"x") + b"SWAPSPACE2" + b"x" * 4096 * (pages - 1)
 
 
-@on_demand
 def test_machine_boots_after_a_power_cut_and_from_a_read_only_disk(boot, tmp_path):
     machine = "[machine]\nhostname = disk\n"
     given = describe(f"{machine}fstab = true\n" + DAEMONS.replace("/run/", "/var/"))
