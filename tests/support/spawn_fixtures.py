@@ -25,7 +25,7 @@ from tests.support.polling import attempts
 HELPERS = {
     "installed": (),
     "glibc": ("-Os", "-static"),
-    "sanitized": ("-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
+    "sanitized": ("-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
 }
 BUILDS = sample(HELPERS, "installed", "sanitized")  # test_builds.py always tests glibc
 
