@@ -14,6 +14,7 @@ import zlib
 from pathlib import Path
 
 import pytest
+from once import find_shared, make_once
 
 from lowsuper.importer import DEFERRED
 from tests.support.fake_master import FakeMaster, daemon
@@ -47,12 +48,19 @@ def count(tmp_path, *command, **env):
     return int(re.search(r"Collected : (\d+)", done.stderr)[1])
 
 
+@pytest.fixture
+def empty_program(tmp_path, tmp_path_factory):
+    """The instructions of an empty program, counted once per test run."""
+    path = find_shared(tmp_path_factory) / "empty-program"
+    return int(make_once(path, lambda new: new.write_text(str(count(tmp_path, *PASS)))).read_text())
+
+
 def measure(tmp_path, *arguments, **env):
-    """Return the instructions of `first_clone.py`, as a multiple of those of an empty program."""
+    """Return the instructions of `first_clone.py`."""
     subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
     write_archive = [*START, "check", "--help"]
     subprocess.run(write_archive, env=ENV, capture_output=True, check=True)
-    return count(tmp_path, *START, *arguments, **env) / count(tmp_path, *PASS)
+    return count(tmp_path, *START, *arguments, **env)
 
 
 @pytest.fixture
@@ -155,22 +163,22 @@ def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
-def test_start_takes_few_instructions(file, tmp_path):
-    assert measure(tmp_path, file) < MAX_START_RATIO
+def test_start_takes_few_instructions(file, tmp_path, empty_program):
+    assert measure(tmp_path, file) / empty_program < MAX_START_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 @needs_root
-def test_start_of_a_jail_takes_few_instructions(file, tmp_path):
+def test_start_of_a_jail_takes_few_instructions(file, tmp_path, empty_program):
     (tmp_path / "root").mkdir()
     file.write_text(f"[uwsgi]\nnamespace = {tmp_path}/root\nattach-daemon = /bin/true\n")
     env = {"JAIL": "1", "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
-    assert measure(tmp_path, file, **env) < MAX_JAIL_RATIO
+    assert measure(tmp_path, file, **env) / empty_program < MAX_JAIL_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
-def test_check_takes_few_instructions(file, tmp_path):
-    assert measure(tmp_path, "check", file) < MAX_CHECK_RATIO
+def test_check_takes_few_instructions(file, tmp_path, empty_program):
+    assert measure(tmp_path, "check", file) / empty_program < MAX_CHECK_RATIO
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
