@@ -6,6 +6,7 @@ import os
 import re
 import resource
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from lowsuper.log import drain
 from tests.support.events import NONZERO, Event
 from tests.support.masters import (
     IS_ROOT,
+    Master,
     children_of,
     find_program,
     has_cgroups,
@@ -231,7 +233,18 @@ def test_few_descriptors_are_reported_and_survived(masters):
 # Interference with the master's own output.
 
 
-def test_full_output_pipe_does_not_block_the_master(masters):
+SHORT_DRAIN = """
+import sys
+from lowsuper.cli import main
+from lowsuper.log.drain import DrainTimeout
+DrainTimeout.__init__.__defaults__ = (2.0,)
+sys.exit(main(sys.argv[1:]))
+"""
+"""A master that waits 2 s for a stalled reader instead of `drain.TIMEOUT`."""
+
+
+def test_full_output_pipe_does_not_block_the_master(masters, monkeypatch):
+    monkeypatch.setattr(Master, "program", (sys.executable, "-c", SHORT_DRAIN))
     read_fd, write_fd = os.pipe()
     try:
         fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, 4096)
