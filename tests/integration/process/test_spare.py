@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
+    Master,
     children_of,
     cmdline_of,
     has_cgroups,
@@ -125,7 +127,18 @@ def test_spare_is_invisible(masters):
     assert not is_alive(spare)
 
 
-def test_reload_and_kill_discard_the_spare(masters):
+EARLY_SPARES = """
+import sys
+from lowsuper.cli import main
+from lowsuper.process import spare
+spare.MIN_UPTIME //= 4
+sys.exit(main(sys.argv[1:]))
+"""
+"""A master that prepares its spares sooner."""
+
+
+def test_reload_and_kill_discard_the_spare(masters, monkeypatch):
+    monkeypatch.setattr(Master, "program", (sys.executable, "-c", EARLY_SPARES))
     master = masters.start(daemon("one") + "[lowsuper]\nenv = A=1\n")
     (spare,) = wait_spares(master, "one")
     os.kill(spare, signal.SIGKILL)

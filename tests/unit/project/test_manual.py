@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from docutils.core import publish_doctree
+from docutils.core import publish_doctree, publish_file
+from docutils.writers import manpage
 
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
@@ -170,8 +171,7 @@ def test_manual_page_prints_without_complaints(tmp_path):
         pytest.skip("needs: man")
     for source in sorted((ROOT / "docs").glob("*.[0-9].rst")):
         page = tmp_path / source.stem
-        command = [sys.executable, "-m", "docutils", "--writer=manpage", source, page]
-        subprocess.run(command, check=True)
+        publish_file(source_path=str(source), destination_path=str(page), writer=manpage.Writer())
         subprocess.run([sys.executable, ROOT / "docs" / "manpage.py", page], check=True)
         env = {**os.environ, "MANWIDTH": "80", "MANPAGER": "cat", "LC_ALL": "C.UTF-8"}
         done = subprocess.run(
