@@ -263,12 +263,18 @@ class Supervisor:
         return is_down and self.specs[name].pidfile is not None
 
     def limit_start(self, spec: DaemonSpec) -> DaemonSpec:
-        """Add the default `start_timeout` of `auto_revert`, so that a hang is undone too."""
+        """Return the settings for a trial that can be undone, or else `spec` itself.
+
+        A failed release is not retried immediately, because the recovery would have to kill it.
+        With `auto_revert`, there is a default `start_timeout`, so that a hang is undone too.
+        """
         can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
-        is_on_trial = can_hang and has_reversible_trial(self.spec, self.master, spec.name)
-        if is_on_trial and plan.has_auto_revert(spec, self.spec):
-            return spec.replace(start_timeout=commands.DEFAULT_START_TIMEOUT)
-        return spec
+        is_affected = can_hang or spec.exponential_backoff
+        if not (is_affected and has_reversible_trial(self.spec, self.master, spec.name)):
+            return spec
+        if can_hang and plan.has_auto_revert(spec, self.spec):
+            spec = spec.replace(start_timeout=commands.DEFAULT_START_TIMEOUT)
+        return spec.replace(exponential_backoff=False)
 
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table

@@ -105,3 +105,10 @@ def test_limit_ends_if_the_old_dependency_is_configured_again():
     world.apply(config(before[0], *after))
     world.run(500 * SECOND)
     assert (timeouts(world), {*serving(world)}) == ([], {"db", "pg", "web"})
+
+
+@pytest.mark.parametrize("bad", [Behaviour(lives=SECOND), HANGS])
+def test_rejected_release_is_not_started_again(bad):
+    web = WEB.replace(exponential_backoff=True)
+    world = deploy([web], [web.replace(nice=1)], web=[QUICK, bad, QUICK]).run(500 * SECOND)
+    assert (world.supervisor.states["web"].run, serving(world)) == (3, {"web": None})
