@@ -478,10 +478,14 @@ def failure_text(event: LogEvent | None) -> str | None:
     return None if event is None else messages.format_log_event(event)
 
 
-def find_failure(history: DaemonHistory, *, is_undone: bool) -> LogEvent | None:
-    """Return the event of a failed start. With `is_undone`, later starts do not hide it."""
-    faults = [x for _, x in history.events if is_undone and isinstance(x, Failure | DaemonDied)]
-    return faults[-1] if faults else history.failure
+def find_failure(history: DaemonHistory, stage: str | None, state: State) -> LogEvent | None:
+    """Return the event of a failed start. Later starts do not hide that of a failed deployment."""
+    faults = [x for _, x in history.events if isinstance(x, Failure | DaemonDied)]
+    if not faults or stage not in ("failed", "reverted"):
+        return history.failure
+    is_undone = stage == "reverted" or type(state) is Down
+    # Otherwise the last exit already describes a crash.
+    return faults[-1] if is_undone or isinstance(faults[-1], Failure) else history.failure
 
 
 def find_exit_before_failure(history: DaemonHistory) -> Ns | None:

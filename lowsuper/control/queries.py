@@ -135,8 +135,7 @@ class QueryHandler:
         now, wall_time = monotonic_ns(), time()
         notes = [] if history is None else list(history.events)
         stage = self._find_rollout_stage(name)
-        is_undone = stage == "reverted" or (stage == "failed" and type(state) is Down)
-        fault = None if history is None else describe.find_failure(history, is_undone=is_undone)
+        fault = None if history is None else describe.find_failure(history, stage, state)
         yield success_response(
             **self._describe(name, spec, waiting),
             **self._describe_devices(),

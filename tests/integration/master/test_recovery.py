@@ -166,6 +166,21 @@ def test_auto_revert_restores_the_previous_generation(masters, keys):
         assert not any(each.rollout for each in client.status().values())
 
 
+def test_cause_of_a_failed_trial_outlasts_an_immediate_retry(masters):
+    release = masters.directory / "release"
+    release.write_text("echo >&4")
+    masters.start(
+        f"[daemon:web]\ncommand = sh {release}; exec sleep 1000\nready = fd:4\n"
+        "start_timeout = 1s\nexponential_backoff = true\n"
+    )
+    with connect(masters) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        release.write_text("echo 'echo >&4' >$0.new; mv $0.new $0")
+        assert run(masters, "restart", "--rolling", "web")[0] == 1
+        client.wait("web", "ready", timeout=DEADLINE)
+        assert "start_timeout" in str(client.why("web").failure)
+
+
 def test_start_timeout_that_is_added_ends_a_hanging_trial(masters):
     def text(program, keys=""):
         return f"auto-revert = true\n[daemon:web]\ncommand = {program}\nready = fd:4\n{keys}\n"
