@@ -24,6 +24,7 @@ from lowsuper.core.report.log_events import DaemonStarted
 from tests.bench.figure_control import ServerHarness, measure
 from tests.support.control import Client, socket_of
 from tests.support.masters import DEADLINE, NOBODY, needs_root
+from tests.support.polling import wait_until
 
 STATUS = b'{"do":"status"}\n'
 
@@ -406,12 +407,9 @@ def test_ten_thousand_connections_do_not_disrupt_the_master(masters):
         for client in open_ones:
             client.close()
     assert refused == 5
-    for _ in range(1000):  # each request gives the master time to drop closed clients
-        assert [each["ok"] for each in send_requests(path, STATUS)] == [True]
-        fds = len(os.listdir(f"/proc/{master.pid}/fd"))
-        if fds < 40:
-            break
-    assert fds < 40
+    # The master refuses new clients until it has dropped the closed ones.
+    wait_until(lambda: len(os.listdir(f"/proc/{master.pid}/fd")) < 40)
+    wait_until(lambda: [each["ok"] for each in send_requests(path, STATUS)] == [True])
     assert master.stop() == 0
 
 

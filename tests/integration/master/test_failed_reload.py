@@ -159,7 +159,7 @@ def test_old_socket_remains_if_the_wider_address_is_unavailable(masters, command
         ("", "log = {base}/missing/web.log"),
         ("", "mounts = {base}/missing:/mnt"),
         ("", "env = PATH={base}\nchdir = /"),
-        ("", "[lowsuper]\nuid = nobody"),
+        ("", "[lowsuper]\nuid = daemon"),  # a user who does not run tests
     ],
 )
 def test_apply_refuses_a_change_that_is_certain_to_fail(masters, before, after):
