@@ -216,7 +216,7 @@ class RandomClient:
         self.request("signal", *self.pick_names(), signal=number)
 
     def kill(self) -> None:
-        """Kill any process of the master's, its guard and its other helpers among them."""
+        """Kill any process of the master's, except a shim, whose descendants would escape."""
         pids = sorted(self.site.find_all())
         if not pids:
             return  # even the guard is briefly absent
@@ -224,7 +224,8 @@ class RandomClient:
         with contextlib.suppress(ProcessLookupError):
             pidfd = os.pidfd_open(pid)
             try:
-                if pid in self.site.find_all():  # guards against pid reuse
+                is_reused = pid not in self.site.find_all()
+                if not is_reused and name_of(pid) != "lowsuper-shim":
                     self.note("kill", describe([pid]))
                     signal.pidfd_send_signal(pidfd, signal.SIGKILL)
             finally:
