@@ -13,7 +13,7 @@ import pytest
 COSTS = {"tests/vm/": 8.0, "tests/integration/campaigns/": 8.0, "tests/property/": 2.0}
 """The typical time of a test function with all its parameters, relative to that of the others."""
 
-CPU_BOUND = ("tests/vm/", "tests/property/", "tests/sim/")
+CPU_BOUND = ("tests/vm/", "tests/integration/reexec/", "tests/property/", "tests/sim/")
 BUSY_PART = 0.7
 """The modules of `CPU_BOUND` start, in that order, within this fraction of the run."""
 
