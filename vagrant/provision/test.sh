@@ -184,7 +184,7 @@ run_all_checks() {
   wait "$!"
   # Most tests spend their time waiting, so use more workers than CPUs.
   [ "$result" -ne 0 ] || run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" \
-    --time-left --numprocesses $(($(nproc) * 9 / 2)) --dist loadgroup --durations 10 $tiers ||
+    --time-left --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup --durations 10 $tiers ||
     result=$?
   report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
     sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"
