@@ -20,6 +20,15 @@ pip_files="/etc/pip.conf /etc/xdg/pip/pip.conf $home/.pip/pip.conf $home/.config
 marker=.lowsuper-fresh-root
 essential=var/lib/lowsuper-essential # a second, smaller system; see test_jail_debian.py
 
+# Indexing manual pages and unpacking documentation would slow down every installation. This is a
+# hook, because with --dpkgopt mmdebstrap passes each essential package through a slow filter.
+# shellcheck disable=SC2016
+exclude_documentation='
+for pattern in "man/*/*.gz" "locale/*/*.mo" "doc/*"; do
+  echo "path-exclude=/usr/share/$pattern" >>"$1/etc/dpkg/dpkg.cfg.d/no-documentation"
+  (cd "$1/usr/share" && find . -path "./$pattern" ! -type d -delete)
+done'
+
 # shellcheck disable=SC1091
 . "$here/provision/checkout.sh"
 
@@ -46,12 +55,10 @@ bootstrap() {
   proxies=$(apt-config dump --no-empty Acquire::http Acquire::https Acquire::Retries)
   copy_checkout "$checkout" "$temporary/src" &
   copy=$!
-  # Indexing manual pages and unpacking documentation would slow down every installation.
   # The package lists are kept, so that an update need not download them again.
   # The namespace keeps an interrupted mmdebstrap from leaving mounts behind.
   unshare --mount mmdebstrap --quiet --variant=minbase --include=git,python3,ca-certificates \
-    --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/man/*/*.gz' \
-    --dpkgopt='path-exclude=/usr/share/locale/*/*.mo' --dpkgopt='path-exclude=/usr/share/doc/*' \
+    --dpkgopt=force-unsafe-io --extract-hook="$exclude_documentation" \
     --skip=cleanup/apt ${proxies:+"--aptopt=$proxies"} \
     --essential-hook="mkdir \"\$1/$essential\" && tar -cC \"\$1\" --one-file-system \
       --exclude=./$essential --exclude='./var/*/apt' . | tar -xC \"\$1/$essential\"" \
