@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from accounts import add_accounts
 from image import Archive, BuildError, MissingError, unpack
+from imports import list_needed
 from programs import Programs
 from target import ARCHITECTURES, HERE, HOST, Target
 
@@ -122,6 +123,20 @@ def test_users_keep_their_supplementary_groups(monkeypatch):
     monkeypatch.setattr(grp, "getgrnam", {"serial": serial}.__getitem__)
     add_accounts(archive := Archive(), ["daemon"], [])
     assert archive.find("etc/group").data == b"serial:x:20:daemon\n"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def function(): pass\n\n\nimport colorsys\n\n\nvalue = 1\n",
+        "import colorsys\ntext = '''\n\n\n'''\n",
+        "try:\n    import colorsys\n\n\nexcept Exception:\n    pass\n",
+    ],
+)
+def test_import_is_found_anywhere_in_a_module(source, tmp_path, monkeypatch):
+    write("application.py", source)
+    monkeypatch.syspath_prepend(tmp_path)
+    assert list_needed("application").keys() == {"application", "colorsys"}
 
 
 def test_missing_fsck_fails_the_build():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
@@ -84,12 +85,21 @@ class _ModuleFinder:
 
     def _add_imports(self, name: str, package: str, path: Path) -> None:
         is_own = name.partition(".")[0] == "lowsuper"
-        for module, words in list_imports(ast.parse(path.read_bytes()), package, deep=is_own):
+        for module, words in list_imports(_parse_head(path.read_bytes()), package, deep=is_own):
             if module in _OPTIONAL_MODULES and not is_own:
                 continue
             if self.add(module) and (origin := self.found[module]) and origin.stem == "__init__":
                 for word in words:
                     self.add(f"{module}.{word}")
+
+
+def _parse_head(source: bytes) -> ast.Module:
+    """Parse a module at least up to its last import, which is usually near the top."""
+    end = source.find(b"\n\n\n", source.rfind(b"import"))
+    if end >= 0:
+        with contextlib.suppress(SyntaxError):  # the blank lines are inside a statement
+            return ast.parse(source[:end])
+    return ast.parse(source)
 
 
 def list_imports(tree: ast.AST, package: str, *, deep: bool) -> Iterator[tuple[str, list[str]]]:
