@@ -4,7 +4,8 @@
 omissions='' # what this run leaves out and why, one per line
 scratch=''   # the temporary directory of a restricted run
 tester=''    # the temporary user of a restricted run
-tiers='tests/integration tests/property tests/root tests/sim tests/vm'
+quick_tiers='tests/unit tests/sim tests/property' # these only compute
+slow_tiers='tests/integration tests/root tests/vm'
 
 # Say what this host rules out, before anything is installed. Exit unless skips are allowed.
 announce_omissions() {
@@ -74,6 +75,8 @@ print(*(each.replace(" ", "") for each in extra if not each.startswith("lowsuper
 
 install_test_environment() {
   install_editable test
+  # Python 3.11 puts setuptools into the environment, and its import hook slows down every start.
+  rm -f "$venv"/lib/python3.11/site-packages/distutils-precedence.pth
   # The tests start lowsuper thousands of times, possibly with PYTHONDONTWRITEBYTECODE set.
   "$venv/bin/python" -m compileall -q "$root/lowsuper"
 }
@@ -101,7 +104,7 @@ omit_tiers_without_programs() {
   # shellcheck disable=SC2086
   missing=$(list_missing $example_packages $basic_test_packages 2>/dev/null) || missing=dpkg
   [ -n "$missing" ] || return 0
-  tiers='tests/property tests/sim'
+  slow_tiers=''
   omission="tests/integration, tests/root and tests/vm; missing packages: $missing"
   report_omissions "$omission"
   omissions=$(printf '%s\n' "$omissions" "$omission")
@@ -157,15 +160,20 @@ set_up_and_lint() {
   unset PIP_COMPILE
   inform 'running ruff and mypy'
   "$venv/bin/python" -m ruff check . || die 'ruff found problems'
-  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py &
-  mypy=$!
+  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
+  compile_tests $quick_tiers
   if ! wait "$programs"; then
     [ -n "$scratch" ] || exit 1
     omit_tiers_without_programs
   fi
+}
+
+# Fill the caches that the workers of the slow tests share.
+# shellcheck disable=SC2086
+prepare_slow_tests() {
+  [ -n "$slow_tiers" ] || return 0
+  compile_tests $slow_tiers
   unpack_appliance_packages
-  compile_tests tests/unit
-  wait "$mypy" || die 'mypy found type errors'
 }
 
 # The quick checks come first, and a failure among them ends the run.
@@ -178,14 +186,16 @@ run_all_checks() {
   [ -z "$tester" ] || chown -R "$tester:" "$scratch"
   skipped=$venv/skipped-tests result=0
   rm -f "$skipped"
-  inform 'running the unit tests, about a minute; the other tests then estimate their time'
-  compile_tests $tiers &
-  run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" tests/unit || result=$?
+  inform 'running the quick tests, about a minute; the other tests then estimate their time'
+  prepare_slow_tests &
+  run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" --maxschedchunk 20 \
+    $quick_tiers || result=$?
   wait "$!"
-  # Most tests spend their time waiting, so use more workers than CPUs.
-  [ "$result" -ne 0 ] || run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" \
-    --time-left --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup --durations 10 $tiers ||
-    result=$?
+  if [ "$result" -eq 0 ] && [ -n "$slow_tiers" ]; then
+    # Most of these spend their time waiting, so use more workers than CPUs.
+    run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --time-left --durations 10 \
+      --numprocesses $(($(nproc) * 4)) --dist loadgroup $slow_tiers || result=$?
+  fi
   report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
     sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"
   return "$result"
