@@ -6,16 +6,23 @@ import gc
 import math
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 
 import pytest
 
-COSTS = {"tests/vm/": 8.0, "tests/integration/campaigns/": 8.0, "tests/property/": 2.0}
+COSTS = {"tests/vm/": 8.0, "tests/integration/campaigns/": 8.0}
 """The typical time of a test function with all its parameters, relative to that of the others."""
 
-CPU_BOUND = ("tests/vm/", "tests/integration/reexec/", "tests/property/", "tests/sim/")
-BUSY_PART = 0.7
-"""The modules of `CPU_BOUND` start, in that order, within this fraction of the run."""
+SLOW_DIRECTORIES = {
+    # These mostly compute.
+    "tests/vm/": 0.8,
+    "tests/integration/campaigns/": 0.7,
+    # These mostly wait.
+    "tests/integration/examples/": 0.85,
+    "tests/integration/legion/": 0.9,
+    "tests/integration/reexec/": 0.85,
+}
+"""The tests of each directory start at even intervals within this fraction of the run."""
 
 REPORT_INTERVAL = 30.0
 
@@ -41,25 +48,35 @@ def pytest_collection():
     try:
         return (yield)
     finally:
-        gc.collect()
         gc.freeze()
         gc.enable()
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """In a parallel run, mix the modules that compute with those that mostly wait.
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        starts = plan_starts([item.nodeid for item in items])
+        items.sort(key=lambda item: starts[item.nodeid])
 
-    The former have the longest tests, so all of them start before the last part of the run.
+
+def plan_starts(ids: list[str]) -> dict[str, float]:
+    """Return the fraction of a parallel run at which each test starts.
+
+    Spreading the slow tests keeps the workers from all waiting, or all emulating, at the same time.
+    The run ends with short tests, so that the workers finish together.
     """
-    if "PYTEST_XDIST_WORKER" not in os.environ:
-        return
-    modules = list(dict.fromkeys(item.nodeid.partition("::")[0] for item in items))
-    busy = [module for tier in CPU_BOUND for module in modules if module.startswith(tier)]
-    waiting = [module for module in modules if module not in busy]
-    start = {module: place / len(waiting) for place, module in enumerate(waiting)}
-    start |= {module: place / len(busy) * BUSY_PART for place, module in enumerate(busy)}
-    items.sort(key=lambda item: start[item.nodeid.partition("::")[0]])
+    groups = defaultdict(list)
+    for test in ids:
+        groups[next(filter(test.startswith, SLOW_DIRECTORIES), None)].append(test)
+    starts = {}
+    for directory, tests in groups.items():
+        costs = estimate_costs(tests)
+        scale = SLOW_DIRECTORIES.get(directory, 1.0) / sum(costs.values())
+        start = 0.0
+        for test in tests:
+            starts[test] = start
+            start += costs[test] * scale
+    return starts
 
 
 def estimate_costs(ids: list[str]) -> dict[str, float]:

@@ -38,7 +38,7 @@ CONFIRM = "up; update-root confirm"
 INSTALL = "up; echo image | update-root install -"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def old_programs(tmp_path_factory):
     """The directory with the previous release's lowsuper-init."""
     source = read_release(PREVIOUS, tmp_path_factory.mktemp("release") / "source")

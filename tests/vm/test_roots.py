@@ -83,7 +83,7 @@ def run_command(directory: Path, command: str) -> str:
     return ""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def built(images, tmp_path_factory):
     """Return the directory of an appliance, and its configuration."""
     directory = tmp_path_factory.mktemp("appliance")

@@ -13,7 +13,7 @@ pytestmark = needs_root
 SEEDS = range(1, 1 + times(2))
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def program(open_directory, needs_compiler) -> str:
     return build(open_directory)
 

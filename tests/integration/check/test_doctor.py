@@ -63,7 +63,7 @@ def without(text):
     return ("unshare", "--mount", "sh", "-ec", f'{text}; exec "$@"', "sh")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def usual():
     return doctor()
 

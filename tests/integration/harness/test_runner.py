@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from schedule import estimate_costs
+from schedule import estimate_costs, plan_starts
 
 from tests.support.masters import ROOT, needs_root
 from tests.support.polling import DEADLINE
@@ -102,6 +102,33 @@ def test_skips_are_listed_unless_they_are_intended(run, tmp_path):
 def test_cases_of_a_function_share_its_estimated_cost():
     costs = estimate_costs(["tests/a.py::one", "tests/a.py::two[1]", "tests/a.py::two[2]"])
     assert list(costs.values()) == [1, 0.5, 0.5]
+
+
+def test_slow_tests_are_spread_over_the_run_and_do_not_come_last():
+    quick = [f"tests/root/a.py::test_{number}" for number in range(10)]
+    slow = [f"tests/vm/a.py::test_{number}" for number in range(3)]
+    order = sorted(quick + slow, key=plan_starts(quick + slow).get)
+    assert [test for test in order if test in slow] == slow
+    assert all(order[order.index(test) + 1] in quick for test in slow)
+
+
+def test_directory_is_kept_only_after_a_failure(run, tmp_path):
+    source = (
+        "def test_passes(tmp_path): pass\n"
+        "def test_fails(tmp_path): assert False\n"
+        "def test_leaks(tmp_path, leak): pass\n"
+    )
+    assert run(source, "-p", "temporary", "--basetemp=base") == 1
+    assert {path.name for path in tmp_path.glob("base/*0")} == {"test_fails0", "test_leaks0"}
+
+
+def test_removal_of_a_directory_spares_a_leaked_mount(run, tmp_path, own_mounts):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/file").touch()
+    source = "def test_a(tmp_path): assert os.system(f'mount --bind data {tmp_path}') == 0"
+    assert run(source, "-p", "temporary", "--basetemp=base") == 0
+    subprocess.run(["umount", tmp_path / "base/test_a0"], check=True)
+    assert (tmp_path / "data/file").exists()
 
 
 @needs_root
