@@ -486,9 +486,7 @@ def test_pidfile_swapped_at_every_step(scene):
                 scene.start()
     scene.clear()
     assert slowest < AT_ONCE
-    for pid in scene.web.running():
-        with contextlib.suppress(ProcessLookupError):  # the master also kills some of them
-            send(pid, signal.SIGKILL)
+    kill_all(scene.web.running())
     scene.wait_new_web(0)
     scene.check()
 
