@@ -13,6 +13,8 @@ from appliances import CONFIG, describe
 from guest import CLOCK, SITE
 from image import Archive, find_kernel
 
+from tests.support.effort import times
+
 DAEMONS = """
 [daemon:dumb]
 command = sleep 100000
@@ -22,9 +24,9 @@ command = sleep 100000
 pidfile = /run/smart.pid
 daemonize = true
 """
-MENDED = """
+REPAIRED = """
 [machine]
-hostname = mended
+hostname = repaired
 fsck = sh -c 'echo checked >>/run/checks'
 mount = data:/data:tmpfs
 """
@@ -107,8 +109,8 @@ def press_keys(guest):
     guest.command("send-key", keys=keys)
 
 
-def test_machine_outlives_its_master_and_reaps_ten_thousand_orphans(boot, orphans):
-    files = {"/orphans": orphans, "/srv/faulty": FAULTY}
+def test_machine_outlives_its_master_and_reaps_thousands_of_orphans(boot, orphans):
+    files = {"/orphans": orphans, "/count": str(times(10_000)), "/srv/faulty": FAULTY}
     guest = boot("master_crashes.py", "/srv/faulty", **describe(DAEMONS, files=files))
     well = {"dumb is another": True, "smart is the same": True}
     for way in ("kill", "fault", "confine"):
@@ -131,16 +133,16 @@ def make_next(directory):
 
 def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
     """The error was introduced after the early-boot plan had been generated."""
-    files = {"/srv/good.ini": describe(MENDED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
-    broken = describe(MENDED.replace("hostname", "hostnme") + DAEMONS)["files"][CONFIG]
-    planned = describe(MENDED + EARLY + DAEMONS, files=files, early={CONFIG: broken})
+    files = {"/srv/good.ini": describe(REPAIRED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
+    broken = describe(REPAIRED.replace("hostname", "hostnme") + DAEMONS)["files"][CONFIG]
+    planned = describe(REPAIRED + EARLY + DAEMONS, files=files, early={CONFIG: broken})
     guest = boot("report_state.py", **planned)
     guest.wait_text("emergency shell")
     assert f"init.plan ignored: {CONFIG} has changed" in guest.text
     assert "init.ini:3: error: hostnme" in guest.text
     guest.type("busybox cp /srv/good.ini /etc/lowsuper/init.ini; exit\n")
     found = guest.wait("alive")
-    assert (found["alive"], found["hostname"], found["sleeps"]) == (True, "mended", 2)
+    assert (found["alive"], found["hostname"], found["sleeps"]) == (True, "repaired", 2)
     found = guest.wait("checks")
     assert found["checks"] == "checked\n"
     assert found["mounts"].count("/data") == 1

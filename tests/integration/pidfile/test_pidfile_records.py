@@ -31,6 +31,7 @@ from lowsuper.pidfile.records import (
     render,
 )
 from lowsuper.pidfile.verify import DaemonRecord
+from tests.support.effort import times
 from tests.support.hostile_clients import (
     NOBODY,
     deadline,
@@ -321,7 +322,7 @@ def test_killed_writer_leaves_the_old_or_the_new_record(store):
     rng = random.Random(5)
     store.save(LAUNCHED)
     kills = left = 0
-    while kills < 100 or not left:  # on a busy host, few kills land mid-write
+    while kills < times(100) or not left:  # on a busy host, few kills land mid-write
         kills += 1
         assert kills < 2000, "no kill came in the middle: make it save more"
         with other(save):
@@ -677,7 +678,7 @@ def test_release_is_reported_and_an_attempt_is_not(store):
 
 def test_death_of_a_holder_is_reported_when_its_lock_is_free(store):
     store.lock(PIDFILE, "first").release()
-    for _ in range(100):
+    for _ in range(times(100)):
         with other(hold(store)) as pid, watched(store) as is_notified:
             os.kill(pid, signal.SIGKILL)
             assert is_notified(5000)

@@ -14,7 +14,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from tests.support.descriptors import read_idle_fds
-from tests.support.effort import each_once, sample
+from tests.support.effort import each_once, sample, times
 from tests.support.events import any_of, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -160,7 +160,7 @@ def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     case = Case(masters, domain_type, kind)
     chosen = random.Random(f"{domain_type} {kind}")
     masters.write(case.config())
-    for _ in range(12):
+    for _ in range(times(16)):
         master = masters.launch(str(masters.directory / "test.ini"))
         # The delay spans reading the configuration, starting the program and writing the pidfile.
         master._read(chosen.uniform(0.05, 0.25))

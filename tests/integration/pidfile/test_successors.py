@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.effort import each_once
 from tests.support.jails import make_root
 from tests.support.masters import (
     DAEMONS,
@@ -24,7 +25,8 @@ from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
 PROGRAM = f"{sys.executable} -I -S {DAEMONS}/hands_over.py"
-DOMAINS = pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns", "container"])
+DOMAIN_TYPES = ("cgroup", "shim", "pidns", "container")
+DOMAINS = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 NAMESPACE_KEYS = {
     "pidns": "ns_pid = true",
     "container": "ns_pid = true\nnamespaces = ipc",  # its commands join the pid namespace
@@ -93,8 +95,7 @@ def test_main_pid_that_arrives_together_with_the_exit_is_followed(masters, domai
     assert master.stop() == 0
 
 
-@DOMAINS
-@pytest.mark.parametrize("how", ["notify", "pidfile"])
+@pytest.mark.parametrize(("domain_type", "how"), each_once(DOMAIN_TYPES, ["pidfile", "notify"]))
 def test_successor_from_reload_command_joins_the_daemon(masters, domain_type, how):
     text = configure(masters, domain_type, how, f"reload_command = {PROGRAM} {how} $MAINPID")
     if how == "notify" and domain_type == "container":

@@ -1,4 +1,4 @@
-"""A machine whose master dies in every way there is, and where ten thousand orphans end."""
+"""Make the master die in several ways, then create as many orphans as /count specifies."""
 
 import contextlib
 import os
@@ -35,7 +35,7 @@ def kill(pid):
 
 
 def fault(pid):
-    """Let an exception come out of nowhere: see FAULTY in test_master_survives_random_faults.py."""
+    """Let an exception come out of nowhere: see FAULTY in test_init_faults.py."""
     os.kill(pid, signal.SIGVTALRM)
 
 
@@ -77,6 +77,6 @@ for way in (kill, fault, confine):
     inside.report(**{way.__name__: die(way)})
 
 began = time.monotonic()
-subprocess.run(("/orphans", "10000"), check=True)
+subprocess.run(("/orphans", Path("/count").read_text()), check=True)
 wait_until(lambda: not count_zombies(), "the last orphan")
 inside.report(orphans=time.monotonic() - began, answers=bool(read_pids()))
