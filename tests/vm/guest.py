@@ -148,8 +148,8 @@ def write_base(files: Mapping[str, Path], target: Path) -> None:
     program = f"""#!/usr/bin/python3 -IS
 import sys
 sys.path.insert(0, {SITE!r})
-from lowsuper.cli import main
-sys.exit(main())
+from lowsuper.cli import main_and_exit
+main_and_exit()
 """
     archive.file("usr/bin/lowsuper", program.encode(), 0o755)
     archive.write(target)

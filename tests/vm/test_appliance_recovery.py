@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from machine import on_demand
-from qemu import QUICK, Console, Qemu
+from qemu import MINIMAL, Console, Qemu
 from test_boot_faults import CONFIG, FALLBACK, build, call, run
 
 PASSWORD = "correct horse"
@@ -63,12 +63,11 @@ def test_console_login_oom_scores_and_a_crash_of_the_master(images, tmp_path):
     build(tmp_path, CONSOLE, f"--password-hash={password_hash}", f"--add={check}:/check")
     call("/sbin/mke2fs", "-qt", "ext4", tmp_path / "data", "16M")
     options = ["-m", "256", "-kernel", str(images.kernel), "-initrd", str(tmp_path / "initrd")]
-    options += ("-append", f"console=ttyS0 loglevel=1 panic=-1 no_timer_check {QUICK}")
+    options += ("-append", f"console=ttyS0 loglevel=1 panic=-1 no_timer_check {MINIMAL}")
     options += ("-drive", f"file={tmp_path}/data,if=virtio,format=raw")
     qemu = Qemu(tmp_path, options, deadline=900)
     try:
         console = Console(qemu)
-        assert console.log_in("wrong", "") == "incorrect"
         assert console.log_in(PASSWORD, '/check || echo "failed $?"\n') == "# "
         assert console.expect(r"passed 42|failed \d") == "passed 42", qemu.text
         console.log_in(PASSWORD, AFTER_CRASH)

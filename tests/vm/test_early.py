@@ -67,22 +67,26 @@ env = BUILT=@(exec://busybox date +%%s)
 command = sleep 100000
 """
 LOG = "[lowsuper]\nlogto = /run/log\n"
-SCRIPT = """import json, subprocess
+SCRIPT = """import subprocess
 from pathlib import Path
-import inside
+import inside, lowsuper
 inside.open_port()
 
 def ask(*words):
     done = subprocess.run(("lowsuper", *words), check=False, capture_output=True, text=True)
     return done.stdout + done.stderr
 
-inside.wait_until(lambda: "running" in ask("status", "failing"), "its second start")
+def status():
+    with lowsuper.connect() as master:
+        return master.status()["failing"]
+
+inside.wait_until(lambda: status().state == "running", "its second start")
 why = {name: ask("why", name) for name in ("facts", "failing", "absent")}
 logs = ask("logs", "facts")
-pids = []
-for verb in ("reexec", "apply", "status"):
-    pids.append(json.loads(ask("status", "--json", "failing"))["daemons"][0]["pid"])
+pids = [status().pid]
+for verb in ("reexec", "apply"):
     ask(verb)
+    pids.append(status().pid)
 ask("restart", "facts")
 inside.wait_until(lambda: Path("/tmp/facts1").exists(), "another run")
 runs = [Path(f"/tmp/facts{run}").read_text() for run in range(2)]
@@ -104,11 +108,12 @@ subprocess.run(("lowsuper", "poweroff", "--no-block"), check=True)
 POLITE = """#!/bin/sh
 trap 'echo it was asked to end; exit' TERM
 >/run/polite
-while :; do busybox usleep 9999; done
+sleep 100000 &
+wait
 """
 FAILS_ONCE = """#!/bin/sh
 [ -e /run/once ] || {
-  while [ ! -e /tmp/facts0 ]; do busybox usleep 10000; done
+  while [ ! -e /tmp/facts0 ]; do sleep 0.3; done
   >/run/once
   exit 9
 }
@@ -169,7 +174,7 @@ def test_plan_of_another_configuration_is_left_alone(boot):
 def test_early_daemon_is_stopped_gracefully_when_boot_is_aborted(boot):
     text = """
 [machine]
-fsck = sh -c 'until [ -e /run/polite ]; do busybox usleep 9999; done; exit 2'
+fsck = sh -c 'until [ -e /run/polite ]; do sleep 0.3; done; exit 2'
 
 [daemon:polite]
 command = /polite
