@@ -5,8 +5,7 @@ becomes lord and stops it before the lease expires. The daemon holds a lock whil
 enforces its own deadline even if the contender dies, as the guard does for real daemons. A `clash`
 entry in the journal means that two daemons ran concurrently.
 
-    python etcd.py contend ORDERS      run a contender
-    python etcd.py hold JOURNAL ...    run a contender's daemon
+`python etcd.py ORDERS` runs a contender.
 """
 
 from __future__ import annotations
@@ -32,6 +31,7 @@ if __name__ != "__main__":  # the subprocesses cannot import the tests, and do n
     from tests.support.polling import attempts
     from tests.support.ports import free_port
 
+DAEMON = Path(__file__).parents[1] / "daemons/hold_lease.py"
 DEADLINE = 20.0
 STATUS_TIMEOUT = 2.0  # seconds to wait for a server's status before trying the next
 SECOND = 1_000_000_000
@@ -334,7 +334,7 @@ class Contender:
             **options,
         }
         self.process = subprocess.Popen(
-            [sys.executable, __file__, "contend", json.dumps(orders)],
+            [sys.executable, __file__, json.dumps(orders)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             pass_fds=(arena.lifeline,),
@@ -554,7 +554,7 @@ class MinimalMaster:
             orders = self.orders
             words = (orders["journal"], orders["node"], lease.token, str(orders["lifeline"]))
             self.daemon = subprocess.Popen(
-                [sys.executable, "-I", "-S", __file__, "hold", *words],
+                [sys.executable, "-I", "-S", DAEMON, *words],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 pass_fds=(orders["lifeline"],),
@@ -615,48 +615,5 @@ class MinimalMaster:
             self.legion.on_master_message(words.HookFailed(name))
 
 
-def hold(journal: str, node: str, token: str, lifeline: str) -> None:
-    """Run the daemon: hold the lock until a stop command or the deadline."""
-
-    def note(what: str) -> None:
-        fd = os.open(journal, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        entry = {"what": what, "node": node, "token": token, "at": now_boot(), "pid": os.getpid()}
-        os.write(fd, (json.dumps(entry) + "\n").encode())
-        os.close(fd)
-
-    lock = os.open(f"{journal}.lock", os.O_RDWR | os.O_CREAT, 0o600)
-    poll = select.poll()
-    poll.register(0, select.POLLIN)
-    poll.register(int(lifeline), select.POLLIN)
-    until, is_up, orders = now_boot() + SECOND // 4, False, b""
-    while (now := now_boot()) < until:
-        ready = {fd for fd, _ in poll.poll((until - now) // 10**6 + 1)}
-        if int(lifeline) in ready:
-            break
-        if 0 not in ready:
-            continue
-        data = os.read(0, 4096)
-        if not data:
-            poll.unregister(0)  # the contender died; keep running until the deadline
-        *lines, orders = (orders + data).split(b"\n")
-        if b"stop" in lines:
-            break
-        until = max([until, *(int(line.split()[1]) for line in lines)]) if lines else until
-        if lines and not is_up and now_boot() < until:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                note("clash")
-                os._exit(9)
-            note("up")
-            is_up = True
-    if is_up:
-        note("down")
-    os._exit(0)
-
-
 if __name__ == "__main__":
-    if sys.argv[1] == "contend":
-        contend(json.loads(sys.argv[2]))
-    else:
-        hold(*sys.argv[2:])
+    contend(json.loads(sys.argv[1]))

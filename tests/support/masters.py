@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from zlib import crc32
 
@@ -77,6 +77,7 @@ class Master:
         **popen,
     ):
         self.mark = uuid.uuid4().hex
+        self._older = list_processes()
         if wrap_output:
             popen |= {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self._process = subprocess.Popen(
@@ -219,7 +220,7 @@ class Master:
 
     def family(self) -> set[int]:
         """Return the PIDs of the master's live descendants, found by their marker variable."""
-        return find_marked(self.mark) - {self.pid}
+        return find_marked(self.mark, self._older) - {self.pid}
 
     def wait_family_gone(self, timeout: float = DEADLINE) -> None:
         """Wait until all descendants of the master have exited."""
@@ -473,14 +474,19 @@ def is_alive(pid: int) -> bool:
     return state not in ("Z", "X")
 
 
-def find_marked(mark: str) -> set[int]:
-    """Return the PIDs of live processes with this marker in their environment."""
+def list_processes() -> set[tuple[str, int]]:
+    """Return the name and inode number of each /proc/PID. A reused PID gets another inode."""
+    return {(entry.name, entry.inode()) for entry in os.scandir("/proc") if entry.name.isdigit()}
+
+
+def find_marked(mark: str, older: Iterable[tuple[str, int]] = ()) -> set[int]:
+    """Return the PIDs of live processes with this marker in their environment.
+
+    `older` is the result of `list_processes` before the marker was used; those are not searched.
+    """
     wanted = f"{MARK}={mark}".encode()
-    return {
-        int(entry)
-        for entry in os.listdir("/proc")
-        if entry.isdigit() and wanted in read_environ(entry) and is_alive(int(entry))
-    }
+    pids = sorted(int(name) for name, _ in list_processes().difference(older))
+    return {pid for pid in pids if wanted in read_environ(str(pid)) and is_alive(pid)}
 
 
 def find_v1(controller):

@@ -9,9 +9,9 @@ if another instance holds it, and `PID TERM 123` for a signal from process 123.
     end=SIGNAL      exit on this signal, such as TERM; may be repeated
 """
 
+import _signal as signal  # importing `signal` would double the time to start
 import fcntl
 import os
-import signal
 import sys
 
 journal, *words = sys.argv[1:]
@@ -32,7 +32,8 @@ if "background" in options:
     if os.fork():
         os._exit(0)
 
-signals = {1, 2, 3, 10, 12, 14, 15, 18, 28}
+names = ("HUP", "INT", "QUIT", "USR1", "USR2", "ALRM", "TERM", "CONT", "WINCH")
+signals = {getattr(signal, f"SIG{name}"): name for name in names}
 signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 lock = os.open(f"{journal}.lock", os.O_RDWR | os.O_CREAT, 0o600)
 try:
@@ -46,7 +47,7 @@ if "pidfile" in options:
         file.write(f"{os.getpid()}\n")
 while True:
     info = signal.sigwaitinfo(signals)
-    name = signal.Signals(info.si_signo).name[3:]
+    name = signals[info.si_signo]
     record(name, info.si_pid)
     if name in ends:
         os._exit(0)

@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 
 import pytest
 
-from tests.support.masters import needs_root
+from tests.support.masters import PROGRAM, needs_root
 
 
 def run(*arguments, **environment):
-    command = [sys.executable, "-m", "lowsuper", *arguments]
+    command = [*PROGRAM, *arguments]
     environment.setdefault("PATH", os.defpath)
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 
 import pytest
+
+from tests.support.masters import PROGRAM
 
 LEGION = "a 127.0.0.1:9 1 aes-256-gcm:a-long-enough-secret"
 
 
 def check(*arguments, **environment):
-    command = [sys.executable, "-m", "lowsuper", "check", "--attach-daemon", "sleep 1", *arguments]
+    command = [*PROGRAM, "check", "--attach-daemon", "sleep 1", *arguments]
     return subprocess.run(
         command, env=os.environ | environment, capture_output=True, text=True, check=False
     )

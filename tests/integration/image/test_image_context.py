@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 import tarfile
 
 import pytest
@@ -12,7 +11,15 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.images import build_image, require
 from tests.support.jails import own_mounts
-from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, needs_root, status_of, wait_text
+from tests.support.masters import (
+    DAEMONS,
+    DEADLINE,
+    PROGRAM,
+    RUNTIME,
+    needs_root,
+    status_of,
+    wait_text,
+)
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
@@ -26,7 +33,7 @@ def _private_mounts():
 
 def run_client(masters, *words):
     return subprocess.check_output(
-        [sys.executable, "-m", "lowsuper", *words],
+        [*PROGRAM, *words],
         stdin=subprocess.DEVNULL,
         env={RUNTIME: f"{masters.directory}/.run"},
         timeout=DEADLINE,
@@ -157,7 +164,7 @@ def test_command_of_a_stopped_container_keeps_its_files_across_a_run(masters, tm
     master = start_image(masters, "start = manual\nmounts = {T}/data:/data:copy")
     script = "cat /data/seed >/copy; echo up; read a; cat /copy"
     with subprocess.Popen(
-        [sys.executable, "-m", "lowsuper", "exec", "app", "sh", "-c", script],
+        [*PROGRAM, "exec", "app", "sh", "-c", script],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env={RUNTIME: f"{masters.directory}/.run"},

@@ -20,6 +20,7 @@ from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
+    PROGRAM,
     RUNTIME,
     children_of,
     kill_all,
@@ -35,7 +36,7 @@ from tests.support.terminals import Terminal, read_until
 
 pytestmark = needs_root
 
-ENTER = (sys.executable, "-m", "lowsuper", "enter")
+ENTER = (*PROGRAM, "enter")
 PLAIN = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 

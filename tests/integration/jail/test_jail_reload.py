@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 
 import pytest
 
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, children_of, kill_all, needs_root, quote, wait_file
+from tests.support.masters import (
+    DEADLINE,
+    PROGRAM,
+    children_of,
+    kill_all,
+    needs_root,
+    quote,
+    wait_file,
+)
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -22,7 +29,7 @@ def jail(tmp_path):
 
 def ctl(masters, *arguments):
     socket = wait_file(masters.directory / "c")
-    command = [sys.executable, "-m", "lowsuper", *arguments, "-n", socket]
+    command = [*PROGRAM, *arguments, "-n", socket]
     return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=False)
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 
 import pytest
 
 from tests.support.jails import RECORD, PatchedMaster, make_root
-from tests.support.masters import RUNTIME, needs_root
+from tests.support.masters import PROGRAM, RUNTIME, needs_root
 from tests.support.ports import free_port
 
 pytestmark = needs_root
@@ -34,7 +33,7 @@ def begin(masters, lines):
 def run_cli(masters, *words):
     """Run a subcommand and return its output."""
     made = subprocess.run(
-        [sys.executable, "-m", "lowsuper", *words],
+        [*PROGRAM, *words],
         check=False,
         capture_output=True,
         text=True,

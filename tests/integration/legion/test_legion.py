@@ -9,7 +9,6 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from tests.support.effort import sample
 from tests.support.events import BECAME_LORD, exited
 from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
 from tests.support.masters import (
+    PROGRAM,
     RUNTIME,
     children_of,
     find_marked,
@@ -311,16 +311,13 @@ def test_agent_has_no_privileges(legion):
     assert fields["NoNewPrivs"] == "1"
 
 
-COMMAND = (sys.executable, "-m", "lowsuper")
-
-
 def environment(legion):
     return {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
 
 
 def run_cli(legion, *words):
     return subprocess.run(
-        [*COMMAND, *words, "-n", "node1"],
+        [*PROGRAM, *words, "-n", "node1"],
         env=environment(legion),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -351,7 +348,7 @@ def test_legion_is_in_status_events_and_statistics(legion):
     legion.start(1, valor=10, more=more).wait_line("legion l: listening on")
     assert "legion l: no lord: " in run_cli(legion, "status")
     with subprocess.Popen(
-        [*COMMAND, "events", "--timeout", "60", "-n", "node1"],
+        [*PROGRAM, "events", "--timeout", "60", "-n", "node1"],
         env=environment(legion),
         stdout=subprocess.PIPE,
         text=True,

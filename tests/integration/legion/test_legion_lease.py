@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 
 import pytest
 
@@ -13,7 +12,7 @@ from tests.support.control import Client, socket_of
 from tests.support.effort import each_once
 from tests.support.legion_faults import start_etcd
 from tests.support.legions import POLL, TOLERANCE, freeze, thaw
-from tests.support.masters import RUNTIME, needs_root, wait_gone, wait_text
+from tests.support.masters import PROGRAM, RUNTIME, needs_root, wait_gone, wait_text
 from tests.support.polling import attempts
 
 pytestmark = [needs_root, pytest.mark.timing]
@@ -70,7 +69,7 @@ def wait_valor(legion, number, valor):
 
 def run_client(legion, *arguments, node="node1"):
     environment = {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
-    command = [sys.executable, "-m", "lowsuper", arguments[0], "-n", node, *arguments[1:]]
+    command = [*PROGRAM, arguments[0], "-n", node, *arguments[1:]]
     return subprocess.Popen(
         command,
         env=environment,

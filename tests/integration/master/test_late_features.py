@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import sysconfig
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import pytest
 
 import lowsuper
 from tests.support.jails import RECORD, PatchedMaster, make_root
-from tests.support.masters import RUNTIME, needs_root
+from tests.support.masters import PROGRAM, RUNTIME, needs_root
 from tests.support.ports import free_port
 
 pytestmark = needs_root
@@ -50,7 +49,7 @@ FEATURES = {
 
 def ask(masters, *words):
     return subprocess.run(
-        [sys.executable, "-m", "lowsuper", *words],
+        [*PROGRAM, *words],
         check=False,
         capture_output=True,
         text=True,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 
 import pytest
 
@@ -12,14 +11,14 @@ from lowsuper.client import ClientError
 from tests.integration.master.test_generations import apply, apply_badly, serving
 from tests.integration.master.test_replicas import SLEEP, connect
 from tests.support.control import socket_of
-from tests.support.masters import DEADLINE, read_environ, wait_gone
+from tests.support.masters import DEADLINE, PROGRAM, read_environ, wait_gone
 from tests.support.polling import wait_until
 
 QUICK = "min_uptime = 0.1s\n"
 
 
 def command(masters, *arguments):
-    return [sys.executable, "-m", "lowsuper", *arguments, "-n", str(socket_of(masters))]
+    return [*PROGRAM, *arguments, "-n", str(socket_of(masters))]
 
 
 def run(masters, *arguments):

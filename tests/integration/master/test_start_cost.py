@@ -41,11 +41,10 @@ MAX_CHECK_RATIO = 3.74
 
 def count(tmp_path, *command, **env):
     """Return how many instructions a program takes."""
-    counter = ("valgrind", "--tool=callgrind", f"--callgrind-out-file={tmp_path / 'out'}")
-    done = subprocess.run(
-        [*counter, *command], env=ENV | env, capture_output=True, text=True, check=True
-    )
-    return int(re.search(r"Collected : (\d+)", done.stderr)[1])
+    output = tmp_path / "out"
+    counter = ("valgrind", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={output}")
+    subprocess.run([*counter, *command], env=ENV | env, capture_output=True, check=True)
+    return int(re.search(r"(?m)^summary: (\d+)", output.read_text())[1])
 
 
 @pytest.fixture

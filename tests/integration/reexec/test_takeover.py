@@ -18,7 +18,7 @@ from tests.support.smart_daemons import SOLE
 
 pytestmark = needs_root
 
-TICK = "n=0; while :; do n=$((n+1)); echo tick $n || exit 7; sleep 0.01; done\n"
+TICK = "n=0; while :; do n=$((n+1)); echo tick $n || exit 7; sleep 0.04; done\n"
 # Smart ones by name, with the keys of each; `{T}` is the directory of the test.
 TICKERS = {
     "rotated": "daemonize=true,log={T}/rotated.log,log_maxsize=4k,log_backups=999",
