@@ -194,7 +194,7 @@ run_all_checks() {
   if [ "$result" -eq 0 ] && [ -n "$slow_tiers" ]; then
     # Most of these spend their time waiting, so use more workers than CPUs.
     run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --time-left --durations 10 \
-      --numprocesses $(($(nproc) * 4)) --dist loadgroup $slow_tiers || result=$?
+      --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup $slow_tiers || result=$?
   fi
   report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
     sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"
