@@ -173,7 +173,7 @@ def test_group_of_the_daemon_gets_the_stop_signal_too(masters, domain_type):
     )
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_line("child got it")
+    assert master.has_line("child got it"), master.text
 
 
 @each_domain_type
