@@ -166,13 +166,19 @@ install(PROGRAMS "${CMAKE_CURRENT_BINARY_DIR}/bin/lowsuper" DESTINATION "${SKBUI
 if(SKBUILD_STATE STREQUAL "editable")
   # Locate the source tree with a .pth file, because an import hook would slow down every start.
   cmake_path(GET CMAKE_CURRENT_SOURCE_DIR PARENT_PATH source_root)
-  # pytest takes the build backend's unused module for part of our plugin, and warns if it is
-  # already imported. That would fail every project that has "filterwarnings = error".
+  # The build backend adds such a hook anyway. Python reads .pth files in the order of their names,
+  # so a placeholder in the first one keeps the hook from being loaded.
+  file(CONFIGURE OUTPUT __lowsuper.pth CONTENT [[
+import sys; sys.modules["_editable_skbc_lowsuper"] = sys.modules["_lowsuper_editable"] = sys
+]])
+  # The last one removes the placeholder. pytest would take it for part of our plugin and warn that
+  # it is already imported, which fails every project that has "filterwarnings = error".
   file(CONFIGURE OUTPUT lowsuper.pth CONTENT [[
 @source_root@
 import sys; sys.modules.pop("_editable_skbc_lowsuper", None); sys.modules.pop("_lowsuper_editable", None)
 ]] @ONLY)
-  install(FILES "${CMAKE_CURRENT_BINARY_DIR}/lowsuper.pth" DESTINATION .)
+  install(FILES "${CMAKE_CURRENT_BINARY_DIR}/__lowsuper.pth"
+    "${CMAKE_CURRENT_BINARY_DIR}/lowsuper.pth" DESTINATION .)
 else()
   add_subdirectory(../docs docs)
 endif()

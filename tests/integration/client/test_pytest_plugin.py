@@ -353,7 +353,12 @@ def test_plugin_is_registered_and_loads_nothing():
     assert hasattr(importlib.import_module(name), "services")
     code = f"import sys, pytest, {name}; print(*(n for n in sys.modules if 'lowsuper' in n))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert set(done.stdout.split()) - {"_editable_skbc_lowsuper"} == {"lowsuper", name}
+    assert set(done.stdout.split()) == {"lowsuper", name}
+
+
+def test_editable_installation_adds_no_import_hook():
+    code = "import sys; print(*(each.__module__ for each in sys.meta_path))"
+    assert "lowsuper" not in subprocess.check_output([sys.executable, "-c", code], text=True)
 
 
 def test_automatic_loading_causes_no_warning(tmp_path):

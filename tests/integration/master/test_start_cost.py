@@ -33,7 +33,7 @@ HEAVY = {
 DEFERRED_MODULES = {f"{package}.{name}" for package, names in DEFERRED.items() for name in names}
 # Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
 # built; these leave about 5% of headroom with Debian 12's Python.
-MAX_STATUS_RATIO = 1.57
+MAX_STATUS_RATIO = 0.91  # beyond the start of Python with site-packages
 MAX_START_RATIO = 4.26
 MAX_JAIL_RATIO = 4.92
 MAX_CHECK_RATIO = 3.74
@@ -181,14 +181,14 @@ def test_check_takes_few_instructions(file, tmp_path, empty_program):
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
-def test_status_takes_few_instructions(tmp_path):
+def test_status_takes_few_instructions(tmp_path, empty_program):
     subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
     (tmp_path / "run").mkdir(mode=0o755)
     master = FakeMaster(tmp_path / "run").add(daemon("web"), daemon("db"))
     try:
         program = "import sys; from lowsuper.cli import main; sys.exit(main(sys.argv[1:]))"
         runtime = {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
-        most = MAX_STATUS_RATIO * count(tmp_path, sys.executable, "-c", "pass")
+        most = count(tmp_path, sys.executable, "-c", "pass") + MAX_STATUS_RATIO * empty_program
         assert count(tmp_path, sys.executable, "-c", program, "status", **runtime) < most
     finally:
         master.close()
