@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import grp
 import os
+import py_compile
 import stat
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from accounts import add_accounts
-from image import Archive, BuildError, MissingError, unpack
+from image import Archive, BuildError, MissingError, compile_python, unpack
 from imports import list_needed
 from programs import Programs
 from target import ARCHITECTURES, HERE, HOST, Target
@@ -28,6 +29,12 @@ wait-for-mountpoint = /data
 exec-as-root = grep -q root /etc/passwd || echo >/opt/time
 [daemon:on-disk]
 command = /data/program
+"""
+JAIL = """
+[uwsgi]
+unshare = net
+namespace-net-link = veth:eth0,address=10.5.0.2/24,peer-address=10.5.0.1/24
+attach-control-daemon = sh -c 'ip address show eth0 | grep -q 10.5.0.2 && exit 44'
 """
 
 
@@ -58,7 +65,20 @@ def build(*arguments):
     return subprocess.run(command, check=False, capture_output=True, text=True)
 
 
-def test_image_is_complete(tmp_path):
+def unpack_image():
+    """Decompress the image to the file `cpio`, and return a directory with its contents."""
+    subprocess.run(["zstd", "-qd", "out/initrd", "-o", "cpio"], check=True)
+    (tree := Path("tree")).mkdir()
+    unpack(Path("cpio"), tree)
+    return tree
+
+
+def run_inside(tree, script):
+    command = ("unshare", "-mnpf", f"--root={tree}", "--mount-proc", "/bin/sh", "-c", script)
+    return subprocess.call(command)
+
+
+def test_image_is_complete():
     compile_program()
     write("init.ini", CONFIG)
     write("more.ini", "[lowsuper]\n[daemon:main]\ncommand = /opt/app/main\nuid = daemon\n")
@@ -72,19 +92,24 @@ def test_image_is_complete(tmp_path):
     result = build("--add=app:/opt/app", "--add=script:/bin/script", "init.ini")
     assert result.returncode == 0, result.stderr
 
-    subprocess.run(["zstd", "-qd", "out/initrd", "-o", "cpio"], check=True)
+    tree = unpack_image()
     listing = subprocess.check_output(["busybox", "cpio", "-tvF", "cpio"], text=True).splitlines()
     assert [line.split()[:2] for line in listing if line.endswith(" .")] == [["drwxr-xr-x", "0/0"]]
-    (tree := tmp_path / "tree").mkdir()
-    unpack(Path("cpio"), tree)
     status = (tree / "opt/app/private").stat()
     assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (12, 34, 0o2750)
     assert os.readlink(tree / "opt/app/link") == "/etc/hostname"
     expected = {"/opt/app/main": 42, "script": 43, "/opt/app/python": 0, "id daemon": 0}
     expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0, "mountpoint -V": 0}
     expected |= {"test -L /etc/passwd": 1, "test -L /opt/time": 1}
-    enter = ("unshare", "-mpf", f"--root={tree}", "--mount-proc", "/bin/sh", "-c")
-    assert {text: subprocess.call((*enter, text)) for text in expected} == expected
+    assert {text: run_inside(tree, text) for text in expected} == expected
+
+
+def test_nested_master_has_the_prerequisites_of_its_jail():
+    write("init.ini", "[daemon:jail]\ncommand = lowsuper /jail.ini\n")
+    write("jail.ini", JAIL, 0o644)
+    result = build("--add=jail.ini:/jail.ini", "init.ini")
+    assert result.returncode == 0, result.stderr
+    assert run_inside(unpack_image(), "mknod /dev/null c 1 3; lowsuper /jail.ini") == 44
 
 
 def test_errors_in_the_image_fail_the_build_and_keep_the_previous_image():
@@ -137,6 +162,13 @@ def test_import_is_found_anywhere_in_a_module(source, tmp_path, monkeypatch):
     write("application.py", source)
     monkeypatch.syspath_prepend(tmp_path)
     assert list_needed("application").keys() == {"application", "colorsys"}
+
+
+def test_bytecode_archive_of_the_host_is_left_out():
+    write("lowsuper/archive.py", "")
+    cache = Path(py_compile.compile("lowsuper/archive.py"))
+    cache.write_bytes(cache.read_bytes() + b"archived modules")
+    assert b"archived" not in compile_python(Path("lowsuper/archive.py"), "/archive.py")
 
 
 def test_missing_fsck_fails_the_build():

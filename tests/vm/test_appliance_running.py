@@ -9,6 +9,7 @@ import shlex
 
 import pytest
 from emulator import create_data_disk
+from machine import on_demand
 from qemu import MINIMAL, Console, Qemu
 from test_boot_faults import build, call, damage_data_disk
 
@@ -95,6 +96,7 @@ def test_wrong_password_is_refused(console):
     assert console.log_in("wrong", "") == "incorrect"
 
 
+@on_demand  # test_appliance_build.py runs such a jail without emulation
 def test_nested_master_has_the_prerequisites_of_its_jail(qemu, run):
     run(
         "lowsuper -n init start -q --timeout 60 jail",

@@ -398,7 +398,9 @@ def compile_python(source: Path, name: str) -> bytes:
     status = source.stat()
     compiled = Path(cache_from_source(str(source)))
     head = struct.pack("<II", int(status.st_mtime) & 0xFFFFFFFF, status.st_size & 0xFFFFFFFF)
-    if compiled.is_file() and (data := compiled.read_bytes())[4:16] == bytes(4) + head:
+    # The .pyc file of lowsuper.archive holds 9 MB of bytecode that is valid only on the host.
+    is_reusable = compiled.is_file() and not source.match("lowsuper/archive.py")
+    if is_reusable and (data := compiled.read_bytes())[4:16] == bytes(4) + head:
         return data
     with tempfile.NamedTemporaryFile(suffix=".pyc") as temporary:
         py_compile.compile(str(source), temporary.name, dfile=name, doraise=True)
