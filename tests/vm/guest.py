@@ -81,16 +81,13 @@ def list_base() -> dict[str, Path]:
     found[str(interpreter)[1:]] = interpreter
     for path in list_python(library):
         found[str(path)[1:]] = path
-    package = Path(find_spec("lowsuper").submodule_search_locations[0])
-    for path in list_python(package):
-        found[f"{SITE[1:]}/lowsuper/{path.relative_to(package)}"] = path
-    for name in ("_cffi_backend", "prctl", "_prctl"):
-        path = Path(find_spec(name).origin)
-        found[f"{SITE[1:]}/{path.name}"] = path
-    for name in ("cronsim", "pyroute2"):
+    for name in ("lowsuper", "cronsim"):
         directory = Path(find_spec(name).submodule_search_locations[0])
         for path in list_python(directory):
             found[f"{SITE[1:]}/{name}/{path.relative_to(directory)}"] = path
+    for name in ("_cffi_backend", "prctl", "_prctl"):
+        path = Path(find_spec(name).origin)
+        found[f"{SITE[1:]}/{path.name}"] = path
     found[f"{SITE[1:]}/inside.py"] = HERE / "inside.py"
     found["init"] = HERE / "init.py"
     busybox = shutil.which("busybox")

@@ -20,6 +20,9 @@ from pathlib import Path
 
 from image import QEMU
 
+BOARD = "q35,smm=off,vmport=off,sata=off,smbus=off"
+"""Chipset without the devices that no test uses, which the firmware and kernel would set up."""
+
 PROCESSOR = "max,erms=off,la57=off"
 """CPU model without ERMS (byte-wise copies) and 5-level paging, both slow in emulation."""
 
@@ -71,7 +74,7 @@ class Qemu:
         monitor = f"socket,id=monitor,fd={theirs.fileno()}"
         command = [
             *("setpriv", "--pdeathsig", "KILL", QEMU, "-nodefaults", "-display", "none"),
-            *("-machine", f"q35,accel={accel}", "-cpu", PROCESSOR, "-no-reboot"),
+            *("-machine", f"{BOARD},accel={accel}", "-cpu", PROCESSOR, "-no-reboot"),
             *("-chardev", "stdio,id=console,signal=off", "-serial", "chardev:console"),
             *("-chardev", monitor, "-mon", "monitor,mode=control"),
             *arguments,

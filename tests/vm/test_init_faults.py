@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from appliances import CONFIG, describe
 from guest import CLOCK, SITE
-from image import Archive, find_kernel
 
 from tests.support.effort import times
 
@@ -122,18 +121,9 @@ def test_machine_outlives_its_master_and_reaps_thousands_of_orphans(boot, orphan
     assert "reboot: Restarting system" in guest.text
 
 
-def make_next(directory):
-    """Return a kernel and an initramfs that print a marker and power off."""
-    archive = Archive()
-    archive.copy(Path(shutil.which("busybox")), "busybox")
-    archive.file("init", b"#!/busybox sh\necho the next kernel\n/busybox poweroff -f\n", 0o755)
-    archive.write(directory / "next")
-    return {"/next/kernel": find_kernel()[0], "/next/initrd": directory / "next"}
-
-
-def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
+def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot):
     """The error was introduced after the early-boot plan had been generated."""
-    files = {"/srv/good.ini": describe(REPAIRED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
+    files = {"/srv/good.ini": describe(REPAIRED + DAEMONS)["files"][CONFIG]}
     broken = describe(REPAIRED.replace("hostname", "hostnme") + DAEMONS)["files"][CONFIG]
     planned = describe(REPAIRED + EARLY + DAEMONS, files=files, early={CONFIG: broken})
     guest = boot("report_state.py", **planned)

@@ -1,6 +1,5 @@
 """Report daemon, disk and pidfile state, then shut down as the test requests."""
 
-import ctypes
 import os
 import subprocess
 from pathlib import Path
@@ -10,8 +9,18 @@ import inside
 import lowsuper
 
 inside.open_port()
-KEXEC_FILE_LOAD = 320
-NEXT_LINE = Path("/proc/cmdline").read_bytes().strip() + b" rdinit=/init\0"
+KEXEC_LOAD, PAGE, LOAD_ADDRESS = 246, 4096, 1 << 20
+MESSAGE = b"the next kernel\n"
+NEXT_KERNEL = (  # booting Linux again would take longer than the rest of the test
+    b"\x48\x8d\x35\x16\0\0\0"  # lea message(%rip), %rsi
+    b"\xb9\x10\0\0\0"  # mov $16, %ecx
+    b"\x66\xba\xf8\x03"  # mov $0x3f8, %dx: the serial port
+    b"\xf3\x6e"  # rep outsb
+    b"\x66\xba\x04\x06"  # mov $0x604, %dx: QEMU's ACPI control register
+    b"\x66\xb8\x00\x20"  # mov $0x2000, %ax: power off
+    b"\x66\xef"  # out %ax, %dx
+    b"\xf4"  # hlt
+) + MESSAGE
 
 
 def find_daemons():
@@ -23,11 +32,13 @@ def find_daemons():
 
 
 def load_next_kernel():
-    """Load /next/kernel and /next/initrd, as kexec(8) would."""
-    fds = [os.open(f"/next/{name}", os.O_RDONLY) for name in ("kernel", "initrd")]
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.syscall(KEXEC_FILE_LOAD, *fds, len(NEXT_LINE), NEXT_LINE, 0):
-        raise OSError(ctypes.get_errno(), "kexec_file_load")
+    """Load NEXT_KERNEL, as kexec(8) would."""
+    import ctypes
+
+    code = ctypes.create_string_buffer(NEXT_KERNEL)
+    segment = (ctypes.c_size_t * 4)(ctypes.addressof(code), len(code), LOAD_ADDRESS, PAGE)
+    if ctypes.CDLL(None, use_errno=True).syscall(KEXEC_LOAD, LOAD_ADDRESS, 1, segment, 0):
+        raise OSError(ctypes.get_errno(), "kexec_load")
 
 
 names = {"dumb", "smart"}
