@@ -14,7 +14,6 @@ import itertools
 import os
 import re
 import signal
-from typing import NamedTuple
 
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.report import log_events
@@ -45,6 +44,7 @@ _ANY_SIGNAL = r"SIG\S+ \(\d+\)|signal \d+"
 _ANY_DURATION = r"[\d.]+ \w+(?: \d+ \w+)?"
 _EXIT_CODE, _KILL_STATUS, _SIGNAL, _ERRNO = 213, 119, 117, 9999  # markers of limited size
 _CORE_DUMPED = 0x80
+_PLURAL = re.compile(r"^(\\? \w+s)\b")  # after a count, in a text or in its escaped form
 
 _SPECIAL_VALUES = {
     "count": (1,),
@@ -88,23 +88,38 @@ class Event:
 
     def search(self, text: str) -> re.Match[str] | None:
         """Find the event in a line or a log. Its other fields are named groups, such as `pid`."""
-        for phrases, pattern in self._forms:
+        for form in self._forms:
             # An event can have hundreds of forms, and compiling them all would be slow.
-            if all(map(text.__contains__, phrases)) and (match := _compile(pattern).search(text)):
+            if all(map(text.__contains__, form.phrases)) and (match := form.pattern.search(text)):
                 return match
         return None
 
 
-class _Form(NamedTuple):
-    """One form of an event's message."""
+class _Form:
+    """One form of an event's message, split into literal texts and the markers between them."""
 
-    phrases: list[str]  # every line that matches contains these
-    pattern: str
+    def __init__(self, parts: list[str], wildcards: dict[str, tuple[str, str]]):
+        self._parts, self._wildcards = parts, wildcards
+        phrases = [_PLURAL.sub("", part) for part in parts[::2]]
+        self.phrases = sorted(phrases, key=len, reverse=True)  # every matching line has these
 
-
-@functools.cache
-def _compile(pattern: str) -> re.Pattern[str]:
-    return re.compile(pattern, re.MULTILINE)
+    @functools.cached_property
+    def pattern(self) -> re.Pattern[str]:
+        """The pattern, with a named group in place of each marker."""
+        pattern, seen = PREFIX, set()
+        for number, part in enumerate(self._parts):
+            if number % 2 == 0:
+                literal = re.escape(part)
+                # The noun after a count can be singular.
+                is_counted = pattern.endswith(r"\d+)")
+                pattern += _PLURAL.sub(r"\1?", literal) if is_counted else literal
+            elif part in self._wildcards:
+                name, wildcard = self._wildcards[part]
+                pattern += f"(?:{wildcard})" if name in seen else f"(?P<{name}>{wildcard})"
+                seen.add(name)
+            else:
+                pattern += r"(?:\d+)"
+        return re.compile(rf"{pattern}\r*$", re.MULTILINE)
 
 
 @functools.cache
@@ -127,12 +142,14 @@ def _list_forms(event: str, /, **fields: object) -> list[_Form]:
             texts = dict.fromkeys(texts, wanted.pattern)
         wildcards |= {text: (name, pattern) for text, pattern in texts.items()}
 
+    # Any other number as large as a marker is a count that was computed from one.
+    markers = re.compile("({})".format("|".join([*map(_whole_word, wildcards), r"-?\d{12,}"])))
     forms = {}
     for values in itertools.product(*choices.values()):
         record = kind(*values)
         message = format_log_event(record)
-        if all(_shows(record, name, samples[name]) for name in fields):
-            forms[message] = _generalize(message, wildcards)
+        if message not in forms and all(_shows(record, name, samples[name]) for name in fields):
+            forms[message] = _Form(markers.split(message), wildcards)
     assert forms, f"no message of {event} shows all of {fields}"
     return [forms[message] for message in sorted(forms, key=len, reverse=True)]
 
@@ -175,27 +192,6 @@ def _shows(record, name: str, samples: list) -> bool:
         return True
     message = format_log_event(record)
     return any(format_log_event(record.replace(**{name: value})) != message for value in samples)
-
-
-def _generalize(message: str, wildcards: dict[str, tuple[str, str]]) -> _Form:
-    """Return the form of a message, with a named group in place of each marker."""
-    # Any other number as large as a marker is a count that was computed from one.
-    markers = "|".join([*map(_whole_word, wildcards), r"-?\d{12,}"])
-    phrases, pattern, seen = [], PREFIX, set()
-    for number, part in enumerate(re.split(rf"({markers})", message)):
-        if number % 2 == 0:
-            literal = re.escape(part)
-            # The noun after a count can be singular.
-            is_counted = pattern.endswith(r"\d+)")
-            pattern += re.sub(r"^(\\ \w+s)\b", r"\1?", literal) if is_counted else literal
-            phrases.append(re.sub(r"^ \w+s\b", "", part) if is_counted else part)
-        elif part in wildcards:
-            name, wildcard = wildcards[part]
-            pattern += f"(?:{wildcard})" if name in seen else f"(?P<{name}>{wildcard})"
-            seen.add(name)
-        else:
-            pattern += r"(?:\d+)"
-    return _Form(sorted(phrases, key=len, reverse=True), rf"{pattern}\r*$")
 
 
 def _whole_word(marker: str) -> str:

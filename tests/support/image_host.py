@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
-from once import make_once
 
 from lowsuper.image.cache import ImageCache
+from lowsuper.image.directories import make_directories
+from lowsuper.image.settings import read_settings
 from tests.support.guides import Shell, Step
-from tests.support.images import build_image, require
+from tests.support.images import build_image, read_archive, require
 
 CACHE = "/run/images"
 IMAGE = "oci-archive:app.tar"
@@ -24,10 +26,9 @@ in_both_layouts = pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUT
 
 
 class Host(Shell):
-    def __init__(self, directory: Path, shared: Path | None = None):
-        """Create the namespaces. `preload` needs the directory `shared`; see `find_shared`."""
+    def __init__(self, directory: Path):
         super().__init__(directory, {"LOWSUPER_IMAGE_DIR": CACHE, "SECRET": "host"})
-        self.directory, self._shared = directory, shared
+        self.directory = directory
 
     def __enter__(self) -> Host:
         super().__enter__()
@@ -53,18 +54,26 @@ class Host(Shell):
         self.build(files={"/version": f"{version}\n"}, Cmd=["sh", "-c", SERVICE])
 
     def preload(self) -> None:
-        """Fill the empty cache with app.tar. Equal archives are pulled only once per test run."""
+        """Add app.tar to the cache as a pull would, but several times faster."""
         archive = self.directory / "app.tar"
-
-        def pull(path: Path) -> None:
-            self.output(f"lowsuper image pull {IMAGE}")
-            self.output(f"tar -C {CACHE} --exclude 'references/*' -cf {path} . && rm -r {CACHE}")
-
-        name = f"image-cache-{hashlib.sha256(archive.read_bytes()).hexdigest()}.tar"
-        saved = make_once(self._shared / name, pull)
-        digest = self.output(f"mkdir {CACHE} && tar -C {CACHE} -xf {saved} && ls {CACHE}/roots")
+        digest, config, layer = read_archive(archive)
+        self.output(f"mkdir -p -m 700 {CACHE}/{{,roots,references,configurations,scratch}}")
         cache = ImageCache(f"/proc/{self._process.pid}/root{CACHE}")
-        cache.set_reference(f"oci-archive:{archive}", digest.strip(), f"{cache.directory}/scratch")
+        entry, root = cache.path_of(digest), cache.root_of(digest)
+        os.mkdir(entry, 0o700)
+        os.mkdir(root, 0o755)
+        subprocess.run(["tar", "-x", "--numeric-owner", "-C", root], input=layer, check=True)
+        Path(entry, "config.json").write_bytes(config)
+        settings = read_settings(entry)
+        for path in (settings.directory, *settings.volumes):
+            make_directories(root, path)
+        cache.add_source(digest, digest, f"{cache.directory}/scratch")
+        cache.set_reference(f"oci-archive:{archive}", digest, f"{cache.directory}/scratch")
+
+    def build_cached(self, *programs: str, **keywords) -> None:
+        """Build an image for a test that is not about fetching it."""
+        self.build(*programs, **keywords)
+        self.preload()
 
     def start_service(self, text: str) -> None:
         """Start a configuration whose image is version 1 of the service, and is cached."""

@@ -102,3 +102,16 @@ def write_archive(
         index = {"schemaVersion": 2, "manifests": [add_blob("manifest.v1+json", manifest)]}
         _add(archive, "index.json", json.dumps(index).encode())
         _add(archive, "oci-layout", b'{"imageLayoutVersion": "1.0.0"}')
+
+
+def read_archive(path: Path) -> tuple[str, bytes, bytes]:
+    """Return the digest, configuration and layer of an archive from `write_archive`."""
+    with tarfile.open(path) as archive:
+
+        def read_blob(descriptor: dict) -> bytes:
+            return archive.extractfile(f"blobs/{descriptor['digest'].replace(':', '/')}").read()
+
+        (descriptor,) = json.load(archive.extractfile("index.json"))["manifests"]
+        manifest = json.loads(read_blob(descriptor))
+        layer = gzip.decompress(read_blob(manifest["layers"][0]))
+        return descriptor["digest"].removeprefix("sha256:"), read_blob(manifest["config"]), layer

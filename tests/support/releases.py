@@ -102,6 +102,7 @@ def build_release(source: Path) -> None:
     build = source / "build"
     settings = ["-DSKBUILD_STATE=editable", "-DSKBUILD_SCRIPTS_DIR=bin"]
     settings.append(f"-DPython_EXECUTABLE={sys.executable}")
+    settings.append("-DCMAKE_RULE_MESSAGES=OFF")  # each message would start cmake again
     for arguments in (
         ["-S", source / "csrc", "-B", build, *settings],
         ["--build", build, "--parallel", "2"],
@@ -147,7 +148,10 @@ def find_source(commit: str, place: Path) -> Path:
 def install_release(source: Path, directory: Path) -> Release:
     """Install a release into a new environment."""
     release = make_environment(directory)
-    shutil.copytree(source / "lowsuper", release.packages / "lowsuper")
+    # A new link changes a file's ctime, which would invalidate the checkout's bytecode archive.
+    may_link = source != ROOT and source.stat().st_dev == directory.stat().st_dev
+    copy = ("cp", "--archive", *("--link",) * may_link, source / "lowsuper", release.packages)
+    subprocess.run(copy, check=True)
     release.program.write_text(f"#!{release.python}\n{ENTRY_SCRIPT}")
     release.program.chmod(0o755)
     return release

@@ -7,6 +7,7 @@ import signal
 import subprocess
 
 import pytest
+from once import find_shared, make_once
 
 from tests.support.events import exited
 from tests.support.masters import (
@@ -46,7 +47,7 @@ pytestmark = needs_root
 class Cluster:
     """A new cluster of databases in a directory that the user postgres can reach."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, shared):
         (binaries, *_) = sorted(glob.glob("/usr/lib/postgresql/*/bin/postgres"), reverse=True) or [
             find_program("postgres")
         ]
@@ -56,9 +57,14 @@ class Cluster:
         self.pidfile = self.data / "postmaster.pid"
         self.command = f"{binaries} -D {self.data}"
         self._rows = 0
-        self._run("initdb", "-D", self.data, "--no-sync", "--auth=trust", "--locale=C")
+        template = make_once(shared / "postgresql", self._initialize)
+        subprocess.run(["cp", "--archive", template, self.data], check=True)
         with (self.data / "postgresql.conf").open("a") as file:
             file.write(SETTINGS.format(directory=directory))
+
+    def _initialize(self, template):
+        self._run("initdb", "-D", self.data, "--no-sync", "--auth=trust", "--locale=C")
+        subprocess.run(["mv", self.data, template], check=True)
 
     def _run(self, program, *arguments):
         return subprocess.run(
@@ -110,12 +116,12 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(open_masters):
+def cluster(open_masters, tmp_path_factory):
     try:
         pwd.getpwnam("postgres"), grp.getgrnam("postgres")
     except KeyError:
         pytest.fail("PostgreSQL is not installed; vagrant/provision.sh installs it")
-    cluster = Cluster(open_masters.directory)
+    cluster = Cluster(open_masters.directory, find_shared(tmp_path_factory))
     open_masters.allow_survivors(cluster.shut_down)
     return cluster
 

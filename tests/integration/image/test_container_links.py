@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from once import find_shared
 
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import needs_root
@@ -16,11 +15,10 @@ SNAPSHOT = "stat -c '%n %u %s' /run/private /run/empty /run/private/*"
 
 
 @pytest.fixture
-def host(tmp_path, tmp_path_factory):
+def host(tmp_path):
     """Yield a host with a cached image; verify that its private directories remain unchanged."""
-    with Host(tmp_path, find_shared(tmp_path_factory)) as shell:
-        shell.build(files={"/data": {"uid": 4321}, "/data/seed": "x"}, Cmd=["sleep", "1000"])
-        shell.preload()
+    with Host(tmp_path) as shell:
+        shell.build_cached(files={"/data": {"uid": 4321}, "/data/seed": "x"}, Cmd=["sleep", "1000"])
         shell.output("mkdir /run/private /run/empty /run/out/d; chmod 755 /run/out")
         shell.output("seq -f secret%g 2000 >/run/private/file")
         before = shell.output(SNAPSHOT)

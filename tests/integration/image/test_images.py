@@ -11,7 +11,6 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from once import find_shared
 
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.image.resolve import _join
@@ -25,8 +24,8 @@ CAPS = f"{sum(1 << cap for cap in CONTAINER_CAPS):016x}"
 
 
 @pytest.fixture
-def host(tmp_path, tmp_path_factory):
-    with Host(tmp_path, find_shared(tmp_path_factory)) as shell:
+def host(tmp_path):
+    with Host(tmp_path) as shell:
         yield shell
 
 
@@ -53,7 +52,7 @@ def test_image_provides_the_defaults(host, layout):
 
 def test_keys_override_the_image(host):
     script = "#!/bin/sh\necho $* $(id -u) $PWD $COLOR >/out/result\n"
-    host.build(
+    host.build_cached(
         files={"/show": script}, Entrypoint=["/show", "a"], Cmd=["b"], Env=["COLOR=red"], User="77"
     )
     layout = LAYOUTS["daemon"]
@@ -72,7 +71,7 @@ def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layo
         until wget -S 127.0.0.1 2>&1 | grep -q HTTP; do sleep 0.05; done
         touch /out/began; until test -e /out/go; do sleep 0.05; done
         touch /out/initialized; exec sleep 1000"""
-    host.build(files={"/entry": script}, Entrypoint=["/entry"])
+    host.build_cached(files={"/entry": script}, Entrypoint=["/entry"])
     host.start(f"{layout}stop_timeout = 1h")
     host.wait("test -e /run/out/began")
     host.output("lowsuper stop --no-block app")
@@ -84,7 +83,7 @@ def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layo
 
 def test_interrupted_entry_point_script_is_reported(host):
     script = "#!/bin/sh\ntouch /out/began; sleep 1000; exec true"
-    host.build(files={"/entry": script}, Entrypoint=["/entry"])
+    host.build_cached(files={"/entry": script}, Entrypoint=["/entry"])
     host.start(f"{LAYOUTS['daemon']}stop_timeout = 1s")
     host.wait("test -e /run/out/began")
     host.stop()
@@ -104,8 +103,7 @@ def test_stop_does_not_wait_for_a_shell_that_is_no_initializing_script(host, key
     script = "test -z $1 || trap exit TERM; touch /out/began; sleep 1000 & wait"
     listener = """httpd -f -p 80 &
         until wget -S 127.0.0.1 2>&1 | grep -q HTTP; do sleep 0.05; done; touch /out/began; wait"""
-    host.build(files={"/server": script, "/listener": listener})
-    host.preload()
+    host.build_cached(files={"/server": script, "/listener": listener})
     host.start(f"{LAYOUTS['daemon']}stop_timeout = 1h\n{keys}")
     host.wait("test -e /run/out/began")
     host.stop()
@@ -121,8 +119,7 @@ def test_stop_does_not_wait_for_a_shell_that_is_no_initializing_script(host, key
 )
 def test_private_network_permits_ping_and_user_may_include_a_group(host, layout):
     script = "echo $(id -u) $(id -G) $(cat /proc/sys/net/ipv4/ping_group_range) >/out/result"
-    host.build(Cmd=["sh", "-c", script])
-    host.preload()
+    host.build_cached(Cmd=["sh", "-c", script])
     keys = f"{layout.replace(':/out', ':/out:rw')}user = 1000:1001"
     uid, gid, first, last = map(int, host.run_once(keys).split())
     assert (uid, gid) == (1000, 1001)
@@ -225,8 +222,7 @@ def test_prune_keeps_only_the_latest_pending_update(host):
     ],
 )
 def test_pull_repairs_a_damaged_image(host, damage):
-    host.build(Cmd=["sh", "-c", "echo intact >/out/result"])
-    host.preload()
+    host.build_cached(Cmd=["sh", "-c", "echo intact >/out/result"])
     host.output(f"entry=$(echo {CACHE}/roots/*); {damage}")
     host.output(f"lowsuper image pull {IMAGE} && rm app.tar")
     assert host.run_once(LAYOUTS["daemon"]) == "intact"
@@ -342,8 +338,7 @@ def test_check_fetches_nothing_and_warns_about_volumes(host, layout):
 
 
 def test_job_with_its_own_command_gets_no_warning_about_volumes(host):
-    host.build(Cmd=["id"], Volumes={"/precious": {}})
-    host.output(f"lowsuper image pull {IMAGE}")
+    host.build_cached(Cmd=["id"], Volumes={"/precious": {}})
     for keys, warns in (
         ("type = oneshot\ncommand = true", False),
         ("every = 1h\nentrypoint = id", False),
@@ -363,8 +358,7 @@ def test_mount_in_a_jail_keeps_a_volume_only_if_its_source_is_kept(host):
 
 
 def test_check_warns_if_the_entry_point_gets_a_shell(host):
-    host.build(Entrypoint=["env"])
-    host.output(f"lowsuper image pull {IMAGE}")
+    host.build_cached(Entrypoint=["env"])
     for keys in ("", "expand_command = words", "entrypoint = none"):
         host.write(f"{LAYOUTS['daemon']}command = sleep $TIME\n{keys}")
         assert ("Entrypoint" in host.output("lowsuper check app.ini")) == (not keys)
@@ -505,7 +499,7 @@ def test_image_command_is_quoted_like_shlex(word):
 
 @pytest.mark.parametrize("option", ["", "master-as-root = true"])
 def test_gid_option_keeps_the_user_of_a_jails_image(host, option):
-    host.build(User="4321")
+    host.build_cached(User="4321")
     command = "command = sh -c 'echo $(id -u) $(id -g) >/out/result'"
     assert host.run_once(f"gid = 77\n{option}\n{LAYOUTS['jail']}{command}") == "4321 77"
 
@@ -544,13 +538,13 @@ def test_prune_keeps_an_image_while_an_apply_may_return_to_it(host, is_taken, ru
 
 
 def test_image_user_can_open_the_readiness_pipe_by_name(host):
-    host.build(Cmd=["sh", "-c", "echo >/dev/fd/5 && exec sleep 1000"], User="app")
+    host.build_cached(Cmd=["sh", "-c", "echo >/dev/fd/5 && exec sleep 1000"], User="app")
     host.start(LAYOUTS["daemon"] + "ready = fd:5")
     host.stop()
 
 
 def test_exec_enters_the_instance_that_serves_after_a_failed_restart(host):
-    host.build(Cmd=["sh", "-c", "mkdir /out/once && touch /first && exec sleep 1000"])
+    host.build_cached(Cmd=["sh", "-c", "mkdir /out/once && touch /first && exec sleep 1000"])
     host.start(LAYOUTS["daemon"] + "overlap = true\nready = exec:test -e /first\nrestart = never")
     host.output("! lowsuper restart app")
     host.output("lowsuper exec app -- test -e /first </dev/null")

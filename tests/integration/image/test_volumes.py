@@ -5,7 +5,6 @@ from __future__ import annotations
 import tarfile
 
 import pytest
-from once import find_shared
 
 from lowsuper.config.daemon.isolation import parse_mounts
 from lowsuper.control.describe_changes import format_value
@@ -19,8 +18,8 @@ WAITS_FOR_LOCK = "grep -v ' 77 -> ' <(ls -l /proc/*/fd 2>&1) | grep '/roots$'"  
 
 
 @pytest.fixture
-def host(tmp_path, tmp_path_factory):
-    with Host(tmp_path, find_shared(tmp_path_factory)) as shell:
+def host(tmp_path):
+    with Host(tmp_path) as shell:
         yield shell
 
 
@@ -43,7 +42,7 @@ def test_new_volume_gets_the_files_and_owner_of_the_image_once(host, before):
 
 
 def test_copy_that_does_not_fit_is_removed(host):
-    host.build(files={"/data/large": "x" * 200_000}, Cmd=["id"])
+    host.build_cached(files={"/data/large": "x" * 200_000}, Cmd=["id"])
     host.output("mkdir /run/volumes; mount -t tmpfs -o size=64k,mode=700 tmpfs /run/volumes")
     host.write(VOLUME)
     assert host.run("lowsuper run app.ini -- true")[0] != 0
@@ -71,7 +70,7 @@ def test_unset_variable_does_not_create_a_volume(host, name):
 
 @in_both_layouts
 def test_hosts_key_adds_names(host, layout):
-    host.build(Cmd=["sh", "-c", "grep -w db /etc/hosts >/out/result"])
+    host.build_cached(Cmd=["sh", "-c", "grep -w db /etc/hosts >/out/result"])
     assert host.run_once(layout + "hosts = 127.0.0.1 web db") == "127.0.0.1 web db"
 
 
@@ -85,15 +84,14 @@ def test_daemon_without_hosts_starts_on_a_full_disk(host):
 
 
 def test_images_that_expose_the_same_port_cause_a_warning(host):
-    host.build(Cmd=["id"], ExposedPorts={"5432/tcp": {}})
-    host.output(f"lowsuper image pull {IMAGE}")
+    host.build_cached(Cmd=["id"], ExposedPorts={"5432/tcp": {}})
     for keys, count in (("", 1), ("command = id -u", 0), ("namespaces = net", 0)):
         host.write(f"{LAYOUTS['daemon']}[daemon:other]\nimage = {IMAGE}\n{keys}")
         assert host.output("lowsuper check app.ini").count("5432") == count
 
 
 def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
-    host.build(files={"/data/job": "sample"}, Cmd=["sleep", "1000"])
+    host.build_cached(files={"/data/job": "sample"}, Cmd=["sleep", "1000"])
     host.start(VOLUME)
     host.output("rm /run/volumes/data/job && lowsuper apply")
     assert host.output("ls /run/volumes/data") == ""
@@ -101,8 +99,7 @@ def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
 
 
 def test_second_run_of_a_file_does_not_share_a_volume(host):
-    host.build(Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(Cmd=["sleep", "1000"])
     host.output("export DATA=one")
     host.start(LAYOUTS["daemon"] + "mounts = /run/volumes/$(DATA):/data:copy")
     assert "/run/volumes/one" in host.output("lowsuper run app.ini -- true", 125)
@@ -111,8 +108,7 @@ def test_second_run_of_a_file_does_not_share_a_volume(host):
 
 
 def test_link_of_a_container_does_not_redirect_a_mount(host):
-    host.build(Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(Cmd=["sleep", "1000"])
     host.output("mkdir /run/private /run/out/v1; chmod 755 /run/out; ln -s v1 /run/out/conf")
     host.start(LAYOUTS["daemon"] + "mounts = /run/out/conf:/conf:ro\nrestart = never")
     host.output("ln -sfn /run/private /run/out/conf")
@@ -122,7 +118,7 @@ def test_link_of_a_container_does_not_redirect_a_mount(host):
 
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_link_of_a_container_does_not_redirect_the_log(host, layout):
-    host.build(Cmd=["id"])
+    host.build_cached(Cmd=["id"])
     host.output("mkdir /run/private; touch /run/private/file; chmod 755 /run/out")
     host.output("ln -s /run/private/file /run/out/log")
     host.write(f"logto = /run/out/log\n{layout}control = true")
@@ -131,7 +127,7 @@ def test_link_of_a_container_does_not_redirect_the_log(host, layout):
 
 
 def test_volume_is_created_on_a_disk_that_is_mounted_later(host):
-    host.build(files={"/data/seed": "seed\n"}, Cmd=["sleep", "1000"])
+    host.build_cached(files={"/data/seed": "seed\n"}, Cmd=["sleep", "1000"])
     host.output("mkdir /run/volumes")
     keys = "requires = mount:/run/volumes\nmounts = /run/volumes/data:/data:copy"
     host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
@@ -145,7 +141,7 @@ def test_volume_is_created_on_a_disk_that_is_mounted_later(host):
 def test_device_nodes_are_not_copied(host):
     zero = {"type": tarfile.CHRTYPE, "devmajor": 1, "devminor": 5}
     files = {"/data/seed": "", "/data/zero": zero}
-    host.build(files=files, Cmd=["sh", "-c", "ls /data >/out/result"])
+    host.build_cached(files=files, Cmd=["sh", "-c", "ls /data >/out/result"])
     assert host.run_once(VOLUME) == "seed"
 
 
@@ -160,13 +156,13 @@ def test_master_waits_for_another_one_that_fills_the_volume(host):
 
 
 def test_outer_mount_is_attached_first_however_it_is_spelled(host):
-    host.build(Cmd=["sh", "-c", "ls /a/b >/out/result"])
+    host.build_cached(Cmd=["sh", "-c", "ls /a/b >/out/result"])
     host.output("mkdir /run/outer /run/inner; touch /run/inner/file")
     assert host.run_once(LAYOUTS["daemon"] + "mounts = /run/inner:/a/b;/run/outer:/././a") == "file"
 
 
 def test_volume_that_is_the_mount_point_of_a_hook_is_filled(host):
-    host.build(files={"/data/seed": "seed"})
+    host.build_cached(files={"/data/seed": "seed"})
     host.output("mkdir /run/disk")
     keys = "mounts = /run/disk:/data:copy\ncommand = sh -c 'cat /data/seed >/out/result'"
     text = f"mount-as-root = tmpfs none /run/disk\n{LAYOUTS['daemon']}{keys}"
@@ -174,8 +170,7 @@ def test_volume_that_is_the_mount_point_of_a_hook_is_filled(host):
 
 
 def test_lost_volume_is_not_replaced(host):
-    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     host.start(VOLUME)
     host.output("mv /run/volumes /run/lost && lowsuper apply && test ! -e /run/volumes")
     host.write(VOLUME.replace("data:/data", "data/:/other") + ";/run/volumes/data/a:/a:copy")
@@ -184,8 +179,7 @@ def test_lost_volume_is_not_replaced(host):
 
 
 def test_lost_volume_is_not_replaced_after_reexec(host):
-    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     host.start(f"{VOLUME}\nrestart = never")
     host.output("mv /run/volumes /run/lost && lowsuper reexec")
     host.output("! lowsuper restart app && test ! -e /run/volumes")
@@ -194,7 +188,7 @@ def test_lost_volume_is_not_replaced_after_reexec(host):
 
 @pytest.mark.parametrize("hook", ["", "mount-as-root = tmpfs none /run/volumes\n"])
 def test_outer_volume_is_filled_first(host, hook):
-    host.build(files={"/data/seed": ""}, Cmd=["sh", "-c", "ls /data >/out/result"])
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sh", "-c", "ls /data >/out/result"])
     host.output("mkdir /run/volumes")
     inner = f"[daemon:inner]\nimage = {IMAGE}\ntype = oneshot\ncommand = id\n"
     inner += "mounts = /run/volumes/data/sub:/sub:copy\n"
@@ -202,7 +196,7 @@ def test_outer_volume_is_filled_first(host, hook):
 
 
 def test_shared_volume_is_filled_in_dependency_order(host):
-    host.build(files={"/data/late": "", "/seed/early": ""}, Cmd=["sleep", "1000"])
+    host.build_cached(files={"/data/late": "", "/seed/early": ""}, Cmd=["sleep", "1000"])
     middle = "[daemon:middle]\ncommand = sleep 1000\nafter = first\n"
     first = f"[daemon:first]\nimage = {IMAGE}\nmounts = /run/volumes/data:/seed:copy"
     host.start(f"{VOLUME}\nrequires = middle\n{middle}{first}")
@@ -233,8 +227,7 @@ def test_changed_mount_is_shown_with_its_options(options):
     ids=["dependency", "privileged", "both"],
 )
 def test_volume_is_filled_after_its_disk_is_mounted(host, keys):
-    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     host.output("mkdir -p /run/volumes/data")
     host.start(f"{VOLUME}\n{keys.format('mount -t tmpfs disk /run/volumes/data')}")
     assert host.output("ls -A /run/volumes/data") == "seed\n"
@@ -243,8 +236,7 @@ def test_volume_is_filled_after_its_disk_is_mounted(host, keys):
 
 
 def test_refused_apply_creates_no_volume(host):
-    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     host.start(LAYOUTS["daemon"])
     host.write(f"{VOLUME}\ncommand = /missing")
     host.output("! lowsuper apply && test ! -e /run/volumes")
@@ -252,7 +244,7 @@ def test_refused_apply_creates_no_volume(host):
 
 
 def test_apply_adds_a_volume_unless_it_cannot_be_created(host):
-    host.build(files={"/data/sleep": "#!/bin/sh\nexec sleep 1000\n"}, Cmd=["/data/sleep"])
+    host.build_cached(files={"/data/sleep": "#!/bin/sh\nexec sleep 1000\n"}, Cmd=["/data/sleep"])
     host.start(LAYOUTS["daemon"])
     host.write(VOLUME)
     host.output("mkdir /run/volumes; mount -t tmpfs -o ro disk /run/volumes")
@@ -267,8 +259,7 @@ def test_apply_adds_a_volume_unless_it_cannot_be_created(host):
 
 @pytest.mark.parametrize("action", ["true", "lowsuper stop db", "lowsuper reexec"])
 def test_master_responds_while_a_volume_is_filled(host, action):
-    host.build(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
-    host.preload()
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     keys = "requires = mount:/run/volumes\nmounts = /run/volumes/data:/data:copy"
     host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
     host.output(f"exec 77<{CACHE}/roots; flock 77; mkdir /run/volumes")
@@ -280,7 +271,7 @@ def test_master_responds_while_a_volume_is_filled(host, action):
 
 
 def test_start_fails_until_the_volume_can_be_filled(host):
-    host.build(files={"/data/seed": "x" * 100_000}, Cmd=["sleep", "1000"])
+    host.build_cached(files={"/data/seed": "x" * 100_000}, Cmd=["sleep", "1000"])
     host.output("mkdir /run/volumes; mount -t tmpfs -o size=4k disk /run/volumes")
     keys = "restart = never\nmounts = /run/volumes/data:/data:copy"
     host.start(f"{LAYOUTS['daemon']}[daemon:db]\nimage = {IMAGE}\n{keys}")
@@ -293,7 +284,7 @@ def test_start_fails_until_the_volume_can_be_filled(host):
 def test_replicas_wait_for_the_whole_volume(host):
     files = {"/data": {"uid": 4321}, "/data/seed": "x" * 1_000_000}
     script = "echo $(stat -c %u /data; wc -c </data/seed) >>/out/runs; exec sleep 1000"
-    host.build(files=files, Cmd=["sh", "-c", script])
+    host.build_cached(files=files, Cmd=["sh", "-c", script])
     host.start(f"{VOLUME}\nreplicas = 4")
     host.wait("cat /run/out/runs", " ".join(["4321 1000000"] * 4))
     host.stop()
@@ -301,7 +292,7 @@ def test_replicas_wait_for_the_whole_volume(host):
 
 @pytest.mark.parametrize("keys", ["listen = {}", "log = {}\nlog_maxsize = 1m"])
 def test_file_that_the_master_opens_in_a_volume_does_not_prevent_the_copy(host, keys):
-    host.build(files={"/data/seed": "", "/data/own": "image"}, Cmd=["sleep", "1000"])
+    host.build_cached(files={"/data/seed": "", "/data/own": "image"}, Cmd=["sleep", "1000"])
     host.output("mkdir -p /run/volumes/data")
     host.start(f"{VOLUME}\n{keys.format('/run/volumes/data/own')}")
     assert host.output("ls -A /run/volumes/data; test ! -s /run/volumes/data/own") == "own\nseed\n"
