@@ -1,4 +1,4 @@
-"""Order the tests of a parallel run, and estimate the time that is left."""
+"""Order and pace the tests of a parallel run, and estimate the time that is left."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 import os
 import time
 from collections import Counter, defaultdict
+from pathlib import Path
 
 import pytest
 
@@ -15,15 +16,27 @@ COSTS = {"tests/vm/": 8.0, "tests/integration/campaigns/": 8.0}
 
 SLOW_DIRECTORIES = {
     # These mostly compute.
-    "tests/vm/": 0.8,
-    "tests/integration/campaigns/": 0.7,
+    "tests/vm": 0.85,
+    "tests/integration/campaigns": 0.7,
     # These mostly wait.
-    "tests/integration/examples/": 0.85,
-    "tests/integration/legion/": 0.9,
-    "tests/integration/reexec/": 0.85,
+    "tests/integration/examples": 0.8,
+    "tests/integration/init": 0.9,
+    "tests/integration/legion": 0.85,
+    "tests/integration/log": 0.9,
+    "tests/integration/probes": 0.9,
+    "tests/integration/reexec": 0.85,
 }
-"""The tests of each directory start at even intervals within this fraction of the run."""
+"""The tests of these directories start within this fraction of the run."""
 
+CPUS = len(os.sched_getaffinity(0))
+STEADY_WORKERS = 2 * CPUS
+"""Any further worker starts a test only when a CPU is idle, or after `MAX_DELAY` seconds.
+
+Some tests mostly wait and others mostly compute, so a fixed number of tests at a time would
+alternate between idle CPUs and an overload that causes timeouts.
+"""
+
+MAX_DELAY = 10.0
 REPORT_INTERVAL = 30.0
 
 
@@ -59,15 +72,31 @@ def pytest_collection_modifyitems(items):
         items.sort(key=lambda item: starts[item.nodeid])
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol():
+    if int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) >= STEADY_WORKERS:
+        wait_for_idle_cpu(Path("/proc/loadavg"), MAX_DELAY)
+
+
+def wait_for_idle_cpu(loadavg: Path, timeout: float) -> bool:
+    """Wait until no task has to queue for a CPU; return False after the timeout."""
+    deadline = time.monotonic() + timeout
+    while int(loadavg.read_text().split()[3].partition("/")[0]) > CPUS:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(0.03)  # the kernel has no event for an idle CPU
+    return True
+
+
 def plan_starts(ids: list[str]) -> dict[str, float]:
     """Return the fraction of a parallel run at which each test starts.
 
-    Spreading the slow tests keeps the workers from all waiting, or all emulating, at the same time.
-    The run ends with short tests, so that the workers finish together.
+    Spreading each directory over the run keeps the workers from all waiting, or all emulating, at
+    the same time. The run ends with short tests, so that the workers finish together.
     """
     groups = defaultdict(list)
     for test in ids:
-        groups[next(filter(test.startswith, SLOW_DIRECTORIES), None)].append(test)
+        groups[test.partition("::")[0].rpartition("/")[0]].append(test)
     starts = {}
     for directory, tests in groups.items():
         costs = estimate_costs(tests)
@@ -90,7 +119,7 @@ def estimate_costs(ids: list[str]) -> dict[str, float]:
 
 
 class Estimate:
-    """Extrapolates from the tests that have run. Skipped tests take no time, and do not count."""
+    """Extrapolates from the finished tests, which are a fair sample of all; see `plan_starts`."""
 
     def __init__(self, config: pytest.Config):
         self._config = config
@@ -104,10 +133,8 @@ class Estimate:
         self._started = time.monotonic()
 
     def pytest_runtest_logreport(self, report):
-        if report.when == "call" and not report.skipped:
-            self._done += self._left.get(report.nodeid, 0.0)
-        elif report.when == "teardown":
-            self._left.pop(report.nodeid, None)
+        if report.when == "teardown":
+            self._done += self._left.pop(report.nodeid, 0.0)
         now = time.monotonic()
         if self._done and now - self._reported >= REPORT_INTERVAL:
             self._reported = now
