@@ -4,7 +4,7 @@
 #   sh vagrant/provision.sh COMMAND [ARGUMENT...]
 #
 #   run [ARGUMENT...]    Run lowsuper in the foreground. Default: lowsuper/examples/quickstart.ini.
-#   test [ARGUMENT...]   Run ruff, mypy and all tests in a temporary Debian root: see fresh-root.sh.
+#   test [ARGUMENT...]   Run ruff, mypy and the tests in a temporary Debian root: see fresh-root.sh.
 #                        With arguments, run only pytest. Arguments, PYTHON, LOWSUPER_VENV and
 #                        LOWSUPER_TIER each make the tests run directly on this host. Without root
 #                        or its privileges, run the tests that are possible, and list the others.
@@ -30,7 +30,8 @@
 #   PYTHON               The interpreter. Default: python3, or Debian's for an ARM appliance.
 #   LOWSUPER_VENV        The virtual environment. Default: .venv in the checkout.
 #   LOWSUPER_WHEELS      A directory of wheels for "install" to use instead of building.
-#   LOWSUPER_REQUIRE_ALL If not empty, "test" fails instead of leaving tests out.
+#   LOWSUPER_REQUIRE_ALL If not empty, "test" runs the slow matrices in full instead of a quarter of
+#                        each, and fails if this host rules out a test.
 #   LOWSUPER_TIER        "any" skips a test that lacks a prerequisite, and "root" fails it. "vm" adds
 #                        the on-demand machines. Default: any, or root with LOWSUPER_REQUIRE_ALL.
 

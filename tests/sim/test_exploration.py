@@ -48,6 +48,7 @@ def explore(name: str, bound: tuple[int, int, int], commands=()) -> Counterexamp
 SEARCHES = [(name, bound) for name in BY_NAME for bound in BOUNDS[name]]
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "search", sample(SEARCHES, *((name, BOUNDS[name][-1]) for name in BY_NAME)), ids=str
 )
@@ -56,6 +57,7 @@ def test_properties_hold(search):
     assert counterexample is None, str(counterexample)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("name", "bound", "commands"),
     [
@@ -130,6 +132,7 @@ FAULTS = {  # a decision and its faulty replacement; the property, the system an
 }
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_restored_fault_is_found(fault, monkeypatch):
     patch, (kind, name, *commands) = FAULTS[fault]

@@ -43,6 +43,6 @@ list_omissions() {
 # report_omissions TEXT...: each line of the texts is an omission.
 report_omissions() {
   lines=$(printf '%s\n' "$@" | sed '/^$/d; s/^/  - /')
-  [ -z "$lines" ] || inform "left out on this host:
+  [ -z "$lines" ] || inform "left out:
 $lines"
 }

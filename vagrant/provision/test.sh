@@ -7,10 +7,15 @@ tester=''    # the temporary user of a restricted run
 quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
 
+# See tests/plugins/sampling.py.
+sample=''
+[ "${tier:-}" != any ] || [ -n "${LOWSUPER_EFFORT:-}" ] || sample=--sample
+sampled_cases='further cases of slow matrices; LOWSUPER_REQUIRE_ALL=1 runs them'
+
 # Say what this host rules out, before anything is installed. Exit unless skips are allowed.
 announce_omissions() {
   omissions=$(list_omissions)
-  report_omissions "$omissions"
+  report_omissions "$omissions" "${sample:+$sampled_cases}"
   [ -z "$omissions" ] || [ "$LOWSUPER_TIER" = any ] ||
     die 'all tests are required; unset LOWSUPER_REQUIRE_ALL and LOWSUPER_TIER to run the others'
 }
@@ -189,12 +194,15 @@ run_all_checks() {
   inform 'running the quick tests, about a minute; the other tests then estimate their time'
   prepare_slow_tests &
   run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" --maxschedchunk 20 \
-    $quick_tiers || result=$?
+    $sample $quick_tiers || result=$?
   wait "$!"
   if [ "$result" -eq 0 ] && [ -n "$slow_tiers" ]; then
-    # Most of these spend their time waiting, so use more workers than CPUs.
+    # Most of these spend their time waiting, so use more workers than CPUs; see STEADY_WORKERS in
+    # tests/plugins/schedule.py. Each collects all tests, so limit their number on a large host.
+    workers=$(($(nproc) * 9 / 2))
+    [ "$workers" -le 24 ] || workers=24
     run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --time-left --durations 10 \
-      --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup $slow_tiers || result=$?
+      --numprocesses "$workers" --dist loadgroup $sample $slow_tiers || result=$?
   fi
   report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
     sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"

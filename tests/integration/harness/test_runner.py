@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from schedule import estimate_costs, plan_starts
+from schedule import CPUS, estimate_costs, plan_starts, wait_for_idle_cpu
 
 from tests.support.masters import ROOT, needs_root
 from tests.support.polling import DEADLINE
@@ -36,7 +36,7 @@ FLAKY = "@pytest.mark.timing\ndef test_flaky(): fail_once('flaky')\n"
 
 @pytest.fixture
 def run(tmp_path):
-    def run_tests(source, *options, directory="integration"):
+    def run_tests(source, *options, directory="integration", **variables):
         path = tmp_path / "tests" / directory / "test_a.py"
         path.parent.mkdir(parents=True)
         path.write_text(HEADER + source)
@@ -44,14 +44,14 @@ def run(tmp_path):
         (tmp_path / "pytest.ini").write_text(settings)
         env = {
             "PATH": os.environ["PATH"],
-            "PYTHONPATH": str(ROOT / "tests/plugins"),
+            "PYTHONPATH": f"{ROOT}/tests/plugins:{ROOT}",
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "LOWSUPER_TIER": "root",
             "root": str(ROOT),
             "venv": sys.prefix,
         }
         command = ["sh", "-euc", RUNNER, "sh", *options]
-        return subprocess.run(command, cwd=tmp_path, env=env, check=False).returncode
+        return subprocess.run(command, cwd=tmp_path, env=env | variables, check=False).returncode
 
     return run_tests
 
@@ -61,6 +61,7 @@ def test_timing_test_is_retried_and_reported(run, capfd):
     assert "test_a.py::test_flaky" in capfd.readouterr().err
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "source",
     [
@@ -78,6 +79,7 @@ def test_unit_test_is_never_retried(run):
     assert run(FLAKY, directory="unit") == 1
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("source", "status"),
     [
@@ -99,6 +101,31 @@ def test_skips_are_listed_unless_they_are_intended(run, tmp_path):
     assert (tmp_path / "list").read_text() == "needs: IPv6\n" * 2
 
 
+MATRICES = """
+@pytest.fixture
+def masters(): pass
+
+@pytest.mark.parametrize("letter", "abcd")
+@pytest.mark.parametrize("digit", "12")
+def test_slow(masters, letter, digit): os.mkdir(f"slow-{letter}{digit}")
+
+@pytest.mark.parametrize("digit", "12")
+def test_quick(digit): os.mkdir(f"quick-{digit}")
+"""
+
+
+def test_sample_of_a_slow_matrix_varies_every_parameter(run, tmp_path):
+    assert run(MATRICES, "-p", "sampling", "--sample", "--skip-list=list", LOWSUPER_TIER="any") == 0
+    first, second = (path.name for path in tmp_path.glob("slow-*"))
+    assert (first[-2] != second[-2], first[-1] != second[-1]) == (True, True)
+    assert len([*tmp_path.glob("quick-*")]) == 2
+    assert len((tmp_path / "list").read_text().splitlines()) == 6
+
+
+def test_sample_is_an_error_if_all_tests_are_required(run):
+    assert run(MATRICES, "-p", "sampling", "--sample") == 1
+
+
 def test_cases_of_a_function_share_its_estimated_cost():
     costs = estimate_costs(["tests/a.py::one", "tests/a.py::two[1]", "tests/a.py::two[2]"])
     assert list(costs.values()) == [1, 0.5, 0.5]
@@ -110,6 +137,12 @@ def test_slow_tests_are_spread_over_the_run_and_do_not_come_last():
     order = sorted(quick + slow, key=plan_starts(quick + slow).get)
     assert [test for test in order if test in slow] == slow
     assert all(order[order.index(test) + 1] in quick for test in slow)
+
+
+@pytest.mark.parametrize(("queued", "is_idle"), [(0, True), (1, False)])
+def test_spare_worker_waits_only_while_tasks_queue_for_a_cpu(tmp_path, queued, is_idle):
+    (loadavg := tmp_path / "loadavg").write_text(f"9.00 9.00 9.00 {CPUS + queued}/500 1234\n")
+    assert wait_for_idle_cpu(loadavg, 0.05) == is_idle
 
 
 def test_directory_is_kept_only_after_a_failure(run, tmp_path):

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.effort import each_once
 from tests.support.events import JAIL_RELOADING
 from tests.support.jails import RECORD, PatchedMaster, make_root
 from tests.support.masters import children_of, needs_root, wait_gone
@@ -235,7 +234,8 @@ DEEP = (
 )
 
 
-@pytest.mark.parametrize(("way", "whom"), each_once(WAYS, ["outer", "inner"]))
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("whom", ["outer", "inner"])
 def test_kill_leaves_nothing(masters, root, way, whom):
     (root / "dev").mkdir()
     (root / "dev" / "null").touch()  # the shell needs it for background jobs

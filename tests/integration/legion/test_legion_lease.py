@@ -9,7 +9,6 @@ import subprocess
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import each_once
 from tests.support.legion_faults import start_etcd
 from tests.support.legions import POLL, TOLERANCE, freeze, thaw
 from tests.support.masters import PROGRAM, RUNTIME, needs_root, wait_gone, wait_text
@@ -201,9 +200,8 @@ def test_graceful_handover_waits_for_post_stop(legion, tmp_path):
     assert path.read_text().split() == ["held", "next"]
 
 
-@pytest.mark.parametrize(
-    ("either", "direction"), each_once(["udp", "etcd-cluster"], ["out", "in"]), indirect=["either"]
-)
+@pytest.mark.parametrize("either", ["udp", "etcd-cluster"], indirect=True)
+@pytest.mark.parametrize("direction", ["out", "in"])
 def test_one_way_partition_cancels_a_rolling_restart(either, direction):
     begin(either, job("replicas = 2\nmin_uptime = 60s"))
     client = run_client(either, "restart", "--rolling", "job")
@@ -259,7 +257,8 @@ def test_new_configuration_ends_the_resignation_of_all_nodes(legion, tmp_path, v
     legion.journal.check()
 
 
-@pytest.mark.parametrize(("verb", "is_removed"), each_once(["apply", "reload"], [True, False]))
+@pytest.mark.parametrize("verb", ["apply", "reload"])
+@pytest.mark.parametrize("is_removed", [True, False])
 def test_lord_leaves_with_the_hooks_that_it_joined_with(legion, tmp_path, verb, is_removed):
     path = tmp_path / "released"
     begin(legion, f"legion-unlord = l cmd:echo old >> {path}")

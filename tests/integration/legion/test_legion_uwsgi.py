@@ -10,7 +10,7 @@ import signal
 
 import pytest
 
-from tests.support.effort import each_once, sample
+from tests.support.effort import sample
 from tests.support.legions import TOLERANCE
 from tests.support.masters import needs_root
 
@@ -28,9 +28,8 @@ def start(legion, kinds, **options):
         begin(number, valor=40 - 10 * number, **options)
 
 
-@pytest.mark.parametrize(
-    ("cipher", "kinds"), each_once(["aes-128-cbc", "aes-256-cbc"], ["lu", "ul"])
-)
+@pytest.mark.parametrize("cipher", ["aes-128-cbc", "aes-256-cbc"])
+@pytest.mark.parametrize("kinds", ["lu", "ul"])
 def test_two_nodes_elect_the_higher_valor(legion, kinds, cipher):
     start(legion, kinds, cipher=cipher)
     legion.journal.wait(1, 30)

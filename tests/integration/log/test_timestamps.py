@@ -15,7 +15,6 @@ from datetime import datetime
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import each_once
 from tests.support.jails import make_root
 from tests.support.masters import Master, children_of, name_of, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
@@ -41,12 +40,9 @@ def logs(masters, *arguments):
 
 
 @pytest.mark.parametrize(
-    ("keys", "probe"),
-    each_once(
-        ["", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 1M", "uid = nobody"],
-        ["", "ready = log:^b$"],
-    ),
+    "keys", ["", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 1M", "uid = nobody"]
 )
+@pytest.mark.parametrize("probe", ["", "ready = log:^b$"])
 def test_each_line_starts_with_the_time(open_masters, keys, probe):
     began = time.time()
     command = "printf a; sleep 0.2; echo z; echo; echo b >&2; exec sleep 1000"
@@ -148,17 +144,15 @@ def test_log_probe_matches_with_and_without_colors(masters, tmp_path, expression
 
 
 @pytest.mark.parametrize(
-    ("keys", "verb"),
-    each_once(
-        [
-            "log_maxsize = 1M",
-            "uid = nobody",
-            "log_timestamps = true",
-            "log_stderr = null\nready = log:tick",
-        ],
-        ["restart", "reload", "apply"],
-    ),
+    "keys",
+    [
+        "log_maxsize = 1M",
+        "uid = nobody",
+        "log_timestamps = true",
+        "log_stderr = null\nready = log:tick",
+    ],
 )
+@pytest.mark.parametrize("verb", ["restart", "reload", "apply"])
 def test_deleted_log_is_reopened(open_masters, keys, verb):
     log = open_masters.directory / "logs/log"
     log.parent.mkdir()

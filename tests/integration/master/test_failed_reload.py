@@ -10,7 +10,6 @@ import pytest
 from lowsuper.client import ClientError, connect
 from tests.integration.master.test_replicas import pids
 from tests.support.control import socket_of
-from tests.support.effort import each_once
 from tests.support.masters import DEADLINE, needs_root, quote
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -57,22 +56,20 @@ def test_file_without_a_known_section_is_refused(masters, text):
     assert master.stop() == 0
 
 
+@pytest.mark.parametrize("command", ["apply", "reload"])
 @pytest.mark.parametrize(
-    ("command", "mistake"),
-    each_once(
-        ["apply", "reload"],
-        [
-            "command = ./missing",
-            "command = sleep 999\nchdir = missing",
-            "command = sleep 999\nenvfile = missing",
-            "command = ./test.ini",
-            "command = sleep 999\nchdir = test.ini",
-            "command = sleep 999\nroot = {{T}}/missing",
-            "command = sleep 999\nlisten = {{T}}/missing/socket",
-            "command = sleep 999\nlisten = 127.0.0.1:{port}",
-            "command = sleep 999\nlisten = {{T}}/taken",
-        ],
-    ),
+    "mistake",
+    [
+        "command = ./missing",
+        "command = sleep 999\nchdir = missing",
+        "command = sleep 999\nenvfile = missing",
+        "command = ./test.ini",
+        "command = sleep 999\nchdir = test.ini",
+        "command = sleep 999\nroot = {{T}}/missing",
+        "command = sleep 999\nlisten = {{T}}/missing/socket",
+        "command = sleep 999\nlisten = 127.0.0.1:{port}",
+        "command = sleep 999\nlisten = {{T}}/taken",
+    ],
 )
 def test_change_that_is_bound_to_fail_stops_nothing(masters, command, mistake):
     master = masters.start(APP)
@@ -111,10 +108,8 @@ def is_served(host, port):
     return False
 
 
-@pytest.mark.parametrize(
-    ("command", "keys"),
-    each_once(["apply", "reload"], ["replicas = 2", "overlap = true", "start = on-demand"]),
-)
+@pytest.mark.parametrize("command", ["apply", "reload"])
+@pytest.mark.parametrize("keys", ["replicas = 2", "overlap = true", "start = on-demand"])
 def test_address_may_conflict_with_the_socket_that_it_replaces(masters, command, keys):
     port = free_port()
     write_server(masters, f"127.0.0.1:{port}", keys)

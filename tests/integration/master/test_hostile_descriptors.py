@@ -15,7 +15,6 @@ import pytest
 
 from lowsuper.linux.discard import MAX_CHILDREN
 from tests.support.control import Client, socket_of
-from tests.support.effort import each_once
 from tests.support.jails import make_root
 from tests.support.masters import DEADLINE, children_of, name_of, needs_root, read_environ
 from tests.support.polling import wait_until
@@ -124,13 +123,8 @@ def expect_barrier(master, stack):
     assert select.select([read_fd], [], [], DEADLINE)[0]
 
 
-@pytest.mark.parametrize(
-    ("make", "name"),
-    each_once(
-        [lingering_socket, nested_socket, locked_pipe],
-        ["notify", "control", "stats", "metrics", "setns", "listen"],
-    ),
-)
+@pytest.mark.parametrize("make", [lingering_socket, nested_socket, locked_pipe])
+@pytest.mark.parametrize("name", ["notify", "control", "stats", "metrics", "setns", "listen"])
 def test_master_answers_reexecs_and_exits(masters, master, stack, name, make):
     with suspended(master.pid):
         pass_fd(connect(master, name, stack), make(stack))

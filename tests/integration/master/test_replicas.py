@@ -13,7 +13,6 @@ import pytest
 
 from lowsuper.client import Client, ClientError
 from tests.support import control
-from tests.support.effort import each_once
 from tests.support.masters import DEADLINE, needs_root, wait_text
 from tests.support.polling import wait_until
 
@@ -68,9 +67,8 @@ def continuous_requests(path):
             sender.result()
 
 
-@pytest.mark.parametrize(
-    ("keys", "command"), each_once(["", "overlap = true", "restart = never"], ["restart", "apply"])
-)
+@pytest.mark.parametrize("keys", ["", "overlap = true", "restart = never"])
+@pytest.mark.parametrize("command", ["restart", "apply"])
 def test_no_release_loses_a_request(masters, command, keys):
     base = masters.directory
     (base / "server.py").write_text(SERVER)

@@ -23,7 +23,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import each_once
 from tests.support.hostile_clients import other
 from tests.support.masters import (
     NOBODY,
@@ -211,12 +210,7 @@ VICTIMS = {
     ("victim", "domain_type"),
     [
         ("the-guard", "cgroup"),
-        # The kill domain type decides how a process is traced to another daemon.
-        *itertools.product(["a-plain-daemon", "a-smart-daemon"], ["cgroup", "shim"]),
-        *each_once(
-            ["pid-1", "the-master", "a-kernel-thread", "another-user", "root", "the-attacker"],
-            ["cgroup", "shim"],
-        ),
+        *itertools.product([each for each in VICTIMS if each != "the-guard"], ["cgroup", "shim"]),
     ],
 )
 def test_pid_of_another_process(scene, victim):

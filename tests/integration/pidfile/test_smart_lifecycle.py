@@ -14,7 +14,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from tests.support.descriptors import read_idle_fds
-from tests.support.effort import each_once, sample, times
+from tests.support.effort import sample, times
 from tests.support.events import any_of, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -103,15 +103,11 @@ class Case:
 
 
 each_domain_type = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+each_kind = pytest.mark.parametrize("kind", KINDS)
 
 
-def each_domain_type_and_kind(shift: int):
-    """Pair the domain types with the kinds. The shifts 0, 1 and 2 together cover all pairs."""
-    kinds = KINDS[shift:] + KINDS[:shift]
-    return pytest.mark.parametrize(("domain_type", "kind"), each_once([*DOMAIN_TYPES], kinds))
-
-
-@each_domain_type_and_kind(2)
+@each_domain_type
+@each_kind
 def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     """The daemon survives stop, SIGKILL and reload of the master, and is adopted each time."""
     case = Case(masters, domain_type, kind)
@@ -136,7 +132,8 @@ def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     assert case.web.running() == {pid}
 
 
-@each_domain_type_and_kind(0)
+@each_domain_type
+@each_kind
 def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type, kind):
     """Detection depends on neither a timeout nor a polling interval."""
     case = Case(masters, domain_type, kind, freq=1000, stop_timeout=1000)
@@ -154,7 +151,8 @@ def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type,
     case.wait_start_count(2)
 
 
-@each_domain_type_and_kind(2)
+@each_domain_type
+@each_kind
 def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     """However far the start got, the next master has exactly one instance."""
     case = Case(masters, domain_type, kind)
@@ -175,7 +173,8 @@ def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     case.ups()
 
 
-@each_domain_type_and_kind(1)
+@each_domain_type
+@each_kind
 def test_touch_restarts_the_daemon_and_all_its_processes(masters, domain_type, kind):
     case = Case(masters, domain_type, kind)
     touch = masters.directory / "touch"
@@ -236,7 +235,8 @@ def write_parent(case: Case, child: Path) -> Path:
     return path
 
 
-@each_domain_type_and_kind(1)
+@each_domain_type
+@each_kind
 def test_master_is_idle(masters, domain_type, kind):
     """The master sleeps after a start, after an adoption, and alongside another master."""
     case = Case(masters, domain_type, kind)
@@ -310,7 +310,8 @@ def test_descriptors_do_not_grow(masters):
 # Two masters.
 
 
-@pytest.mark.parametrize(("domain_type", "how"), each_once([*DOMAIN_TYPES], ["stop", "kill"]))
+@each_domain_type
+@pytest.mark.parametrize("how", ["stop", "kill"])
 def test_second_master_waits_and_takes_over(masters, domain_type, how):
     case = Case(masters, domain_type)
     first = case.start()
@@ -345,7 +346,8 @@ NOT_READY = {
 }
 
 
-@pytest.mark.parametrize(("domain_type", "case_name"), each_once([*DOMAIN_TYPES], [*NOT_READY]))
+@each_domain_type
+@pytest.mark.parametrize("case_name", NOT_READY)
 def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):
     """The cause is logged, and each attempt is gone before the next one starts."""
     words, finding = NOT_READY[case_name]

@@ -8,7 +8,6 @@ import sys
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import each_once
 from tests.support.masters import (
     DOMAIN_TYPES,
     Master,
@@ -62,7 +61,8 @@ def start(masters, way, children, domain_type="cgroup", **keywords):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize(("domain_type", "children"), each_once([*DOMAIN_TYPES], ["1", "1 2"]))
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+@pytest.mark.parametrize("children", ["1", "1 2"])
 def test_leftover_process_is_not_mistaken_for_the_daemon(masters, domain_type, way, children):
     masters.allow_survivors()
     master = start(masters, way, children, domain_type)

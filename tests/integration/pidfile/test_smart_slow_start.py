@@ -8,7 +8,6 @@ import pytest
 
 from tests.integration.sdnotify.test_notify import LINUX
 from tests.support.control import Client, socket_of, wait_listening
-from tests.support.effort import each_once
 from tests.support.masters import DOMAIN_TYPES, domain_type_options, need, replace_file, wait_text
 from tests.support.polling import wait_until
 
@@ -89,10 +88,9 @@ def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
     wait_until(lambda: app.state() == "stopped", "not stopped")
 
 
-@pytest.mark.parametrize(
-    ("domain", "name", "launcher"),
-    each_once([*DOMAINS], ["TERM", "HUP"], ["exec sh server.sh", "sh server.sh; exit $?"]),
-)
+@each_domain
+@pytest.mark.parametrize("name", ["TERM", "HUP"])
+@pytest.mark.parametrize("launcher", ["exec sh server.sh", "sh server.sh; exit $?"])
 def test_next_master_stops_a_launch_with_its_stop_signal(masters, domain, name, launcher):
     trap = f"trap 'echo {name} > received; exit' {name}\n"
     replace_file(masters.directory / "server.sh", trap + SCRIPT)
@@ -162,9 +160,8 @@ def test_failed_launcher_follows_the_restart_policy_and_raises_an_alert(masters)
     assert app.state() == "failed"
 
 
-@pytest.mark.parametrize(
-    ("domain", "verb"), each_once(["cgroup", "shim", "pidns"], ["reload", "reexec"])
-)
+@pytest.mark.parametrize("domain", ["cgroup", "shim", "pidns"])
+@pytest.mark.parametrize("verb", ["reload", "reexec"])
 def test_failure_of_the_launcher_is_remembered(masters, domain, verb):
     app = SlowDaemon(masters, domain, "freq = 1h", script=CRASH.format(":", "exit 1"))
     (record,) = masters.directory.glob("state/*.record")
@@ -217,7 +214,8 @@ def test_dependent_starts_when_the_overdue_pidfile_appears(masters):
     app.master.wait_started("web")
 
 
-@pytest.mark.parametrize(("domain", "freq"), each_once([*DOMAINS], ["100ms", "1h"]))
+@each_domain
+@pytest.mark.parametrize("freq", ["100ms", "1h"])
 def test_wait_continues_across_a_reexec(masters, domain, freq):
     app = SlowDaemon(masters, domain, f"freq = {freq}")
     app.request("reexec")

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import each_once
 from tests.support.jails import make_root
 from tests.support.masters import (
     DAEMONS,
@@ -95,7 +94,8 @@ def test_main_pid_that_arrives_together_with_the_exit_is_followed(masters, domai
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize(("domain_type", "how"), each_once(DOMAIN_TYPES, ["pidfile", "notify"]))
+@pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
+@pytest.mark.parametrize("how", ["pidfile", "notify"])
 def test_successor_from_reload_command_joins_the_daemon(masters, domain_type, how):
     text = configure(masters, domain_type, how, f"reload_command = {PROGRAM} {how} $MAINPID")
     if how == "notify" and domain_type == "container":

@@ -20,7 +20,6 @@ from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.probes.runner import ProbeRunner
 from lowsuper.probes.sockets import TcpProbe
 from tests.integration.probes.test_ready_probes import begin, expect_ready, expect_unready
-from tests.support.effort import each_once
 from tests.support.masters import domain_type_options, has_cgroups, needs_root
 from tests.support.ports import free_port
 from tests.support.puppets import Puppet
@@ -118,9 +117,8 @@ def test_socket_opened_by_lowsuper_counts_as_ready(masters, puppet):
     expect_ready(begin(masters, puppet, f"listen={address},ready=tcp:{address}"))
 
 
-@pytest.mark.parametrize(
-    ("domain_type", "way"), each_once(["cgroup", "shim"], ["tcp", "unix", "file"])
-)
+@pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
+@pytest.mark.parametrize("way", ["tcp", "unix", "file"])
 def test_adopted_smart_daemon_is_ready(masters, puppet, domain_type, way):
     if domain_type == "cgroup" and not has_cgroups():
         pytest.skip("needs: cgroup v2")

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from tests.support.effort import each_once, times
+from tests.support.effort import times
 from tests.support.events import GUARD_REPLACED, NONZERO, Event, exited, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -78,7 +78,8 @@ def test_killed_master_leaves_nothing(masters, domain_type, program):
     # Teardown checks the guard's exit and the cgroup directories.
 
 
-@pytest.mark.parametrize(("domain_type", "program"), each_once([*DOMAIN_TYPES], [*BEHAVIOURS]))
+@each_domain_type
+@pytest.mark.parametrize("program", BEHAVIOURS)
 def test_reload_leaves_no_process_of_the_old_instance(masters, domain_type, program):
     master = start(masters, domain_type, program)
     first = master.family()
