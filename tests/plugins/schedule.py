@@ -16,8 +16,8 @@ COSTS = {"tests/vm/": 8.0, "tests/integration/campaigns/": 8.0}
 
 SLOW_DIRECTORIES = {
     # These mostly compute.
-    "tests/vm": 0.85,
-    "tests/integration/campaigns": 0.7,
+    "tests/vm": 0.92,
+    "tests/integration/campaigns": 0.8,
     # These mostly wait.
     "tests/integration/examples": 0.8,
     "tests/integration/init": 0.9,
@@ -68,8 +68,15 @@ def pytest_collection():
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
     if "PYTEST_XDIST_WORKER" in os.environ:
-        starts = plan_starts([item.nodeid for item in items])
+        # Skipped tests are planned separately, or they would leave gaps between the others.
+        starts = plan_starts([item.nodeid for item in items if is_skipped(item)])
+        starts |= plan_starts([item.nodeid for item in items if not is_skipped(item)])
         items.sort(key=lambda item: starts[item.nodeid])
+
+
+def is_skipped(item: pytest.Item) -> bool:
+    conditions = (mark.args[0] for mark in item.iter_markers("skipif"))
+    return bool(item.get_closest_marker("skip")) or any(conditions)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -166,19 +166,11 @@ set_up_and_lint() {
   inform 'running ruff and mypy'
   "$venv/bin/python" -m ruff check . || die 'ruff found problems'
   "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
-  compile_tests $quick_tiers
+  compile_tests $quick_tiers $slow_tiers
   if ! wait "$programs"; then
     [ -n "$scratch" ] || exit 1
     omit_tiers_without_programs
   fi
-}
-
-# Fill the caches that the workers of the slow tests share.
-# shellcheck disable=SC2086
-prepare_slow_tests() {
-  [ -n "$slow_tiers" ] || return 0
-  compile_tests $slow_tiers
-  unpack_appliance_packages
 }
 
 # The quick checks come first, and a failure among them ends the run.
@@ -192,14 +184,14 @@ run_all_checks() {
   skipped=$venv/skipped-tests result=0
   rm -f "$skipped"
   inform 'running the quick tests, about a minute; the other tests then estimate their time'
-  prepare_slow_tests &
+  unpack_appliance_packages &
   run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" --maxschedchunk 20 \
     $sample $quick_tiers || result=$?
   wait "$!"
   if [ "$result" -eq 0 ] && [ -n "$slow_tiers" ]; then
     # Most of these spend their time waiting, so use more workers than CPUs; see STEADY_WORKERS in
     # tests/plugins/schedule.py. Each collects all tests, so limit their number on a large host.
-    workers=$(($(nproc) * 9 / 2))
+    workers=$(($(nproc) * 5))
     [ "$workers" -le 24 ] || workers=24
     run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --time-left --durations 10 \
       --numprocesses "$workers" --dist loadgroup $sample $slow_tiers || result=$?
