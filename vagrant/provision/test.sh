@@ -4,18 +4,19 @@
 omissions='' # what this run leaves out and why, one per line
 scratch=''   # the temporary directory of a restricted run
 tester=''    # the temporary user of a restricted run
+sample=''    # --sample, if this run has it; see tests/plugins/sampling.py
 quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
 
-# See tests/plugins/sampling.py.
-sample=''
-[ "${tier:-}" != any ] || [ -n "${LOWSUPER_EFFORT:-}" ] || sample=--sample
-sampled_cases='further cases of slow matrices; LOWSUPER_REQUIRE_ALL=1 runs them'
-
-# Say what this host rules out, before anything is installed. Exit unless skips are allowed.
+# Say what this run leaves out, before anything is installed. Exit unless skips are allowed.
 announce_omissions() {
   omissions=$(list_omissions)
-  report_omissions "$omissions" "${sample:+$sampled_cases}"
+  # A restricted host runs every case that it can, since it might rule out the representatives.
+  if [ -z "$omissions${LOWSUPER_EFFORT:-}" ] && [ "$LOWSUPER_TIER" = any ]; then
+    sample=--sample
+    report_omissions 'further cases of slow matrices; LOWSUPER_REQUIRE_ALL=1 runs them'
+  fi
+  report_omissions "$omissions"
   [ -z "$omissions" ] || [ "$LOWSUPER_TIER" = any ] ||
     die 'all tests are required; unset LOWSUPER_REQUIRE_ALL and LOWSUPER_TIER to run the others'
 }
