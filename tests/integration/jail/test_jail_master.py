@@ -124,6 +124,7 @@ def test_only_listed_descriptors_survive_pivot_root(masters, root):
         and target.startswith("/")
         and target not in ("/dev/null", *anonymous)
         and not target.endswith("/lowsuper-helper")
+        and not target.startswith("/proc/1/fdinfo/")  # it reads the hook's PID in the jail's /proc
     ]
     assert len(targets) > 5
     assert host_files == []
