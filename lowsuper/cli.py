@@ -223,7 +223,7 @@ def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> in
 
 def _resume() -> int:
     _prepare_many_imports()
-    from lowsuper.master.resume import main as resume
+    from lowsuper.master.reexec.resume import main as resume
 
     def resume_init(saved: SavedInit) -> ControllerChannel:
         """Restore the channel to lowsuper-init, in the dry run of a `lowsuper boot` master."""

@@ -54,7 +54,8 @@ DEFERRED = {
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
     "lowsuper.linux": ("capabilities", "files", "inotify", "listener", "pathpolicy", "statedir"),
     "lowsuper.log": ("relay", "reopen", "streams"),
-    "lowsuper.master": ("exec_commands", "relays"),
+    "lowsuper.master": ("relays",),
+    "lowsuper.master.daemons": ("exec_commands",),
     "lowsuper.process": (
         *("credentials", "entry_point", "envfile"),
         *("input_pipes", "listen", "variables"),

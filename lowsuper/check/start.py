@@ -1,6 +1,6 @@
 """Answer whether a daemon will start, for `check` as well as for `apply` and `reload`.
 
-The plan comes from the functions that `master.prepare` uses. It is followed in the order of
+The plan comes from the functions that `master.daemons.prepare` uses. It is followed in the order of
 csrc/helper/start/steps.c, on a `FileTree` instead of the real mounts.
 """
 
@@ -436,7 +436,7 @@ class _Start:
                     self._check_program(own, plan, line.command, mode)
 
     def _leave_sandbox(self, launcher: Launcher) -> Launcher:
-        """Return the launcher of a command with the prefix "+"; see `master.command_spawn`."""
+        """Return the launcher of a command with the prefix "+"; see `master.daemons.command_spawn`."""
         daemon, outlook = self._daemon, self._outlook
         directory = (
             launcher.directory if daemon.root is None and daemon.chdir else outlook.directory

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import UserIdentity
 
     class DaemonCommands(Protocol):
-        """Runs commands for clients; see `master.commands`. Callbacks receive an error, or ""."""
+        """Runs commands for clients; see `master.daemons.commands`. Callbacks receive an error, or ""."""
 
         def require_access(self, spec: DaemonSpec, client: UserIdentity) -> None:
             """Raise RequestError unless a client may act as a daemon."""
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
             """Add a callback to a daemon's running command; return False if there is none."""
 
     class FaultInjector(Protocol):
-        """Supports the faults that tests request; see `master.signaller`."""
+        """Supports the faults that tests request; see `master.daemons.signaller`."""
 
         def suspend(self, name: str) -> bool:
             """Send SIGSTOP to a daemon's processes; return whether all had already stopped."""
@@ -71,13 +71,13 @@ if TYPE_CHECKING:
             """Reset a running daemon's restart delay to its initial value."""
 
     class SocketHolder(Protocol):
-        """The check that precedes a restart; see `master.starter`."""
+        """The check that precedes a restart; see `master.daemons.starter`."""
 
         def require_sockets(self, select: Callable[[], Iterable[str]], *, in_turn: bool) -> None:
             """Raise KernelError if the selected daemons could not get their sockets again."""
 
     class DaemonControl(Protocol):
-        """The methods of the daemon runner that request handlers use; see `master.daemons`."""
+        """The methods of the daemon runner that request handlers use; see `master.daemons.manager`."""
 
         def get_commands(self) -> DaemonCommands:
             """Return the runner of lifecycle commands."""

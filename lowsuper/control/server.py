@@ -276,7 +276,7 @@ class ControlServer:
         self._epoll.close()
         os.close(self._wake_fd)
 
-    # Re-exec; see `master.reexec`.
+    # Re-exec; see `master.reexec.execute`.
 
     def save_state(self, *, force: bool = False) -> list[SavedClient] | None:
         """Return the clients and their pending requests, or None if a response is incomplete.

@@ -1,7 +1,7 @@
 """The format of the state that a master passes to the next program at `lowsuper reexec`.
 
 The state is JSON, so a tuple comes back as a list. Keys are permanent: later releases read what
-earlier ones wrote. `master.state_file` adds the keys that an earlier format lacks.
+earlier ones wrote. `master.reexec.state_file` adds the keys that an earlier format lacks.
 
 This module contains only types. Import it under TYPE_CHECKING.
 """
@@ -106,7 +106,7 @@ if TYPE_CHECKING:
         ran: bool
 
     class SavedSuccessor(TypedDict):
-        """The processes of a plain daemon that has handed over: see `master.successors`."""
+        """The processes of a plain daemon that has handed over: see `master.daemons.successors`."""
 
         main: tuple[int, int, int]  # the fields of a ProcessId
         pidfd: Fd
@@ -187,7 +187,7 @@ if TYPE_CHECKING:
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         envfiles: NotRequired[dict[str, dict[str, int]]]  # see `process.envfile.find_checksums`
         inputs: NotRequired[dict[str, Fd]]  # see `process.input_pipes`
-        directories: NotRequired[dict[str, Fd]]  # see `master.run_directories`
+        directories: NotRequired[dict[str, Fd]]  # see `master.daemons.run_directories`
         checks: dict[str, Ns]  # when the next health check is due
 
     class SavedHistory(TypedDict):

@@ -1,6 +1,6 @@
 """Decides which volumes a daemon's start fills, and fills them in a worker.
 
-`master.commands` runs this as a part of `pre_start`, so the daemon's dependencies have had the
+`master.daemons.commands` runs this as a part of `pre_start`, so the daemon's dependencies have had the
 chance to mount a disk. A volume that a start has needed is never created again by the same master.
 """
 

@@ -28,7 +28,7 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _socket
 from lowsuper.log.master import MasterLog
-from lowsuper.master.early import EarlyBootDaemons
+from lowsuper.master.daemons.early import EarlyBootDaemons
 from lowsuper.master.shutdown import OrderedShutdown
 from lowsuper.network.dhcp import install
 from lowsuper.process import oom
@@ -120,7 +120,7 @@ class InitChannel:
         self._reaped: dict[int, int] = {}  # recent wait statuses by pid
         self._awaited: dict[int, Callable[[int | None], None]] = {}
 
-    # Re-exec support; see `master.reexec`.
+    # Re-exec support; see `master.reexec.execute`.
 
     def pending_operation(self) -> str:
         """Describe the operation that must finish before a re-exec; empty if there is none."""
@@ -148,7 +148,7 @@ class InitChannel:
     @classmethod
     def resume(cls, saved: SavedInit) -> InitChannel:
         """Restore the channel from saved state after a re-exec."""
-        from lowsuper.master.resume import MODULES
+        from lowsuper.master.reexec.resume import MODULES
 
         channel = _socket.socket(fileno=saved["fd"])
         channel.setblocking(False)

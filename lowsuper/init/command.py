@@ -36,7 +36,7 @@ from lowsuper.init.roots import (
 )
 from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
 from lowsuper.log.master import MasterLog
-from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
+from lowsuper.master.reexec.execute import BOOT_REEXEC_VARIABLE
 from lowsuper.network.dhcp import install
 from lowsuper.process.plan import DEFAULT_PATH
 
@@ -202,7 +202,7 @@ def resume_after_reexec() -> int:
     Raises:
         LowsuperError: There is no saved state to resume from.
     """
-    from lowsuper.master.resume import main as resume
+    from lowsuper.master.reexec.resume import main as resume
 
     channels: list[InitChannel] = []
 

@@ -18,9 +18,9 @@ from lowsuper.init.boot import HOSTNAME, parse_hostname, read_file
 from lowsuper.init.steps import CGROUPS, FILE_SYSTEMS
 from lowsuper.linux.native import lib
 from lowsuper.master.config_loader import ConfigLoader
-from lowsuper.master.early import PLAN_PATH, RECORD, pack_early
-from lowsuper.master.prepare import StartPreparer
-from lowsuper.master.reexec import find_program
+from lowsuper.master.daemons.early import PLAN_PATH, RECORD, pack_early
+from lowsuper.master.daemons.prepare import StartPreparer
+from lowsuper.master.reexec.execute import find_program
 from lowsuper.master.users import DaemonUsers
 from lowsuper.process.environment import ExecContext
 from lowsuper.process.killdomain import instance_id

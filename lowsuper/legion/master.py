@@ -183,7 +183,7 @@ class LegionManager:
             if _has_expired(lease.until):
                 self._drop_lease(name, "the lease has expired")
 
-    # Re-exec support; see `master.reexec`.
+    # Re-exec support; see `master.reexec.execute`.
 
     def pending_operation(self) -> str:
         """Describe the operation that must finish before a re-exec; empty if there is none."""

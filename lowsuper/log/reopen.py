@@ -36,7 +36,7 @@ def select_streams(spec: DaemonSpec, plan: SpawnPlan, *, is_jailed: bool) -> lis
     """Return the daemon's descriptors that need a relay; see `master.relays`.
 
     The master's own output pipes are shared instead, where possible. In a jail, the outer process
-    has already replaced the master's log file; see `master.jail_output`.
+    has already replaced the master's log file; see `master.jail.output`.
     """
     uid = os.geteuid() if plan.uid is None else plan.uid
     may_relay = _may_relay(spec)

@@ -188,7 +188,7 @@ class TeeClient:
         else:
             self._resume(saved)
 
-    # Re-exec; see `master.reexec`.
+    # Re-exec; see `master.reexec.execute`.
 
     def save_state(self) -> SavedTee:
         """Return the state that the constructor needs after a re-exec."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.daemons.manager import DaemonRunner
     from lowsuper.master.subsystems import OptionalSubsystems
     from lowsuper.master.watch import DaemonWatches
 

@@ -62,7 +62,7 @@ class MasterContext(ProcessRuntime):
     init_channel: ResumableChannel | None = None
     exit_source: ExitStatusSource | None = None  # for processes that are not children
 
-    on_main_pid: MainPidHandler  # set by `master.daemons`
+    on_main_pid: MainPidHandler  # set by `master.daemons.manager`
     follow_copy: Callable[[str, Exited], bool]  # likewise; see `Successors.follow_copy`
 
     dropped = False  # whether the master has switched to its user: see `master.privileges`

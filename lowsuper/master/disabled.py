@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.early import EarlyBootDaemons
+    from lowsuper.master.daemons.early import EarlyBootDaemons
 
 UNDER_RUN = "lowsuper run keeps no record of disabled daemons; use stop and start"
 

@@ -169,7 +169,7 @@ class MasterInterfaces:
             log_line=self._log.put,
         )
 
-    # Re-exec: see `master.reexec`.
+    # Re-exec: see `master.reexec.execute`.
 
     def save_state(self, *, force: bool) -> SavedAccess | None:
         """Return the re-exec state, or None if a client is busy and the caller must retry."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import MasterEvent
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.daemons.manager import DaemonRunner
 
 
 class LegionCallbacks:

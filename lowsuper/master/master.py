@@ -15,7 +15,7 @@ from lowsuper.master import disabled
 from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
 from lowsuper.master.configure import ConfigApplier
 from lowsuper.master.context import MasterContext
-from lowsuper.master.daemons import DaemonRunner
+from lowsuper.master.daemons.manager import DaemonRunner
 from lowsuper.master.interfaces import MasterInterfaces
 from lowsuper.master.runtime import raise_file_limit, raise_priority
 from lowsuper.master.subsystems import OptionalSubsystems
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.legion.messages import LegionStatus
     from lowsuper.log.master import MasterLog
-    from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.reexec import ReexecCoordinator
+    from lowsuper.master.daemons.early import EarlyBootDaemons
+    from lowsuper.master.reexec.execute import ReexecCoordinator
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
 
@@ -61,7 +61,7 @@ class MasterProcess:
         instance_lock: InstanceLock | None = None,
         limits: tuple[SpawnLimit, ...] | None = None,
     ) -> None:
-        """Create the components. `initialize` or `master.restore` configures them.
+        """Create the components. `initialize` or `master.reexec.restore` configures them.
 
         Args:
             log: Closed by the main loop.
@@ -171,7 +171,7 @@ class MasterProcess:
         self.context.report.listener = self.request_handler.on_log_event
         return self.request_handler
 
-    # Re-exec: see `master.reexec`.
+    # Re-exec: see `master.reexec.execute`.
 
     def request_reexec(self, on_failure: Callable[[str], None]) -> None:
         """Request a re-exec into the installed release, which then responds to the client.
@@ -187,7 +187,7 @@ class MasterProcess:
         if self.reexec is None:
             if self.context.jail_channel is not None:
                 raise LowsuperError("cannot re-execute a master in a jail")
-            from lowsuper.master.reexec import ReexecCoordinator
+            from lowsuper.master.reexec.execute import ReexecCoordinator
 
             self.reexec = ReexecCoordinator(
                 self.context, self.runs, self.subsystems, self.interfaces

@@ -16,7 +16,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.daemons.manager import DaemonRunner
 
 
 def switch_user(context: MasterContext, runs: DaemonRunner, spec: MasterSpec) -> None:

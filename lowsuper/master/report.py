@@ -45,7 +45,7 @@ class EventReporter:
         return histories
 
     def resume(self, histories: dict[str, DaemonHistory]) -> None:
-        """Continue the histories of the previous program: see `master.saved_history`."""
+        """Continue the histories of the previous program: see `master.reexec.saved_history`."""
         self._histories = histories
 
     def log_event(self, event: LogEvent) -> None:

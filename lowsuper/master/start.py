@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.jail.channel import InnerChannel
-    from lowsuper.master.early import EarlyBootDaemons
+    from lowsuper.master.daemons.early import EarlyBootDaemons
     from lowsuper.process.spawn import Spawner
 
     class ControllerChannel(Protocol):
@@ -147,7 +147,7 @@ def _run_master_or_jail(  # noqa: PLR0917
         )
     if controller is not None:
         controller.report_jailed()
-    from lowsuper.master.jail_supervisor import JailSupervisor
+    from lowsuper.master.jail.supervisor import JailSupervisor
 
     def supervise(
         spec: MasterSpec,

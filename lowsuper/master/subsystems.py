@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedLegions, SavedSubsystems
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.daemons.manager import DaemonRunner
     from lowsuper.master.devices import DeviceMonitor, DeviceSetup
     from lowsuper.stats.server import StatsServer, StatsSource
     from lowsuper.timers.scheduler import DaemonScheduler
@@ -164,7 +164,7 @@ class OptionalSubsystems:
             return None
         return self._schedule.next_run(name)
 
-    # Re-exec: see `master.restore`.
+    # Re-exec: see `master.reexec.restore`.
 
     def save_state(self) -> SavedSubsystems:
         """Return the state for the `resume_*` methods of the next program."""

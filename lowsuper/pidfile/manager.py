@@ -133,7 +133,7 @@ class SmartDaemonManager:
             self._adoptions.close()
         self._registry.close()
 
-    # Re-exec: see `master.restore`.
+    # Re-exec: see `master.reexec.restore`.
 
     def save_state(self) -> SavedSmart:
         """Return the locks and records for `resume` after a re-exec."""

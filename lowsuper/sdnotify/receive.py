@@ -109,7 +109,7 @@ class NotifyServer:
         self._suspended: set[str] = set()  # daemons that cannot send pings
         self._released: dict[str, NotifyPeer] = {}  # smart daemons that a reload may adopt again
 
-    # Re-exec: see `master.reexec`.
+    # Re-exec: see `master.reexec.execute`.
 
     def save_state(self) -> SavedNotifications:
         """Return the state for `resume` after a re-exec."""

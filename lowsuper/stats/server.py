@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from lowsuper.stats.pages import StatsPage
 
     class DaemonStatusSource(Protocol):
-        """The methods of the daemon runner that statistics use; see `master.daemons`."""
+        """The methods of the daemon runner that statistics use; see `master.daemons.manager`."""
 
         def leaf_of(self, name: str) -> str | None:
             """Return the path of a daemon's cgroup, or None if it has none."""

@@ -67,7 +67,7 @@ from lowsuper.core.report.log_events import ShutdownStarted
 from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
-from lowsuper.master import resume
+from lowsuper.master.reexec import resume
 from tests.support.effort import times
 
 ORIGIN = ConfigOrigin("f", 1, "", "")

@@ -241,7 +241,9 @@ class Stopping(Record):
     forced: bool = False  # skip `post_stop`
     first_attempt: bool = False  # a oneshot reports its success after `post_stop`
     is_hopeless: bool = False  # the start failed, and is not retried whatever the restart policy
-    may_be_initializing: bool = False  # an image, not known to be ready; see `master.signaller`
+    may_be_initializing: bool = (
+        False  # an image, not known to be ready; see `master.daemons.signaller`
+    )
 
 
 class Backoff(Record):

@@ -116,7 +116,7 @@ def test_outer_process_of_a_jail_imports_no_heavy_modules(tmp_path):
     program = (
         "import os, sys; sys.path.append(os.environ['PACKAGES']); sys.path.append(sys.argv[1]);"
         "import lowsuper.importer; lowsuper.importer.install();"
-        "import lowsuper.check.jail_root, lowsuper.master.jail_supervisor; print(*sys.modules)"
+        "import lowsuper.check.jail_root, lowsuper.master.jail.supervisor; print(*sys.modules)"
     )
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", program, PACKAGE.parent],

@@ -60,7 +60,10 @@ def test_reexec_runs_the_installed_version(masters, program):
         ("sys.exit('it lacks a library')", "it lacks a library"),
         ("no such name", "SyntaxError"),
         ("print('lowsuper 0.1.0')", "lowsuper 0.1.0"),  # a version without re-exec
-        (BEGIN + "from lowsuper.master import state_file as s\ns.VERSION = 0\n" + RUN, "version"),
+        (
+            BEGIN + "from lowsuper.master.reexec import state_file as s\ns.VERSION = 0\n" + RUN,
+            "version",
+        ),
     ],
 )
 def test_incompatible_program_is_not_executed(masters, program, text, why):

@@ -22,7 +22,7 @@ from tests.support.releases import REEXEC_RELEASES, find_place, find_source, ins
 pytestmark = needs_root
 
 SNAPSHOTS = ("3f165d8", "e20d1b5")
-"""Commits before the second release that save older states: see `master.reexec.VERSION`."""
+"""Commits before the second release that save older states: see `master.reexec.execute.VERSION`."""
 
 CONFIG = """
 attach-daemon2 = name=web,cmd=sh -c "echo hello; exec sleep 1000",max_throttle=20ms

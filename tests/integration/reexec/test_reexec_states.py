@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import lowsuper
-from lowsuper.master import state_file
+from lowsuper.master.reexec import state_file
 from tests.support.control import Client, socket_of
 from tests.support.effort import sample
 from tests.support.installed import BEGIN, RUN, install

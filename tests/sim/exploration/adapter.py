@@ -29,7 +29,7 @@ from lowsuper.core.master import MasterState, find_pending, may_revert
 from lowsuper.core.reload.names import keep_names
 from lowsuper.core.spec.model import MasterSpec
 from lowsuper.core.supervisor import Supervisor
-from lowsuper.master.resume import MODULES
+from lowsuper.master.reexec.resume import MODULES
 from tests.sim.exploration.canonical import NOW, TICK, Shared, latest_run, pass_time, share
 
 CLASSES = serialize.find_classes(MODULES)

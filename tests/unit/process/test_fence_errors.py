@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lowsuper.master.signaller import RunSignaller
+from lowsuper.master.daemons.signaller import RunSignaller
 
 
 @pytest.mark.parametrize(("errno", "stopped"), [(EMFILE, []), (EACCES, ["first"])])

@@ -11,7 +11,7 @@ from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.master.states import Deployment, Rollout, Trial
 from lowsuper.core.reload.changes import Change
 from lowsuper.linux.native import lib
-from lowsuper.master import resume, state_file, state_upgrade
+from lowsuper.master.reexec import resume, state_file, state_upgrade
 
 
 def round_trip(protocol):

@@ -16,7 +16,7 @@ from lowsuper.core.base.serialize import field_names, find_classes, from_plain, 
 from lowsuper.core.daemon import commands
 from lowsuper.core.report import history, log_events
 from lowsuper.legion import messages, reexec_state
-from lowsuper.master import resume
+from lowsuper.master.reexec import resume
 
 SNAPSHOT = Path(__file__).with_name("wire_format.json")
 REQUIRED = "(required)"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.run_table import RunTable
+    from lowsuper.master.daemons.run_table import RunTable
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.signals import Suspension
 

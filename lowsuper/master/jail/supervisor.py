@@ -46,7 +46,7 @@ from lowsuper.linux.safepath import absolute_path
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces
-from lowsuper.master.jail_output import JailOutput
+from lowsuper.master.jail.output import JailOutput
 from lowsuper.master.runtime import ProcessRuntime, finish_startup
 from lowsuper.process import exposure
 from lowsuper.process.killdomain import (
@@ -77,7 +77,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.primitives import _socket
     from lowsuper.log.master import MasterLog
     from lowsuper.master.config_loader import ConfigLoader
-    from lowsuper.master.jail_network import JailNetwork
+    from lowsuper.master.jail.network import JailNetwork
 
 TIMER, CLEANUP_TIMER, PROCEED_TIMER = "jail", "rest", "go"
 MAX_OFFERS = 8  # configurations of concurrent `apply` requests
@@ -643,7 +643,7 @@ class JailSupervisor:
     def _network(self) -> JailNetwork:
         """The jail's links and published ports, created on first use."""
         if self._jail_network is None:
-            from lowsuper.master.jail_network import JailNetwork
+            from lowsuper.master.jail.network import JailNetwork
 
             self._jail_network = JailNetwork(self._runtime, instance_id(self._spec))
         return self._jail_network

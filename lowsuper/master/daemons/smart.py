@@ -11,7 +11,7 @@ from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.daemon_table import LAUNCH_FIELDS
 from lowsuper.core.events import LookupFailed, ProcessFound, ProcessNotFound
 from lowsuper.core.spec.model import generation_of, needs_monitoring
-from lowsuper.master.successors import Successors
+from lowsuper.master.daemons.successors import Successors
 from lowsuper.pidfile.manager import SmartDaemonManager
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.spawn import ChildProcess
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.inotify import FileSignature
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.run_table import RunTable
+    from lowsuper.master.daemons.run_table import RunTable
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.launch import PreparedStart
 

@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import Endpoint
     from lowsuper.linux.listener import Listener
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.early import EarlyBootDaemons
-    from lowsuper.master.prepare import StartPreparer
-    from lowsuper.master.run_table import RunTable
-    from lowsuper.master.signaller import RunSignaller
-    from lowsuper.master.smart import SmartDaemons
+    from lowsuper.master.daemons.early import EarlyBootDaemons
+    from lowsuper.master.daemons.prepare import StartPreparer
+    from lowsuper.master.daemons.run_table import RunTable
+    from lowsuper.master.daemons.signaller import RunSignaller
+    from lowsuper.master.daemons.smart import SmartDaemons
     from lowsuper.process.launch import PreparedStart
     from lowsuper.process.spare import SpareProcessPool
 

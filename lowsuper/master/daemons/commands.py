@@ -30,9 +30,9 @@ from lowsuper.core.spec.lifecycle import (
 )
 from lowsuper.core.spec.model import uses_notify
 from lowsuper.linux.pidfd import has_exited
-from lowsuper.master import access, exec_commands
-from lowsuper.master.command_spawn import CommandPlanner, uses_pid_namespace
-from lowsuper.master.signaller import TRANSIENT_ERRORS
+from lowsuper.master.daemons import access, exec_commands
+from lowsuper.master.daemons.command_spawn import CommandPlanner, uses_pid_namespace
+from lowsuper.master.daemons.signaller import TRANSIENT_ERRORS
 from lowsuper.process.command_run import CommandPolicy, CommandRun
 from lowsuper.process.namespaces import find_reaper
 
@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedCommands
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.prepare import StartPreparer
-    from lowsuper.master.run_table import RunTable
+    from lowsuper.master.daemons.prepare import StartPreparer
+    from lowsuper.master.daemons.run_table import RunTable
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandResult
     from lowsuper.process.daemon_run import DaemonRun
@@ -172,7 +172,7 @@ class LifecycleCommands:
                     self._context.log_line(f"{name}: cannot renew the legion deadline: {error}")
 
     def require_access(self, spec: DaemonSpec, client: UserIdentity) -> None:
-        """Raise RequestError unless a client may act as a daemon; see `master.access`."""
+        """Raise RequestError unless a client may act as a daemon; see `master.daemons.access`."""
         daemon_run = self._table.current.get(spec.name)
         pid = 0 if daemon_run is None or _has_lost_main(daemon_run) else daemon_run.known_pid
         access.require_access(
@@ -422,7 +422,7 @@ class LifecycleCommands:
     def _log_failure(self, batch: CommandBatch, detail: str) -> None:
         self._context.log_event(DaemonCommandFailed(batch.spec.name, batch.key, detail))
 
-    # Re-exec: see `master.reexec`.
+    # Re-exec: see `master.reexec.execute`.
 
     def pending_operation(self) -> str:
         """Describe a command that a client is waiting for, or return ""."""

@@ -1,9 +1,9 @@
 """`lowsuper reexec`: replaces the master with the installed release while daemons keep running.
 
 execve(2) preserves the process, and with it the children, locks and cgroup membership. The state is
-passed in a sealed memfd, as JSON values and the numbers of inherited descriptors. `master.resume`
+passed in a sealed memfd, as JSON values and the numbers of inherited descriptors. `master.reexec.resume`
 reads it. Because execve cannot be undone, the new program first runs as a child and performs a dry
-run of `master.restore`.
+run of `master.reexec.restore`.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from lowsuper.linux.inherited_fds import InheritedFd, find_inherited_fds, set_in
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.master import state_file
 from lowsuper.master.background import StartupNotifier
 from lowsuper.master.config_loader import ConfigLoader
-from lowsuper.master.saved_history import save_histories
+from lowsuper.master.reexec import state_file
+from lowsuper.master.reexec.saved_history import save_histories
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedState
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.daemons.manager import DaemonRunner
     from lowsuper.master.interfaces import MasterInterfaces
     from lowsuper.master.subsystems import OptionalSubsystems
 

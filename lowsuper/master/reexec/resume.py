@@ -17,10 +17,10 @@ from lowsuper.core.spec import command, hook, jail, legion, machine, model, valu
 from lowsuper.linux import passwd
 from lowsuper.linux.inherited_fds import set_inheritable
 from lowsuper.linux.primitives import _socket
-from lowsuper.master import state_file
 from lowsuper.master.main_loop import MainLoop
-from lowsuper.master.reexec import DRY_RUN_SUCCESS
-from lowsuper.master.restore import MasterRestorer
+from lowsuper.master.reexec import state_file
+from lowsuper.master.reexec.execute import DRY_RUN_SUCCESS
+from lowsuper.master.reexec.restore import MasterRestorer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

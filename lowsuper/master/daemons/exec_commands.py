@@ -15,7 +15,7 @@ from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
 from lowsuper.core.spec.model import without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.linux import passwd
-from lowsuper.master import access
+from lowsuper.master.daemons import access
 from lowsuper.process import envfile
 from lowsuper.process.exec_session import ExecOptions, ExecSession
 from lowsuper.process.namespaces import NamespaceView
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.master.command_spawn import CommandPlanner
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.prepare import StartPreparer
+    from lowsuper.master.daemons.command_spawn import CommandPlanner
+    from lowsuper.master.daemons.prepare import StartPreparer
     from lowsuper.process.plan import SpawnPlan, UserIdentity
 
 OVERLAY_PREFIX = "exec~"  # precedes the PID of a command's shim in the name of its overlay

@@ -22,10 +22,10 @@ from lowsuper.core.spec.model import (
     needs_monitoring,
 )
 from lowsuper.linux.pidfd import has_exited
-from lowsuper.master.prepare import StartPreparer
-from lowsuper.master.run_table import RunTable
-from lowsuper.master.signaller import RunSignaller
-from lowsuper.master.starter import DaemonStarter
+from lowsuper.master.daemons.prepare import StartPreparer
+from lowsuper.master.daemons.run_table import RunTable
+from lowsuper.master.daemons.signaller import RunSignaller
+from lowsuper.master.daemons.starter import DaemonStarter
 from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
@@ -46,9 +46,9 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedRuns
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.master.commands import LifecycleCommands
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.smart import SmartDaemons
+    from lowsuper.master.daemons.commands import LifecycleCommands
+    from lowsuper.master.daemons.smart import SmartDaemons
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandRun
     from lowsuper.process.plan import SpawnPlan, UserIdentity
@@ -85,7 +85,7 @@ class DaemonRunner:
     def get_commands(self) -> LifecycleCommands:
         """Return the runner of lifecycle commands, importing and creating it on first use."""
         if self.commands is None:
-            from lowsuper.master.commands import LifecycleCommands
+            from lowsuper.master.daemons.commands import LifecycleCommands
 
             self.commands = LifecycleCommands(self._context, self.table, self.preparer)
             self.commands.on_reload = self._on_reload_command
@@ -106,7 +106,7 @@ class DaemonRunner:
     def get_smart(self) -> SmartDaemons:
         """Return the component for smart daemons, importing and creating it on first use."""
         if self._smart is None:
-            from lowsuper.master.smart import SmartDaemons
+            from lowsuper.master.daemons.smart import SmartDaemons
 
             self._smart = SmartDaemons(self._context, self.table)
         return self._smart
@@ -368,7 +368,7 @@ class DaemonRunner:
             if component is not None:
                 component.close()
 
-    # Re-exec: see `master.reexec`.
+    # Re-exec: see `master.reexec.execute`.
 
     def save_state(self) -> SavedRuns:
         """Return the state for the `resume` methods of the next program."""

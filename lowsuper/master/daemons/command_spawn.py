@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon.commands import CommandBatch
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.prepare import StartPreparer
+    from lowsuper.master.daemons.prepare import StartPreparer
     from lowsuper.process.plan import SpawnPlan
 
 MAX_OUTPUT_LINES, MAX_OUTPUT_BYTES = 50, 8192  # the standard input of an alert

@@ -32,8 +32,8 @@ from lowsuper.master import background
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.master import MasterProcess
+from lowsuper.master.reexec.saved_history import load_histories
 from lowsuper.master.runtime import finish_startup
-from lowsuper.master.saved_history import load_histories
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import SpawnLimit
 

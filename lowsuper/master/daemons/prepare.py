@@ -1,7 +1,7 @@
 """Computes everything that is needed to spawn a daemon, as one value.
 
 The daemon's specification is resolved into a user, environment, output, limits, sockets and kill
-domain. `master.starter` spawns and tracks the process.
+domain. `master.daemons.starter` spawns and tracks the process.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.image.overlays import OverlayManager
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.run_directories import RunDirectories
+    from lowsuper.master.daemons.run_directories import RunDirectories
     from lowsuper.process.listen import ListenSockets
     from lowsuper.process.plan import SpawnLimit, SpawnPlan
     from lowsuper.process.shared_tmp import SharedTmp
@@ -90,7 +90,7 @@ class StartPreparer:
     def get_directories(self) -> RunDirectories:
         """Return the directories of the runs, importing and creating them on first use."""
         if self.directories is None:
-            from lowsuper.master.run_directories import RunDirectories
+            from lowsuper.master.daemons.run_directories import RunDirectories
 
             self.directories = RunDirectories(self._context)
         return self.directories

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.context import MasterContext
-    from lowsuper.master.run_table import RunTable
+    from lowsuper.master.daemons.run_table import RunTable
     from lowsuper.pidfile.manager import SmartDaemonManager
     from lowsuper.process.command_run import CommandRun
 

@@ -9,7 +9,7 @@ from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.linux import native
 from lowsuper.linux.native import lib
-from lowsuper.master.state_upgrade import upgrade
+from lowsuper.master.reexec.state_upgrade import upgrade
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

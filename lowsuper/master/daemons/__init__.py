@@ -1,0 +1,1 @@
+"""Starts, tracks and signals the processes of daemons and of their commands."""

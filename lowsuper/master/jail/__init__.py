@@ -1,0 +1,1 @@
+"""The process that stays outside a jail and supervises it."""
