@@ -10,8 +10,11 @@ import sys
 from lowsuper.config.read.files import RequestExecutor
 from lowsuper.config.read.reader import split_section
 from lowsuper.config.read.requests import FileContents, ReadFile
-from lowsuper.convert import compose, procfile, refusals, supervisord, systemd, uwsgi
+from lowsuper.convert import procfile, refusals, uwsgi
+from lowsuper.convert.compose import converter as compose
 from lowsuper.convert.model import ConvertError
+from lowsuper.convert.supervisord import converter as supervisord
+from lowsuper.convert.systemd import converter as systemd
 from lowsuper.convert.writer import write
 from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.core.base.options import HELP, OptionError, OptionSpec, split_known

@@ -8,10 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lowsuper.convert import command, compose, procfile, supervisord, systemd, uwsgi, yaml_loader
-from lowsuper.convert import systemd_timer as timers
+from lowsuper.convert import command, procfile, uwsgi
+from lowsuper.convert.compose import converter as compose
+from lowsuper.convert.compose import yaml_loader
 from lowsuper.convert.model import ConvertedConfig, ConvertError
 from lowsuper.convert.quoting import join
+from lowsuper.convert.supervisord import converter as supervisord
+from lowsuper.convert.systemd import converter as systemd
+from lowsuper.convert.systemd import timer as timers
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.crontab import parse_schedule
 from lowsuper.core.spec.template import expand

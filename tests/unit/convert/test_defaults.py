@@ -9,8 +9,10 @@ import subprocess
 
 import pytest
 
-from lowsuper.convert import systemd, systemd_exec, systemd_unit
 from lowsuper.convert.command import convert_with_losses
+from lowsuper.convert.systemd import converter as systemd
+from lowsuper.convert.systemd import exec as systemd_exec
+from lowsuper.convert.systemd import unit as systemd_unit
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.hook import MakeDirectories, WriteFile
 from lowsuper.process.variables import read_dotenvs

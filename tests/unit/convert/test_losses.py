@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.convert.command import convert_with_losses, main
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
-from lowsuper.convert.systemd_syntax import convert_time
+from lowsuper.convert.systemd.syntax import convert_time
 from lowsuper.core.spec.template import expand
 from tests.support.config_world import load_text
 

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
-from lowsuper.convert.compose_container import image_reference
+from lowsuper.convert.compose.container import image_reference
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
 from tests.support.config_world import load_text
 

@@ -8,7 +8,7 @@ import re
 import shutil
 
 from lowsuper.convert.model import UNSUPPORTED, ConvertError, variable_marker
-from lowsuper.convert.systemd_syntax import BOOLEANS, read_lines, split_words, unquote
+from lowsuper.convert.systemd.syntax import BOOLEANS, read_lines, split_words, unquote
 from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
 
     from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.systemd_syntax import UnitSetting
+    from lowsuper.convert.systemd.syntax import UnitSetting
 
 INSTANCE = "INSTANCE"
 _SYSTEM_PATH = (

@@ -7,17 +7,17 @@ import re
 import zlib
 
 from lowsuper.config.daemon.keys import find_key, sanitize_name
-from lowsuper.convert.compose_project import as_list, as_mapping
-from lowsuper.convert.compose_values import as_text, locate
+from lowsuper.convert.compose.project import as_list, as_mapping
+from lowsuper.convert.compose.values import as_text, locate
 from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.convert.compose_project import Mapping
-    from lowsuper.convert.compose_values import ServiceValues
-    from lowsuper.convert.yaml_loader import Value
+    from lowsuper.convert.compose.project import Mapping
+    from lowsuper.convert.compose.values import ServiceValues
+    from lowsuper.convert.compose.yaml_loader import Value
 
 LIMIT_KEYS = {
     "mem_limit": "cgroup_memory_max",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import systemd_conditions, systemd_exec, systemd_restart
 from lowsuper.convert.model import (
     ConvertedConfig,
     ConvertError,
@@ -14,10 +13,13 @@ from lowsuper.convert.model import (
     variable_marker,
 )
 from lowsuper.convert.quoting import join, join_templates
-from lowsuper.convert.systemd_restart import ANY_CODE, read_statuses, read_timeout
-from lowsuper.convert.systemd_syntax import split_words, unquote
-from lowsuper.convert.systemd_triggers import Triggers, triggered_service
-from lowsuper.convert.systemd_unit import INSTANCE, Unit, find_unit, resolve_link
+from lowsuper.convert.systemd import conditions as systemd_conditions
+from lowsuper.convert.systemd import exec as systemd_exec
+from lowsuper.convert.systemd import restart as systemd_restart
+from lowsuper.convert.systemd.restart import ANY_CODE, read_statuses, read_timeout
+from lowsuper.convert.systemd.syntax import split_words, unquote
+from lowsuper.convert.systemd.triggers import Triggers, triggered_service
+from lowsuper.convert.systemd.unit import INSTANCE, Unit, find_unit, resolve_link
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.command import parse_command
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.convert.compose.yaml_loader import Loader, Scalar
 from lowsuper.convert.model import ConvertError
-from lowsuper.convert.yaml_loader import Loader, Scalar
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.convert.yaml_loader import Value
+    from lowsuper.convert.compose.yaml_loader import Value
 
     Mapping = dict[str, Value]
 

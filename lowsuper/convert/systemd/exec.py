@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert import systemd_limits, systemd_mounts
 from lowsuper.convert.model import (
     UNDETERMINED_USER,
     ConvertError,
@@ -14,14 +13,16 @@ from lowsuper.convert.model import (
     user_name,
 )
 from lowsuper.convert.quoting import mkdirs_hook, template
-from lowsuper.convert.systemd_syntax import BOOLEANS, split_words, unquote
-from lowsuper.convert.systemd_unit import INSTANCE
+from lowsuper.convert.systemd import limits as systemd_limits
+from lowsuper.convert.systemd import mounts as systemd_mounts
+from lowsuper.convert.systemd.syntax import BOOLEANS, split_words, unquote
+from lowsuper.convert.systemd.unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.convert.systemd_unit import Unit
+    from lowsuper.convert.systemd.unit import Unit
 
 _DIRECTORIES = {
     "RuntimeDirectory": "/run",

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.convert import systemd_socket, systemd_timer
-from lowsuper.convert.systemd_unit import DEPENDENCY_KEYS, Unit, find_enabled, find_unit
+from lowsuper.convert.systemd import socket as systemd_socket
+from lowsuper.convert.systemd import timer as systemd_timer
+from lowsuper.convert.systemd.unit import DEPENDENCY_KEYS, Unit, find_enabled, find_unit
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

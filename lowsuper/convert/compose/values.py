@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.convert.compose_project import as_mapping
+from lowsuper.convert.compose.project import as_mapping
+from lowsuper.convert.compose.yaml_loader import Scalar
 from lowsuper.convert.model import (
     FROM_ENVIRONMENT,
     SECRET,
@@ -13,7 +14,6 @@ from lowsuper.convert.model import (
     variable_marker,
 )
 from lowsuper.convert.quoting import protect_template
-from lowsuper.convert.yaml_loader import Scalar
 from lowsuper.core.base.units import parse_bool
 from lowsuper.core.spec.template import expand
 
@@ -21,8 +21,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from lowsuper.convert.compose.yaml_loader import Value
     from lowsuper.convert.model import ConvertedConfig, DaemonSection
-    from lowsuper.convert.yaml_loader import Value
 
 _MAX_DISPLAY_LENGTH = 200
 _VARIABLE = re.compile(r"\$\$|\$\{?([A-Za-z_]\w*)", re.ASCII)

@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 
 from lowsuper.convert.model import ConvertError
-from lowsuper.convert.systemd_syntax import convert_time
+from lowsuper.convert.systemd.syntax import convert_time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.systemd_syntax import UnitSetting
-    from lowsuper.convert.systemd_unit import Unit
+    from lowsuper.convert.systemd.syntax import UnitSetting
+    from lowsuper.convert.systemd.unit import Unit
 
 _SHORTHANDS = {
     "minutely": "* * * * *",

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.systemd_unit import Unit
+    from lowsuper.convert.systemd.unit import Unit
 
 _HOMES = ("/home", "/root", "/run/user")
 _TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108  # nothing is created there

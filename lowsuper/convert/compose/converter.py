@@ -7,11 +7,14 @@ import os
 import re
 
 from lowsuper.config.daemon.keys import sanitize_name
-from lowsuper.convert import compose_command, compose_container, compose_network, order
-from lowsuper.convert.compose_project import ProjectReader, as_list, as_mapping
-from lowsuper.convert.compose_values import ServiceValues, format_value, locate
+from lowsuper.convert import order
+from lowsuper.convert.compose import command as compose_command
+from lowsuper.convert.compose import container as compose_container
+from lowsuper.convert.compose import network as compose_network
+from lowsuper.convert.compose.project import ProjectReader, as_list, as_mapping
+from lowsuper.convert.compose.values import ServiceValues, format_value, locate
+from lowsuper.convert.compose.yaml_loader import Scalar
 from lowsuper.convert.model import UNSUPPORTED, ConvertedConfig, ConvertError, DaemonSection
-from lowsuper.convert.yaml_loader import Scalar
 from lowsuper.core.base.errors import KernelError
 from lowsuper.process.variables import parse_dotenv
 
@@ -19,8 +22,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.convert.compose_project import Mapping
-    from lowsuper.convert.yaml_loader import Value
+    from lowsuper.convert.compose.project import Mapping
+    from lowsuper.convert.compose.yaml_loader import Value
 
 _EQUIVALENT_KEYS = {
     "stop_signal": "stopsignal",

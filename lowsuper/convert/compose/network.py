@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from lowsuper.config.daemon.hosts import parse_hosts
-from lowsuper.convert.compose_project import as_list, as_mapping
-from lowsuper.convert.compose_values import as_text, locate
+from lowsuper.convert.compose.project import as_list, as_mapping
+from lowsuper.convert.compose.values import as_text, locate
 from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.template import expand
 
@@ -14,9 +14,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from lowsuper.convert.compose_project import Mapping
-    from lowsuper.convert.compose_values import ServiceValues
-    from lowsuper.convert.yaml_loader import Value
+    from lowsuper.convert.compose.project import Mapping
+    from lowsuper.convert.compose.values import ServiceValues
+    from lowsuper.convert.compose.yaml_loader import Value
 
 LOOPBACK = "127.0.0.1"
 _PORTS = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(\w+))?", re.ASCII)

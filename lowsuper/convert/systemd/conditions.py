@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.convert.systemd_unit import Unit
+    from lowsuper.convert.systemd.unit import Unit
 
 _TESTS: dict[str, tuple[str, Callable[[str], bool]]] = {  # the operator of test(1), and its meaning
     "PathExists": ("-e", os.path.exists),

@@ -6,8 +6,8 @@ import re
 import shlex
 
 from lowsuper.config.daemon.keys import NAMES
-from lowsuper.convert.compose_project import as_list, as_mapping
-from lowsuper.convert.compose_values import as_text, find_variables, locate
+from lowsuper.convert.compose.project import as_list, as_mapping
+from lowsuper.convert.compose.values import as_text, find_variables, locate
 from lowsuper.convert.quoting import join, quote
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import parse_command
@@ -15,8 +15,8 @@ from lowsuper.core.spec.template import expand, split_compose
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.convert.compose_values import ServiceValues
-    from lowsuper.convert.yaml_loader import Value
+    from lowsuper.convert.compose.values import ServiceValues
+    from lowsuper.convert.compose.yaml_loader import Value
 
 _HEALTH_KEYS = {
     "interval": "health_every",

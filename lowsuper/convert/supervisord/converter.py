@@ -28,14 +28,14 @@ from lowsuper.convert.model import (
     variable_marker,
 )
 from lowsuper.convert.quoting import join_templates, keep_or_join, template
-from lowsuper.convert.supervisord_file import BOOLEANS, Parser, parse_environment, resolve
+from lowsuper.convert.supervisord.file import BOOLEANS, Parser, parse_environment, resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.supervisord_file import Section
+    from lowsuper.convert.supervisord.file import Section
 
     GlobReader = Callable[[str], list[tuple[str, str]]]  # glob pattern -> (path, content) pairs
 

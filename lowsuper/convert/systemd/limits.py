@@ -12,12 +12,12 @@ import resource
 
 from lowsuper.config.daemon.keys import NAMES
 from lowsuper.convert.model import ConvertError
-from lowsuper.convert.systemd_syntax import convert_time
+from lowsuper.convert.systemd.syntax import convert_time
 from lowsuper.core.base.capabilities import CAPABILITIES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.convert.systemd_unit import Unit
+    from lowsuper.convert.systemd.unit import Unit
 
 _CGROUP_KEYS = {
     "MemoryMax": "memory_max",

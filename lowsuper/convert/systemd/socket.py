@@ -10,13 +10,13 @@ from operator import and_
 
 from lowsuper.convert.model import ConvertError, find_user, user_name
 from lowsuper.convert.quoting import mkdirs_hook
-from lowsuper.convert.systemd_syntax import BOOLEANS
+from lowsuper.convert.systemd.syntax import BOOLEANS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.convert.systemd_unit import Unit
+    from lowsuper.convert.systemd.unit import Unit
 
 _REASONS = {
     "ListenDatagram": "only stream sockets are supported",

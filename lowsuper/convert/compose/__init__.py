@@ -1,0 +1,1 @@
+"""Converts Docker Compose projects."""
