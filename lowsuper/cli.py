@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _MODULES = {
     "check": "check.command",
-    "doctor": "check.doctor",
+    "doctor": "check.doctor.command",
     "enter": "jail.enter_command",
     "convert": "convert.command",
     "image": "image.command",

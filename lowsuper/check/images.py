@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from lowsuper.check.kernel_features import DEGRADED, OK, ReportRow
+from lowsuper.check.doctor.kernel_features import DEGRADED, OK, ReportRow
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.image.pull import TOOLS

@@ -48,7 +48,7 @@ def find_user_problems(spec: MasterSpec, privileges: Privileges) -> list[ConfigP
 
 def check_idmapped_mount(root: str, id_range: tuple[int, int]) -> str:
     """Return an error message if an idmapped mount of `root` cannot be created, else ""."""
-    from lowsuper.check.kernel_features import run_probe
+    from lowsuper.check.doctor.kernel_features import run_probe
 
     def probe() -> str:
         try:

@@ -10,7 +10,7 @@ from errno import ENOSYS, EPERM
 
 import pytest
 
-from lowsuper.check.doctor import required_features
+from lowsuper.check.doctor.command import required_features
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import BindMount, ConfigOrigin
@@ -236,7 +236,7 @@ def test_hidepid_is_reported(tmp_path):
     # The user nobody cannot read this Python installation, so import the modules first.
     code = (
         "import os,sys,importlib.util,subprocess,textwrap,pwd,grp,json,resource,prctl;"
-        "import lowsuper.check.doctor;from lowsuper.check import host;"
+        "import lowsuper.check.doctor.command;from lowsuper.check.doctor import host;"
         "os.setgroups([]);os.setresuid(65534,65534,65534);"
         "print(*host._check_proc())"
     )
@@ -254,7 +254,7 @@ def test_hidepid_is_reported(tmp_path):
 def test_features_requiring_root_are_reported(tmp_path):
     code = (
         "import os,sys,importlib.util,subprocess,textwrap,pwd,grp,json,resource,prctl,select,zlib,"
-        "lowsuper.check.doctor,lowsuper.check.host,lowsuper.pidfile.records;"
+        "lowsuper.check.doctor.command,lowsuper.check.doctor.host,lowsuper.pidfile.records;"
         "from lowsuper.cli import main;"
         "os.getuid() or (os.setgroups([]), os.setresgid(65534,65534,65534),"
         " os.setresuid(65534,65534,65534));"

@@ -6,15 +6,15 @@ import json
 
 import pytest
 
-from lowsuper.check import kernel_features
-from lowsuper.check.doctor import (
+from lowsuper.check.doctor import kernel_features
+from lowsuper.check.doctor.command import (
     all_ok,
     format_json,
     format_table,
     format_verdict,
     required_features,
 )
-from lowsuper.check.kernel_features import ReportRow
+from lowsuper.check.doctor.kernel_features import ReportRow
 from tests.support.config_world import load_text
 
 ROWS = (

@@ -1,6 +1,6 @@
 """Read-only `doctor` checks of the host: capabilities, limits, directories and modules.
 
-Checks that exercise a kernel feature are in `check.kernel_features`.
+Checks that exercise a kernel feature are in `check.doctor.kernel_features`.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ import os
 import resource
 from importlib.util import find_spec
 
+from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, ReportRow, read_number
 from lowsuper.check.file_tree import UnusableError
-from lowsuper.check.kernel_features import DEGRADED, MISSING, OK, ReportRow, read_number
 from lowsuper.check.smart import check_state_directory
 from lowsuper.control.discovery import find_directory
 from lowsuper.core.base.errors import UnsupportedError

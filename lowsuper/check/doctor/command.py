@@ -11,9 +11,10 @@ import os
 import sys
 from textwrap import wrap
 
-from lowsuper.check import host, images, kernel_features
-from lowsuper.check import namespaces as spaces
+from lowsuper.check import images
 from lowsuper.check.command import read_and_check
+from lowsuper.check.doctor import host, kernel_features
+from lowsuper.check.doctor import namespaces as spaces
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.base.errors import EXIT_CONFIG
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
@@ -27,7 +28,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from lowsuper.check.kernel_features import ReportRow
+    from lowsuper.check.doctor.kernel_features import ReportRow
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec

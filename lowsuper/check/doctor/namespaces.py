@@ -1,13 +1,13 @@
 """Probe which namespaces and mount operations are available.
 
-Each probe runs in a child process with private namespaces; see `check.kernel_features`.
+Each probe runs in a child process with private namespaces; see `check.doctor.kernel_features`.
 """
 
 from __future__ import annotations
 
 import os
 
-from lowsuper.check.kernel_features import (
+from lowsuper.check.doctor.kernel_features import (
     DEGRADED,
     MISSING,
     OK,

@@ -1,0 +1,1 @@
+"""The `doctor` subcommand, which tests what the host supports."""
