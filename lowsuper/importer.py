@@ -57,7 +57,7 @@ DEFERRED = {
     "lowsuper.master": ("relays",),
     "lowsuper.master.daemons": ("exec_commands",),
     "lowsuper.process": (
-        *("credentials", "entry_point", "envfile"),
+        *("secret_files", "entry_point", "envfile"),
         *("input_pipes", "listen", "variables"),
     ),
 }

@@ -10,7 +10,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from lowsuper.check.outlook import Outlook
+    from lowsuper.check.conditions import StartConditions
     from lowsuper.core.spec.values import ConfigProblem
 
 
@@ -27,8 +27,8 @@ def select_new(
 
 
 def judge_change(
-    old: Outlook,
-    new: Outlook,
+    old: StartConditions,
+    new: StartConditions,
     *,
     vital: Collection[str],
     serving: Collection[str],

@@ -6,8 +6,8 @@ import os
 import sys
 
 from lowsuper.check import jail, users
+from lowsuper.check.conditions import START_PHASES, StartConditions
 from lowsuper.check.file_tree import FileTree
-from lowsuper.check.outlook import START_PHASES, Outlook
 from lowsuper.check.privileges import privilege_warnings, read_privileges
 from lowsuper.check.problems import deduplicate, find_problems
 from lowsuper.config.advice.diagnostics import format_json, format_problem
@@ -116,7 +116,7 @@ def _check_host(spec: MasterSpec) -> list[ConfigProblem]:
     directory, environment = current_directory(), build_environment(os.environ, spec.env)
     if spec.jail is None:
         hooks = find_hooks(spec, *START_PHASES)
-        found = find_problems(Outlook(spec, FileTree(), directory, environment, hooks))
+        found = find_problems(StartConditions(spec, FileTree(), directory, environment, hooks))
     else:
         found = jail.check_jail(spec, directory, _can_import)
         if spec.jail.users is not None:

@@ -12,7 +12,7 @@ from lowsuper.process.rlimits import merge_limits
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.check.outlook import Findings
+    from lowsuper.check.conditions import Findings
     from lowsuper.core.spec.model import DaemonSpec
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from lowsuper.check.changes import judge_change, select_new
+from lowsuper.check.conditions import START_PHASES, Findings, StartConditions, find_refusal
 from lowsuper.check.file_tree import FileTree
 from lowsuper.check.jail_tree import build_jail_tree
-from lowsuper.check.outlook import START_PHASES, Findings, Outlook, find_refusal
 from lowsuper.check.problems import check_options, find_problems
 from lowsuper.config.paths import find_origin, list_jail_paths
 from lowsuper.core.base.errors import UnsupportedError
@@ -97,15 +97,17 @@ def validate_ports(before: MasterSpec, after: MasterSpec) -> None:
         check_replacement(old, new.published)
 
 
-def _look_outside(spec: MasterSpec, host: FileTree, directory: str) -> Outlook:
-    """Return the outlook of the options and hooks that the outer process handles."""
+def _look_outside(spec: MasterSpec, host: FileTree, directory: str) -> StartConditions:
+    """Return the conditions of the options and hooks that the outer process handles."""
     hooks = find_hooks(spec, *OUTER_PHASES)
     outer = spec.replace(daemons=(), hooks=hooks, chdir=None, user=None, group=None)
-    return Outlook(outer, host, directory, build_environment(os.environ, spec.env), hooks)
+    return StartConditions(outer, host, directory, build_environment(os.environ, spec.env), hooks)
 
 
-def _look_inside(spec: MasterSpec, outer: Outlook) -> tuple[Outlook | None, list[ConfigProblem]]:
-    """Return the jailed master's outlook, unless it is unknown, and the problems of the jail."""
+def _look_inside(
+    spec: MasterSpec, outer: StartConditions
+) -> tuple[StartConditions | None, list[ConfigProblem]]:
+    """Return the jailed master's conditions, unless it is unknown, and the problems of the jail."""
     jail, found = spec.jail, Findings(outer)
     assert jail is not None
     _check_sources(spec, outer, found)
@@ -123,13 +125,15 @@ def _look_inside(spec: MasterSpec, outer: Outlook) -> tuple[Outlook | None, list
     inner = build_inner_spec(spec).replace(control_owner=None, control_allow=())
     environment = build_environment({} if jail.image else os.environ, inner.env)
     directory = "/" if jail.has_separate_root else outer.start_directory
-    outlook = Outlook(inner, files, directory, environment, find_hooks(inner, *START_PHASES))
-    outlook.outer_repair = outer.hook_repair
-    outlook.hook_repair = outlook.hook_repair or outer.hook_repair
-    return outlook, found.problems
+    conditions = StartConditions(
+        inner, files, directory, environment, find_hooks(inner, *START_PHASES)
+    )
+    conditions.outer_repair = outer.hook_repair
+    conditions.hook_repair = conditions.hook_repair or outer.hook_repair
+    return conditions, found.problems
 
 
-def _check_sources(spec: MasterSpec, outer: Outlook, found: Findings) -> None:
+def _check_sources(spec: MasterSpec, outer: StartConditions, found: Findings) -> None:
     jail = spec.jail
     assert jail is not None
     advice = "" if outer.hook_repair else "create it first"

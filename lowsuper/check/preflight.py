@@ -11,8 +11,8 @@ import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
 from lowsuper.check.changes import judge_change
+from lowsuper.check.conditions import StartConditions
 from lowsuper.check.file_tree import FileTree
-from lowsuper.check.outlook import Outlook
 from lowsuper.check.path_refusals import (
     find_exposed_envfiles,
 )
@@ -95,19 +95,19 @@ class Preflight:
             *self._check_new_mounts(active, spec, new.directory),
         ]
 
-    def _look_ahead(self, spec: MasterSpec, changed: frozenset[str]) -> Outlook:
+    def _look_ahead(self, spec: MasterSpec, changed: frozenset[str]) -> StartConditions:
         hooks = find_hooks(spec, *reload_phases(spec))
         if self._applies:  # it runs no hooks, but the daemons inherit this effect
             hooks = tuple(each for each in hooks if isinstance(each.action, ChangeDirectory))
         environment = self._exec_context.environment_with(spec.env)
-        outlook = Outlook(spec, FileTree(), self._start_directory, environment, hooks)
-        outlook.is_master = True
-        outlook.settled = {
+        conditions = StartConditions(spec, FileTree(), self._start_directory, environment, hooks)
+        conditions.is_master = True
+        conditions.settled = {
             x.name for x in spec.daemons if x.name not in changed and self._has_had_its_effect(x)
         }
         used = (each for each in self._started.values() if self._states[each.name].run)
-        outlook.in_use = {x.source for each in used for x in each.mounts if x.is_volume}
-        return outlook
+        conditions.in_use = {x.source for each in used for x in each.mounts if x.is_volume}
+        return conditions
 
     def _find_awaited(
         self, spec: MasterSpec, stopped: list[DaemonSpec], differences: ConfigDiff
@@ -128,7 +128,7 @@ class Preflight:
         return awaited
 
     def _check_legions(
-        self, active: MasterSpec, new: Outlook, differences: ConfigDiff
+        self, active: MasterSpec, new: StartConditions, differences: ConfigDiff
     ) -> Iterator[ConfigProblem]:
         spec = new.spec
         if not new.hook_repair:
@@ -138,7 +138,7 @@ class Preflight:
         if self._applies and changes_legions(active, spec):
             yield from self._check_legion_releases(spec, differences)
 
-    def _check_addresses(self, active: MasterSpec, new: Outlook) -> Iterator[ConfigProblem]:
+    def _check_addresses(self, active: MasterSpec, new: StartConditions) -> Iterator[ConfigProblem]:
         """Report the new `listen` addresses that cannot be bound."""
         known = {x.endpoint for each in active.daemons for x in each.listen}
         by_port = _group_by_port(new.spec)
@@ -208,21 +208,21 @@ class Preflight:
             return daemon.pidfile != before.pidfile  # otherwise it is adopted
         return not daemon.overlap or index.has_order
 
-    def _try_address(self, endpoint: Endpoint, outlook: Outlook) -> int:
+    def _try_address(self, endpoint: Endpoint, conditions: StartConditions) -> int:
         """Return the error with which bind(2) would fail, or 0."""
         if listener.is_inherited(endpoint):
             return 0
         if not endpoint.port:
-            return self._try_unix(endpoint, outlook)
+            return self._try_unix(endpoint, conditions)
         errno = _try_bind(endpoint)
         is_ours = errno == EADDRINUSE and not self._is_foreign(lambda x: _find_tcp(x, endpoint))
         return 0 if is_ours else errno
 
-    def _try_unix(self, endpoint: Endpoint, outlook: Outlook) -> int:
+    def _try_unix(self, endpoint: Endpoint, conditions: StartConditions) -> int:
         name, file = b"\0" + os.fsencode(endpoint.host), None
         if endpoint.kind == "unix":
-            path = outlook.locate(endpoint.host)
-            if outlook.files.lacks(os.path.dirname(path)):
+            path = conditions.locate(endpoint.host)
+            if conditions.files.lacks(os.path.dirname(path)):
                 return ENOENT
             if not os.path.exists(path):
                 return 0

@@ -10,17 +10,17 @@ import stat
 
 from lowsuper.cgroup import limits
 from lowsuper.check import host_support, smart
-from lowsuper.check.devices import device_warnings
-from lowsuper.check.effects import effect_warnings, shared_mount_warnings
-from lowsuper.check.file_tree import UnusableError
-from lowsuper.check.jail_root import require_ids
-from lowsuper.check.outlook import (
+from lowsuper.check.conditions import (
     Findings,
     find_directory,
     find_refusal,
     may_repair,
     require_output,
 )
+from lowsuper.check.devices import device_warnings
+from lowsuper.check.file_tree import UnusableError
+from lowsuper.check.ineffective import effect_warnings, shared_mount_warnings
+from lowsuper.check.jail_root import require_ids
 from lowsuper.check.privileges import find_unmountable, read_privileges
 from lowsuper.check.programs import Launcher
 from lowsuper.check.start import check_command, check_start, find_identity
@@ -48,7 +48,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.check.outlook import Outlook
+    from lowsuper.check.conditions import StartConditions
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import ConfigOrigin
     from lowsuper.process.plan import UserIdentity
@@ -57,11 +57,11 @@ _EARLY_FILES = ("logto", "daemonize")  # opened before any hook runs
 _FILES = (*_EARLY_FILES, "logto2", "daemonize2", "pidfile", "pidfile2", "safe_pidfile")
 
 
-def find_problems(outlook: Outlook) -> list[ConfigProblem]:
+def find_problems(conditions: StartConditions) -> list[ConfigProblem]:
     """Return all errors and warnings about a configuration."""
-    problems = check_options(outlook)
-    for daemon in outlook.spec.daemons:
-        problems += check_settings(outlook, daemon) + check_start(outlook, daemon)
+    problems = check_options(conditions)
+    for daemon in conditions.spec.daemons:
+        problems += check_settings(conditions, daemon) + check_start(conditions, daemon)
     return problems
 
 
@@ -85,29 +85,29 @@ def deduplicate(
 # The master's options.
 
 
-def check_options(outlook: Outlook) -> list[ConfigProblem]:
+def check_options(conditions: StartConditions) -> list[ConfigProblem]:
     """Return the problems of the master's options and hooks."""
-    spec, found = outlook.spec, Findings(outlook)
-    _check_users(outlook, found)
-    _check_master_policy(outlook, found)
-    _check_master_files(outlook, found)
-    _check_hooks(outlook, found)
-    _check_legions(outlook, found)
+    spec, found = conditions.spec, Findings(conditions)
+    _check_users(conditions, found)
+    _check_master_policy(conditions, found)
+    _check_master_files(conditions, found)
+    _check_hooks(conditions, found)
+    _check_legions(conditions, found)
     if spec.cgroup is not None and (reason := limits.explain_invalid_path(spec.cgroup)):
         found.fail(find_origin(spec, ("cgroup",), ""), reason)
-    if has_smart_daemons(spec) and outlook.files.has_host_root:
-        uid = outlook.operator.uid if outlook.operator else os.geteuid()
+    if has_smart_daemons(spec) and conditions.files.has_host_root:
+        uid = conditions.operator.uid if conditions.operator else os.geteuid()
         path = spec.state_dir or default_directory(uid)
-        with found.about(find_origin(spec, ("state-dir",), path), outlook.hook_repair):
+        with found.about(find_origin(spec, ("state-dir",), path), conditions.hook_repair):
             smart.check_state_directory(path, uid)
     return [*found.problems, *timing_warnings(spec), *shared_mount_warnings(spec)]
 
 
-def _check_users(outlook: Outlook, found: Findings) -> None:
+def _check_users(conditions: StartConditions, found: Findings) -> None:
     """Check that the users and groups in the master's options exist."""
-    spec = outlook.spec
+    spec = conditions.spec
     try:
-        outlook.resolve_user()
+        conditions.resolve_user()
     except SpawnPlanError as error:
         for each in error.problems:
             origin = find_origin(spec, (each.origin.key,), each.origin.value)
@@ -125,24 +125,24 @@ def _check_users(outlook: Outlook, found: Findings) -> None:
             found.fail(origin, error.problem.reason.removeprefix(f"{name}: "), error.problem.advice)
 
 
-def _check_master_policy(outlook: Outlook, found: Findings) -> None:
-    for each in list_master_paths(outlook.spec):
-        directory = outlook.base if each.is_below_chdir else outlook.start_directory
+def _check_master_policy(conditions: StartConditions, found: Findings) -> None:
+    for each in list_master_paths(conditions.spec):
+        directory = conditions.base if each.is_below_chdir else conditions.start_directory
         located = with_chdir_use(
-            outlook.spec, each.replace(path=os.path.join(directory, each.path))
+            conditions.spec, each.replace(path=os.path.join(directory, each.path))
         )
-        uid = outlook.operator.uid if outlook.operator else 0
-        opener = outlook.operator if each.is_after_drop else None
-        reason, is_link = find_refusal(outlook.files, located, uid, opener)
+        uid = conditions.operator.uid if conditions.operator else 0
+        opener = conditions.operator if each.is_after_drop else None
+        reason, is_link = find_refusal(conditions.files, located, uid, opener)
         if reason:
-            found.fail(each.origin, reason, "", "" if is_link else outlook.hook_repair)
+            found.fail(each.origin, reason, "", "" if is_link else conditions.hook_repair)
 
 
-def _check_master_files(outlook: Outlook, found: Findings) -> None:
-    spec = outlook.spec
+def _check_master_files(conditions: StartConditions, found: Findings) -> None:
+    spec = conditions.spec
     if spec.chdir is not None:
-        with found.about(find_origin(spec, ("chdir",), spec.chdir), outlook.outer_repair):
-            find_directory(outlook.present, outlook.base)
+        with found.about(find_origin(spec, ("chdir",), spec.chdir), conditions.outer_repair):
+            find_directory(conditions.present, conditions.base)
     for field in _FILES:
         if (path := getattr(spec, field)) is None:
             continue
@@ -150,118 +150,124 @@ def _check_master_files(outlook: Outlook, found: Findings) -> None:
             find_origin(spec, (field.replace("_", "-"),), path),
             field in _EARLY_FILES,
         )
-        path = outlook.locate_output(
-            os.path.join(outlook.start_directory, path) if is_early else path
+        path = conditions.locate_output(
+            os.path.join(conditions.start_directory, path) if is_early else path
         )
-        user = outlook.restricted if field in ("logto2", "pidfile2") else None
-        with found.about(origin, "" if is_early else outlook.hook_repair):
-            files = outlook.present if is_early else outlook.files
-            created = path if "pidfile" in field else outlook.find_created(files, path)
+        user = conditions.restricted if field in ("logto2", "pidfile2") else None
+        with found.about(origin, "" if is_early else conditions.hook_repair):
+            files = conditions.present if is_early else conditions.files
+            created = path if "pidfile" in field else conditions.find_created(files, path)
             require_output(files, created, user)
     for path in spec.master_fifo:
-        with found.about(find_origin(spec, ("master-fifo",), path), outlook.hook_repair):
-            find_directory(outlook.files, os.path.dirname(outlook.locate(path)))
+        with found.about(find_origin(spec, ("master-fifo",), path), conditions.hook_repair):
+            find_directory(conditions.files, os.path.dirname(conditions.locate(path)))
     for key in ("touch-reload", "touch-logrotate", "touch-logreopen"):
         for path in getattr(spec, key.replace("-", "_")):
-            _check_touch(outlook, find_origin(spec, (key,), path), path, found)
-    _check_backup_name(outlook, found)
+            _check_touch(conditions, find_origin(spec, (key,), path), path, found)
+    _check_backup_name(conditions, found)
 
 
-def _check_backup_name(outlook: Outlook, found: Findings) -> None:
-    spec = outlook.spec
+def _check_backup_name(conditions: StartConditions, found: Findings) -> None:
+    spec = conditions.spec
     path = spec.daemonize or spec.daemonize2 or spec.logto2 or spec.logto
     if path is None or spec.log_backupname is None:
         return
     stream = stream_of_master(
-        spec, outlook.locate_output(os.path.join(outlook.start_directory, path))
+        spec, conditions.locate_output(os.path.join(conditions.start_directory, path))
     )
     if "/" in stream.backup:
-        stream = stream.replace(backup=os.path.join(outlook.base, stream.backup))
+        stream = stream.replace(backup=os.path.join(conditions.base, stream.backup))
     try:
         backup_name(stream)
     except KernelError as error:
         found.fail(find_origin(spec, ("log-backupname",), ""), error.advice)
 
 
-def _check_touch(outlook: Outlook, origin: ConfigOrigin, path: str, found: Findings) -> None:
-    _check_watched(outlook, origin, path, found)
-    if outlook.files.lacks(parent := os.path.dirname(os.path.join(outlook.base, path))):
+def _check_touch(
+    conditions: StartConditions, origin: ConfigOrigin, path: str, found: Findings
+) -> None:
+    _check_watched(conditions, origin, path, found)
+    if conditions.files.lacks(parent := os.path.dirname(os.path.join(conditions.base, path))):
         advice = "the file will be detected once it is created"
         found.warn(origin, f"directory {parent} does not exist", advice)
 
 
-def _check_watched(outlook: Outlook, origin: ConfigOrigin, path: str, found: Findings) -> None:
+def _check_watched(
+    conditions: StartConditions, origin: ConfigOrigin, path: str, found: Findings
+) -> None:
     """Warn about a path that the master will not watch because the path policy refuses it."""
-    watched = ConfiguredPath(origin, os.path.join(outlook.base, path), "stat")
-    if reason := find_refusal(outlook.files, watched, 0, outlook.operator)[0]:
+    watched = ConfiguredPath(origin, os.path.join(conditions.base, path), "stat")
+    if reason := find_refusal(conditions.files, watched, 0, conditions.operator)[0]:
         found.warn(origin, reason)
 
 
-def _create_launcher(outlook: Outlook, user: UserIdentity | None) -> Launcher:
-    directory = outlook.directory
+def _create_launcher(conditions: StartConditions, user: UserIdentity | None) -> Launcher:
+    directory = conditions.directory
     with suppress(OSError):
-        directory = outlook.files.resolve(directory)
-    return Launcher(outlook.files, directory, user, outlook.environment)
+        directory = conditions.files.resolve(directory)
+    return Launcher(conditions.files, directory, user, conditions.environment)
 
 
-def _check_hooks(outlook: Outlook, found: Findings) -> None:
-    spec = outlook.spec
-    repair = outlook.outer_repair
+def _check_hooks(conditions: StartConditions, found: Findings) -> None:
+    spec = conditions.spec
+    repair = conditions.outer_repair
     for hook in find_hooks(spec, *HOOK_PHASES):
         if hook.path:
-            _check_touch(outlook, hook.origin, hook.path, found)
+            _check_touch(conditions, hook.origin, hook.path, found)
         if isinstance(hook.action, Exec):
-            user = outlook.restricted if hook.phase.startswith("as-user") else None
+            user = conditions.restricted if hook.phase.startswith("as-user") else None
             with found.about(hook.origin, repair, is_vital=not hook.action.safe):
-                check_command(_create_launcher(outlook, user), hook.action.command)
+                check_command(_create_launcher(conditions, user), hook.action.command)
         repair = "a hook" if may_repair(hook) else repair
 
 
-def _check_legions(outlook: Outlook, found: Findings) -> None:
+def _check_legions(conditions: StartConditions, found: Findings) -> None:
     """Check the programs of the legions' hooks, and the TLS files for etcd."""
-    for legion in outlook.spec.legions:
+    for legion in conditions.spec.legions:
         for hook in legion.hooks:
             if hook.command is not None:
-                with found.about(hook.origin, outlook.hook_repair):
-                    check_command(_create_launcher(outlook, None), hook.command)
+                with found.about(hook.origin, conditions.hook_repair):
+                    check_command(_create_launcher(conditions, None), hook.command)
         etcd = legion.etcd
         files = () if etcd is None else (etcd.ca, etcd.certificate, etcd.key)
         for key, path in zip(ETCD_FILES, files, strict=False):
-            if path is not None and outlook.files.lacks(outlook.locate(path)):
-                origin = find_origin(outlook.spec, (key,), f"{legion.name} {path}")
-                found.fail(origin, f"file {path} does not exist", "", outlook.hook_repair)
+            if path is not None and conditions.files.lacks(conditions.locate(path)):
+                origin = find_origin(conditions.spec, (key,), f"{legion.name} {path}")
+                found.fail(origin, f"file {path} does not exist", "", conditions.hook_repair)
 
 
 # The settings of a daemon.
 
 
-def check_settings(outlook: Outlook, daemon: DaemonSpec) -> list[ConfigProblem]:
+def check_settings(conditions: StartConditions, daemon: DaemonSpec) -> list[ConfigProblem]:
     """Return the problems of a daemon that `check_start` does not cover."""
-    found, at, jail = Findings(outlook, daemon.name), daemon.origin.of_key, outlook.spec.jail
-    repair = outlook.find_late_repair(daemon)
-    identity = _check_identity(outlook, daemon, found)
-    has_host_caps = daemon.caps != outlook.spec.caps and (jail is None or jail.users is None)
+    found, at, jail = Findings(conditions, daemon.name), daemon.origin.of_key, conditions.spec.jail
+    repair = conditions.find_late_repair(daemon)
+    identity = _check_identity(conditions, daemon, found)
+    has_host_caps = daemon.caps != conditions.spec.caps and (jail is None or jail.users is None)
     host_support.check_support(daemon, found, repair, has_host_caps=has_host_caps)
-    if outlook.is_master or not os.geteuid():  # otherwise see `privilege_warnings`
+    if conditions.is_master or not os.geteuid():  # otherwise see `privilege_warnings`
         host_support.check_rlimits(daemon, found, repair)
-    if outlook.is_master and (daemon.credentials or daemon.ns_pid or is_contained(daemon)):
+    if conditions.is_master and (daemon.credentials or daemon.ns_pid or is_contained(daemon)):
         found.problems += find_unmountable(daemon, read_privileges())
     for endpoint in (each.endpoint for each in daemon.listen if each.endpoint.kind == "unix"):
         with found.about(at("listen", endpoint.host), repair):
-            _check_socket(outlook, outlook.locate(endpoint.host))
+            _check_socket(conditions, conditions.locate(endpoint.host))
     if daemon.pidfile is not None:
-        smart.check_pidfile(outlook, daemon, identity, found)
-    _check_triggers(outlook, daemon, found)
+        smart.check_pidfile(conditions, daemon, identity, found)
+    _check_triggers(conditions, daemon, found)
     return [
         *found.problems,
-        *effect_warnings(outlook, daemon),
-        *device_warnings(outlook.spec, daemon),
+        *effect_warnings(conditions, daemon),
+        *device_warnings(conditions.spec, daemon),
     ]
 
 
-def _check_identity(outlook: Outlook, daemon: DaemonSpec, found: Findings) -> UserIdentity | None:
+def _check_identity(
+    conditions: StartConditions, daemon: DaemonSpec, found: Findings
+) -> UserIdentity | None:
     try:
-        identity, jail = find_identity(outlook, daemon), outlook.spec.jail
+        identity, jail = find_identity(conditions, daemon), conditions.spec.jail
         if identity is not None and jail is not None and jail.users is not None:
             require_ids(identity, jail.users[1], daemon.origin, daemon.name)
     except SpawnPlanError as error:
@@ -269,9 +275,9 @@ def _check_identity(outlook: Outlook, daemon: DaemonSpec, found: Findings) -> Us
         return None
     if identity is None or daemon.image is not None:
         return identity
-    if outlook.operator is not None:
-        found.problems += check_switchable(daemon, identity, outlook.operator)
-    elif identity.name and (daemon.user or "").isdigit() and outlook.files.has_host_root:
+    if conditions.operator is not None:
+        found.problems += check_switchable(daemon, identity, conditions.operator)
+    elif identity.name and (daemon.user or "").isdigit() and conditions.files.has_host_root:
         groups = sorted({*passwd.list_groups_of(identity.name, identity.gid)} - {identity.gid})
         if listed := ", ".join(map(str, groups)):
             reason = f"a numeric uid does not set the user's supplementary groups ({listed})"
@@ -280,21 +286,23 @@ def _check_identity(outlook: Outlook, daemon: DaemonSpec, found: Findings) -> Us
     return identity
 
 
-def _check_socket(outlook: Outlook, path: str) -> None:
-    find_directory(outlook.files, os.path.dirname(path))
-    mode = 0 if outlook.files.lacks(path) else outlook.files.find(path).mode
+def _check_socket(conditions: StartConditions, path: str) -> None:
+    find_directory(conditions.files, os.path.dirname(path))
+    mode = 0 if conditions.files.lacks(path) else conditions.files.find(path).mode
     if mode and not stat.S_ISSOCK(mode):
         raise UnusableError("the file exists and is not a socket")
 
 
-def _check_triggers(outlook: Outlook, daemon: DaemonSpec, found: Findings) -> None:
+def _check_triggers(conditions: StartConditions, daemon: DaemonSpec, found: Findings) -> None:
     """Check the watched files and the time zone."""
     at = daemon.origin.of_key
-    for pattern in split_lists(daemon.watch, lambda x: not outlook.files.lacks(outlook.locate(x))):
-        _check_watched(outlook, at("watch", pattern), split_pattern(pattern)[0], found)
+    for pattern in split_lists(
+        daemon.watch, lambda x: not conditions.files.lacks(conditions.locate(x))
+    ):
+        _check_watched(conditions, at("watch", pattern), split_pattern(pattern)[0], found)
     for path in daemon.touch:
-        _check_touch(outlook, at("touch", path), path, found)
-    if daemon.timezone is not None and outlook.files.has_host_root:
+        _check_touch(conditions, at("touch", path), path, found)
+    if daemon.timezone is not None and conditions.files.has_host_root:
         from lowsuper.timers.zones import find_zone  # rarely needed
 
         try:

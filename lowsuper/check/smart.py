@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import stat
 
+from lowsuper.check.conditions import find_directory, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
-from lowsuper.check.outlook import find_directory, require_output
 from lowsuper.check.programs import read_head
 from lowsuper.core.base.errors import suppress
 from lowsuper.linux import pathpolicy, safepath
@@ -14,7 +14,7 @@ from lowsuper.linux.procfs import ELF
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.check.outlook import Findings, Outlook
+    from lowsuper.check.conditions import Findings, StartConditions
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import UserIdentity
 
@@ -23,20 +23,20 @@ _PRIVATE_ADVICE = "use a directory that only root and the master's user can modi
 
 
 def check_pidfile(
-    outlook: Outlook, daemon: DaemonSpec, identity: UserIdentity | None, found: Findings
+    conditions: StartConditions, daemon: DaemonSpec, identity: UserIdentity | None, found: Findings
 ) -> None:
     """Check the pidfile of a daemon that runs as `identity`."""
     assert daemon.pidfile is not None
-    files, path = outlook.files, outlook.locate_output(daemon.pidfile)
+    files, path = conditions.files, conditions.locate_output(daemon.pidfile)
     origin, parent = daemon.origin.of_key("pidfile", daemon.pidfile), os.path.dirname(path)
     with found.about(origin):
         _require_file_type(files, path)
-    repair = outlook.find_late_repair(daemon)
+    repair = conditions.find_late_repair(daemon)
     # Many programs create the directory of their pidfile.
     with found.about(origin, repair or ("" if daemon.daemonize else "the program")):
         host = find_directory(files, parent).host
         if daemon.daemonize:
-            require_output(files, path, outlook.restricted)
+            require_output(files, path, conditions.restricted)
             if host and (writers := describe_untrusted_writers(host, identity)):
                 advice = "use a directory that only root can write to, such as /run"
                 found.warn(origin, f"{writers} {parent} and could replace the pidfile", advice)
@@ -44,8 +44,8 @@ def check_pidfile(
             found.warn(origin, f"{rejection} and will be rejected", "remove it")
         else:
             with found.about(origin, is_vital=False):
-                require_output(files, path, outlook.limit(identity, daemon.caps))
-    is_relative = not os.path.join(outlook.spec.chdir or "", daemon.pidfile).startswith("/")
+                require_output(files, path, conditions.limit(identity, daemon.caps))
+    is_relative = not os.path.join(conditions.spec.chdir or "", daemon.pidfile).startswith("/")
     if is_relative and daemon.chdir is not None and not daemon.daemonize:
         reason = "the path is relative to the master's working directory, not the daemon's chdir"
         found.warn(origin, reason, "use an absolute path")

@@ -10,14 +10,14 @@ import os
 import stat
 from errno import EACCES, EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
 
-from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError, acting_as
-from lowsuper.check.outlook import (
+from lowsuper.check.conditions import (
     Findings,
     TemplateError,
     find_directory,
     find_refusal,
     require_output,
 )
+from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError, acting_as
 from lowsuper.check.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.check.programs import Launcher
 from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_ROOT
@@ -36,7 +36,7 @@ from lowsuper.core.spec.model import has_plain_environment, has_private_mounts
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import lib
-from lowsuper.process import credentials, envfile, variables
+from lowsuper.process import envfile, secret_files, variables
 from lowsuper.process.namespaces import has_own_root
 from lowsuper.process.plan import (
     MASTER_PREFIX,
@@ -52,8 +52,8 @@ from lowsuper.process.user import resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.check.conditions import StartConditions
     from lowsuper.check.file_tree import File, FileTree
-    from lowsuper.check.outlook import Outlook
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import Command, ConfigProblem
     from lowsuper.process.plan import SpawnMount, SpawnPlan
@@ -63,19 +63,19 @@ _MAGIC_LINKS = ("/dev/stdin", "/dev/stdout", "/dev/stderr")
 _VOLUME_LITTER = {".lowsuper-copy", "lost+found"}  # see `image.volumes`
 
 
-def check_start(outlook: Outlook, daemon: DaemonSpec) -> list[ConfigProblem]:
+def check_start(conditions: StartConditions, daemon: DaemonSpec) -> list[ConfigProblem]:
     """Return the problems with the files and programs that a daemon needs at each start."""
-    return _Start(outlook, daemon).check()
+    return _Start(conditions, daemon).check()
 
 
-def find_identity(outlook: Outlook, daemon: DaemonSpec) -> UserIdentity | None:
+def find_identity(conditions: StartConditions, daemon: DaemonSpec) -> UserIdentity | None:
     """Return a daemon's user, or None for that of this process. May raise SpawnPlanError."""
     if daemon.image is not None:
         ids = daemon.image_ids
         return UserIdentity(ids[0], ids[1], ids[2:]) if ids else None
     if daemon.user is None and daemon.group is None:
-        return outlook.user
-    return outlook.look_up(
+        return conditions.user
+    return conditions.look_up(
         lambda: resolve_identity(daemon.user, daemon.group, daemon.origin, daemon.name)
     )
 
@@ -96,24 +96,26 @@ def check_command(launcher: Launcher, command: Command) -> None:
 class _Start:
     """One imagined start of a daemon."""
 
-    def __init__(self, outlook: Outlook, daemon: DaemonSpec) -> None:
-        self._outlook, self._daemon = outlook, daemon
-        self._found, self._at = Findings(outlook, daemon.name), daemon.origin.of_key
-        self._files = _expect_volumes(outlook, daemon)  # as the master sees them
-        self._reader = outlook.restricted if self._files.has_host_root else None  # of input files
+    def __init__(self, conditions: StartConditions, daemon: DaemonSpec) -> None:
+        self._conditions, self._daemon = conditions, daemon
+        self._found, self._at = Findings(conditions, daemon.name), daemon.origin.of_key
+        self._files = _expect_volumes(conditions, daemon)  # as the master sees them
+        self._reader = (
+            conditions.restricted if self._files.has_host_root else None
+        )  # of input files
         self._identity = None
         with suppress(SpawnPlanError):  # reported with the other settings
-            self._identity = find_identity(outlook, daemon)
+            self._identity = find_identity(conditions, daemon)
         self._uid = os.geteuid() if self._identity is None else self._identity.uid
         # `pre_start` can repair only what it does not need itself. Every command needs the
         # environment, and one without the prefix "+" needs the daemon's log and mounts too.
-        self._repair = outlook.find_repair(daemon)
+        self._repair = conditions.find_repair(daemon)
         is_privileged = any(parse_lifecycle_command(x).privileged for x in daemon.pre_start)
         self._setup_repair = self._repair or (PRE_START if is_privileged else "")
-        self._program_repair = outlook.find_late_repair(daemon)
+        self._program_repair = conditions.find_late_repair(daemon)
 
     def check(self) -> list[ConfigProblem]:
-        daemon, outlook = self._daemon, self._outlook
+        daemon, conditions = self._daemon, self._conditions
         self._check_policy()
         self._check_opened_files()
         changes = self._read_environment()
@@ -131,7 +133,7 @@ class _Start:
         if files is not None and (directory := self._enter(files)):
             values = dict(os.fsdecode(each).partition("=")[::2] for each in plan.envp)
             environment = None if changes is None else Environment(values)
-            user = outlook.limit(self._identity, daemon.caps)
+            user = conditions.limit(self._identity, daemon.caps)
             launcher = Launcher(files, directory, user, environment)
             self._check_main_command(launcher, plan)
             self._check_lifecycle(launcher, plan)
@@ -145,7 +147,7 @@ class _Start:
         return build_plan(
             daemon.name,
             daemon.command,
-            inherit_environment(daemon, self._outlook.environment),
+            inherit_environment(daemon, self._conditions.environment),
             identity=self._identity,
             chdir=daemon.chdir,
             env_overrides=changes,
@@ -154,31 +156,31 @@ class _Start:
     # What the master opens for the daemon.
 
     def _check_policy(self) -> None:
-        daemon, outlook = self._daemon, self._outlook
-        master_uid = outlook.operator.uid if outlook.operator else os.geteuid()
+        daemon, conditions = self._daemon, self._conditions
+        master_uid = conditions.operator.uid if conditions.operator else os.geteuid()
         self._found.problems += find_exposed_envfiles(
             daemon,
-            outlook.directory,
-            outlook.untrusted,
+            conditions.directory,
+            conditions.untrusted,
             is_other_user=self._uid not in (0, master_uid),
         )
         for each in list_daemon_paths(daemon, is_root=has_root_access(daemon, self._uid)):
             path = each.path
             if each.origin.key in ("ready", "health"):
                 path = os.path.join(daemon.chdir or "", path)
-            located = each.replace(path=outlook.locate(path) if each.root is None else path)
-            reason, is_link = find_refusal(self._files, located, self._uid, outlook.operator)
+            located = each.replace(path=conditions.locate(path) if each.root is None else path)
+            reason, is_link = find_refusal(self._files, located, self._uid, conditions.operator)
             if is_link or (reason and each.use != "input"):  # the others are read below
                 self._found.fail(each.origin, reason, "", "" if is_link else self._setup_repair)
 
     def _check_opened_files(self) -> None:
-        daemon, outlook, about = self._daemon, self._outlook, self._found.about
+        daemon, conditions, about = self._daemon, self._conditions, self._found.about
         for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
             if log is not None and log.kind == "file":
                 with about(self._at(key, log.path), self._setup_repair):
-                    path = outlook.find_created(self._files, outlook.locate_output(log.path))
-                    require_output(self._files, path, outlook.restricted)
-            elif log is not None and log.path and self._files.lacks(outlook.locate(log.path)):
+                    path = conditions.find_created(self._files, conditions.locate_output(log.path))
+                    require_output(self._files, path, conditions.restricted)
+            elif log is not None and log.path and self._files.lacks(conditions.locate(log.path)):
                 reason = f"socket {log.path} does not exist, so the daemon's output would be lost"
                 advice = "start the service that receives it, or use a log file"
                 self._found.warn(self._at(key, log.kind), reason, advice)
@@ -186,10 +188,10 @@ class _Start:
             with about(self._at("credential", f"{each.name}:{each.path}"), self._setup_repair):
                 if path := self._locate_input("credential", each.path):
                     with acting_as(self._reader):
-                        credentials.read_credential(path, self._uid)
+                        secret_files.read_credential(path, self._uid)
         if daemon.netns is not None:
             with about(self._at("netns", daemon.netns), self._setup_repair):
-                host = self._files.find(outlook.locate(daemon.netns)).host
+                host = self._files.find(conditions.locate(daemon.netns)).host
                 if host and os.stat(host).st_dev != os.stat("/proc/self/ns/net").st_dev:
                     raise UnusableError("not a network namespace")
         if daemon.tty is not None:
@@ -198,7 +200,7 @@ class _Start:
     def _check_terminal(self, path: str) -> None:
         """Check a terminal without opening it, which would change the lines of a serial port."""
         # The configuration may be for another machine, which has other devices.
-        is_vital = self._outlook.is_master or not is_below(path, ["/dev"])
+        is_vital = self._conditions.is_master or not is_below(path, ["/dev"])
         with self._found.about(self._at("tty", path), self._program_repair, is_vital=is_vital):
             if self._files.lacks(path):
                 raise UnusableError(f"file {path} does not exist")
@@ -207,7 +209,7 @@ class _Start:
 
     def _locate_input(self, key: str, path: str) -> str:
         """Return the host's name for an input file, or "" if its contents are not known yet."""
-        path = self._outlook.locate(path)
+        path = self._conditions.locate(path)
         try:
             file = self._files.find(path)
         except OSError as error:
@@ -221,7 +223,7 @@ class _Start:
     def _read_input(self, key: str, value: str, syntax: str) -> tuple[str, ...]:
         """Parse an environment file, and return the values that name it on the host."""
         optional, path = "-" * value.startswith("-"), value.removeprefix("-")
-        if optional and self._files.lacks(self._outlook.locate_output(path)):
+        if optional and self._files.lacks(self._conditions.locate_output(path)):
             return ()
         if not (host := self._locate_input(key, path)):
             return ("",)
@@ -249,21 +251,21 @@ class _Start:
 
     def _warn_about_chdir(self, key: str, value: str) -> None:
         """Explain a relative input file that exists only in the daemon's directory."""
-        daemon, outlook, path = self._daemon, self._outlook, value.removeprefix("-")
+        daemon, conditions, path = self._daemon, self._conditions, value.removeprefix("-")
         if daemon.root is not None or daemon.chdir is None:
             return
-        meant = outlook.locate(os.path.join(daemon.chdir, path))
-        if self._files.lacks(outlook.locate(path)) and not self._files.lacks(meant):
+        meant = conditions.locate(os.path.join(daemon.chdir, path))
+        if self._files.lacks(conditions.locate(path)) and not self._files.lacks(meant):
             origin, problems = self._at(key, value), self._found.problems
             advice = f"the path starts at the master's directory, not at chdir; write {meant}"
             if problems and problems[-1].origin == origin:
                 problems[-1] = problems[-1].replace(advice=advice)
             else:
-                self._found.warn(origin, f"{outlook.locate(path)} does not exist", advice)
+                self._found.warn(origin, f"{conditions.locate(path)} does not exist", advice)
 
     def _read_environment(self) -> tuple[EnvChange, ...] | None:
         """Return the daemon's own variables, or None if they are unknown."""
-        daemon, outlook = self._daemon, self._outlook
+        daemon, conditions = self._daemon, self._conditions
         is_read = daemon.expand_command or envfile.list_expanded(daemon)
         daemon = self._daemon = daemon.replace(
             envfile=self._read_inputs("envfile", daemon.envfile, daemon.envfile_syntax),
@@ -274,7 +276,7 @@ class _Start:
         if "" in (*daemon.envfile, *daemon.expand_file):
             return None
         try:
-            inherited = outlook.environment.variables
+            inherited = conditions.environment.variables
             with acting_as(self._reader):
                 if has_plain_environment(daemon) and not daemon.expand_file:
                     return (*envfile.read_envfiles(daemon, self._uid), *daemon.env)
@@ -297,7 +299,7 @@ class _Start:
             root = UNKNOWN
             with self._found.about(self._at("root", daemon.root), self._setup_repair):
                 if daemon.root != IMAGE_ROOT:  # otherwise the image is not cached
-                    root = find_directory(self._files, self._outlook.locate(daemon.root))
+                    root = find_directory(self._files, self._conditions.locate(daemon.root))
             if not root.mode:
                 return None
             files.mount("/", root, self._files)
@@ -322,7 +324,7 @@ class _Start:
             return
         file = UNKNOWN
         with self._found.about(self._at("mounts", source), self._setup_repair):
-            file = self._files.find(self._outlook.locate(source))
+            file = self._files.find(self._conditions.locate(source))
         with self._found.about(self._at("mounts", target), self._setup_repair):
             path = files.resolve(target)
             errno = self._try_target(files, mount, file)
@@ -353,25 +355,25 @@ class _Start:
         parent = files.find_mount(path)[0]
         if not any(x.read_only and files.resolve(x.target) == parent for x in self._daemon.mounts):
             return False
-        mounts = (x for each in self._outlook.spec.daemons for x in each.mounts)
+        mounts = (x for each in self._conditions.spec.daemons for x in each.mounts)
         sources = [self._files.resolve(x.source) for x in mounts if x.is_volume or not x.read_only]
         host = files.locate(path)
         return not (is_below(host, sources) or any(is_below(x, [host]) for x in sources))
 
     def _enter(self, files: FileTree) -> str:
         """Return the daemon's canonical working directory, or "" if it is unusable."""
-        daemon, outlook = self._daemon, self._outlook
+        daemon, conditions = self._daemon, self._conditions
         directory = "/"
         if daemon.root is None:
             with suppress(OSError):  # a mount may hide the master's directory
-                directory = files.find(outlook.directory).path
+                directory = files.find(conditions.directory).path
         if daemon.chdir is None:
             return directory
         repair = self._setup_repair if has_own_root(daemon) else self._repair
         with self._found.about(self._at("chdir", daemon.chdir), repair):
             file = find_directory(files, daemon.chdir, directory)
-            files.find(daemon.chdir, directory, outlook.restricted)
-            if not files.permits(file, os.X_OK, outlook.restricted):
+            files.find(daemon.chdir, directory, conditions.restricted)
+            if not files.permits(file, os.X_OK, conditions.restricted):
                 raise PermissionError(EACCES, os.strerror(EACCES))
             return file.path
         return ""
@@ -388,7 +390,7 @@ class _Start:
         is_set_later = any(x in command.text for x in (MASTER_PREFIX, *MASTER_VARIABLES))
         if launcher.environment is None or (mode == "systemd" and is_set_later):
             return
-        inherited = self._outlook.environment.variables
+        inherited = self._conditions.environment.variables
         with acting_as(self._reader):
             values = variables.read_variables(self._daemon, inherited, self._uid)
         try:
@@ -411,7 +413,7 @@ class _Start:
         with found.about(origin, self._program_repair):
             self._check_program(launcher, plan, daemon.command, daemon.expand_command)
         program = "".join(static_argv(daemon.command)[:1])
-        path = os.path.join(self._outlook.spec.chdir or "", daemon.chdir or "", program)
+        path = os.path.join(self._conditions.spec.chdir or "", daemon.chdir or "", program)
         is_anchored = daemon.root or daemon.expand_command or not launcher.files.has_host_root
         if "/" in program and not path.startswith("/") and not is_anchored:
             reason = "the path is relative to the directory in which lowsuper is started"
@@ -437,18 +439,18 @@ class _Start:
 
     def _leave_sandbox(self, launcher: Launcher) -> Launcher:
         """Return the launcher of a command with the prefix "+"; see `master.daemons.command_spawn`."""
-        daemon, outlook = self._daemon, self._outlook
+        daemon, conditions = self._daemon, self._conditions
         directory = (
-            launcher.directory if daemon.root is None and daemon.chdir else outlook.directory
+            launcher.directory if daemon.root is None and daemon.chdir else conditions.directory
         )
-        environment = outlook.environment if daemon.image else launcher.environment
+        environment = conditions.environment if daemon.image else launcher.environment
         return Launcher(
-            self._files, self._files.resolve(directory), outlook.restricted, environment
+            self._files, self._files.resolve(directory), conditions.restricted, environment
         )
 
     def _check_probes(self, launcher: Launcher) -> None:
         """Warn about a probe's program that is in neither the daemon's PATH nor the master's."""
-        inherited = launcher.replace(environment=self._outlook.environment)
+        inherited = launcher.replace(environment=self._conditions.environment)
         for key, probe in (("ready", self._daemon.ready), ("health", self._daemon.health)):
             if probe is None or probe.kind != "exec":
                 continue
@@ -463,14 +465,14 @@ class _Start:
                     check_command(inherited, parse_command(probe.target))
 
 
-def _expect_volumes(outlook: Outlook, daemon: DaemonSpec) -> FileTree:
+def _expect_volumes(conditions: StartConditions, daemon: DaemonSpec) -> FileTree:
     """Return the master's files after a daemon's start has filled its new volumes."""
     own = [each.source for each in daemon.mounts if each.is_volume]
     if not own:
-        return outlook.files
-    files = outlook.files.copy()
-    lost = [each for each in outlook.in_use if files.lacks(each)]
-    volumes = (x.source for each in outlook.spec.daemons for x in each.mounts if x.is_volume)
+        return conditions.files
+    files = conditions.files.copy()
+    lost = [each for each in conditions.in_use if files.lacks(each)]
+    volumes = (x.source for each in conditions.spec.daemons for x in each.mounts if x.is_volume)
     for source in sorted({x for x in volumes if any(is_below(each, [x]) for each in own)}):
         with suppress(OSError):
             if not is_below(source, lost) and _may_fill(source):

@@ -10,7 +10,7 @@ import os
 import re
 
 from lowsuper.check.command import read_and_check
-from lowsuper.check.outlook import REPAIR_ADVICE
+from lowsuper.check.conditions import REPAIR_ADVICE
 from lowsuper.check.privileges import privilege_warnings, read_privileges
 from lowsuper.config.read.files import load_config
 from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user

@@ -13,9 +13,9 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
-from lowsuper.process.credentials import mount_credentials
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import NSINIT, SHIM, SpawnPlan
+from lowsuper.process.secret_files import mount_credentials
 from lowsuper.process.spawn import ChildProcess, send_fence, send_survive
 
 TYPE_CHECKING = False

@@ -29,8 +29,8 @@ from lowsuper.linux import mount
 from lowsuper.linux.loop import HANGUP
 from lowsuper.linux.native import openat2
 from lowsuper.process.command_run import spawn_command
-from lowsuper.process.credentials import RESOLVE_IN_ROOT
 from lowsuper.process.plan import FdSource, describe_step
+from lowsuper.process.secret_files import RESOLVE_IN_ROOT
 from lowsuper.process.spawn import ExecOk, StepFailed, read_outcome
 
 TYPE_CHECKING = False

@@ -110,7 +110,7 @@ class SpawnPlan(Record):
     inherits_oom_score: bool = False  # see `process.oom`
     dies_with_master: bool = True  # set the parent-death signal; keepers watch the master
     shown_program: str = ""  # for messages, if the program's name has a variable's value
-    credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
+    credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.secret_files`
     credentials_dir: bytes = b""  # the directory in which the credentials are mounted
     follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
     has_private_mounts: bool = False  # see `process.private_mounts`
@@ -327,7 +327,7 @@ def isolate(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
 def add_credentials(
     plan: SpawnPlan, credentials: Sequence[Credential], directory: str
 ) -> SpawnPlan:
-    """Return a plan that provides credentials in `directory`; see `process.credentials`.
+    """Return a plan that provides credentials in `directory`; see `process.secret_files`.
 
     The directory must be absolute and used for nothing else.
     """

@@ -144,7 +144,7 @@ class DaemonStarter:
             plan = self.inputs.add(plan, opened, survives=start.survives)
         plan = self._preparer.share_tmp(spec, plan, opened)
         if spec.credentials:
-            from lowsuper.process.credentials import mount_credentials
+            from lowsuper.process.secret_files import mount_credentials
 
             plan, mount_fd = mount_credentials(plan)
             opened.append(mount_fd)

@@ -6,8 +6,8 @@ import tempfile
 
 import pytest
 
+from lowsuper.check.conditions import require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
-from lowsuper.check.outlook import require_output
 from lowsuper.check.programs import Launcher
 from lowsuper.check.smart import (
     check_state_directory,

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.process.credentials import read_credential
+from lowsuper.process.secret_files import read_credential
 from tests.support.masters import needs_root
 
 

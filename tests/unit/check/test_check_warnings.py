@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.check.effects import shared_mount_warnings
+from lowsuper.check.ineffective import shared_mount_warnings
 from lowsuper.check.libraries import etcd3gw_warnings
 from lowsuper.check.timing import timing_warnings
 from lowsuper.core.spec.values import ConfigOrigin

@@ -40,7 +40,7 @@ class TemplateError(UnusableError):
     """A template fails in the environment of this process, which the master need not have."""
 
 
-class Outlook:
+class StartConditions:
     """The files, directory, environment and user of a master when it starts its daemons."""
 
     def __init__(
@@ -206,8 +206,8 @@ class _Catcher:
 class Findings:
     """Collects the problems of one daemon, or those of the master's options."""
 
-    def __init__(self, outlook: Outlook, daemon: str = "") -> None:
-        self._daemon, self._is_master = daemon, outlook.is_master
+    def __init__(self, conditions: StartConditions, daemon: str = "") -> None:
+        self._daemon, self._is_master = daemon, conditions.is_master
         self.problems: list[ConfigProblem] = []
 
     def warn(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:

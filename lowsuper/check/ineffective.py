@@ -17,20 +17,20 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from lowsuper.check.outlook import Outlook
+    from lowsuper.check.conditions import StartConditions
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     Finding = tuple[str, str, str, str]  # key, value, reason, advice
 
 
-def effect_warnings(outlook: Outlook, daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+def effect_warnings(conditions: StartConditions, daemon: DaemonSpec) -> Iterator[ConfigProblem]:
     """Yield a warning for each setting of a daemon that can have no effect."""
     findings = (
         *_check_compound(daemon),
         *_check_oneshot(daemon),
         *_check_restart_policy(daemon),
-        *_check_touch(daemon, outlook),
-        *_check_watch(daemon, outlook),
+        *_check_touch(daemon, conditions),
+        *_check_watch(daemon, conditions),
     )
     for key, value, reason, advice in findings:
         origin = daemon.origin.of_key(key, value)
@@ -76,21 +76,21 @@ def _check_restart_policy(daemon: DaemonSpec) -> Iterator[Finding]:
         yield "on_give_up", daemon.on_give_up, reason, "add max_restarts or restart = never"
 
 
-def _check_touch(daemon: DaemonSpec, outlook: Outlook) -> Iterator[Finding]:
+def _check_touch(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Finding]:
     for value in daemon.touch:
-        path = join(outlook.base, value)
-        if outlook.files.is_directory(path):
+        path = join(conditions.base, value)
+        if conditions.files.is_directory(path):
             reason = "edits to the files in a directory are not detected"
             yield "touch", value, reason, f"use watch = {value.rstrip('/')}/**"
-        elif not set(value).isdisjoint("*?[") and outlook.files.lacks(path):
+        elif not set(value).isdisjoint("*?[") and conditions.files.lacks(path):
             yield "touch", value, "patterns are not expanded", f"use watch = {value}"
 
 
-def _check_watch(daemon: DaemonSpec, outlook: Outlook) -> Iterator[Finding]:
-    directory = outlook.base
+def _check_watch(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Finding]:
+    directory = conditions.base
 
     def exists(path: str) -> bool:
-        return not outlook.files.lacks(join(directory, path))
+        return not conditions.files.lacks(join(directory, path))
 
     if daemon.watch_ignore and not daemon.watch:
         yield "watch_ignore", daemon.watch_ignore[0], "ignored without watch", "remove it"

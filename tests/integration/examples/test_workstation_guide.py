@@ -9,4 +9,4 @@ from tests.support.masters import needs_root
 @needs_root
 def test_development_guide(tmp_path):
     with Shell(tmp_path) as shell:
-        shell.run_guide("development.rst")
+        shell.run_guide("workstation.rst")
