@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 
 from lowsuper.check import jail, users
 from lowsuper.check.conditions import START_PHASES, StartConditions
@@ -20,7 +21,6 @@ from lowsuper.core.base.errors import (
     EXIT_INTERNAL_ERROR,
     ConfigError,
     UnsupportedError,
-    suppress,
 )
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import find_hooks, uses_images

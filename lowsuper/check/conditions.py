@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from contextlib import contextmanager, suppress
 from errno import EACCES, EROFS
 
 from lowsuper.check import path_refusals
 from lowsuper.check.file_tree import UnusableError, acting_as, describe_user
-from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.hook import ChangeDirectory, Exit, MakeDirectories, Print, SetVariable
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.lifecycle import PRE_START
@@ -21,7 +22,7 @@ from lowsuper.process.user import resolve_options
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     from lowsuper.check.file_tree import File, FileTree
     from lowsuper.config.paths import ConfiguredPath
@@ -187,22 +188,6 @@ def _find_preceded(spec: MasterSpec, settled: Collection[str]) -> set[str]:
     return preceded
 
 
-class _Catcher:
-    """Passes the error that ends a block to a function. Importing `contextlib` takes about 3 ms."""
-
-    def __init__(self, on_error: Callable[[UnusableError | OSError], None]) -> None:
-        self._on_error = on_error
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, _type: object, error: object, _traceback: object) -> bool:
-        if not isinstance(error, UnusableError | OSError):
-            return False
-        self._on_error(error)
-        return True
-
-
 class Findings:
     """Collects the problems of one daemon, or those of the master's options."""
 
@@ -222,9 +207,15 @@ class Findings:
         else:
             self.problems.append(ConfigProblem(origin, reason, self._daemon, advice))
 
-    def about(self, origin: ConfigOrigin, repair: str = "", *, is_vital: bool = True) -> _Catcher:
+    @contextmanager
+    def about(
+        self, origin: ConfigOrigin, repair: str = "", *, is_vital: bool = True
+    ) -> Iterator[None]:
         """Record the exception that ends a block as a problem with a setting."""
-        return _Catcher(lambda error: self._record(error, origin, repair, is_vital=is_vital))
+        try:
+            yield
+        except (UnusableError, OSError) as error:
+            self._record(error, origin, repair, is_vital=is_vital)
 
     def _record(
         self, error: UnusableError | OSError, origin: ConfigOrigin, repair: str, *, is_vital: bool

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import ENOENT
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.record import Record
 from lowsuper.process.namespaces import resolve_links
 

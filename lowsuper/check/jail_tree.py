@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import ELOOP
 
 from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError
 from lowsuper.config.instance.jail import parse_keep_mount, parse_tmpfs
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.standard_mounts import list_tmpfs

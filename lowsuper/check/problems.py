@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 
 from lowsuper.cgroup import limits
 from lowsuper.check import host_support, smart
@@ -32,7 +33,7 @@ from lowsuper.config.paths import (
     list_master_paths,
     with_chdir_use,
 )
-from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.hook import Exec
 from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, has_smart_daemons
 from lowsuper.core.spec.patterns import split_lists, split_pattern

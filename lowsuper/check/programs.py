@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import stat
 import struct
+from contextlib import suppress
 from errno import EACCES
 
 from lowsuper.check.file_tree import UnusableError, describe_user
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.record import Record
 from lowsuper.linux.procfs import ELF, MAX_INTERPRETERS
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 
 from lowsuper.check.conditions import find_directory, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
 from lowsuper.check.programs import read_head
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.procfs import ELF
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EACCES, EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
 
 from lowsuper.check.conditions import (
@@ -22,7 +23,7 @@ from lowsuper.check.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.check.programs import Launcher
 from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_ROOT
 from lowsuper.config.paths import list_daemon_paths
-from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.command import parse_command, static_argv
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
@@ -438,7 +439,7 @@ class _Start:
                     self._check_program(own, plan, line.command, mode)
 
     def _leave_sandbox(self, launcher: Launcher) -> Launcher:
-        """Return the launcher of a command with the prefix "+"; see `master.daemons.command_spawn`."""
+        """Return the launcher of a "+" command; see `master.daemons.command_spawn`."""
         daemon, conditions = self._daemon, self._conditions
         directory = (
             launcher.directory if daemon.root is None and daemon.chdir else conditions.directory

@@ -6,6 +6,7 @@ Only the control protocol is used, so the master can be behind a forwarded socke
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from signal import (
     SIGABRT,
     SIGBUS,
@@ -23,7 +24,7 @@ from signal import (
 from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError, NoMasterError
-from lowsuper.core.base.errors import escape_output, suppress
+from lowsuper.core.base.errors import escape_output
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from lowsuper.client.connection import ClientError
 from lowsuper.client.startup import EventWaiter, abridge, await_up, name_set
-from lowsuper.core.base.errors import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from signal import SIGCONT, SIGKILL, SIGSTOP
 from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.crashes import EXIT_TIMEOUT, POLL_INTERVAL
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import proc
 from lowsuper.process.signals import list_descendants
 

@@ -14,12 +14,12 @@ import socket
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from shlex import join
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.master import Client
-from lowsuper.core.base.errors import escape_output, suppress
+from lowsuper.core.base.errors import escape_output
 from lowsuper.linux import unix
 
 TYPE_CHECKING = False

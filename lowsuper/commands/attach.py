@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from codecs import utf_8_decode
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from select import POLLIN, poll
 from stat import S_ISFIFO
 from time import monotonic, sleep
@@ -14,7 +14,6 @@ from lowsuper.client.master import INPUT_RETRY_DELAY
 from lowsuper.commands import screen
 from lowsuper.commands.act import request_on_running
 from lowsuper.commands.subcommands import print_error
-from lowsuper.core.base.errors import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

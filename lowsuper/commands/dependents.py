@@ -5,6 +5,7 @@ The report goes to standard error, and never affects the exit status.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from time import monotonic
 
 from lowsuper.client import ClientError
@@ -13,7 +14,6 @@ from lowsuper.commands import screen
 from lowsuper.commands.output import format_daemon
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import print_error
-from lowsuper.core.base.errors import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

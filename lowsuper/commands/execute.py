@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import termios
+from contextlib import suppress
 from errno import EBADF, ECONNRESET, EPIPE
 from fcntl import ioctl
 from select import POLLIN, POLLOUT, poll
@@ -15,7 +16,7 @@ from time import monotonic
 from lowsuper.client.connection import ClientError, ControlConnection
 from lowsuper.commands.errors import report_error
 from lowsuper.commands.subcommands import TIMED_OUT, print_error
-from lowsuper.core.base.errors import EXIT_INTERNAL_ERROR, KernelError, suppress
+from lowsuper.core.base.errors import EXIT_INTERNAL_ERROR, KernelError
 from lowsuper.core.base.signals import exit_code
 from lowsuper.linux import native, stdio
 from lowsuper.linux.primitives import _signal

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, time, timedelta
 from select import POLLIN, poll
 from time import monotonic
@@ -11,7 +11,6 @@ from lowsuper.client import ClientError, WaitTimeoutError
 from lowsuper.commands import screen
 from lowsuper.commands.subcommands import UsageError, print_error
 from lowsuper.core.base import jsonline
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.output_text import split_stamp
 from lowsuper.core.base.units import parse_duration
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from lowsuper.client import ClientError
 from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
@@ -13,7 +15,6 @@ from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import print_error
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import format_duration
 
 TYPE_CHECKING = False

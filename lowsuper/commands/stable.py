@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
 from time import monotonic
 
 from lowsuper.client.connection import WaitTimeoutError
 from lowsuper.client.startup import EventWaiter
 from lowsuper.commands.devices import find_unavailable, format_devices
-from lowsuper.core.base.errors import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

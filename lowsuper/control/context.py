@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import UserIdentity
 
     class DaemonCommands(Protocol):
-        """Runs commands for clients; see `master.daemons.commands`. Callbacks receive an error, or ""."""
+        """Runs commands for clients (`master.daemons.commands`). Callbacks get an error or ""."""
 
         def require_access(self, spec: DaemonSpec, client: UserIdentity) -> None:
             """Raise RequestError unless a client may act as a daemon."""
@@ -77,7 +77,7 @@ if TYPE_CHECKING:
             """Raise KernelError if the selected daemons could not get their sockets again."""
 
     class DaemonControl(Protocol):
-        """The methods of the daemon runner that request handlers use; see `master.daemons.manager`."""
+        """The methods of `master.daemons.manager` that request handlers use."""
 
         def get_commands(self) -> DaemonCommands:
             """Return the runner of lifecycle commands."""

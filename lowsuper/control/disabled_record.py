@@ -6,10 +6,11 @@ The file consists of `HEADER`, one name per line, and `END`. It is absent if not
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from stat import S_ISREG
 
 from lowsuper.config.values import parse_name
-from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
 from lowsuper.linux import files, safepath, statedir
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.control.permissions import read_user
 from lowsuper.control.protocol import (
@@ -15,7 +16,6 @@ from lowsuper.control.protocol import (
     success_response,
 )
 from lowsuper.control.server import PARK, SEND_FLAGS
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.master.pending import find_serving_old_instances
 from lowsuper.core.spec.replicas import replica_set_of

@@ -5,6 +5,7 @@ A client that falls behind receives a `lost` event with the amount that it misse
 
 from __future__ import annotations
 
+from collections import deque
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
@@ -28,7 +29,6 @@ from lowsuper.log.streams import STDERR_SUFFIX, stderr_spec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections import deque
     from collections.abc import Callable, Collection, Generator
     from typing import Protocol
 
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
             self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None
         ) -> LogFollower:
             """Return a reader for the daemon's future output."""
-else:
-    from _collections import deque  # `collections` is slow to import
 
 
 MAX_BUFFERED_EVENTS = 2000

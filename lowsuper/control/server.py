@@ -16,6 +16,8 @@ from __future__ import annotations
 import os
 import resource
 import select
+from collections import deque
+from contextlib import suppress
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
@@ -32,7 +34,7 @@ from lowsuper.control.protocol import (
     parse_request,
     quote,
 )
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.verbs import OWNER, REQUESTS
@@ -44,7 +46,6 @@ from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections import deque
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
@@ -74,8 +75,6 @@ if TYPE_CHECKING:
 
             `data` is the input that has been read but not yet handled.
             """
-else:
-    from _collections import deque  # `collections` is slow to import
 
 
 PARK, LATER, FORWARD, HOLD = 0, 1, 2, 3

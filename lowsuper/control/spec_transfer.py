@@ -12,8 +12,8 @@ from lowsuper.core.base.units import SECOND
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from _io import BytesIO
     from collections.abc import Generator, Iterator, Mapping
+    from io import BytesIO
     from typing import Any
 
     from lowsuper.core.base.units import Ns

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 
 from lowsuper.check.command import read_and_check
 from lowsuper.check.conditions import REPAIR_ADVICE
 from lowsuper.check.privileges import privilege_warnings, read_privileges
 from lowsuper.config.read.files import load_config
 from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user
-from lowsuper.core.base.errors import ConfigError, suppress
+from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import native
 

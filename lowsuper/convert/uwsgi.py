@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+from contextlib import suppress
 
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
@@ -36,7 +37,6 @@ from lowsuper.convert.model import (
     Setting,
 )
 from lowsuper.convert.quoting import keep_shell
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import find_program_name
 

@@ -7,6 +7,8 @@ machines. `tests/sim` runs the same class against a simulated system.
 
 from __future__ import annotations
 
+from collections import deque
+
 from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
@@ -84,7 +86,6 @@ from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections import deque
     from collections.abc import Iterable, Iterator, Mapping
 
     from lowsuper.core.base.units import Ns
@@ -101,8 +102,6 @@ if TYPE_CHECKING:
 
     # A queued event and its recipient: a daemon name, or None for the master or the supervisor.
     QueuedEvent = tuple[str | None, "DaemonEvent | MasterEvent | PendingConfig"]
-else:
-    from _collections import deque  # avoids the cost of importing `collections`
 
 
 EINVAL = 22

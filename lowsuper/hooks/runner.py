@@ -8,9 +8,10 @@ they are killed first. File and mount actions run in a worker (see `hooks.file_a
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from stat import S_ISREG
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HookFinished
 from lowsuper.core.report.log_events import StartFailed

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from contextlib import suppress
 
 from lowsuper.config.daemon.images import (
     DIGEST_SIZE,
@@ -26,7 +27,7 @@ from lowsuper.config.daemon.images import (
     split_file_reference,
 )
 from lowsuper.core.base import jsonline
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import mount, safepath
 from lowsuper.linux.statedir import DIRECTORY
 from lowsuper.process.plan import DEFAULT_PATH

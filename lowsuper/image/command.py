@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 
 from lowsuper.config.daemon.images import DIGEST_PREFIX, SHORT_DIGEST_SIZE, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.ini import INI, find_format
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.options import HELP, OPERAND, OptionError, OptionParser, OptionSpec
 from lowsuper.image import usage
 from lowsuper.image.cache import DEFAULT_DIRECTORY, ImageCache, ImageError, normalize

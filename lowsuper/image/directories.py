@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from errno import ENOENT
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux.native import openat2
 from lowsuper.linux.safepath import make_directory
 

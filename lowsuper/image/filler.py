@@ -1,7 +1,8 @@
 """Decides which volumes a daemon's start fills, and fills them in a worker.
 
-`master.daemons.commands` runs this as a part of `pre_start`, so the daemon's dependencies have had the
-chance to mount a disk. A volume that a start has needed is never created again by the same master.
+`master.daemons.commands` runs this as a part of `pre_start`, so the daemon's dependencies have had
+the chance to mount a disk. A volume that a start has needed is never created again by the same
+master.
 """
 
 from __future__ import annotations

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EDQUOT, ENOENT, ENOSPC
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.image.directories import make_directories

@@ -10,11 +10,10 @@ import re
 import shutil
 import signal
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from errno import EEXIST, ENOTEMPTY
 
 from lowsuper.config.daemon.images import DIGEST_PREFIX, split_digest
-from lowsuper.core.base.errors import suppress
 from lowsuper.image.cache import (
     UNKNOWN_DIGEST,
     ImageError,

@@ -7,6 +7,7 @@ is an ordinary specification, so a newly pulled image appears as a change in `di
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.config.daemon.images import (
     DIGEST_PREFIX,
@@ -16,7 +17,7 @@ from lowsuper.config.daemon.images import (
 )
 from lowsuper.config.daemon.isolation import find_missing_caps
 from lowsuper.config.paths import find_origin
-from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError, suppress
+from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.model import is_scheduled

@@ -7,11 +7,11 @@ the daemon. The result is therefore what `image.resolve` derives today.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.config.daemon.images import stops_group_by_default
 from lowsuper.config.daemon.keys import find_key
 from lowsuper.config.read.keyval import parse_items
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.command import parse_command
 from lowsuper.image.cache import ImageError
 from lowsuper.image.settings import read_settings

@@ -7,11 +7,11 @@ them that it has `pinned`, that is, named only by digest.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from zlib import crc32
 
 from lowsuper.config.daemon.images import split_digest
 from lowsuper.core.base import jsonline
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.record import Record
 from lowsuper.image.cache import ImageCache
 from lowsuper.linux import proc

@@ -5,9 +5,9 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
+from contextlib import suppress
 from errno import ENOENT, ENOTDIR
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.image.cache import ImageCache, ImageError, run_utility
 from lowsuper.image.sources import share_fd
 from lowsuper.linux import pathpolicy

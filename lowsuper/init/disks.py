@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EINVAL, ENOENT
 
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.hook import Mount, Unmount
 from lowsuper.hooks.file_actions import MNT_DETACH, perform_action

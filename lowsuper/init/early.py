@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from types import SimpleNamespace
 
 import lowsuper
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.daemon.early_start import refusal_reason
 from lowsuper.core.spec.model import EARLY
 from lowsuper.init.boot import HOSTNAME, parse_hostname, read_file

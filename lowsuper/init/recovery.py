@@ -6,8 +6,8 @@ A master that exits normally has stopped everything, so its successor starts fro
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon.states import DONE, Down, Finished, Starting
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.machine import RUNTIME_DIR

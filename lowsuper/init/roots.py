@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.init.boot import read_file
 from lowsuper.linux.devices import boot_record_path
 

@@ -9,7 +9,7 @@ connection, the buffered input and the client's credentials to the jailed master
 from __future__ import annotations
 
 import os
-from _io import BytesIO
+from io import BytesIO
 from time import monotonic_ns
 
 import lowsuper

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 
 from lowsuper.config.read.files import load_config
 from lowsuper.control import discovery
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
 from lowsuper.core.base.signals import SIGKILL, exit_code

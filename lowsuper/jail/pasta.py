@@ -7,8 +7,9 @@ nothing on the host and is killed when the outer process exits, so there is noth
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.report.messages import format_status

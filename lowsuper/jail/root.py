@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users

@@ -12,13 +12,14 @@ from __future__ import annotations
 import os
 import resource
 import sys
+from contextlib import suppress
 from errno import EPERM
 from signal import SIGKILL
 
 import prctl
 
 from lowsuper.core.base import bpf
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.syscalls import ARM, MACHINES, syscall_numbers
 from lowsuper.linux import capabilities, native
 

@@ -15,9 +15,9 @@ from __future__ import annotations
 import marshal
 import os
 import sys
+from contextlib import suppress
 
 from lowsuper import importer
-from lowsuper.core.base.errors import suppress
 from lowsuper.importer import PYC_HEADER_SIZE, BytecodeLoader
 from lowsuper.linux import native
 

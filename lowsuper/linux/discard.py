@@ -12,11 +12,12 @@ it and exits; see `lowsuper_discard`. To be closed, a socket is sent in such a m
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EBUSY
 from select import POLLIN, poll
 from struct import Struct
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.unix import pack_fds

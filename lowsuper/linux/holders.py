@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import proc, sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.primitives import _socket

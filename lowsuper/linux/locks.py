@@ -11,6 +11,7 @@ A cleanup can always be left undone, so `try_lock_idle` yields to every lock.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EAGAIN
 from fcntl import (
     F_OFD_GETLK,
@@ -27,7 +28,6 @@ from fcntl import (
 from struct import Struct
 from time import sleep
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import proc
 
 SHARED_ATTEMPTS, RETRY_DELAY = 10, 0.01  # seconds

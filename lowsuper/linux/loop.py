@@ -25,8 +25,8 @@ from __future__ import annotations
 
 import os
 import select
-from _heapq import heappop, heappush
 from errno import EEXIST, ENOMEM, ENOSPC
+from heapq import heappop, heappush
 from time import monotonic_ns, sleep
 
 from lowsuper.linux import native

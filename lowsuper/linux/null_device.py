@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from stat import S_IFCHR
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import mount
 
 _NODE = "dev/null"  # so that /proc/PID/fd shows the usual name

@@ -8,9 +8,10 @@ name the exposed directories, in which a link of root's may be that of a contain
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EINVAL, ENOENT
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False

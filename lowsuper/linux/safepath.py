@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import ELOOP, ENOTDIR
 
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.native import lib
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import discard, listener, procfs, sockdiag
 from lowsuper.linux.holders import link_target, read_link, search_holders
 from lowsuper.linux.native import lib, move_high

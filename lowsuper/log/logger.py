@@ -14,11 +14,12 @@ from __future__ import annotations
 import os
 import stat
 import time
+from contextlib import suppress
 from errno import EACCES, EAGAIN, ECONNREFUSED, ECONNRESET, EINVAL, ENOENT, ETIMEDOUT
 from fcntl import LOCK_EX, LOCK_NB, flock
 from resource import RLIMIT_NOFILE, getrlimit
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import safepath, statedir, unix
 from lowsuper.linux.files import unlink_if_exists

@@ -10,10 +10,11 @@ from __future__ import annotations
 import os
 import stat
 import time
+from contextlib import suppress
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.base.errors import LowsuperError, escape_unprintable, suppress
+from lowsuper.core.base.errors import LowsuperError, escape_unprintable
 from lowsuper.core.spec.model import RFC3339, is_rotated, master_log_use
 from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib

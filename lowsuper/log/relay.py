@@ -9,12 +9,12 @@ is ready. It also keeps both descriptors, in order to replace a relay process th
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ENOBUFS, ETIMEDOUT
 from fcntl import F_SETPIPE_SZ, fcntl
 from select import poll
 from stat import S_ISREG
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inherited_fds import InheritedFd

@@ -17,12 +17,12 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EAGAIN
 from fcntl import F_DUPFD_CLOEXEC, fcntl
 from resource import RLIM_INFINITY, RLIMIT_AS, RLIMIT_FSIZE, getrlimit
 from time import monotonic
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap

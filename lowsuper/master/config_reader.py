@@ -7,8 +7,8 @@ Nor must loading the checker, so only the worker executes its modules; see `impo
 from __future__ import annotations
 
 import os
-from _io import BytesIO
 from _pickle import UnpicklingError
+from io import BytesIO
 
 from lowsuper.check import changes, problems
 from lowsuper.config.advice.diagnostics import format_error_lines, format_problem

@@ -7,8 +7,8 @@ for a re-exec. Under lowsuper-init, `init.hotplug` also sets the devices up.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import DeviceChanged
 from lowsuper.core.master.devices import record

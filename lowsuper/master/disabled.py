@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.control.disabled_record import find_record
-from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master import disabled
 from lowsuper.linux import proc

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from resource import RLIMIT_NOFILE, getrlimit
 from stat import S_ISREG
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.model import has_processed_output, is_rotated
 from lowsuper.linux import inotify
 from lowsuper.linux.safepath import locate_file

@@ -8,9 +8,9 @@ from __future__ import annotations
 import gc
 import os
 import resource
+from contextlib import suppress
 from time import monotonic_ns
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.signals import SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.events import SignalReceived
 from lowsuper.linux import inotify, pidfd, proc

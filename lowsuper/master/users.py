@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ENOENT
 
-from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.model import master_of
 from lowsuper.process.user import resolve
 

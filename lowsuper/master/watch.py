@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import DaemonFileTouched

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from errno import ENODEV
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.hook import MS_BIND, MS_REMOUNT, Mount
 from lowsuper.core.spec.machine import LEASE_SCRIPT
 from lowsuper.hooks.file_actions import perform_action

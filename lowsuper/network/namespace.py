@@ -6,11 +6,12 @@ Links are created from outside the jail; see `network.links`.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EINVAL, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, pathpolicy
 from lowsuper.linux.primitives import _socket
 

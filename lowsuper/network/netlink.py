@@ -7,11 +7,12 @@ memory for an appliance.
 from __future__ import annotations
 
 import select
+from contextlib import suppress
 from errno import EADDRNOTAVAIL, EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
 from time import monotonic
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient, read_attributes
 from lowsuper.linux.primitives import _socket
 

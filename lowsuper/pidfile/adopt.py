@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import PidfileChanged, ProcessFound, ProcessNotFound
 from lowsuper.linux import procfs
 from lowsuper.pidfile import records

@@ -10,8 +10,9 @@ verified one.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import KernelError, LowsuperError, suppress
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import (
     LookupFailed,
     PidfileLocked,

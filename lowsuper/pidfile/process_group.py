@@ -10,8 +10,8 @@ ancestry cannot be traced, so descendants are remembered whenever they are seen.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import procfs
 from lowsuper.linux.loop import READ

@@ -11,8 +11,8 @@ new main process, its processes move into the daemon's cgroup or, without one, t
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, Reaped

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT
 from time import monotonic_ns
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import procfs, sockdiag
 from lowsuper.linux.holders import describe_process, link_target, read_link, search_holders

@@ -6,8 +6,8 @@ This module is only imported when a daemon uses one of them.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import Backoff, Finished, Starting, Stopping
 from lowsuper.core.spec.model import uses_notify
 from lowsuper.probes.manager import ProbeManager

@@ -7,10 +7,11 @@ during the stop causes a new start.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from select import EPOLLET
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.daemon import Down, Finished, Up, idleness
 from lowsuper.core.daemon.states import FAILED

@@ -6,9 +6,8 @@ daemon's own probes could have made some of the connections, it must accept all 
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.primitives import _socket

@@ -7,8 +7,8 @@ command's descendants are tracked even across sessions.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND

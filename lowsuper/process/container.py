@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.container import (
     KERNEL_MOUNT_POINTS,
     MASKED_PATHS,

@@ -7,8 +7,8 @@ on that to finish the initialization of a database.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.command import ends_with_exec, parse_command
 from lowsuper.linux import proc
 from lowsuper.process.script import split_shell

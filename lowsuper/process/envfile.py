@@ -7,10 +7,11 @@ user can trick root into disclosing another file.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EFBIG, EINVAL, ENOENT, EPERM
 from zlib import crc32
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy, safepath

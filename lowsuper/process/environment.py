@@ -11,9 +11,9 @@ is switched, the master moves there before it next starts anything.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ESTALE
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.events import HookFinished
 from lowsuper.core.spec import hook
 from lowsuper.core.spec.model import master_of

@@ -10,7 +10,7 @@ See `commands.execute` for the client's half.
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from errno import ENOENT, ENOTDIR, EPERM
 from fcntl import ioctl
 from stat import S_ISCHR
@@ -22,7 +22,6 @@ from lowsuper.core.base.errors import (
     EXIT_NOT_EXECUTABLE,
     EXIT_NOT_FOUND,
     KernelError,
-    suppress,
 )
 from lowsuper.core.base.record import Record
 from lowsuper.linux import mount

@@ -7,8 +7,8 @@ the write end until the last reader has gone.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import HANGUP
 from lowsuper.process.plan import FdSource

@@ -6,10 +6,11 @@ While a daemon restarts, clients wait in the backlog instead of being refused. S
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EADDRINUSE
 from select import POLLRDHUP, poll
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.values import ListenSocket
 from lowsuper.linux import socket_recovery

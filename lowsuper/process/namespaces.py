@@ -12,10 +12,11 @@ namespace for the duration of one call, which is safe because the master is sing
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ECONNREFUSED, ELOOP, EPERM
 from stat import S_ISSOCK
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import mount, pathpolicy, proc

@@ -11,11 +11,11 @@ another user's file.
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from errno import EFBIG, EPERM
 from stat import S_ISREG
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 from lowsuper.linux.native import lib, openat2
 from lowsuper.process import envfile

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from json import dumps, loads  # a test that patches the module does not affect these names
 from threading import Lock
 from typing import Any
 
 from lowsuper.client.launch import LaunchError
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux.primitives import _socket
 from lowsuper.pytest_remote.agent import RESPONSE_PREFIX
 

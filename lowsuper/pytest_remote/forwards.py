@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, EAFNOSUPPORT, ECONNREFUSED
 from ipaddress import ip_address
 from pathlib import Path
@@ -17,7 +17,6 @@ from threading import Event, Lock, Thread
 from typing import TYPE_CHECKING
 
 from lowsuper.client.launch import LaunchError
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.pytest_remote.agent import Listener
 from lowsuper.pytest_remote.channel import MachineError

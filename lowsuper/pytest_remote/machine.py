@@ -7,12 +7,11 @@ affected by anything that tests patch, and it cleans up even if pytest is killed
 from __future__ import annotations
 
 import tempfile
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
 from lowsuper.client.launch import LaunchError
-from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote.agent import identify_namespace, serve
 from lowsuper.pytest_remote.channel import MachineError
 from lowsuper.pytest_remote.forwards import EphemeralPortError, Forwards

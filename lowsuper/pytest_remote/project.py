@@ -6,10 +6,10 @@ import os
 import stat
 import tarfile
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote.channel import MachineError
 
 if TYPE_CHECKING:

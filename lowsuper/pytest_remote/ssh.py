@@ -5,10 +5,10 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Literal
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.pytest_remote import agent
 from lowsuper.pytest_remote.channel import Channel, MachineError
 

@@ -10,9 +10,10 @@ next master. Any user can bind an abstract name first, so a random name serves a
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from zlib import crc32
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import discard

@@ -10,10 +10,10 @@ has the same effect, but preserves the run directory.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.control.discovery import RUN_MASTER_VARIABLE
-from lowsuper.core.base.errors import suppress
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _signal, _socket

@@ -12,12 +12,13 @@ A jailed master sends its messages through the process outside the jail.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.config.daemon.keys import is_variable_name
 from lowsuper.control import describe
 from lowsuper.control.discovery import NO_SOCKET, RUN_MASTER_VARIABLE, SOCKET_VARIABLE
 from lowsuper.control.instance_lock import find_socket_path
-from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output, suppress
+from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output
 from lowsuper.core.base.output_text import SEARCHED_LINES, excerpt
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration

@@ -6,7 +6,7 @@ The master state machine receives the report and decides whether the daemon may 
 from __future__ import annotations
 
 import os
-from _heapq import heappop, heappush
+from heapq import heappop, heappush
 from time import localtime, strftime
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration

@@ -13,6 +13,7 @@ import select
 import stat
 import sys
 import time
+from contextlib import suppress
 
 import lowsuper
 from lowsuper.config.load import load
@@ -30,7 +31,6 @@ from lowsuper.config.read.requests import (
     RunCommand,
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec import hook as actions
 from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
 from lowsuper.linux import pathpolicy, proc

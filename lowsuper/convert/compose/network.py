@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 from lowsuper.config.daemon.hosts import parse_hosts
 from lowsuper.convert.compose.project import as_list, as_mapping
 from lowsuper.convert.compose.values import as_text, locate
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.spec.template import expand
 
 TYPE_CHECKING = False

@@ -97,19 +97,6 @@ class AdoptionError(LowsuperError):
         self.is_forbidden = is_forbidden
 
 
-class suppress:  # noqa: N801  # named after the standard class
-    """Like `contextlib.suppress`, for startup code: importing `contextlib` takes about 3 ms."""
-
-    def __init__(self, *errors: type[BaseException]) -> None:
-        self._errors = errors
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, _type: object, error: object, _traceback: object) -> bool:
-        return isinstance(error, self._errors)
-
-
 def assert_never(value: Never) -> Never:
     """Mark code as unreachable for mypy, and raise AssertionError if it is reached."""
     raise AssertionError(f"not handled: {value!r}")

@@ -7,14 +7,13 @@ and a plain daemon by its command. Identical daemons are matched in file order.
 
 from __future__ import annotations
 
+from collections import deque
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections import deque
     from collections.abc import Hashable, Mapping, Sequence
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-else:
-    from _collections import deque  # `collections` is slow to import
 
 
 def keep_names(

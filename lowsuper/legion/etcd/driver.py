@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import socket
 from collections import deque
+from contextlib import suppress
 from queue import SimpleQueue
 from threading import Thread
 from urllib.parse import urlsplit
 
-from lowsuper.core.base.errors import UnsupportedError, suppress
+from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.base.units import Ns
 from lowsuper.legion import messages, states
 from lowsuper.legion.driver import ElectionDriver, limit_scroll, make_uuid, now_boot

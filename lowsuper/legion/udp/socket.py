@@ -9,10 +9,11 @@ from __future__ import annotations
 import fcntl
 import socket
 import struct
+from contextlib import suppress
 from errno import EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
 
 from lowsuper.core.base import bpf
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 
 TYPE_CHECKING = False

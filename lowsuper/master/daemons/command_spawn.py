@@ -6,9 +6,9 @@ See `process.namespaces`. This module adds the prefixes, the input and the outpu
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
     PRE_START,

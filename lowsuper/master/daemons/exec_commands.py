@@ -7,11 +7,12 @@ its own, which the daemon's restarts leave alone.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ENOENT
 
 from lowsuper.control.protocol import FAILED, NOT_PERMITTED, NOT_POSSIBLE, RequestError
 from lowsuper.control.server import PARK
-from lowsuper.core.base.errors import KernelError, SpawnPlanError, suppress
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.model import without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.linux import passwd

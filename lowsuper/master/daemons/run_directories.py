@@ -8,8 +8,8 @@ master therefore holds that directory open for the duration of a run.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.daemon import Backoff, Down, Finished, Stopping, Up
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.inherited_fds import InheritedFd

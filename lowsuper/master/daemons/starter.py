@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EADDRINUSE
 
-from lowsuper.core.base.errors import KernelError, suppress
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import (

@@ -7,8 +7,8 @@ therefore wrapped in one when the need arises. `pidfile.manager` finds successor
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.signals import SIGPIPE, SIGUSR2
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Up

@@ -1,9 +1,9 @@
 """`lowsuper reexec`: replaces the master with the installed release while daemons keep running.
 
 execve(2) preserves the process, and with it the children, locks and cgroup membership. The state is
-passed in a sealed memfd, as JSON values and the numbers of inherited descriptors. `master.reexec.resume`
-reads it. Because execve cannot be undone, the new program first runs as a child and performs a dry
-run of `master.reexec.restore`.
+passed in a sealed memfd, as JSON values and the numbers of inherited descriptors.
+`master.reexec.resume` reads it. Because execve cannot be undone, the new program first runs as a
+child and performs a dry run of `master.reexec.restore`.
 """
 
 from __future__ import annotations

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+from contextlib import suppress
 
 import lowsuper
 from lowsuper.control.instance_lock import InstanceLock
 from lowsuper.core import reexec
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
 from lowsuper.core.events import DaemonStateChanged
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor

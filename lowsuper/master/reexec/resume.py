@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from time import monotonic_ns, time_ns
 
 import lowsuper
 from lowsuper.core import events
 from lowsuper.core.base import serialize
-from lowsuper.core.base.errors import LowsuperError, suppress
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.daemon import states
 from lowsuper.core.master import states as master_states
 from lowsuper.core.reexec import ReexecSnapshot

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from lowsuper.core.base.errors import suppress
 from lowsuper.core.base.serialize import CLASS, to_plain
 from lowsuper.core.spec.model import Generation
 from lowsuper.core.spec.values import EnvChange

@@ -52,7 +52,7 @@ PURE = {
     *("legion.udp.status", "legion.etcd.responses", "legion.etcd.election"),
     *("legion.etcd.states", "legion.etcd.status"),
 }
-STDLIB_OF_PURE = {"_collections", "_signal", "collections"}
+STDLIB_OF_PURE = {"_signal", "collections", "contextlib", "operator"}
 STDLIB_OF_PURE_BY_MODULE = {
     "core.base.bpf": {"struct"},
     "core.spec.template": {"re"},
@@ -258,8 +258,6 @@ def test_few_imports_are_inside_functions():
     [
         ("_socket", {"linux.primitives"}),
         ("_signal", {"linux.primitives", "core.base.signals"}),  # `core` is below `linux`
-        # The agent runs with another installation, and the plugin loads nothing until it is used.
-        ("contextlib.suppress", {"pytest_remote.agent", "pytest_plugin"}),
     ],
 )
 def test_replaced_module_is_not_imported_directly(what, users):
