@@ -21,7 +21,9 @@
 #include <unistd.h>
 
 #include "helper/helper.h"
-#include "helper/output/tee.h"
+#include "helper/output/tee_lines.h"
+#include "helper/output/tee_output.h"
+#include "helper/output/tee_source.h"
 
 static void handle_message(const struct lowsuper_tee_msg *message, int fd)
 {

@@ -3,7 +3,8 @@
 #include <string.h>
 
 #include "helper/helper.h"
-#include "helper/output/tee.h"
+#include "helper/output/tee_lines.h"
+#include "helper/output/tee_output.h"
 #include "helper/output/text.h"
 
 static void stage(struct lowsuper_ring *staged, const char *bytes, size_t size)

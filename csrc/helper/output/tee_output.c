@@ -10,7 +10,7 @@
 #include <unistd.h>
 
 #include "helper/helper.h"
-#include "helper/output/tee.h"
+#include "helper/output/tee_output.h"
 #include "helper/output/text.h"
 
 struct tee self LARGE_VARIABLE;

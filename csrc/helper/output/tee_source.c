@@ -7,7 +7,9 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "helper/output/tee.h"
+#include "helper/output/tee_lines.h"
+#include "helper/output/tee_output.h"
+#include "helper/output/tee_source.h"
 #include "helper/output/text.h"
 
 static void watch_stream(int slot, int stream)

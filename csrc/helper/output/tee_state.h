@@ -1,6 +1,6 @@
-/* The state of the tee, and the functions that its files share. See tee.c. */
-#ifndef LOWSUPER_TEE_H
-#define LOWSUPER_TEE_H
+/* The tee's state. Each of tee_output, tee_lines, tee_source and tee.c uses only those before it. */
+#ifndef LOWSUPER_TEE_STATE_H
+#define LOWSUPER_TEE_STATE_H
 
 #include <stddef.h>
 #include <sys/ioctl.h>
@@ -86,28 +86,5 @@ static inline void notify_master(int op, int slot, uint64_t value)
 	if (self.control_fd >= 0)
 		lowsuper_send(self.control_fd, &message, sizeof message, -1);
 }
-
-/* tee_output.c */
-void set_window_size(const struct source *source, int stream);
-void set_output(int index, int fd);
-void drop_staged(int index, int err);
-void report_loss(int index);
-int flush(int index);
-
-/* tee_lines.c */
-const char *unsent_bytes(struct lowsuper_ring *ring, size_t size);
-int unread_bytes(int fd);
-int holds_partial_line(const struct source *source);
-void send_to(int index, int64_t now);
-void terminate_lines(void);
-
-/* tee_source.c */
-void free_if_done(int slot);
-void read_source(int slot, int stream, int64_t now);
-void hang_up_source(int slot, int stream, int64_t now);
-int send_all(int64_t now);
-void drop_all(void);
-void set_label(const struct lowsuper_tee_msg *message);
-void add_source(const struct lowsuper_tee_msg *message, int fd);
 
 #endif
