@@ -24,7 +24,7 @@
 #include <unistd.h>
 
 #include "helper/helper.h"
-#include "helper/output/logger.h"
+#include "helper/output/stream.h"
 #include "helper/output/text.h"
 #include "protocol/constants.h"
 #include "protocol/logger_messages.h"

@@ -9,7 +9,6 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
-#include <stdio.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/types.h>
@@ -20,7 +19,8 @@
 #include "common/logfile.h"
 #include "common/syscalls.h"
 #include "helper/helper.h"
-#include "helper/output/logger.h"
+#include "helper/output/rotate.h"
+#include "helper/output/stream.h"
 #include "helper/output/text.h"
 #include "protocol/constants.h"
 #include "protocol/logger_messages.h"
@@ -182,68 +182,6 @@ static void drop_lines(const struct logger *logger, struct stream *stream, const
 
 /* Rotation. */
 
-static int exists(const struct stream *stream, const char *name)
-{
-	const int fd = openat(stream->dir_fd, name, O_PATH | O_NOFOLLOW | O_CLOEXEC);
-
-	if (fd >= 0)
-		close(fd);
-	return fd >= 0;
-}
-
-/* Rename FILE.n to FILE.n+1 up to the first gap, freeing FILE.1. The oldest may be replaced. */
-static int shift_backups(const struct stream *stream)
-{
-	char from[LOWSUPER_NAME_SIZE + 24], to[LOWSUPER_NAME_SIZE + 24];
-	const int64_t max_backups = stream->config.backups;
-	int64_t last = 1;
-
-	for (; last < max_backups; last++) {
-		join_text(to, stream->config.file, ".", last);
-		if (!exists(stream, to))
-			break;
-	}
-	for (; last > 1; last--) {
-		join_text(from, stream->config.file, ".", last - 1);
-		join_text(to, stream->config.file, ".", last);
-		if (renameat(stream->dir_fd, from, stream->dir_fd, to))
-			return errno;
-	}
-	/* Remove excess backups in case the limit has been lowered. */
-	for (last = max_backups + 1; last <= LOWSUPER_LOG_BACKUPS_MAX; last++) {
-		join_text(to, stream->config.file, ".", last);
-		if (unlinkat(stream->dir_fd, to, 0))
-			break;
-	}
-	return 0;
-}
-
-static int rename_to_backup(const struct stream *stream)
-{
-	const char *file = stream->config.file;
-	char to[LOWSUPER_NAME_SIZE + 48];
-	int err = 0;
-
-	if (stream->config.naming == LOWSUPER_LOG_FIXED) {
-		join_text(to, stream->config.backup, "", -1);
-	} else if (stream->config.naming == LOWSUPER_LOG_TIME) {
-		int64_t seconds = stream_now() / 1000000000;
-
-		do
-			join_text(to, file, ".", seconds++);
-		while (exists(stream, to));
-	} else if (stream->config.backups) {
-		err = shift_backups(stream);
-		join_text(to, file, ".", 1);
-	} else {
-		return unlinkat(stream->dir_fd, file, 0) && errno != ENOENT ? errno : 0;
-	}
-	/* ENOENT: another process has already moved the file. */
-	if (!err && renameat(stream->dir_fd, file, stream->dir_fd, to) && errno != ENOENT)
-		err = errno;
-	return err;
-}
-
 static void rotate(const struct logger *logger, struct stream *stream)
 {
 	struct stat before;
@@ -252,7 +190,7 @@ static void rotate(const struct logger *logger, struct stream *stream)
 	stream->due = DUE_NOTHING;
 	if (!stream->size)
 		return;
-	err = rename_to_backup(stream);
+	err = rename_to_backup(stream->dir_fd, &stream->config, stream_now() / 1000000000);
 	if (err) {
 		/* Keep writing to the file, and retry after another max_bytes or max_age_ns. */
 		if (stream->limit != UNLIMITED)

@@ -1,6 +1,6 @@
-/* Declarations shared by logger.c (control and main loop) and stream.c (copying and rotation). */
-#ifndef LOWSUPER_LOGGER_H
-#define LOWSUPER_LOGGER_H
+/* One stream of the logger; see stream.c. */
+#ifndef LOWSUPER_STREAM_H
+#define LOWSUPER_STREAM_H
 
 #include <stddef.h>
 #include <stdint.h>

@@ -1,0 +1,70 @@
+/* Name the backups of a rotated log, and remove the oldest. stream.c decides when to rotate. */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <unistd.h>
+
+#include "helper/output/rotate.h"
+#include "helper/output/text.h"
+#include "protocol/constants.h"
+
+static int exists(int dir_fd, const char *name)
+{
+	const int fd = openat(dir_fd, name, O_PATH | O_NOFOLLOW | O_CLOEXEC);
+
+	if (fd >= 0)
+		close(fd);
+	return fd >= 0;
+}
+
+/* Rename FILE.n to FILE.n+1 up to the first gap, freeing FILE.1. The oldest may be replaced. */
+static int shift_backups(int dir_fd, const struct lowsuper_log_msg *config)
+{
+	char from[LOWSUPER_NAME_SIZE + 24], to[LOWSUPER_NAME_SIZE + 24];
+	const int64_t max_backups = config->backups;
+	int64_t last = 1;
+
+	for (; last < max_backups; last++) {
+		join_text(to, config->file, ".", last);
+		if (!exists(dir_fd, to))
+			break;
+	}
+	for (; last > 1; last--) {
+		join_text(from, config->file, ".", last - 1);
+		join_text(to, config->file, ".", last);
+		if (renameat(dir_fd, from, dir_fd, to))
+			return errno;
+	}
+	/* Remove excess backups in case the limit has been lowered. */
+	for (last = max_backups + 1; last <= LOWSUPER_LOG_BACKUPS_MAX; last++) {
+		join_text(to, config->file, ".", last);
+		if (unlinkat(dir_fd, to, 0))
+			break;
+	}
+	return 0;
+}
+
+int rename_to_backup(int dir_fd, const struct lowsuper_log_msg *config, int64_t seconds)
+{
+	const char *file = config->file;
+	char to[LOWSUPER_NAME_SIZE + 48];
+	int err = 0;
+
+	if (config->naming == LOWSUPER_LOG_FIXED) {
+		join_text(to, config->backup, "", -1);
+	} else if (config->naming == LOWSUPER_LOG_TIME) {
+		do
+			join_text(to, file, ".", seconds++);
+		while (exists(dir_fd, to));
+	} else if (config->backups) {
+		err = shift_backups(dir_fd, config);
+		join_text(to, file, ".", 1);
+	} else {
+		return unlinkat(dir_fd, file, 0) && errno != ENOENT ? errno : 0;
+	}
+	/* ENOENT: another process has already moved the file. */
+	if (!err && renameat(dir_fd, file, dir_fd, to) && errno != ENOENT)
+		err = errno;
+	return err;
+}
