@@ -39,9 +39,9 @@ def connect(
     Args:
         target: An instance name, a configuration file (containing a slash or ending in .ini) or the
             path of a control socket. Defaults to LOWSUPER_SOCKET, then LOWSUPER_INSTANCE, then the
-            master that started this process if it has all of `names`. Among several other masters,
-            the one that has all of `names` is chosen, and then the one whose configuration file is
-            in the working directory.
+            master that started this process if it has all of `names`, unless LOWSUPER_RUNTIME_DIR
+            is not its directory. Among several other masters, the one that has all of `names` is
+            chosen, and then the one whose configuration file is in the working directory.
         names: Daemon names, used to choose among several masters.
         patience: Seconds to wait for the master to start.
         end: Deadline for all requests, as a `time.monotonic` value. If None, only per-request
@@ -117,8 +117,11 @@ def _find_parent() -> RunningMaster | None:
 def _consider_parent(found: list[RunningMaster], names: Sequence[str]) -> list[RunningMaster]:
     """Add the master that started this process. If it has the named daemons, return only it."""
     parent = _find_parent()
-    if parent is None or (not names and os.environ.get(discovery.RUNTIME_DIR_VARIABLE)):
+    if parent is None:
         return found
+    is_listed = any(_is_same(each, parent) for each in found)
+    if not is_listed and os.environ.get(discovery.RUNTIME_DIR_VARIABLE):
+        return found  # this process has chosen another runtime directory than its parent's
     try:
         master = connect_instance(parent, monotonic() + STARTUP_GRACE + QUERY_TIMEOUT)
     except ClientError:
@@ -131,8 +134,14 @@ def _consider_parent(found: list[RunningMaster], names: Sequence[str]) -> list[R
                 if error.code == "unknown-name":
                     return found or [parent]
             return [parent]
-    is_listed = any(each.pid == parent.pid or each.socket == parent.socket for each in found)
     return found if is_listed else [parent, *found]
+
+
+def _is_same(listed: RunningMaster, parent: RunningMaster) -> bool:
+    """Compare masters by their sockets if possible, because a PID is valid in one namespace."""
+    if listed.socket:
+        return os.path.realpath(listed.socket) == os.path.realpath(parent.socket)
+    return listed.pid == parent.pid
 
 
 def _find_run_master(path: str) -> RunningMaster | None:
