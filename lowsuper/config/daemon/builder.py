@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
 from lowsuper.config.read import keyval
-from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
+from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -41,8 +41,6 @@ _DEPENDENT_FIELDS = {
     "start": ("idle_stop",),
 }
 """For each field, the fields that may be rejected if it is unset."""
-_MAX_SUGGESTIONS = 20
-"""Maximum number of unknown keys that get a spelling suggestion, which is slow."""
 _COMMA_ADVICE = "if the comma is part of the command, quote it or escape it with \\"
 
 
@@ -379,13 +377,9 @@ class DaemonBuilder:
         self, draft: _DaemonDraft, origin: ConfigOrigin, name: str, advice: str
     ) -> None:
         """Report an unknown daemon key, with a spelling suggestion if available."""
-        suggestion = self._suggestions.get(name, "")
-        if name not in self._suggestions:
-            cutoff = 0.6 if len(self._suggestions) < _MAX_SUGGESTIONS else 1
-            suggestion = suggest(keys.normalize(name), keys.list_names(), cutoff)
-            self._suggestions[name] = suggestion
-        full_advice = " Or, ".join(text for text in (suggestion, advice) if text)
-        self._error(draft, origin, "unknown daemon key", full_advice)
+        from lowsuper.config.advice.unknown import explain_key  # lazy for fast startup
+
+        self._error(draft, origin, *explain_key(name, advice, self._suggestions))
 
     def _error(
         self, draft: _DaemonDraft, origin: ConfigOrigin, reason: str, advice: str = ""
