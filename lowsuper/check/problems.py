@@ -26,6 +26,7 @@ from lowsuper.check.privileges import find_unmountable, read_privileges
 from lowsuper.check.programs import Launcher
 from lowsuper.check.start import check_command, check_start, find_identity
 from lowsuper.check.timing import timing_warnings
+from lowsuper.config.advice.diagnostics import merge_shared
 from lowsuper.config.paths import (
     ETCD_FILES,
     ConfiguredPath,
@@ -47,7 +48,7 @@ from lowsuper.process.user import check_switchable, resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from lowsuper.check.conditions import StartConditions
     from lowsuper.core.spec.model import DaemonSpec
@@ -67,9 +68,9 @@ def find_problems(conditions: StartConditions) -> list[ConfigProblem]:
 
 
 def deduplicate(
-    problems: Iterable[ConfigProblem], daemons: Iterable[DaemonSpec]
+    problems: Iterable[ConfigProblem], daemons: Sequence[DaemonSpec]
 ) -> list[ConfigProblem]:
-    """Report a problem once for all replicas, and nothing else about a setting with an error."""
+    """Report a problem once for each line, and nothing else about a setting with an error."""
     sets = {each.name: replica_set_of(each) for each in daemons}
     problems = [each.replace(daemon=sets.get(each.daemon) or each.daemon) for each in problems]
     unique: dict[object, ConfigProblem] = {}
@@ -80,7 +81,7 @@ def deduplicate(
             unique.setdefault(setting if origin.key else (setting, each.reason), each)
         elif setting not in unique:
             unique.setdefault((setting, each.reason), each)
-    return list(unique.values())
+    return merge_shared(unique.values(), daemons)
 
 
 # The master's options.

@@ -132,7 +132,11 @@ class SpecBuilder:
             from lowsuper.config.daemon.replicas import merge_problems
 
             problems = merge_problems(problems, daemons)
-        return sorted(dict.fromkeys(problems), key=lambda problem: problem.is_error)
+        if len(problems) > 1:
+            from lowsuper.config.advice.diagnostics import merge_shared
+
+            problems = merge_shared(problems, daemons)
+        return sorted(problems, key=lambda problem: problem.is_error)
 
     def _add_summary_warnings(self, spec: MasterSpec) -> None:
         """Add the warnings that are reported once for the whole configuration."""

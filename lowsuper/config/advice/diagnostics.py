@@ -37,6 +37,19 @@ def _hide_secrets(problem: ConfigProblem) -> ConfigProblem:
     )
 
 
+def merge_shared(
+    problems: Iterable[ConfigProblem], daemons: Iterable[DaemonSpec]
+) -> list[ConfigProblem]:
+    """Report a problem with a line of a shared section once, for all the daemons that have it."""
+    # A loop repeats the line of an option, which defines another daemon each time.
+    loops = {(x.origin.file, x.origin.line) for x in daemons if not x.origin.key.startswith("[")}
+    names: dict[ConfigProblem, dict[str, None]] = {}
+    for each in problems:
+        is_separate = (each.origin.file, each.origin.line) in loops
+        names.setdefault(each if is_separate else each.replace(daemon=""), {})[each.daemon] = None
+    return [each.replace(daemon=", ".join(filter(None, names[each]))) for each in names]
+
+
 def format_error_lines(error: Exception) -> list[str]:
     """Return one line per configuration problem in an exception, or else its message."""
     problems = error.problems if isinstance(error, ConfigError | SpawnPlanError) else ()

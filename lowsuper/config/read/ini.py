@@ -10,6 +10,7 @@ from lowsuper.core.base.record import Record
 
 SECTIONS = ("uwsgi", "lowsuper")
 DAEMON_PREFIX = "daemon:"
+ALL_DAEMONS = "*"
 MACHINE_SECTION = "machine"
 MACHINE = "[machine]"
 """The pseudo daemon name of options in the [machine] section; not a valid real name."""
@@ -57,6 +58,11 @@ def may_set_edition(text: str) -> bool:
 def is_daemon_or_machine(section: str) -> bool:
     """Return whether a section is [daemon:NAME] or [machine]."""
     return section.startswith(DAEMON_PREFIX) or section == MACHINE_SECTION
+
+
+def is_shared(name: str) -> bool:
+    """Return whether the NAME of [daemon:NAME] stands for several daemons."""
+    return name == ALL_DAEMONS or "," in name
 
 
 class ConfigLine(Record):

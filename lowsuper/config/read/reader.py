@@ -29,6 +29,7 @@ from lowsuper.config.read.ini import (
     find_format,
     find_magic,
     is_daemon_or_machine,
+    is_shared,
     may_set_edition,
     parse_lines,
 )
@@ -151,8 +152,14 @@ class ConfigReader:
             origin = self._opener.origin
             self._error(origin, "unterminated block", "close it with endif or endfor")
             self._opener = None
-        yield from self._expand_all()
-        yield from self._inherit_all()
+        if any(is_shared(each.daemon) for each in self._options):
+            yield from self._inherit_all()  # its daemons need expanded copies of the shared lines
+            self._share()
+            yield from self._expand_all()
+        else:
+            yield from self._expand_all()
+            yield from self._inherit_all()
+            self._share()
         if self._strict or self._edition is not None:
             self._require_known()
         if self._custom is not None:
@@ -599,6 +606,19 @@ class ConfigReader:
         self._opener, self._block = outer, outer_block
 
     # Expansion, after all files have been read.
+
+    def _share(self) -> None:
+        """Replace the shared sections with a copy of their lines for each daemon."""
+        if not any(is_shared(each.daemon) for each in self._options):
+            return
+        from lowsuper.config.read.shared import distribute  # lazy for fast startup
+
+        written, self._options = self._options, []
+        for option in distribute(written, self._problems):
+            self._position = option.origin
+            self._budget.charge(len(option.value), 0)
+            self._require_capacity(1)
+            self._options.append(option)
 
     def _expand_all(self) -> RequestGenerator[None]:
         """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""

@@ -1,0 +1,84 @@
+"""Copy the lines of [daemon:*] and [daemon:NAME, NAME...] into the sections of their daemons."""
+
+from __future__ import annotations
+
+from itertools import groupby
+
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.config.read.ini import ALL_DAEMONS, MACHINE, is_shared
+from lowsuper.core.spec.values import ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from lowsuper.config.read.option import Option
+
+_EXCLUSIVE = (keys.NAMES["command"].names, ("chdir", "release"))
+"""Groups of keys of which the builder expects only one. For other keys, it takes the last value."""
+
+
+def distribute(lines: Sequence[Option], problems: list[ConfigProblem]) -> Iterator[Option]:
+    """Yield the options, with each shared line moved to the top of the sections that it covers."""
+    shared = [each for each in lines if is_shared(each.daemon)]
+    others = [each for each in lines if not is_shared(each.daemon)]
+    own: dict[str, list[Option]] = {}
+    for option in others:
+        if option.daemon not in ("", MACHINE):
+            own.setdefault(option.daemon, []).append(option)
+    common = [each for each in shared if each.daemon == ALL_DAEMONS and each.name]
+    problems += _check_user(common, others)
+    listed: dict[str, list[list[Option]]] = {name: [] for name in own}
+    for section in _split_lists(shared):
+        names = dict.fromkeys(section[0].daemon.replace(",", " ").split() or ["NAME"])
+        if missing := ", ".join(f"[daemon:{name}]" for name in names if name not in own):
+            advice = "a list supplies defaults only to daemons that have their own section"
+            if not section[0].name:
+                problems.append(ConfigProblem(section[0].origin, f"missing {missing}", "", advice))
+        for name in names.keys() & own.keys():
+            listed[name].append(section)
+    started: set[tuple[str, int]] = set()
+    for option in others:
+        yield option
+        name, replica = option.daemon, option.replica
+        if name in own and (name, replica) not in started:  # the daemon's first header
+            started.add((name, replica))
+            defaults = [*common, *(x for section in listed[name] for x in section if x.name)]
+            for each in _drop_replaced(defaults, own[name]):
+                yield each.replace(daemon=name, replica=replica)
+
+
+def _split_lists(shared: Sequence[Option]) -> Iterator[list[Option]]:
+    """Yield the sections that list names as they were written; the reader merges equal headers."""
+    for _, file in groupby(shared, lambda each: each.origin.file):
+        ordered = sorted(file, key=lambda each: each.origin.line)
+        for header, section in groupby(ordered, lambda each: each.daemon):
+            if header != ALL_DAEMONS:
+                yield list(section)
+
+
+def _drop_replaced(defaults: list[Option], own: Sequence[Option]) -> list[Option]:
+    """Keep each group of exclusive keys only in the last section that has one of them."""
+    for names in _EXCLUSIVE:
+        sections = [(x.origin.file, x.daemon) for x in (*defaults, *own) if x.name in names]
+        defaults = [
+            x for x in defaults if x.name not in names or (x.origin.file, x.daemon) == sections[-1]
+        ]
+    return defaults
+
+
+def _check_user(common: Sequence[Option], others: Sequence[Option]) -> list[ConfigProblem]:
+    """Warn if [daemon:*] seems to set the user of commands that it does not cover."""
+    user = next((each for each in common if each.name in keys.NAMES["uid"].names), None)
+    uncovered = next((each.origin for each in others if _defines_daemon(each)), None)
+    if user is None or uncovered is None:
+        return []
+    reason = f"[daemon:*] does not set the user of {uncovered.key}"
+    advice = "move that command to a [daemon:NAME] section"
+    return [ConfigProblem(user.origin, reason, advice=advice, is_error=False)]
+
+
+def _defines_daemon(option: Option) -> bool:
+    row = None if option.daemon or option.placeholder else options.find_row(option.name)
+    return bool(row and row.target in (options.DAEMON, options.CRON) and row.field != "harakiri")
