@@ -13,9 +13,11 @@ from lowsuper.core.spec.hook import ChangeDirectory, Exit, MakeDirectories, Prin
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import HOOK_PHASES, LOG_FILE_HOOKS, has_volumes
+from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import passwd
 from lowsuper.linux.safepath import locate_file
+from lowsuper.log.directories import RESERVED_ADVICE, find_reserved, list_log_files
 from lowsuper.process import exposure
 from lowsuper.process.plan import change_environment
 from lowsuper.process.user import resolve_options
@@ -136,11 +138,35 @@ class StartConditions:
         """Like `locate`, for a log or pidfile, in which ".." is resolved differently."""
         return (locate_file if self.files.has_host_root else os.path.normpath)(self.locate(path))
 
-    def find_created(self, files: FileTree, log: str) -> str:
-        """Return the first file that opening a log creates: with `log-mkdir`, maybe a directory."""
-        while self.spec.log_mkdir and files.lacks(parent := os.path.dirname(log)) and parent != log:
-            log = parent
-        return log
+    def find_created(self, files: FileTree, log: str, writer: DaemonSpec | None = None) -> str:
+        """Return the first file that opening a log creates: with `log-mkdir`, maybe a directory.
+
+        Raises:
+            UnusableError: The log needs a directory that `log-mkdir` does not create.
+        """
+
+        def resolve(path: str) -> str:
+            return files.resolve(self.locate(path))
+
+        missing, first = list[str](), log
+        while self.spec.log_mkdir and files.lacks(up := os.path.dirname(first)) and up != first:
+            missing.insert(0, first := up)
+        reserved = missing and find_reserved(self.spec, writer, missing, resolve)
+        if reserved and not (writer and writer.chdir and files.lacks(self.locate(writer.chdir))):
+            raise UnusableError(f"directory {reserved} does not exist", RESERVED_ADVICE)
+        parent, name = os.path.split(first)
+        if (target := resolve(first)) != os.path.join(resolve(parent), name) and not reserved:
+            needed = target if missing else os.path.dirname(target)
+            if files.lacks(needed) and not self._is_created_for_log(needed):
+                reason = f"{first} is a symbolic link, and directory {needed} does not exist"
+                raise UnusableError(reason, "create that directory")
+        return first
+
+    def _is_created_for_log(self, directory: str) -> bool:
+        """Return whether `log-mkdir` creates a directory because a log's path names it."""
+        writers = (None, *self.spec.daemons) if self.spec.log_mkdir else ()
+        logs = (log for each in writers for log in list_log_files(self.spec, each))
+        return any(is_below(self.locate(log), [directory]) for log in logs)
 
 
 def find_refusal(

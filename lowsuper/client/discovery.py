@@ -139,8 +139,10 @@ def _consider_parent(found: list[RunningMaster], names: Sequence[str]) -> list[R
 
 def _is_same(listed: RunningMaster, parent: RunningMaster) -> bool:
     """Compare masters by their sockets if possible, because a PID is valid in one namespace."""
+    from lowsuper.linux.safepath import canonical_path
+
     if listed.socket:
-        return os.path.realpath(listed.socket) == os.path.realpath(parent.socket)
+        return canonical_path(listed.socket) == canonical_path(parent.socket)
     return listed.pid == parent.pid
 
 

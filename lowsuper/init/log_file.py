@@ -10,7 +10,8 @@ from time import monotonic, sleep
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.linux import pathpolicy
-from lowsuper.log.master import make_log_directory, open_log
+from lowsuper.log.directories import create_for_master
+from lowsuper.log.master import open_log
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ def replace_unwritable_logs(
     for path in filter(None, (spec.logto, spec.logto2)):
         try:
             if spec.log_mkdir:
-                make_log_directory(path)
+                create_for_master(spec, path)
             _probe(path, READER_TIMEOUT_SECONDS if waits else 0)
         except OSError as error:
             report(f"boot: cannot open {path}: {error.strerror}; logging to {MEMORY_LOG}")

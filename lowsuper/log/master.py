@@ -20,7 +20,7 @@ from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import locate_file
-from lowsuper.process.user import drop_privileges, resolve_gid, resolve_master, resolve_uid
+from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -229,41 +229,6 @@ def open_log(path: str, use: PathUse = "master-log") -> int:
     return pathpolicy.open_path(path, use, flags, MODE)
 
 
-def make_log_directory(path: str) -> None:
-    """Create the missing directories of a log file with mode 0755, or raise KernelError."""
-    if os.path.isdir(directory := os.path.dirname(path)):
-        return
-    umask = os.umask(0o022)
-    try:
-        with pathpolicy.ResolvedPath(path, "inspect", parents=True):
-            pass
-    except OSError as error:
-        if not os.path.isdir(directory):  # else the open reports it
-            raise pathpolicy.wrap("mkdir", directory, error) from None
-    finally:
-        os.umask(umask)
-
-
-def make_log_directory_as_user(spec: MasterSpec, path: str) -> None:
-    """Let the user that the master will switch to create the directories of a log, if it can.
-
-    The master could otherwise neither rotate that log nor create another one beside it.
-    """
-    path = locate_file(path)
-    if os.geteuid() or os.path.isdir(os.path.dirname(path)):
-        return
-    with suppress(OSError, LowsuperError):  # root creates what is still missing
-        if (identity := resolve_master(spec)) is None:
-            return
-        if (pid := os.fork()) == 0:
-            try:
-                drop_privileges(identity)
-                make_log_directory(path)
-            finally:
-                os._exit(0)
-        os.waitpid(pid, 0)
-
-
 PREFIX = "lowsuper: "
 
 
@@ -292,7 +257,7 @@ class MasterLog:
         self._set_format(date_format, line_format)
         self.path: str | None = None  # absolute path of the log file
         self._use: PathUse = "master-log"
-        self._makes_directories = False
+        self._spec: MasterSpec | None = None
         self._mode: int | None = None  # of `logfile-chmod`
         self._owner: tuple[str, str] | None = None  # of `logfile-chown`
         self.tap: list[str] | None = None  # if set, receives a copy of every message
@@ -369,7 +334,7 @@ class MasterLog:
 
     def set_access(self, spec: MasterSpec) -> None:
         """Apply `log-mkdir`, `logfile-chmod` and `logfile-chown` to files opened from now on."""
-        self._makes_directories = spec.log_mkdir
+        self._spec = spec
         values = {hook.origin.key: hook.origin.value for hook in spec.hooks}
         self._use, self._mode, self._owner = master_log_use(spec), None, None
         with suppress(KeyError, ValueError):
@@ -407,8 +372,10 @@ class MasterLog:
             KernelError: The file cannot be opened. The current log stays in use.
         """
         path = locate_file(path)
-        if self._makes_directories:
-            make_log_directory(path)
+        if self._spec is not None and self._spec.log_mkdir:
+            from lowsuper.log.directories import create_for_master
+
+            create_for_master(self._spec, path)
         try:
             fd = open_log(path, self._use)
         except OSError as error:

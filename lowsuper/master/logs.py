@@ -9,10 +9,8 @@ from stat import S_ISREG
 
 from lowsuper.core.spec.model import has_processed_output, is_rotated
 from lowsuper.linux import inotify
-from lowsuper.linux.safepath import locate_file
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.master import make_log_directory
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 from lowsuper.process.plan import LOG_FD
 
@@ -40,7 +38,7 @@ class LogManager:
     tee: TeeClient | None = None  # forwards and buffers the output of daemons without `log`
     relays: LogRelays | None = None
     _is_jailed = False  # in a jail with a separate root
-    _makes_directories = False
+    _spec: MasterSpec | None = None
     _late_stop_requests = 0  # received during `wait_for_syslog`
 
     def __init__(
@@ -61,7 +59,7 @@ class LogManager:
     def configure(self, spec: MasterSpec) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
         self._is_jailed = spec.jail is not None and spec.jail.has_separate_root
-        self._makes_directories = spec.log_mkdir
+        self._spec = spec
         self._configure_tee(spec)
         self._reopen_relayed()
         if self.logger is None:
@@ -153,9 +151,10 @@ class LogManager:
 
     def make_directories(self, spec: DaemonSpec) -> None:
         """Apply `log-mkdir` to a daemon's log files, or raise KernelError."""
-        for each in (spec.log, spec.log_stderr) if self._makes_directories else ():
-            if each is not None and each.kind == "file":
-                make_log_directory(locate_file(each.path))
+        if self._spec is not None and self._spec.log_mkdir and (spec.log or spec.log_stderr):
+            from lowsuper.log.directories import create_for_daemon
+
+            create_for_daemon(self._spec, spec, self._users.find)
 
     def reopen_moved(self, spec: DaemonSpec) -> None:
         """Before a start, reopen the daemon's rotated logs if they were moved or deleted."""

@@ -14,7 +14,7 @@ from lowsuper.control.instance_lock import (
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import Boot
 from lowsuper.core.supervisor import Supervisor
-from lowsuper.log.master import MasterLog, make_log_directory_as_user
+from lowsuper.log.master import MasterLog
 from lowsuper.master import disabled
 from lowsuper.master.config_loader import ConfigLoader, find_start_directory
 from lowsuper.master.effects import MasterEffects
@@ -222,8 +222,6 @@ def _open_log(spec: MasterSpec, background: str | None) -> MasterLog:
             log.put(format_problem(notice))
     if path:
         log.flush()
-        if spec.log_mkdir and spec.user and spec.jail is None:  # a jail has its own users
-            make_log_directory_as_user(spec, path)
         log.open(path)
     return log
 

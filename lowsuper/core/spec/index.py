@@ -43,6 +43,11 @@ class DaemonIndex:
         self.manual_services = tuple(
             each.name for each in daemons if each.start == MANUAL and each.kind != "oneshot"
         )
+        self.by_directory_name: dict[str, list[DaemonSpec]] = {}  # by the last name in `chdir`
+        for each in daemons:
+            if each.chdir is not None and each.root is None:
+                last = each.chdir.rstrip("/").rpartition("/")[2]
+                self.by_directory_name.setdefault(last, []).append(each)
         self._replicas = find_members(daemons)
         self.sets = {name: frozenset(names) for name, names in self._replicas.items()}
         self.set_of = {name: node for node, names in self.sets.items() for name in names}

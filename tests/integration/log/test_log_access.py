@@ -191,6 +191,53 @@ def test_root_creates_the_directory_of_logto_if_the_user_cannot(open_masters):
     assert access_of(log.parent) == (0, 0, 0o755)
 
 
+@pytest.mark.parametrize(
+    ("owner", "neighbor", "expected"),
+    [(USER, USER, USER), (USER, USER + 1, 0), (USER, 0, 0), (0, USER, 0)],
+)
+def test_log_directory_belongs_to_the_only_user_of_a_tree(
+    open_masters, home, owner, neighbor, expected
+):
+    os.chown(home, owner, GROUP)
+    logs = home / "var" / "log"
+    other = f"[daemon:e]\ncommand = true\nstart = manual\nuid = {neighbor}\ngid = {GROUP}\n"
+    keys = f"uid = {USER}\ngid = {GROUP}\nlog = {logs}/d\n{other}log = {logs}/e\n"
+    open_masters.start(f"log-mkdir = true\numask = 077\n{TALKER}{keys}")
+    wait_text(logs / "d", "line")
+    assert access_of(logs) == access_of(logs.parent) == (expected, expected and GROUP, 0o755)
+
+
+@pytest.mark.parametrize("chdir", ["current", "current/server"])
+def test_log_does_not_take_the_place_of_a_release_link(open_masters, home, chdir):
+    text = f"log-mkdir = true\n{TALKER}chdir = {home}/{chdir}\nlog = {home}/current/log/d\n"
+    master = open_masters.begin(text)
+    master.wait_line("chdir")
+    (home / "1" / "server").mkdir(parents=True)
+    (home / "current").symlink_to("1")
+    master.wait_started("d")
+    wait_text(home / "1" / "log" / "d", "line")
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "log = {T}/dangling/d",
+        "log = {T}/dangling",
+        "log = {T}/new/d\n[daemon:e]\ncommand = true\nchdir = {T}/new",
+    ],
+)
+def test_check_and_start_agree_on_a_directory_that_is_not_created(masters, keys):
+    (masters.directory / "dangling").symlink_to("new/log")
+    path = masters.write(f"log-mkdir = true\n{TALKER}{keys}\n")
+    check = masters.launch("check", str(path))
+    assert check.wait() != 0
+    assert check.has_line("error: d: log")
+    master = masters.launch(str(path))
+    master.wait_line("d: .*No such file")
+    assert master.stop() == 0
+    assert not (masters.directory / "new").exists()
+
+
 def test_reopen_follows_the_replaced_directory_of_a_rotated_log(masters):
     log = masters.directory / "logs" / "log"
     log.parent.mkdir()
