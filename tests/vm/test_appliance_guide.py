@@ -67,7 +67,7 @@ def test_cross_compiling(images, tmp_path):
     script = re.sub(r".*pip install.*", "", script)  # the tests already require docutils
     subprocess.run(("sh", "-ec", script), cwd=tmp_path, check=True)
     assert (tmp_path / "staging/bin/lowsuper").exists()
-    for name in ("lowsuper-init", "lowsuper-helper", "_native.abi3.so", "_record.abi3.so"):
+    for name in ("lowsuper-init", "lowsuper-helper", "_native.abi3.so"):
         header = (tmp_path / "staging/lowsuper" / name).read_bytes()
         assert header[18] == target.architecture.elf_machine
     subprocess.run((target.emulator, tmp_path / "staging/lowsuper/lowsuper-init", "-V"), check=True)

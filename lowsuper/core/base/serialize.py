@@ -53,7 +53,7 @@ def field_names(record_type: type[Record]) -> Mapping[str, str]:
 def to_plain(value: Value) -> Plain:
     """Convert a record, tuple, set or scalar to a JSON-compatible value."""
     if isinstance(value, Record):
-        defaults = type(value)._defaults  # type: ignore[attr-defined]  # set by RecordMeta
+        defaults = type(value).field_defaults
         fields: dict[str, Plain] = {CLASS: value.wire_name}
         for key, name in field_names(type(value)).items():
             part = getattr(value, name)

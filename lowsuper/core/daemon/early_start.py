@@ -37,7 +37,7 @@ master or another program to be running first.
 
 def unsupported_fields(daemon: DaemonSpec) -> Iterator[str]:
     """Yield the configured fields of a daemon that prevent an early start."""
-    defaults = type(daemon)._defaults  # type: ignore[attr-defined]  # set by RecordMeta
+    defaults = type(daemon).field_defaults
     daemon = daemon.replace(log_timestamps=daemon.log_timestamps or None)
     for name in daemon.__match_args__:
         if name not in SUPPORTED_FIELDS and getattr(daemon, name) != defaults[name]:

@@ -66,7 +66,7 @@ loaded = {name for name in sys.modules if name.startswith("lowsuper")}
 loaded -= {name for name in loaded if name.startswith("lowsuper.client.")}
 assert loaded <= {"lowsuper", "lowsuper.client", "lowsuper.core.base.errors",
     "lowsuper.core.base", "lowsuper.core.base.jsonline",
-    "lowsuper.core", "lowsuper.core.base.record", "lowsuper._record", "lowsuper.linux",
+    "lowsuper.core", "lowsuper.core.base.record", "lowsuper.linux",
     "lowsuper.control", "lowsuper.control.instance_lock", "lowsuper.control.discovery",
     "lowsuper.linux.proc", "lowsuper.linux.unix", "lowsuper.linux.safepath",
     "lowsuper.linux.primitives", "lowsuper.core.base.units"}, loaded

@@ -559,7 +559,7 @@ loaded -= {"lowsuper.commands", "lowsuper.commands.main",
     "lowsuper.client.daemon",
     "lowsuper.client.connection", "lowsuper.client.master", "lowsuper.client.discovery",
     "lowsuper.core", "lowsuper.core.base.jsonline", "lowsuper.control",
-    "lowsuper.core.base.errors", "lowsuper.core.base.record", "lowsuper._record",
+    "lowsuper.core.base.errors", "lowsuper.core.base.record",
     "lowsuper.core.base", "lowsuper.core.base.units", "lowsuper.core.base.output_text",
     "lowsuper.control.discovery", "lowsuper.linux", "lowsuper.linux.stdio",
     "lowsuper.linux.proc", "lowsuper.linux.unix"}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import py_compile
 import re
-import subprocess
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import cache_from_source, module_from_spec
@@ -107,12 +106,3 @@ def test_compiled_files_kept_elsewhere_are_respected(package, monkeypatch):
     assert find(package, "one") is None
     compiled = py_compile.compile(str(package / "one.py"))
     assert find(package, "one").cached == compiled
-
-
-def test_commands_work_without_the_record_extension():
-    script = (
-        "import sys; sys.modules['lowsuper._record'] = None\n"
-        "from lowsuper import cli\n"
-        "assert cli.main(['check', '--attach-daemon', 'sleep 1']) == 0\n"
-    )
-    subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)

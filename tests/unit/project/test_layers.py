@@ -27,7 +27,7 @@ LAYERS = (
     *("cli", "__main__", "pytest_plugin"),
 )
 READS_FILES = "config.read.files"  # the only `config` module that reads files
-EXTENSIONS = {"_native", "_record"}  # built from csrc/
+EXTENSIONS = {"_native"}  # built from csrc/
 OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._native"}
 """Who alone imports what is dear, or dangerous."""
 
@@ -52,7 +52,7 @@ PURE = {
     *("legion.udp.status", "legion.etcd.responses", "legion.etcd.election"),
     *("legion.etcd.states", "legion.etcd.status"),
 }
-STDLIB_OF_PURE = {"_signal", "collections", "contextlib", "operator"}
+STDLIB_OF_PURE = {"_signal", "collections", "contextlib", "functools", "operator"}
 STDLIB_OF_PURE_BY_MODULE = {
     "core.base.bpf": {"struct"},
     "core.spec.template": {"re"},

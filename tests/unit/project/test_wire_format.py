@@ -36,7 +36,7 @@ STORED = json.loads(SNAPSHOT.read_text())
 
 def describe(record):
     return {
-        key: to_plain(record._defaults.get(name, REQUIRED))
+        key: to_plain(record.field_defaults.get(name, REQUIRED))
         for key, name in field_names(record).items()
     }
 
