@@ -9,32 +9,26 @@ The modules in `DEFERRED` are executed only when they are first used.
 
 from __future__ import annotations
 
-import _frozen_importlib
+import marshal
+import os
 import sys
-from _frozen_importlib import BuiltinImporter, FrozenImporter, ModuleSpec
-from _frozen_importlib_external import MAGIC_NUMBER, SourceFileLoader, cache_from_source
 from _imp import _fix_co_filename  # type: ignore[attr-defined]
-from marshal import loads
-from posix import O_CLOEXEC, O_RDONLY, close, read, stat
-from posix import open as open_file
+from importlib import import_module
+from importlib.machinery import BuiltinImporter, FrozenImporter, ModuleSpec, SourceFileLoader
+from importlib.util import MAGIC_NUMBER, LazyLoader, cache_from_source, module_from_spec
+from types import ModuleType
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from importlib.abc import Loader
     from importlib.machinery import ExtensionFileLoader
-    from os import stat_result
-    from types import CodeType, ModuleType
-else:
-    ModuleType = type(sys)  # importing `types` would take longer than loading this module
+    from types import CodeType
 
 PREFIX = "lowsuper."
 PYC_HEADER_SIZE = 16  # magic number, flags, source mtime and source size; see PEP 552
-READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
-_IMPORTED_EVERYWHERE = ("__future__", "errno", "fcntl", "time", "lowsuper.core.base.errors")
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
-_default_find_and_load = _frozen_importlib._find_and_load  # type: ignore[attr-defined]
 
 DEFERRED = {
     "lowsuper.cgroup": ("leaf", "paths", "tree"),
@@ -64,34 +58,8 @@ DEFERRED = {
 """The modules of each package that a master does not need to start a plain daemon.
 
 A plain daemon needs `cgroup`, but not in a jail.
-`from PACKAGE import MODULE` yields a stand-in for them. Any other form of import executes them.
+`from PACKAGE import MODULE` does not execute them; see `importlib.util.LazyLoader`.
 """
-
-
-class _DeferredModule:
-    """A stand-in that imports a module when one of its attributes is read."""
-
-    __slots__ = ("name",)
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def __getattribute__(self, attribute: str) -> object:
-        name = object.__getattribute__(self, "name")
-        if name not in sys.modules:
-            __import__(name)
-        return getattr(sys.modules[name], attribute)
-
-
-class _OwnModule(ModuleType):
-    """A module that does not support a module-level `__getattr__`.
-
-    Each `from` import looks for the attribute `__path__`. In a standard module, Python 3.11 formats
-    two error messages when it is missing, which adds up to 5% of a master's startup.
-    """
-
-    __slots__ = ()
-    __getattribute__ = object.__getattribute__
 
 
 class BytecodeLoader(SourceFileLoader):
@@ -99,16 +67,7 @@ class BytecodeLoader(SourceFileLoader):
 
     def __init__(self, name: str, path: str, data: bytes | memoryview, header: bytes) -> None:
         self.name, self.path, self.data, self._header = name, path, data, header
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        """Create a module with its attributes preset, which is faster than importlib's way."""
-        module = (_OwnModule if spec.name.startswith(PREFIX) else ModuleType)(spec.name)
-        module.__loader__, module.__package__, module.__file__ = self, spec.parent, spec.origin
-        if spec.submodule_search_locations is not None:
-            module.__path__ = spec.submodule_search_locations
-            for member in DEFERRED.get(spec.name, ()):
-                setattr(module, member, _DeferredModule(f"{spec.name}.{member}"))
-        return module
+        self._is_deferred = False
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the module's code object, unless a mapped file has been overwritten in place."""
@@ -116,16 +75,37 @@ class BytecodeLoader(SourceFileLoader):
             return super().get_code(fullname)
         if self.data[:PYC_HEADER_SIZE] != self._header:
             raise ImportError(f"the bytecode of {fullname} has been overwritten", name=fullname)
-        code: CodeType = loads(memoryview(self.data)[PYC_HEADER_SIZE:])  # noqa: S302  # a .pyc file
+        code: CodeType = marshal.loads(memoryview(self.data)[PYC_HEADER_SIZE:])  # noqa: S302  # a .pyc file
         _fix_co_filename(code, self.path)  # the file may have moved since it was compiled
         return code
 
     def exec_module(self, module: ModuleType) -> None:
         """Execute the module. Its bytecode is kept after a failure, for the next attempt."""
-        code = self.get_code(self.name)
-        assert code is not None
-        exec(code, module.__dict__)  # noqa: S102
+        try:
+            for member in DEFERRED.get(self.name, ()):
+                _add_deferred(module, member)
+            super().exec_module(module)
+        except BaseException:
+            if self._is_deferred:  # its users would otherwise be left with half a module
+                self.defer(module)
+            raise
         self.data = b""
+        FINDER.has_loaded = True
+
+    def defer(self, module: ModuleType) -> None:
+        """Execute the module when one of its attributes is next read."""
+        self._is_deferred = True
+        module.__class__ = ModuleType  # a failed attempt can leave LazyLoader's class behind
+        LazyLoader(self).exec_module(module)
+
+
+def _add_deferred(package: ModuleType, member: str) -> None:
+    """Add a module to its package without executing it, provided that its code is in memory."""
+    spec = FINDER.find_spec(f"{package.__name__}.{member}", package.__path__)
+    if spec is not None and isinstance(spec.loader, BytecodeLoader):
+        module = sys.modules[spec.name] = module_from_spec(spec)
+        spec.loader.defer(module)
+        setattr(package, member, module)
 
 
 class Finder:
@@ -137,6 +117,7 @@ class Finder:
         self.find_archived: Callable[[str], BytecodeLoader | None] = lambda _: None
         self.before_search: Callable[[], None] | None = None
         self.is_sealed = False
+        self.has_loaded = False  # since `linux.pinning` last released the pages of bytecode
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -182,7 +163,7 @@ def cache_path(source: str) -> str:
     return f"{directory}/__pycache__/{basename[:-3]}{_CACHE_SUFFIX}"
 
 
-def expected_header(source: stat_result) -> bytes:
+def expected_header(source: os.stat_result) -> bytes:
     """Return the header of a .pyc file that is up to date with its source file."""
     mtime, size = int(source.st_mtime) & UINT32_MASK, source.st_size & UINT32_MASK
     return MAGIC_NUMBER + (mtime << 32 | size << 64).to_bytes(12, "little")  # flags are 0
@@ -192,65 +173,28 @@ def read_bytecode(source: str) -> bytes:
     """Return the contents of a source file's .pyc file, or b"" if it is missing or stale."""
     try:
         data = read_file(cache_path(source))
-        return data if data.startswith(expected_header(stat(source))) else b""
+        return data if data.startswith(expected_header(os.stat(source))) else b""
     except OSError:
         return b""
 
 
 def read_file(path: str) -> bytes:
     """Return the contents of a regular file."""
-    fd = open_file(path, O_RDONLY | O_CLOEXEC)
-    try:
-        data = chunk = read(fd, READ_SIZE)  # cheaper than building a stat result for the size
-        while len(chunk) == READ_SIZE:
-            data += (chunk := read(fd, READ_SIZE))
-    finally:
-        close(fd)
-    return data
+    with open(path, "rb", buffering=0) as file:
+        return file.readall()
 
 
 def install() -> None:
     """Add the finder to sys.meta_path."""
     if FINDER not in sys.meta_path:
         sys.meta_path.insert(0, FINDER)
-        for name in _IMPORTED_EVERYWHERE:  # other loaders create these
-            __import__(name)
-            sys.modules[name].__class__ = _OwnModule
-
-
-def use_archive(find: Callable[[str], BytecodeLoader | None]) -> None:
-    """Import the modules that `find` returns, bypassing importlib for those of lowsuper.
-
-    The interpreter calls importlib's `_find_and_load` for each new module. Its locks and generic
-    steps would add a tenth to a master's startup.
-    """
-    FINDER.find_archived = find
-    _frozen_importlib._find_and_load = _find_and_load  # type: ignore[attr-defined]
-
-
-def _find_and_load(name: str, import_parent: object) -> object:
-    parent, _, member = name.rpartition(".")
-    is_simple = name.startswith(PREFIX) and parent in sys.modules and name not in sys.modules
-    loader = FINDER.find_archived(name) if is_simple and "threading" not in sys.modules else None
-    if loader is None:
-        return _default_find_and_load(name, import_parent)
-    spec = _build_spec(name, loader, loader.path)
-    module = sys.modules[name] = loader.create_module(spec)
-    module.__spec__ = spec
-    try:
-        loader.exec_module(module)
-    except BaseException:
-        del sys.modules[name]
-        raise
-    setattr(sys.modules[parent], member, module)
-    return module
 
 
 def load_deferred(*packages: str) -> None:
     """Execute the deferred modules of these packages now."""
     for package in packages:
         for member in DEFERRED[package]:
-            __import__(f"{package}.{member}")
+            vars(import_module(f"{package}.{member}"))
 
 
 def seal() -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import marshal
 import os
-import sys
 from contextlib import suppress
 
 from lowsuper import importer
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
 PACKAGE = os.path.dirname(importer.__file__)
-STANDARD_LIBRARY: str = sys._stdlib_dir or ""  # type: ignore[attr-defined]
+STANDARD_LIBRARY = os.path.dirname(getattr(os, "__file__", ""))
 _SOURCE = f"{PACKAGE}/archive.py"
 _END = b"lowsupr1"
 
@@ -78,7 +77,7 @@ class Archive:
         finally:
             os.close(fd)
         self._tag, self._entries, self.uncompiled = tag, entries, uncompiled
-        importer.use_archive(self._find)
+        importer.FINDER.find_archived = self._find
         return True
 
     def _find(self, name: str) -> BytecodeLoader | None:

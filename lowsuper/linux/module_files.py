@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
-from _frozen_importlib import ModuleSpec
-from _frozen_importlib_external import (
-    EXTENSION_SUFFIXES,
-    MAGIC_NUMBER,
-    ExtensionFileLoader,
-    PathFinder,
-)
+from contextlib import suppress
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
+from importlib.util import MAGIC_NUMBER
 
 from lowsuper import importer
 from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader
@@ -20,6 +16,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from types import ModuleType
+
+    from _typeshed import ReadableBuffer
 
 # tests/unit/project/test_pinning.py checks these lists against the code.
 CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_remote")
@@ -85,13 +83,11 @@ class _CopiedLoader(BytecodeLoader):
             raise FileNotFoundError(path)
         return self._files[path]
 
-    def _cache_bytecode(self, source_path: str, cache_path: str, data: bytes) -> None:
+    def set_data(self, path: str, data: ReadableBuffer, **options: int) -> None:
         """Update the bytecode cache for the next start, if the same source is still installed."""
-        try:
-            if not FINDER.is_sealed and os.stat(source_path).st_ctime == self._status.st_ctime:
-                super()._cache_bytecode(source_path, cache_path, data)  # type: ignore[misc]
-        except OSError:
-            return
+        with suppress(OSError):
+            if not FINDER.is_sealed and os.stat(self.path).st_ctime == self._status.st_ctime:
+                super().set_data(path, data, **options)
 
 
 class _OpenedLoader(ExtensionFileLoader):

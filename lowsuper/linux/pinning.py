@@ -24,7 +24,6 @@ class _Pinner:
     def __init__(self) -> None:
         self._is_done = False
         self._reserved_fd = -1
-        self._imported = 0  # the number of modules when the archive's pages were last released
 
     def reserve(self) -> None:
         """Prepare to pin the modules early if an import finds no free descriptor.
@@ -48,8 +47,8 @@ class _Pinner:
             if self._reserved_fd >= 0:
                 os.close(self._reserved_fd)
             _map_unarchived()
-        if self._imported != len(sys.modules):
-            self._imported = len(sys.modules)
+        if FINDER.has_loaded:
+            FINDER.has_loaded = False
             native.release_pages(ARCHIVE.data)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import py_compile
-import re
 import sys
 from importlib.machinery import PathFinder
 from importlib.util import cache_from_source, module_from_spec
@@ -12,7 +11,6 @@ from importlib.util import cache_from_source, module_from_spec
 import pytest
 
 from lowsuper.importer import Finder
-from tests.unit.project.test_layers import MODULES
 
 
 @pytest.fixture
@@ -38,7 +36,7 @@ def test_importer_finds_the_same_modules_as_python(package, name):
     ours.loader.exec_module(made)
     theirs.loader.exec_module(other)
     for attribute in ("__name__", "__package__", "__file__", "__cached__", "__doc__"):
-        assert getattr(made, attribute) == getattr(other, attribute)
+        assert vars(made).get(attribute) == vars(other).get(attribute)
     assert getattr(made, "__path__", None) == getattr(other, "__path__", None)
     assert made.__loader__ is ours.loader
     assert ours.loader.get_source(ours.name) == theirs.loader.get_source(theirs.name)
@@ -87,13 +85,6 @@ def test_unusual_cases_fall_back_to_the_standard_importer(package, accident):
     assert find(package, "one") is not None
     accident(package)
     assert find(package, "one") is None
-
-
-def test_no_module_relies_on_a_module_level_getattr():
-    """The importer's module type would ignore the function."""
-    pattern = re.compile("^def __getattr__", re.MULTILINE)
-    users = {name for name, path in MODULES.items() if pattern.search(path.read_text("utf-8"))}
-    assert users == {"__init__"}  # imported before the finder is installed
 
 
 def test_other_packages_are_left_to_python(package):

@@ -269,6 +269,46 @@ for _ in range(3):
     assert run(script, source.parents[1]) == "False False\nlowsuper.late\nlowsuper.late\n"
 
 
+DEFER = """
+import lowsuper
+importer.DEFERRED["lowsuper"] = ("late",)
+importer.install()
+importer.BytecodeLoader("lowsuper", lowsuper.__file__, b"", b"").exec_module(lowsuper)
+from lowsuper import late
+"""
+
+
+def test_deferred_module_is_executed_on_first_use_without_its_files(source):
+    remove = f"os.unlink({str(source)!r}); os.unlink({cache_from_source(source)!r})"
+    script = f"{DEFER}pinning.pin_modules(); {remove}; print('before'); vars(late); vars(late)"
+    assert run(script, source.parents[1]) == "before\nfirst\n"
+
+
+def test_deferred_module_that_fails_is_executed_again(source):
+    source.write_text(
+        "import sys; value = 1; sys.attempts -= 1; assert not sys.attempts; value = 2"
+    )
+    compileall.compile_file(source, quiet=1, force=True)
+    script = f"""{DEFER}sys.attempts = 3
+for _ in range(4):
+    try:
+        print(late.value)
+    except AssertionError:
+        print("failed")
+"""
+    assert run(script, source.parents[1]).split() == ["failed", "failed", "2", "2"]
+
+
+def test_deferred_module_can_be_patched():
+    script = """importer.install()
+from unittest import mock
+from lowsuper.cgroup import paths
+with mock.patch.object(paths, "__doc__", "patched"):
+    print(paths.__doc__)
+"""
+    assert run(script) == "patched\n"
+
+
 def test_archive_does_not_hide_a_new_module(source):
     os.utime(source.parent, (1, 1))
     write_archive(source)
