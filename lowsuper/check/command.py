@@ -23,12 +23,13 @@ from lowsuper.core.base.errors import (
     UnsupportedError,
 )
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
-from lowsuper.core.spec.model import find_hooks, uses_images
+from lowsuper.core.spec.model import find_hooks, has_releases, uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import capabilities, stdio
 from lowsuper.process import exposure
 from lowsuper.process.namespaces import current_directory
 from lowsuper.process.plan import build_environment
+from lowsuper.process.release import resolve_releases
 from lowsuper.process.user import missing_caps_problem
 
 TYPE_CHECKING = False
@@ -102,6 +103,8 @@ def read_and_check(
 
         spec, image_problems = apply_images(spec)
         found += image_problems
+    if has_releases(spec):
+        spec = resolve_releases(spec, current_directory())
     found += exposure.check_inputs(spec, inputs) + exposure.check_daemons(spec, spec.daemons)
     found += exposure.check_files(spec) + _check_host(spec)
     invalid = {problem.origin for problem in problems if problem.is_error}

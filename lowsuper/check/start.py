@@ -371,7 +371,8 @@ class _Start:
         if daemon.chdir is None:
             return directory
         repair = self._setup_repair if has_own_root(daemon) else self._repair
-        with self._found.about(self._at("chdir", daemon.chdir), repair):
+        key = "release" if daemon.release else "chdir"
+        with self._found.about(self._at(key, daemon.chdir), repair):
             file = find_directory(files, daemon.chdir, directory)
             files.find(daemon.chdir, directory, conditions.restricted)
             if not files.permits(file, os.X_OK, conditions.restricted):

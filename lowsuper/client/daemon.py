@@ -72,6 +72,7 @@ class Daemon(_JsonObject):
     requires: list[str] = []  # noqa: RUF012  # required dependencies; never mutated
     blocked_by: list[str] = []  # noqa: RUF012  # those it waits for that are not being started
     command: str = ""
+    release: str | None = None  # the deployed directory of a daemon with that key
     words: str = ""  # human-readable description of the state
     leaf: str | None = None  # cgroup directory
     status_text: str | None = None  # last STATUS= text sent through sd_notify

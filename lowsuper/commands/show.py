@@ -194,6 +194,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
     )
     rows = [
         ("command", reasons.command),
+        ("release", reasons.release or ""),
         ("process", process),
         ("kill domain", ", ".join(filter(None, (reasons.kill_domain, reasons.leaf)))),
         ("pidfile", reasons.pidfile or ""),

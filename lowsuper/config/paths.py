@@ -112,6 +112,8 @@ def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[Configur
     def create(key: str, path: str, use: PathUse, root: str | None = None) -> ConfiguredPath:
         return ConfiguredPath(daemon.origin.of_key(key, path), path, use, daemon.name, root)
 
+    # A start uses the directory of a release, not its link.
+    daemon = daemon.replace(release=daemon.chdir, chdir=None) if daemon.release else daemon
     for key in KEYS:
         name, use = key.names[0], _as_use(key.path)
         if use is None or name == "seccomp" or (name == "root" and daemon.image):

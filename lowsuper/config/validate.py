@@ -47,6 +47,7 @@ class SpecValidator:
         self._check_dependencies()
         self._check_activation()
         self._check_jail_hooks()
+        self._check_releases()
         self._check_stats()
 
     def _check_listen(self) -> None:
@@ -185,6 +186,15 @@ class SpecValidator:
                         f"has no effect with {self._spec.jail.way}; requires namespace or unshare"
                     )
                 self._problems.append(ConfigProblem(hook.origin, reason, is_error=False))
+
+    def _check_releases(self) -> None:
+        """Reject `release` in a jail whose files the reader of the configuration cannot see."""
+        if self._spec.jail is None or not self._spec.jail.has_separate_root:
+            return
+        for name in (each.name for each in self._spec.daemons if each.release):
+            origin = self._daemons.find_origin(name, "release")
+            reason = "conflicts with a jail that has a separate root directory"
+            self._problems.append(ConfigProblem(origin, reason, name, "use chdir instead"))
 
     def _check_stats(self) -> None:
         """Check the stats and metrics addresses, and flag an unused `chmod-socket`."""

@@ -253,6 +253,8 @@ def _describe_optional(spec: DaemonSpec, history: DaemonHistory | None) -> dict[
     fields: dict[str, object] = {}
     if spec.pidfile is not None and not outlives_master(spec):
         fields["stops_with_master"] = True
+    if spec.release is not None:
+        fields["release"] = (spec.original or spec).chdir
     if spec.log_stderr not in (None, spec.log):
         fields["has_stderr_log"] = True
     for at, event in history.events if spec.watch and history is not None else ():

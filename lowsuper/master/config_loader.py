@@ -11,6 +11,7 @@ from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.reload import succession
 from lowsuper.core.spec.model import (
     apply_defaults,
+    has_releases,
     uses_images,
     without_machine_section,
 )
@@ -186,6 +187,10 @@ class ConfigLoader:
             from lowsuper.image.resolve import resolve_images
 
             spec = resolve_images(spec, fetch=fetch, active=self.active_daemons, inputs=inputs)
+        if has_releases(spec):
+            from lowsuper.process.release import resolve_releases
+
+            spec = resolve_releases(spec, directory)
         spec = apply_defaults(spec)
         if spec.machine is not None and not (self._controller and self._controller.is_machine):
             spec = without_machine_section(spec)

@@ -229,6 +229,7 @@ class DaemonBuilder:
                 self._error(draft, draft.origins["user"], reason)
             self._merge_namespaces(draft)
             self._check_terminal(draft)
+            self._enter_release(draft)
             self._check_schedule(draft)
         complete = [
             draft for draft in self._drafts if "command" in draft.fields and not draft.unknown
@@ -257,6 +258,18 @@ class DaemonBuilder:
             if draft.fields.get(field):
                 reason = "conflicts with tty, which sets standard input, output and error"
                 self._error(draft, draft.origins[field], reason, "remove one of them")
+
+    def _enter_release(self, draft: _DaemonDraft) -> None:
+        """Make `release` the working directory, and reject the keys that define another."""
+        if "release" not in draft.fields:
+            return
+        if other := next((x for x in ("image", "root", "chdir") if x in draft.fields), None):
+            reason = f"conflicts with {other}"
+            advice = "remove one of them" if other == "chdir" else "use chdir instead"
+            self._error(draft, draft.origins["release"], reason, advice)
+            del draft.fields["release"]
+        else:
+            draft.fields["chdir"] = draft.fields["release"]
 
     def _check_schedule(self, draft: _DaemonDraft) -> None:
         """Apply the defaults of scheduled and on-demand daemons, and reject conflicting keys."""

@@ -324,6 +324,7 @@ KEYS = (
     KeyDefinition(("ns_pid",), units.parse_bool, "ns_pid", values.BOOLEAN),
     KeyDefinition(("ns_init",), units.parse_bool, "ns_init", values.BOOLEAN),
     KeyDefinition(("chdir",), _parse_text, "chdir", values.DIRECTORY, path="enter"),
+    KeyDefinition(("release",), _parse_text, "release", values.DIRECTORY, path="modify"),
     KeyDefinition(
         ("exponential_backoff",), units.parse_bool, "exponential_backoff", values.BOOLEAN
     ),

@@ -26,7 +26,16 @@ ONE_BY_ONE: Final = "one-by-one"
 BESIDE: Final = "beside"
 STOP_FIRST: Final = "stop-first"
 
-_IGNORED_FIELDS = ("name", "files", "empty", "cut_off", "daemons", "notices", "origins")
+_IGNORED_FIELDS = (
+    "name",
+    "files",
+    "empty",
+    "cut_off",
+    "daemons",
+    "notices",
+    "origins",
+    "checksums",
+)
 
 _IMAGE_FIELDS = (
     *("command", "stop_signal", "user", "group", "chdir", "root", "namespaces"),
@@ -134,9 +143,9 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         before, started, after, unknown, is_new_jail="jail" in master
     ):
         if name in previous and fields is not None:
-            changed.append((name, fields))
-            new = configured[name]
-            values += [FieldChange(name, x, getattr(old, x), getattr(new, x)) for x in fields]
+            own = _list_values(old, configured[name], fields)
+            changed.append((name, tuple(each.field for each in own)))
+            values += own
         if not needs_restart and (fields is not None or name not in previous):
             in_place.append(name)
     return ConfigDiff(
@@ -148,6 +157,16 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         tuple(in_place),
         uncached,
     )
+
+
+def _list_values(old: DaemonSpec, new: DaemonSpec, fields: tuple[str, ...]) -> list[FieldChange]:
+    """Return the changes of a daemon. A new release counts once, with its two directories."""
+    pairs = {field: (getattr(old, field), getattr(new, field)) for field in fields}
+    if old.release and new.release and "chdir" in pairs:
+        pairs["release"] = pairs.pop("chdir")
+        if new.envfile == tuple(x.replace(f"{old.chdir}/", f"{new.chdir}/") for x in old.envfile):
+            pairs.pop("envfile", None)
+    return [FieldChange(new.name, field, *pair) for field, pair in pairs.items()]
 
 
 def _find_uncached(spec: MasterSpec) -> tuple[str, ...]:

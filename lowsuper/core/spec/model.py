@@ -194,6 +194,7 @@ class DaemonSpec(Record):
     standard_mounts: bool = False  # provide /dev, /proc and so on in a disposable `root`
     devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
     default_uptime: Ns | None = None  # stands in for `min_uptime`, but shortens no trial
+    release: str | None = None  # the link from which `chdir` stems; see `process.release`
     # Set only in the specification that a daemon was started with; see `core.daemon_table`.
     generation: Generation | None = None  # None: the master's current settings
     original: DaemonSpec | None = None  # as launched, if since renamed, or adopted after a change
@@ -290,6 +291,7 @@ class MasterSpec(Record):
     notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
     origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
     image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images
+    checksums: tuple[int, ...] = ()  # of `files`, when the master read them
 
 
 def generation_of(spec: MasterSpec) -> Generation:
@@ -419,6 +421,11 @@ def has_image_keys(daemon: DaemonSpec) -> bool:
 def uses_images(spec: MasterSpec) -> bool:
     """Return whether the jail or any daemon runs in an OCI image."""
     return bool(spec.jail and spec.jail.image) or any(daemon.image for daemon in spec.daemons)
+
+
+def has_releases(spec: MasterSpec) -> bool:
+    """Return whether any daemon has the `release` key."""
+    return any(daemon.release for daemon in spec.daemons)
 
 
 def has_smart_daemons(spec: MasterSpec) -> bool:

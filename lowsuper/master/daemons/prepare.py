@@ -186,6 +186,10 @@ class StartPreparer:
         Raises:
             OSError: A required file, socket or user is unavailable.
         """
+        if spec.release and spec.chdir:
+            from lowsuper.process.release import require_permitted
+
+            require_permitted(spec.chdir)
         start = self._prepare(spec, refresh=refresh)
         if self._logs.tee is not None:
             self._logs.tee.select_pipes(spec.name)

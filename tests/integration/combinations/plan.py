@@ -33,6 +33,7 @@ NEW_FEATURES = {
     "log-stderr",
     "log-timestamps",
     "min-uptime",
+    "release",
     "replicas",
     "requires-device",
     "start-stop-commands",

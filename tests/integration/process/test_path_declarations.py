@@ -49,6 +49,7 @@ def entry(text, **fields):
 KEY_EXAMPLES = {
     "tty": [Example("tty = PATH", starts=False)],
     "chdir": [Example("chdir = PATH", "directory")],
+    "release": [Example("release = PATH", "directory")],
     "pidfile": [entry("pidfile = PATH\ndaemonize = true", starts=False)],
     "envfile": [Example("envfile = -PATH")],
     "expand_file": [Example("expand_file = PATH\nenv_expand = A=b")],

@@ -1,0 +1,77 @@
+"""Resolve the `release` key, so that a switched link becomes a change of settings.
+
+A daemon's `chdir` receives the directory that the link names now. That path no longer shows who has
+chosen it, so the path policy must find that the link's owner can modify the directory anyway. If it
+does not, `chdir` keeps the link, and only the starts of that daemon fail.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, uses_images
+from lowsuper.linux import pathpolicy
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def resolve_releases(spec: MasterSpec, start_directory: str) -> MasterSpec:
+    """Return a configuration in which each daemon with `release` has its present directory."""
+    hooks = find_hooks(spec, *HOOK_PHASES[: HOOK_PHASES.index("as-user") + 1])
+    moves = (each.action.path for each in hooks if isinstance(each.action, ChangeDirectory))
+    base, exposed = os.path.join(start_directory, spec.chdir or "", *moves), b""
+    if uses_images(spec):
+        from lowsuper.process.exposure import pack
+
+        exposed = pack(spec)
+    targets: dict[str, str] = {}  # a link is read once, so that all its daemons get one release
+
+    def resolve(daemon: DaemonSpec) -> DaemonSpec:
+        if daemon.release is None:
+            return daemon
+        link = _join(base, daemon.release)
+        if link not in targets:
+            targets[link] = find_target(link, exposed)
+        files = tuple(_move_envfile(each, base, link, targets[link]) for each in daemon.envfile)
+        return daemon.replace(release=link, chdir=targets[link], envfile=files)
+
+    return spec.replace(daemons=tuple(map(resolve, spec.daemons)))
+
+
+def find_target(link: str, exposed: bytes = b"") -> str:
+    """Return the directory that a path names, even a missing one, or else the path itself."""
+    try:
+        with pathpolicy.ResolvedPath(link, "modify", exposed=exposed) as found:
+            parent = os.readlink(f"/proc/self/fd/{found.dir_fd}")
+            return os.path.normpath(os.path.join(parent, found.name))
+    except OSError:
+        return link
+
+
+def require_permitted(directory: str) -> None:
+    """Raise KernelError if the directory of a release still has a link that the policy refuses."""
+    try:
+        os.close(pathpolicy.open_path(directory, "modify", os.O_PATH))
+    except pathpolicy.PathRefusedError as error:
+        raise pathpolicy.wrap("release", directory, error) from None
+    except OSError:
+        pass  # reported as for `chdir`
+
+
+def _join(base: str, path: str) -> str:
+    """Return an absolute path. Unlike normpath, keep "..", whose meaning depends on links."""
+    parts = os.path.join(base, path).split("/")
+    return "/" + "/".join(each for each in parts if each not in ("", "."))
+
+
+def _move_envfile(value: str, base: str, link: str, target: str) -> str:
+    """Return an `envfile` that is in the release's directory, if it is below the link."""
+    optional, path = "-" * value.startswith("-"), _join(base, value.removeprefix("-"))
+    rest = path.removeprefix(f"{link}/")
+    # The link's owner need not control a parent of the target, so the policy must see the link.
+    if rest == path or ".." in rest.split("/"):
+        return value
+    return optional + os.path.join(target, rest)
