@@ -124,7 +124,11 @@ import cffi
 builder = cffi.FFI()
 with open(\"native.cdef\") as file:
     builder.cdef(file.read())
-builder.set_source(\"lowsuper._native\", '#include \"extension/native.h\"')
+builder.set_source(\"lowsuper._native\", '''
+#include <alloca.h> /* cffi 1.17 omits these two, which is an error in GCC 14 */
+#include <string.h>
+#include \"extension/native.h\"
+''')
 builder.emit_c_code(\"native.c\")
 ")
 add_custom_command(
@@ -143,21 +147,19 @@ target_compile_options(_native PRIVATE ${warnings} -O2 -fvisibility=hidden)
 target_link_options(_native PRIVATE -s)
 install(TARGETS _native LIBRARY DESTINATION ${package_dir})
 
-# Install a script instead of an entry point. The wrappers that older installers generate import re,
-# which takes longer than all of lowsuper's own imports for a control request.
-file(CONFIGURE OUTPUT bin/lowsuper @ONLY CONTENT "\
+# The installer of a wheel generates the command from the entry point in pyproject.toml.
+if(NOT SKBUILD)
+  file(CONFIGURE OUTPUT bin/lowsuper @ONLY CONTENT [[
 #!python
 import sys
 
 from lowsuper.cli import main_and_exit
 
-if __name__ == \"__main__\":
+if __name__ == "__main__":
     main_and_exit(sys.argv[1:])
-")
-if(NOT SKBUILD_SCRIPTS_DIR)
-  set(SKBUILD_SCRIPTS_DIR bin)
+]])
+  install(PROGRAMS "${CMAKE_CURRENT_BINARY_DIR}/bin/lowsuper" DESTINATION bin)
 endif()
-install(PROGRAMS "${CMAKE_CURRENT_BINARY_DIR}/bin/lowsuper" DESTINATION "${SKBUILD_SCRIPTS_DIR}")
 
 if(SKBUILD_STATE STREQUAL "editable")
   # Locate the source tree with a .pth file, because an import hook would slow down every start.

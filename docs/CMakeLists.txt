@@ -5,13 +5,19 @@ else()
   set(share share)
 endif()
 
+# Highlighting would require Pygments. docutils writes its messages into the page.
+set(options --writer=manpage --syntax-highlight=none)
+if(LOWSUPER_WERROR)
+  list(APPEND options --halt=warning)
+endif()
+
 file(GLOB pages CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/*.[0-9].rst")
 foreach(page IN LISTS pages)
   cmake_path(GET page STEM LAST_ONLY name)
   string(REGEX MATCH "[0-9]$" section "${name}")
   add_custom_command(
     OUTPUT "${name}"
-    COMMAND Python::Interpreter -m docutils --writer=manpage "${page}" "${name}"
+    COMMAND Python::Interpreter -m docutils ${options} "${page}" "${name}"
     COMMAND Python::Interpreter "${CMAKE_CURRENT_SOURCE_DIR}/manpage.py" "${name}"
     DEPENDS "${page}" manpage.py
     VERBATIM)

@@ -486,7 +486,8 @@ def test_diff_and_check_of_a_jail_whose_image_is_not_cached(host):
 def test_start_from_the_cache_imports_no_heavy_modules(host, layout):
     host.build(Cmd=["sh", "-c", "echo 'two  words' >/out/result"])
     assert host.run_once(layout) == "two words"
-    report = host.output("PYTHONPROFILEIMPORTTIME=1 lowsuper app.ini 2>&1")
+    program = "from lowsuper.cli import main; main()"  # the script that pip generates may import re
+    report = host.output(f"PYTHONPROFILEIMPORTTIME=1 python3 -c '{program}' app.ini 2>&1")
     imported = {line.rpartition("|")[2].strip() for line in report.splitlines()}
     assert "lowsuper.image.cache" in imported
     assert imported & {"contextlib", "hashlib", "re", "shlex"} == set()
