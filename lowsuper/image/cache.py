@@ -3,6 +3,8 @@
     roots/DIGEST/rootfs        an unpacked image; never modified
     roots/DIGEST/config.json   its OCI configuration
     roots/DIGEST/sources       the digests that its sources have for it, one per line, latest last
+    roots/DIGEST/layers        the names in layers/ that it keeps, one per line; may be missing
+    layers/HASH[.snapshot]     a compressed layer, or unpacked ones; see `image.layers`
     references/HASH            JSON: a reference, its current digest and its earlier digests
     configurations/HASH        JSON: the images that a master last used; see `image.usage`
     scratch/[DIGEST-]RANDOM    a run's overlay, a pull in progress, or a root being deleted
@@ -38,7 +40,7 @@ if TYPE_CHECKING:
 
 DEFAULT_DIRECTORY = "/var/lib/lowsuper/images"
 UNKNOWN_DIGEST = "no cached image has this digest; see lowsuper image list"
-_SUBDIRECTORIES = ("roots", "references", "configurations", "scratch")
+_SUBDIRECTORIES = ("roots", "layers", "references", "configurations", "scratch")
 
 
 class ImageError(LowsuperError):
@@ -130,6 +132,7 @@ class ImageCache:
 
     def __init__(self, directory: str | None) -> None:
         self.directory = os.path.abspath(directory or DEFAULT_DIRECTORY)
+        self.layers = f"{self.directory}/layers"
 
     @classmethod
     def containing(cls, root: str) -> tuple[ImageCache, str]:
@@ -210,7 +213,10 @@ class ImageCache:
         return matches[0] if matches else ""
 
     def _list_sources(self, digest: str) -> list[str]:
-        with suppress(OSError), open(f"{self.path_of(digest)}/sources", "rb") as file:
+        return self._read_lines(digest, "sources")
+
+    def _read_lines(self, digest: str, name: str) -> list[str]:
+        with suppress(OSError), open(f"{self.path_of(digest)}/{name}", "rb") as file:
             return os.fsdecode(file.read()).split()
         return []
 
@@ -297,11 +303,29 @@ class ImageCache:
                     if _read_record(path)[:2] == (reference, digest):  # a pull may have changed it
                         os.unlink(path)
                 removed[self.source_digest(digest)] = references
-                os.rename(self.path_of(digest), f"{self.directory}/scratch/{os.urandom(8).hex()}")
+                self._discard(self.path_of(digest))
             finally:
                 unlock(fd)
+        self.discard_unused_layers()
         self.sweep()
         return removed
+
+    def discard_unused_layers(self) -> None:
+        """Delete the layers that no image has, and leave their snapshots to `sweep`."""
+        unused = set(self._list("layers"))  # first, because a pull lists a layer before adding it
+        for digest in self._list("roots"):
+            unused.difference_update(self._read_lines(digest, "layers"))
+        for path in (f"{self.layers}/{name}" for name in unused):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                os.unlink(path)
+            if (fd := lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)) >= 0:
+                try:
+                    self._discard(path)
+                finally:
+                    unlock(fd)
+
+    def _discard(self, directory: str) -> None:
+        os.rename(directory, f"{self.directory}/scratch/{os.urandom(8).hex()}")
 
 
 def _is_locked(path: str) -> bool:

@@ -112,7 +112,7 @@ class Host(Shell):
         registries.parent.mkdir(parents=True)
         registries.write_text('[[registry]]\nlocation = "127.0.0.1:5000"\ninsecure = true\n')
         program = require("docker-registry")
-        self.output(f"{program} serve registry.yml >/dev/null 2>&1 & registry=$!")
+        self.output(f"{program} serve registry.yml >registry.log 2>&1 & registry=$!")
         self.wait("curl -s http://127.0.0.1:5000/v2/")
         return "docker://127.0.0.1:5000"
 

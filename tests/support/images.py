@@ -48,12 +48,17 @@ def _build_layer(programs: list[str], trees: Iterable[str], files: Mapping) -> b
         for name in _APPLETS.split():
             _add(layer, f"bin/{name}", type=tarfile.SYMTYPE, linkname=programs[0])
         _add(layer, "tmp", type=tarfile.DIRTYPE, mode=0o1777)
-        for name, content in files.items():
-            if isinstance(content, str):
-                _add(layer, name, content.encode())
-            else:
-                _add(layer, name, **({"type": tarfile.DIRTYPE} | content))
+        add_files(layer, files)
     return buffer.getvalue()
+
+
+def add_files(layer: tarfile.TarFile, files: Mapping[str, str | dict]) -> None:
+    """Add entries to a layer; see `build_image`."""
+    for name, content in files.items():
+        if isinstance(content, str):
+            _add(layer, name, content.encode())
+        else:
+            _add(layer, name, **({"type": tarfile.DIRTYPE} | content))
 
 
 def build_image(

@@ -1,0 +1,160 @@
+"""Images share the downloads and the files of their common layers, and remain independent."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import tarfile
+
+import pytest
+
+from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.images import add_files
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+
+LARGE = random.Random(1).randbytes(300_000).hex()  # enough for a snapshot
+BASE = {
+    ".": {"uid": 7, "mode": 0o751},
+    "/data/kept": "base",
+    "/data/changed": "base",
+    "/data/deleted": "base",
+    "/opaque/old": "base",
+    "/etc/crontab": "base",
+}
+
+
+@pytest.fixture
+def host(tmp_path):
+    with Host(tmp_path) as shell:
+        shell.build(files=BASE, Cmd=["id"])
+        shell.output(f"skopeo copy {IMAGE} oci:oci:base")
+        yield shell
+
+
+def derive(host, tag, files, parent="base"):
+    with tarfile.open(host.directory / "layer.tar", "w") as layer:
+        add_files(layer, files)
+    host.output(f"umoci raw add-layer --image oci:{parent} --tag {tag} layer.tar")
+    return f"oci:oci:{tag}"
+
+
+def pull(host, reference):
+    """Return the image's root."""
+    digest = host.output(f"lowsuper image pull {reference}").split(":")[-1].strip()
+    return host.output(f"dirname $(grep -l {digest} {CACHE}/roots/*/sources)").strip() + "/rootfs"
+
+
+def describe(host, root):
+    listing = "find . -printf '%p %y %m %U:%G %l\\n' -type f -exec cksum {} +"
+    return sorted(host.output(f"(cd {root} && {listing})").splitlines())
+
+
+def disk_usage(host):
+    return int(host.output(f"du -sk {CACHE}").split()[0])
+
+
+@pytest.mark.parametrize("options", ["--format v2s2", "--dest-compress-format zstd"])
+def test_rebuild_costs_only_its_new_layer(host, options):
+    name, log = f"{host.start_registry()}/app", host.directory / "registry.log"
+
+    def fetch():
+        start = len(log.read_text())
+        root = pull(host, name)
+        sizes = re.findall(r'"GET \S+/blobs/\S+ \S+" 200 (\d+)', log.read_text()[start:])
+        return root, sum(map(int, sizes))
+
+    host.output(f"skopeo copy {options} {derive(host, 'v1', {'/one': '1'})} {name}")
+    first, size = fetch()
+    assert size > 500_000
+    before = disk_usage(host)
+    again, size = fetch()
+    assert again == first
+    assert size < 2000  # the configuration
+    host.output(f"skopeo copy {options} {derive(host, 'v2', {'/two': '2'})} {name}")
+    second, size = fetch()
+    assert size < 3000
+    assert disk_usage(host) < 1.1 * before
+    host.output(f"test -e {second}/two -a ! -e {second}/one")
+
+
+def test_shared_root_equals_a_separately_unpacked_one(host):
+    host.output("umoci config --image oci:base --tag other --config.workingdir /created")
+    other = pull(host, "oci:oci:other")
+    before = describe(host, other)
+    changes = {
+        "/large": LARGE,
+        "/data": {"mode": 0o700},
+        "/data/changed": "new",
+        "/data/.wh.deleted": "",
+        "/data/link": {"type": tarfile.LNKTYPE, "linkname": "data/kept", "mode": 0o4777, "uid": 9},
+        "/opaque/.wh..wh..opq": "",
+        "/var": {"type": tarfile.SYMTYPE, "linkname": "/run/out"},
+    }
+    inode = host.output("mkdir -p /run/out/log/host; stat -c %i /run/out/log")
+    derive(host, "middle", changes)
+    root = pull(host, derive(host, "top", {"/opaque/new": "new"}, "middle"))
+    host.output("(umask 022; umoci raw unpack --image oci:top /run/expected)")
+    assert describe(host, root) == describe(host, "/run/expected")
+    assert describe(host, other) == before
+    host.output(f"test {root}/data/kept -ef {other}/data/kept")
+    assert host.output(f"stat -c %h {root}/etc/crontab {other}/etc/crontab").split() == ["1", "1"]
+    assert host.output("stat -c %i /run/out/log") == inode
+
+
+@in_both_layouts
+def test_container_cannot_change_a_shared_file(host, layout):
+    other = pull(host, derive(host, "other", {"/other": ""}))
+    before = describe(host, other)
+    script = "echo ment >>/data/kept; chown 9 /data/changed; cat /data/kept >/out/result"
+    assert host.run_once(f"{layout}command = sh -c '{script}'") == "basement"
+    assert describe(host, other) == before
+
+
+def test_signature_policy_applies_to_a_cached_image(host):
+    pull(host, IMAGE)
+    policy = host.directory / ".config/containers/policy.json"
+    policy.parent.mkdir(parents=True)
+    policy.write_text(json.dumps({"default": [{"type": "reject"}]}))
+    assert "policy" in host.output(f"lowsuper image pull {IMAGE}", 1)
+
+
+def test_prune_frees_only_the_layers_that_no_image_has(host):
+    pull(host, derive(host, "old", {"/large": LARGE}))
+    host.run_once(f"{LAYOUTS['daemon']}command = touch /out/result")
+    before = disk_usage(host)
+    host.output("lowsuper image prune")
+    pruned = disk_usage(host)
+    assert before - pruned > 800  # the file and its compressed layer
+    pull(host, derive(host, "new", {"/small": ""}))
+    assert disk_usage(host) < 1.1 * pruned
+    host.output("lowsuper image prune --all")
+    assert host.output(f"find {CACHE} -mindepth 2") == ""
+
+
+def test_damaged_layer_is_fetched_again(host):
+    pull(host, derive(host, "v1", {"/one": "1"}))
+    host.output(f"find {CACHE}/layers -maxdepth 1 -type f -exec truncate -s 20 {{}} +")
+    root = pull(host, derive(host, "v2", {"/two": "2"}, "v1"))
+    assert host.output(f"cat {root}/one {root}/two").strip() == "12"
+
+
+def test_killed_pull_leaves_the_cache_unchanged(host):
+    pull(host, IMAGE)
+    before, reference = describe(host, CACHE), derive(host, "new", {"/data/changed": LARGE})
+    (host.directory / "umoci").write_text('#!/bin/sh\nPATH=${PATH#*:} umoci "$@"; kill -9 $PPID')
+    host.output(f"chmod +x umoci; PATH=$PWD:$PATH lowsuper image pull {reference}", 137)
+    pull(host, IMAGE)
+    assert describe(host, CACHE) == before
+    host.output(f"test -s {pull(host, reference)}/data/changed")
+
+
+def test_cache_of_an_earlier_release_gains_its_layers(host):
+    host.preload()
+    pull(host, IMAGE)
+    assert host.images() == [(1, False)]
+    reference = derive(host, "new", {"/new": ""})
+    host.output("find oci/blobs -size +100k -delete")
+    host.output(f"test -s {pull(host, reference)}/data/kept")
