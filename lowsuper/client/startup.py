@@ -296,6 +296,8 @@ class _StartTracker:
                 return False  # an operator has taken it out
             reason = "another request has cancelled its restart"
             raise ClientError("failed", f"{name}: {reason}", vars(daemon))
+        if name in self._rolled and daemon.state == "listening":
+            return False  # it has passed its trial, and is idle again
         return self._is_starting(daemon, has_run=has_run or name in self._watched)
 
     def _is_starting(self, daemon: Daemon, *, has_run: bool) -> bool:
@@ -304,7 +306,7 @@ class _StartTracker:
         if (
             daemon.run > self._watched.get(daemon.name, daemon.run)
             or daemon.state == "failed"
-            or (has_run and daemon.state in ("backoff", "stopped", "stopping"))
+            or (has_run and daemon.state in ("backoff", "stopped", "stopping", "listening"))
         ):
             raise _start_error(self._master, daemon)
         is_old_run = self._needs_new_run and not has_run

@@ -15,7 +15,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.daemon import Down, Finished, Up, idleness
 from lowsuper.core.daemon.states import FAILED
-from lowsuper.core.events import StartTriggered, Terminate
+from lowsuper.core.events import RunFailed, StartTriggered, Terminate
+from lowsuper.core.master import trials
 from lowsuper.core.spec.model import ON_DEMAND
 from lowsuper.linux import sockdiag
 from lowsuper.linux.latch import ReadabilityLatches
@@ -32,13 +33,16 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon.idleness import IdleState
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.supervisor import Supervisor
     from lowsuper.linux.listener import Listener
     from lowsuper.linux.loop import EventLoop
 
     class SocketActivationCallbacks(Protocol):
         """The master methods that socket activation uses."""
 
-        def post_master(self, event: StartTriggered) -> None:
+        supervisor: Supervisor
+
+        def post_master(self, event: StartTriggered | RunFailed) -> None:
             """Queue an event for the master's state machine."""
 
         def post_daemon(self, name: str, event: DaemonEvent) -> None:
@@ -252,7 +256,7 @@ class SocketActivation:
         """Sample a daemon's sockets; return the new state, the time and the timeout."""
         spec, now = self._specs[name], self._loop.now()
         assert spec.idle_stop is not None
-        has_arrived = self._arrivals.take(name)
+        has_arrived = self._arrivals.take(name) or self._awaits_verdict(spec)
         self._arm(spec)
         try:
             is_connected = _is_connected(self._find_sockets(spec))
@@ -271,6 +275,16 @@ class SocketActivation:
         self._schedule_sample(spec, state)
         return state, now, spec.idle_stop
 
+    def _is_on_trial(self, name: str) -> bool:
+        return name in trials.find_names(self._owner.supervisor.master)
+
+    def _awaits_verdict(self, spec: DaemonSpec) -> bool:
+        """Return whether a start or trial is going to end by itself. It counts as use."""
+        state = self._owner.supervisor.states.get(spec.name)
+        if isinstance(state, Up) and state.ready:
+            return bool(state.confirm_at) or self._is_on_trial(spec.name)
+        return bool(spec.start_timeout)
+
     def _stop_if_idle(self, name: str) -> None:
         """Stop a daemon if it has been idle for long enough."""
         state, now, timeout = self._sample(name)
@@ -278,6 +292,8 @@ class SocketActivation:
             self._forget(name)
             reason = f"no connections for {format_duration(now - state.since)}"
             self._owner.post_daemon(name, Terminate(reason))
+            if self._is_on_trial(name):  # it has not become ready
+                self._owner.post_master(RunFailed(name))
 
     def begin_check(self, name: str) -> bool:
         """Note that a health check is due; return whether it may run."""

@@ -151,5 +151,4 @@ def _default_uptime(daemon: DaemonSpec) -> Ns:
     """Return the length of the trial of a daemon that has no `min_uptime` of its own."""
     if daemon.min_uptime is not None or daemon.overlap:
         return 0
-    # Finish before `idle_stop` could stop the daemon.
-    return min(OVERLAP_MIN_UPTIME, (daemon.idle_stop or 2 * OVERLAP_MIN_UPTIME) // 2)
+    return OVERLAP_MIN_UPTIME

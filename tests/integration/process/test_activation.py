@@ -13,6 +13,7 @@ from lowsuper.linux.latch import ReadabilityLatches
 from tests.support.control import Client, socket_of
 from tests.support.masters import wait_gone
 from tests.support.ports import free_port
+from tests.support.shell import Shell
 
 SERVER = """
 import os, socket, sys
@@ -227,3 +228,28 @@ def test_restart_repairs_the_socket(masters, server, damage):
     connection, pid = open_connection(address)
     connection.close()
     assert pid == new
+
+
+@pytest.mark.parametrize(
+    ("delay", "keys", "code"),
+    [
+        (2, "start_timeout = 30s", 0),
+        (0, "auto_revert = true", 0),
+        (1000, "", 1),
+        (1000, "auto_revert = true", 1),
+        (1000, "overlap = true", 1),
+    ],
+)
+def test_trial_that_outlasts_idle_stop_has_a_verdict(masters, delay, keys, code):
+    def text(delay, idle_stop):
+        return (
+            f"[daemon:tool]\ncommand = sleep {delay}; echo up; exec sleep 1000\nready = log:up\n"
+            f"listen = {{T}}/socket\nstart = on-demand\nidle_stop = {idle_stop}\n{keys}\n"
+        )
+
+    masters.start(text(0, "1h"))
+    shell = Shell(masters.directory / ".run")
+    assert shell.pipe("start", "tool").returncode == 0
+    masters.write(text(delay, "500ms"))
+    result = shell.pipe("apply", "--timeout", "20")
+    assert result.returncode == code, result.stderr
