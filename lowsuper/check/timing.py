@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.core.daemon.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.spec.legion import margin
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -12,15 +13,16 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.legion import LegionSpec
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 MIN_LEGION_SLACK = SECOND
 """A busy host can delay a process for about this long."""
 
 
 def timing_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
-    """Yield warnings about jitter and legion timings."""
+    """Yield warnings about restart limits, jitter and legion timings."""
     for daemon in spec.daemons:
+        yield from _check_restart_limit(daemon)
         if daemon.every and daemon.jitter and daemon.jitter > daemon.every:
             reason = f"jitter exceeds the interval; limited to {format_duration(daemon.every)}"
             yield ConfigProblem(daemon.origin, reason, daemon.name, is_error=False)
@@ -38,6 +40,24 @@ def timing_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
         advice = "use legion-freq = 1 or more, and a legion-tolerance of at least five times that"
         origin = origins[-1] if origins else legion.origin
         yield ConfigProblem(origin, reason, advice=advice, is_error=False)
+
+
+def _check_restart_limit(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+    """Warn if a daemon that always fails immediately would never reach `max_restarts`."""
+    if daemon.max_restarts is None or daemon.restart == "never":
+        return
+    limit, window = daemon.max_restarts
+    delays = sum(restart_delay(daemon, count + 1, 0, count) for count in range(limit))
+    if limit and delays >= window:
+        reason = (
+            f"the limit cannot be reached within {format_duration(window)}: after immediate "
+            f"failures, the restart delays add up to {format_duration(delays)}"
+        )
+        minutes = (delays + limit * QUICK_EXIT) // (60 * SECOND) + 1  # the runs take time too
+        origin, advice = daemon.origin.of_key("max_restarts", str(limit)), f"{limit}/{minutes}m"
+        yield ConfigProblem(
+            origin, reason, daemon.name, f"use max_restarts = {advice}", is_error=False
+        )
 
 
 def _legion_slack(spec: MasterSpec, legion: LegionSpec) -> Ns:

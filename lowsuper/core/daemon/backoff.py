@@ -10,6 +10,7 @@ count. If `backoff` is configured, the delay instead doubles with each counted s
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.spec.model import has_succeeded, min_uptime_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -57,6 +58,11 @@ def default_restart_delay(spawns: int, age: Ns, max_delay: Ns | None) -> Ns:
 def count_spawns(spawns: int, age: Ns) -> int:
     """Return the start count after a run of duration `age`; a stable run resets it to 0."""
     return 0 if age >= STABLE_UPTIME else spawns
+
+
+def is_completed_batch(spec: DaemonSpec, status: int | None, age: Ns) -> bool:
+    """Return whether a run has ended by design, like that of a worker after a number of jobs."""
+    return age > QUICK_EXIT and age >= min_uptime_of(spec) and has_succeeded(spec, status)
 
 
 def restart_delay(spec: DaemonSpec, spawns: int, age: Ns, restarts: int = 0) -> Ns:

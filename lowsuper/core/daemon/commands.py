@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.daemon.backoff import is_completed_batch
 from lowsuper.core.events import DaemonDown, DaemonFinished, Log, StartOutcome
 from lowsuper.core.report.log_events import (
     DaemonDied,
@@ -144,6 +145,8 @@ def decide_alert(
                 history = history.replace(streak=0, ready_at=None)
             case StartOutcome(ok=True) if history.ready_at is None:
                 history = history.replace(ready_at=now)
+            case Log(event=event) if history.ready_at is not None and _ends_well(spec, event):
+                history = history.replace(streak=0, ready_at=None)
             case Log(event=event) if _is_retried_failure(event):
                 is_early = _is_early_failure(spec, history, event, now)
                 history, entered = _count_failure(history, now, is_early=is_early)
@@ -151,8 +154,6 @@ def decide_alert(
                     reason, status = CRASH_LOOP, _status_of(event)
                 elif isinstance(event, HealthCheckFailed | WatchdogExpired):
                     reason = UNHEALTHY
-            case Log(event=DaemonStopping()) if history.ready_at is not None:
-                history = history.replace(streak=0, ready_at=None)  # the run has not failed
             case Log(event=ScheduledRunBlocked() | DaemonStarted() as event):
                 is_missed = isinstance(event, ScheduledRunBlocked)
                 reason = JOB_MISSED if is_missed and not history.has_missed_run else reason
@@ -170,6 +171,13 @@ def _limit_alert(
     at = max(now + ALERT_DELAY, history.last_start + ALERT_SPACING)
     history = history.replace(alerts=tuple((recent | {reason: now}).items()), last_start=at)
     return history, FailureAlert(reason, status, at)
+
+
+def _ends_well(spec: DaemonSpec, event: LogEvent) -> bool:
+    """Return whether an event ends a ready run that has not failed."""
+    if isinstance(event, DaemonDied):
+        return is_completed_batch(spec, event.status, event.age)
+    return isinstance(event, DaemonStopping)
 
 
 def _is_retried_failure(event: LogEvent) -> bool:

@@ -13,7 +13,12 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import commands
-from lowsuper.core.daemon.backoff import MAX_DOUBLINGS, count_spawns, restart_delay
+from lowsuper.core.daemon.backoff import (
+    MAX_DOUBLINGS,
+    count_spawns,
+    is_completed_batch,
+    restart_delay,
+)
 from lowsuper.core.daemon.states import (
     CRASHED,
     DONE,
@@ -182,6 +187,18 @@ def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecisio
         return RestartDecision(outcome=FAILED, reason="the exit status is in no_restart_codes")
     if ended.is_hopeless:
         return RestartDecision(outcome=FAILED, reason="a control daemon could not be executed")
+    if _starts_over(spec, ended):
+        return RestartDecision(0, ended.restart_times)
+    return _decide_retry(spec, ended, now)
+
+
+def _starts_over(spec: DaemonSpec, ended: Stopping) -> bool:
+    """Return whether `exponential_backoff` exempts a run from the delay and from `max_restarts`."""
+    applies = spec.exponential_backoff and spec.backoff is None and ended.then != UNREADY
+    return bool(applies) and is_completed_batch(spec, ended.status, ended.since - ended.started_at)
+
+
+def _decide_retry(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecision:
     # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.
     restart_times = ended.restart_times
     if spec.max_restarts is not None:
@@ -426,6 +443,8 @@ def handle_exit(
         pid=state.pid,
         status=event.status,
     )
+    if lookup_ok and _starts_over(spec, ended):
+        ended = ended.replace(spawns=0)
     decision = decide_restart(spec, ended if lookup_ok else ended.replace(started_at=now), now)
     delay = None if spec.control else decision.delay
     log = Log(

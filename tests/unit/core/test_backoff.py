@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.check.timing import timing_warnings
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Backoff, Up, step
+from lowsuper.core.daemon import Backoff, Finished, Up, step
 from lowsuper.core.daemon.backoff import (
     DEFAULT_MAX_DELAY,
     QUICK_EXIT,
@@ -63,19 +64,49 @@ def test_limits_match_the_manual():
     assert (QUICK_EXIT, STABLE_UPTIME, DEFAULT_MAX_DELAY) == (3 * SECOND, 30 * SECOND, 300 * SECOND)
 
 
-@pytest.mark.parametrize("keys", ["", "max_restarts = 3/1s"])
-def test_exponential_delay_starts_over_after_a_stable_run(keys):
-    (spec,) = load_text(f"[daemon:a]\ncommand = a\nexponential_backoff = true\n{keys}").daemons
-    assert (supports_spare(spec), has_restart_policy(spec)) == (True, bool(keys))
+def list_delays(spec, runs):
+    """Return the delay after each pair of uptime and exit code, until the daemon has failed."""
     state, now, delays = Up(1, 0, 1, 100), 0, []
-    for uptime in (*[5] * 9, 30, 1, 1):
+    for uptime, code in runs:
         now += uptime * SECOND
-        state, _ = step(spec, state, Exited(state.run, 256, False), now)
+        state, _ = step(spec, state, Exited(state.run, code << 8, False), now)
+        if isinstance(state, Finished):
+            break
         until = state.until if isinstance(state, Backoff) else now
         delays.append((until - now) / SECOND)
         if until > now:
             state, _ = step(spec, state, TimerExpired(state.run), now := until)
         state, _ = step(spec, state, ExecOk(state.run, 100, 0, 0, "cgroup"), now)
+    return delays
+
+
+def test_worker_restarts_immediately_after_a_batch():
+    text = "[daemon:a]\ncommand = a\nexponential_backoff = true\nmax_restarts = 6"
+    runs = [(3, 0)] * 3 + [(4, 0)] * 10 + [(4, 1)] * 2
+    assert list_delays(load_text(text).daemons[0], runs) == [0, 0.5, 1, *[0] * 10, 0.5, 1]
+
+
+@pytest.mark.parametrize("key", ["", "exponential_backoff = true", "backoff = 10s"])
+def test_unreachable_restart_limit_causes_a_warning_whose_advice_works(key):
+    def load(line):
+        return load_text(f"[daemon:a]\ncommand = a\n{key}\n{line}")
+
+    def gives_up(spec, uptime):
+        return len(list_delays(spec.daemons[0], [(uptime, 1)] * 50)) < 50
+
+    for limit in range(15):
+        spec = load(f"max_restarts = {limit}")
+        warnings = list(timing_warnings(spec))
+        assert gives_up(spec, 0) == (not warnings)
+        for each in warnings:
+            assert gives_up(load(each.advice.removeprefix("use ")), 2)
+
+
+@pytest.mark.parametrize("keys", ["", "max_restarts = 3/1s"])
+def test_exponential_delay_starts_over_after_a_stable_run(keys):
+    (spec,) = load_text(f"[daemon:a]\ncommand = a\nexponential_backoff = true\n{keys}").daemons
+    assert (supports_spare(spec), has_restart_policy(spec)) == (True, bool(keys))
+    delays = list_delays(spec, [(uptime, 1) for uptime in (*[5] * 9, 30, 1, 1)])
     assert delays == [0, 0.5, 1, 2, 4, 8, 16, 30, 30, 0, 0.5, 1]
 
 
