@@ -29,17 +29,20 @@ def matches(pattern: str, name: str) -> bool:
     return not pattern[index:].strip("*")
 
 
+def find_class_end(pattern: str, index: int) -> int:
+    """Return the index of the bracket that closes a class that begins at `index`, or -1."""
+    if pattern[index] != "[":
+        return -1
+    return pattern.find("]", index + 2 + pattern.startswith("!", index + 1))
+
+
 def _match_one(pattern: str, index: int, char: str) -> tuple[bool, int]:
     """Match `char` against one pattern element; return the result and the next index."""
     if index >= len(pattern) or pattern[index] == "*":
         return False, index
     if pattern[index] == "?":
         return True, index + 1
-    end = (
-        pattern.find("]", index + 2 + pattern.startswith("!", index + 1))
-        if pattern[index] == "["
-        else -1
-    )
+    end = find_class_end(pattern, index)
     if end < 0:
         return pattern[index] == char, index + 1
     inner = pattern[index + 1 : end]

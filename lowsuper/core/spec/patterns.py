@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.wildcards import has_pattern, matches
+from lowsuper.core.base.wildcards import find_class_end, has_pattern, matches
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,11 +19,24 @@ def split_lists(values: Iterable[str], exists: Callable[[str], bool]) -> tuple[s
     patterns: list[str] = []
     for value in values:
         root, parts = split_pattern(value)
-        if "," not in value or exists(value) or ("," not in "".join(parts) and exists(root)):
+        is_list = len(_split_at_commas("/".join(parts))) > 1
+        if "," not in value or exists(value) or (not is_list and exists(root)):
             patterns.append(value)
         else:
-            patterns += filter(None, map(str.strip, value.split(",")))
+            patterns += filter(None, map(str.strip, _split_at_commas(value)))
     return tuple(patterns)
+
+
+def _split_at_commas(text: str) -> list[str]:
+    """Split a text at the commas outside of classes such as `[c,h]`."""
+    items, start, class_end = [], 0, -1
+    for index, char in enumerate(text):
+        if index > class_end:
+            class_end = find_class_end(text, index)
+            if char == ",":
+                items.append(text[start:index])
+                start = index + 1
+    return [*items, text[start:]]
 
 
 def split_pattern(pattern: str) -> tuple[str, tuple[str, ...]]:

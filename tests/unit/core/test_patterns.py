@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.config.daemon.keys import parse_pattern
-from lowsuper.core.spec.patterns import select
+from lowsuper.core.spec.patterns import select, split_lists
 from lowsuper.linux.safepath import absolute_path
 
 
@@ -48,3 +48,10 @@ def test_selection(patterns, selected, others):
 def test_pattern_that_would_silently_miss_files_is_rejected(pattern):
     with pytest.raises(ValueError, match=r"\w"):
         parse_pattern(pattern)
+
+
+@pytest.mark.parametrize(
+    "patterns", [["src/*.[c,h]"], ["*.[c,h]", "lib", "[!],]"], ["a[", "b"], ["x,y/*.[c,h]"]]
+)
+def test_comma_in_a_class_does_not_separate_patterns(patterns):
+    assert split_lists([", ".join(patterns)], lambda path: path == "x,y") == tuple(patterns)
