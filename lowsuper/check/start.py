@@ -179,7 +179,8 @@ class _Start:
         for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
             if log is not None and log.kind == "file":
                 with about(self._at(key, log.path), self._setup_repair):
-                    path = conditions.find_created(self._files, conditions.locate_output(log.path))
+                    path = conditions.locate_output(log.path)
+                    path = conditions.find_created(self._files, path, daemon)
                     require_output(self._files, path, conditions.restricted)
             elif log is not None and log.path and self._files.lacks(conditions.locate(log.path)):
                 reason = f"socket {log.path} does not exist, so the daemon's output would be lost"
