@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Environment, UserIdentity
 
 START_PHASES = HOOK_PHASES[: HOOK_PHASES.index("as-user") + 1]
-REPAIR_ADVICE = "ignore this if "
 _DECLARED = (MakeDirectories, ChangeDirectory, SetVariable, Print, Exit)
 """The hook actions whose whole effect is known in advance."""
 
@@ -227,11 +226,12 @@ class Findings:
 
     def fail(self, origin: ConfigOrigin, reason: str, advice: str = "", repair: str = "") -> None:
         """Record an error, or a warning if `repair` names something that may remove it in time."""
+        problem = ConfigProblem(origin, reason, self._daemon, advice)
         if repair:
-            remark = f"{REPAIR_ADVICE}{repair} creates or repairs it"
-            self.warn(origin, reason, f"{advice}; {remark}" if advice else remark)
-        else:
-            self.problems.append(ConfigProblem(origin, reason, self._daemon, advice))
+            remark = f"ignore this if {repair} creates or repairs it"
+            advice = f"{advice}; {remark}" if advice else remark
+            problem = problem.replace(advice=advice, is_error=False, awaits_repair=True)
+        self.problems.append(problem)
 
     @contextmanager
     def about(

@@ -11,7 +11,6 @@ import re
 from contextlib import suppress
 
 from lowsuper.check.command import read_and_check
-from lowsuper.check.conditions import REPAIR_ADVICE
 from lowsuper.check.privileges import privilege_warnings, read_privileges
 from lowsuper.config.read.files import load_config
 from lowsuper.convert.model import LIFECYCLE_KEYS, UNDETERMINED_USER, find_user
@@ -67,7 +66,7 @@ def _check(args: list[str]) -> Iterator[ConfigProblem]:
 def _is_refusal(problem: ConfigProblem) -> bool:
     """Return whether a problem is an error, or would be one if no hook or dependency came first."""
     is_file = problem.origin.key in (*_LOG_KEYS, *_PATH_KEYS)
-    return problem.is_error or (is_file and REPAIR_ADVICE in problem.advice)
+    return problem.is_error or (is_file and problem.awaits_repair)
 
 
 def _check_files(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem]:

@@ -101,3 +101,8 @@ def systemd_service(rng, name, directory):
         *([f"V_{each} ={_text(rng, values)}"] * 2 for each in "BC"),
     )
     return unit, f"[Service]\n{settings()}", variables
+
+
+def omit_unpublished(losses: list[str]) -> list[str]:
+    """Remove the loss that every Compose service without `ports` has."""
+    return [each for each in losses if ": ports: " not in each]

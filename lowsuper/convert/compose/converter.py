@@ -44,6 +44,7 @@ _IMAGE_CONVERTERS = {
     "extra_hosts": compose_network.convert_extra_hosts,
 }
 _UNMERGED = "cannot read the referenced file; merge the files with docker compose config"
+_UNPUBLISHED = "unpublished ports become open on the host's network; listen on 127.0.0.1 only"
 _REASONS = {
     "extends": _UNMERGED,
     "include": _UNMERGED,
@@ -461,6 +462,8 @@ class _Service:
                 self._convert_key(f"{kind}.{name}", value)
 
     def add_daemons(self) -> None:
+        if compose_network.loses_privacy(self._service, self._values.variables):
+            self._values.report("ports", None, _UNPUBLISHED)
         if self._daemon.get("ready"):
             self._project.probed.add(self.name)
         size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)

@@ -103,6 +103,14 @@ def list_ports(service: Mapping, variables: dict[str, str]) -> set[PortRange]:
     return {(each[3] or "tcp", int(each[1]), int(each[2] or each[1])) for each in matches}
 
 
+def loses_privacy(service: Mapping, variables: dict[str, str]) -> bool:
+    """Return whether only other services could reach a service, or one of its declared ports."""
+    if {*_interpolate([service.get("network_mode")], variables)} & {"host", "none"}:
+        return False
+    published = list_ports({"ports": service.get("ports")}, variables)
+    return not service.get("ports") or published != list_ports(service, variables)
+
+
 def find_conflicts(ports: dict[str, set[PortRange]]) -> Iterator[tuple[str, str, str]]:
     """Yield two services and a port that both need, given the ports of each service."""
     holder, held = "", ("", 0)  # the protocol and the highest port so far

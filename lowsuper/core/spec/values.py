@@ -34,6 +34,7 @@ class ConfigProblem(Record):
     daemon: str = ""  # the affected daemon, or ""
     advice: str = ""  # a suggested fix: "did you mean pidfile?"
     is_error: bool = True  # False: a warning
+    awaits_repair: bool = False  # a warning only because something may repair it before the start
 
 
 class Command(Record):

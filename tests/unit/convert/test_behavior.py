@@ -7,6 +7,7 @@ import pytest
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.core.base.capabilities import CAPABILITIES
 from tests.support.config_world import load_text
+from tests.support.convert_inputs import omit_unpublished
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 HELD = "Type=oneshot\nRemainAfterExit=yes\n"
@@ -19,7 +20,9 @@ def convert(tmp_path):
     def run(name, text, *, images=False):
         (tmp_path / name).write_text(text)
         result, losses = convert_with_losses(str(tmp_path / name), images=images)
-        return load_text(result).daemons, [each.split()[1].rstrip(":") for each in losses]
+        return load_text(result).daemons, [
+            each.split()[1].rstrip(":") for each in omit_unpublished(losses)
+        ]
 
     return run
 
@@ -86,7 +89,7 @@ def test_each_stop_command_has_the_time_of_the_unit(convert, lines, seconds):
         ("restart: always, healthcheck: {test: b, timeout: 10s, interval: 1m30s}", 0),
         ("restart: always, healthcheck: {test: b, timeout: 10s, interval: 5s}", 1),
         ("healthcheck: {test: b, timeout: 20s}", 1),
-        ("image: a, container_name: b, networks: [n], expose: [1]", 0),
+        ("image: a, container_name: b, networks: [n], expose: [1], ports: [1]", 0),
         ("ports: ['8000:8000', '0.0.0.0:53:53/udp', 81, {target: 82, published: 82}]", 0),
         ("ports: ['8080:80', {target: 82, published: 83}]", 1),
         ("ports: ['127.0.0.1:80:80']", 1),

@@ -10,6 +10,7 @@ import pytest
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.model import UNDETERMINED_USER
 from tests.support.config_world import load_text
+from tests.support.convert_inputs import omit_unpublished
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 PROGRAM = "[program:a]\ncommand=a\n"
@@ -26,7 +27,7 @@ def convert(tmp_path):
             (tmp_path / name).write_text(content.replace("DIR", str(tmp_path)))
             (tmp_path / name).chmod(0o755)
         text, losses = convert_with_losses(str(tmp_path / next(iter(files))), **options)
-        return text, [each.split(": ")[1].partition(" = ")[0] for each in losses]
+        return text, [each.split(": ")[1].partition(" = ")[0] for each in omit_unpublished(losses)]
 
     return run
 

@@ -10,6 +10,7 @@ from lowsuper.config.read.files import load_config
 from lowsuper.convert.command import convert_with_losses, main
 from lowsuper.convert.model import ConvertError
 from tests.support.config_world import load_text
+from tests.support.convert_inputs import omit_unpublished
 from tests.support.shell import PROGRAM
 
 SERVICES = "services:\n" + "".join(
@@ -30,7 +31,8 @@ def convert(tmp_path):
 
 def test_reason_is_given_once_with_its_daemons(convert):
     pytest.importorskip("yaml")
-    text, [loss] = convert("a.yml", SERVICES, images=True)
+    text, losses = convert("a.yml", SERVICES, images=True)
+    [loss] = omit_unpublished(losses)
     assert "a.yml:2: dns" in loss
     assert "one, two" in loss
     comments = [line for line in text.splitlines() if line.startswith(";")]
@@ -147,4 +149,21 @@ def test_log_format_of_lowsuper_is_kept(convert):
 
 def test_shm_size_is_no_loss(convert):
     pytest.importorskip("yaml")
-    assert not convert("a.yml", "services: {a: {image: b, shm_size: 2gb}}", images=True)[1]
+    assert not convert(
+        "a.yml", "services: {a: {image: b, shm_size: 2gb, ports: [1]}}", images=True
+    )[1]
+
+
+@pytest.mark.parametrize("images", [False, True])
+def test_services_whose_private_ports_become_open_are_one_loss(convert, images):
+    pytest.importorskip("yaml")
+    services = {
+        "web": "ports: ['80:80'], expose: [80]",
+        "db": "networks: [back]",
+        "admin": "ports: ['81:81'], expose: [82]",
+        "agent": "network_mode: host",
+        "batch": "network_mode: none",
+    }
+    lines = (f"  {name}: {{image: a, command: a, {keys}}}\n" for name, keys in services.items())
+    _, [loss] = convert("a.yml", f"services:\n{''.join(lines)}", images=images)
+    assert loss.endswith("[db, admin]")

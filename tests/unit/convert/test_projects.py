@@ -11,6 +11,7 @@ from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.compose.container import image_reference
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
 from tests.support.config_world import load_text
+from tests.support.convert_inputs import omit_unpublished
 
 
 @pytest.fixture
@@ -22,7 +23,10 @@ def convert(tmp_path):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(content)
         text, losses = convert_with_losses(str(tmp_path / next(iter(files))), **options)
-        locations = {each.partition(": ")[0].removeprefix(f"{tmp_path}/") for each in losses}
+        locations = {
+            each.partition(": ")[0].removeprefix(f"{tmp_path}/")
+            for each in omit_unpublished(losses)
+        }
         return load_text(text), text, locations
 
     return run

@@ -9,6 +9,7 @@ import pytest
 from lowsuper.cgroup import limits
 from lowsuper.convert import refusals
 from lowsuper.convert.command import convert_with_losses
+from tests.support.convert_inputs import omit_unpublished
 from tests.support.masters import needs_root
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
@@ -21,7 +22,7 @@ def convert(tmp_path):
     def run(name, text):
         (tmp_path / name).write_text(text)
         _, losses = convert_with_losses(str(tmp_path / name))
-        words = (each.removeprefix(f"{tmp_path}/").split() for each in losses)
+        words = (each.removeprefix(f"{tmp_path}/").split() for each in omit_unpublished(losses))
         return [" ".join(each[:2]).rstrip(":") for each in words]
 
     return run
