@@ -9,10 +9,11 @@
 # configuration and CA certificates. This is a clean environment, not a security sandbox.
 #
 # The root is removed afterwards. With --keep, it is created in DIRECTORY and reused by later runs.
+# DEBIAN_SUITE=trixie selects Debian 13.
 
 set -eu
 
-suite=bookworm
+suite=${DEBIAN_SUITE:-bookworm}
 here=$(cd "$(dirname "$0")" && pwd -P)
 checkout=${here%/*}
 home=${HOME:-/root}
@@ -41,7 +42,7 @@ die() {
 list_mirrors() {
   # shellcheck disable=SC2016
   apt-get indextargets --format 'deb $(REPO_URI) $(CODENAME) main' 'Origin: Debian' |
-    grep -E " $suite(-updates|-security)? " | sort -u
+    sed -nE "s/ [a-z]+(-updates|-security)? main$/ $suite\\1 main/p" | sort -u
 }
 
 bootstrap() {
@@ -145,6 +146,7 @@ enter_root() {
   exec sh -c '"$@"; exit' sh "$@"
 }
 
+# shellcheck disable=SC2317,SC2329
 clean_up() {
   if [ -n "$child" ]; then
     # unshare ignores SIGTERM. Killing its child, PID 1, kills the whole namespace.

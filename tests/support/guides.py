@@ -14,6 +14,9 @@ A comment directly above a code block changes how the block is handled:
 Other blocks are ignored. All commands run in one shell with private PID, network and mount
 namespaces and an empty /run, so a guide can use fixed ports and instance names. This requires root.
 The rest of the file system is shared with the host: write only below the working directory.
+
+With TEST_GUIDE_DIFFERENCES=FILE, unexpected output is appended to FILE instead of failing the step.
+This lets the guide of an earlier release continue past a reworded message.
 """
 
 from __future__ import annotations
@@ -143,10 +146,16 @@ class Shell:
             status, output = self.run(step.command, timeout)
             if status == 0 and step.matches(output):
                 return
-            assert time.monotonic() < deadline, (
+            report = (
                 f"$ {step.command}\nexit status: {status}\n"
                 f"expected output:\n{step.output}\nactual output:\n{output}"
             )
+            if time.monotonic() >= deadline:
+                differences = status == 0 and os.environ.get("TEST_GUIDE_DIFFERENCES")
+                assert differences, report
+                with open(differences, "a", encoding="utf-8") as file:
+                    print(report, file=file)
+                return
             time.sleep(interval)
             # Most attempts start Python, which delays the awaited result on a busy host.
             interval = min(interval * 1.5, MAX_RETRY_INTERVAL)

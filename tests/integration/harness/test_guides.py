@@ -54,6 +54,16 @@ def test_wrong_step_fails(tmp_path, step):
         shell.check(step, timeout=0.5)
 
 
+@needs_root
+def test_earlier_guide_may_differ_in_output_but_not_in_status(tmp_path, monkeypatch):
+    monkeypatch.setenv("TEST_GUIDE_DIFFERENCES", f"{tmp_path}/differences")
+    with Shell(tmp_path) as shell:
+        shell.check(Step("expr 40 + 2", "old"))
+        with pytest.raises(AssertionError):
+            shell.check(Step("false"))
+    assert {"old", "42"} <= set((tmp_path / "differences").read_text().split())
+
+
 @pytest.mark.parametrize(
     "text",
     [

@@ -1,0 +1,72 @@
+"""The Debian packages, the wheels and the README's first command work in a minimal Debian."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+
+import pytest
+
+from tests.support.masters import ROOT
+
+WHEELS = os.environ.get("TEST_WHEELS")
+
+pytestmark = [
+    pytest.mark.skipif(not WHEELS, reason="on demand: sh vagrant/release.sh DIRECTORY packages"),
+    pytest.mark.parametrize("suite", ["bookworm", "trixie"]),
+]
+
+PACKAGES = r"""
+export DEBIAN_FRONTEND=noninteractive
+apt-get -qq update
+apt-get -qq --no-install-recommends install dpkg-dev
+apt-get -qq --no-install-recommends build-dep ./vagrant
+sh vagrant/debian.sh /packages
+cd /packages
+dpkg-deb -x lowsuper_*.deb files
+zcat files/usr/share/man/man?/* >pages
+if grep 'System Message' pages; then exit 1; fi
+apt-get -qq install ./lowsuper_*.deb ./lowsuper-init_*.deb
+lowsuper example minimal >app.ini
+printf '[daemon:idle]\ncommand = sleep 1000\n' >>app.ini
+[ "$1" = bookworm ] || printf '[daemon:job]\ncommand = true\nat = 0 3 * * *\n' >>app.ini
+lowsuper app.ini --daemonize2 app.log
+lowsuper wait worker --timeout 60
+before=$(pidof -s sleep)
+dpkg -i lowsuper_*.deb
+grep 'now running' app.log
+[ "$(pidof -s sleep)" = "$before" ]
+lowsuper shutdown
+apt-get -qq purge lowsuper lowsuper-init
+[ ! -e /usr/lib/lowsuper ]
+"""
+
+PROVISION = r"""
+useradd --create-home user
+(umask 027; LOWSUPER_WHEELS=$PIP_FIND_LINKS sh vagrant/provision.sh install)
+[ ! -e /usr/bin/gcc ]
+su - user -c 'lowsuper example minimal >app.ini && lowsuper run app.ini -- true'
+sh vagrant/provision.sh uninstall
+unset PIP_FIND_LINKS
+
+cp -r /src '/home/user/my clone'
+chown -R user /home/user
+script='
+sh vagrant/provision.sh run &
+until .venv/bin/lowsuper status "$0" 2>/dev/null; do kill -0 $!; sleep 2; done
+.venv/bin/lowsuper reexec
+.venv/bin/lowsuper shutdown
+wait $!'
+sh -ec "$script" redis
+cd '/home/user/my clone'
+rm /usr/bin/apt* /usr/bin/dpkg*
+runuser -u user -- sh -ec "$script" worker
+"""
+
+
+@pytest.mark.parametrize("script", [PACKAGES, PROVISION], ids=["packages", "provision"])
+def test_installation(suite, script):
+    # The new root gets the directories that pip's configuration names.
+    env = os.environ | {"DEBIAN_SUITE": suite, "PIP_FIND_LINKS": WHEELS}
+    command = ["sh", ROOT / "vagrant/fresh-root.sh", "sh", "-euxc", script, "sh", suite]
+    assert subprocess.run(command, env=env, check=False).returncode == 0

@@ -1,0 +1,102 @@
+#!/bin/sh
+# Check a release from this checkout. Run as root on Debian for x86-64:
+#
+#   sh vagrant/release.sh DIRECTORY [STAGE...]
+#
+#   suite       The linters and all tests that need no special host.
+#   guides      The previous release's guides and examples, with the new code.
+#   upgrades    Live upgrades from every release, and the random campaigns under load.
+#   packages    Debian packages for 12 and 13, and the wheels, which are kept in DIRECTORY/dist.
+#   machines    Debian virtual machines.
+#   appliance   The appliance on ARM, RAUC, and ten power cuts.
+#   vagrant     The Vagrantfile and the project template, with real Vagrant.
+#
+# A stage writes DIRECTORY/STAGE.log, and then STAGE.passed with the commit. Default: the stages
+# that have not passed. A failure does not stop the other stages; the exit status is then 1.
+
+set -eu
+
+root=$(cd "$(dirname "$0")/.." && pwd -P)
+stages='suite guides upgrades packages machines appliance vagrant'
+python=${LOWSUPER_VENV:-$root/.venv}/bin/python
+appliance_tests='tests/vm/test_appliance_arm.py tests/vm/test_rauc.py tests/vm/test_power_cuts.py'
+export PYTHON="${PYTHON:-/usr/bin/python3}"
+
+usage() {
+  sed -n '2,/^$/s/^# \{0,1\}//p' "$0" >&2
+  exit 2
+}
+
+# The guides come with the tests that prepare and run them. The shared test code is today's.
+check_guides() {
+  sh vagrant/provision.sh setup
+  unset LOWSUPER_VENV
+  previous=$("$python" -c 'from tests.support.releases import RELEASES; print(RELEASES[-1])')
+  set -- tests/integration/examples tests/integration/image/test_containers_guide.py \
+    tests/integration/config/test_uwsgi_migration.py tests/integration/jail/test_jail_dropbear.py
+  work=$(mktemp -d /var/tmp/lowsuper-guides.XXXXXX) # the tests mount over /tmp
+  trap 'rm -rf "$work"' EXIT
+  trap 'exit 1' HUP INT TERM
+  chmod 755 "$work"
+  tar -c --exclude=examples --exclude=vagrant/logs csrc docs lowsuper pyproject.toml tests vagrant |
+    tar -xC "$work"
+  git archive "$previous" '*.rst' lowsuper/examples tests/example vagrant/project "$@" |
+    tar -xC "$work"
+  cd "$work"
+  export TEST_GUIDE_DIFFERENCES="$results/guides.differences"
+  : >"$TEST_GUIDE_DIFFERENCES"
+  LOWSUPER_TIER=root "$python" -m pytest "$@" \
+    tests/integration/check/test_check.py::test_example_is_valid_apart_from_missing_host_prerequisites
+  LOWSUPER_TIER=vm "$python" -m pytest tests/vm/test_appliance_guide.py::test_guide
+  [ -s "$TEST_GUIDE_DIFFERENCES" ] || return 0
+  echo "If $TEST_GUIDE_DIFFERENCES has only reworded messages and corrected results, run:"
+  echo "  echo $commit >'$results/guides.passed'"
+  return 1
+}
+
+# shellcheck disable=SC2046,SC2086
+run_stage() {
+  case $1 in
+  suite) env -u PYTHON -u LOWSUPER_VENV LOWSUPER_EFFORT="${LOWSUPER_EFFORT:-1}" sh .ci/run ;;
+  guides) check_guides ;;
+  upgrades)
+    LOWSUPER_EFFORT=1 LOWSUPER_TIER=root sh vagrant/provision.sh test tests/integration/reexec
+    env -u LOWSUPER_VENV "$python" tests/integration/life.py --for 5m
+    ;;
+  packages)
+    sh vagrant/provision.sh dist "$results/dist"
+    TEST_WHEELS=$results/dist sh vagrant/provision.sh test tests/root/test_distributions.py
+    ;;
+  machines) sh vagrant/machines.sh test tests/vm $(printf -- '--ignore=%s ' $appliance_tests) ;;
+  appliance) LOWSUPER_CUTS=10 sh vagrant/machines.sh test $appliance_tests ;;
+  vagrant) sh vagrant/machines.sh vagrant ;;
+  esac
+}
+
+case ${1:--} in -*) usage ;; esac
+results=$(realpath -m "$1")
+shift
+for stage; do echo "$stages" | tr ' ' '\n' | grep -qxF -- "$stage" || usage; done
+mkdir -p "$results"
+for stage; do rm -f "$results/$stage.passed"; done
+cd "$root"
+failed=0
+selected=${*:-$stages}
+for stage in $selected; do
+  if [ ! -e "$results/$stage.passed" ]; then
+    echo "$stage: started at $(date +%T); see $results/$stage.log"
+    commit=$(git describe --always --dirty)
+    set +e # as a condition, the stage would ignore "set -e"
+    (set -e; run_stage "$stage"; echo "$commit" >"$results/$stage.passed") \
+      >"$results/$stage.log" 2>&1 </dev/null
+    set -e
+  fi
+  if [ -e "$results/$stage.passed" ]; then
+    echo "$stage: passed with $(cat "$results/$stage.passed")"
+  else
+    tail -n 20 "$results/$stage.log"
+    echo "$stage: FAILED"
+    failed=1
+  fi
+done
+exit "$failed"
