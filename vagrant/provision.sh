@@ -1,9 +1,10 @@
 #!/bin/sh
-# Set up lowsuper from this checkout on Debian 12. Run as root:
+# Set up lowsuper from this checkout:
 #
 #   sh vagrant/provision.sh COMMAND [ARGUMENT...]
 #
-#   run [ARGUMENT...]    Run lowsuper in the foreground. Default: lowsuper/examples/quickstart.ini.
+#   run [ARGUMENT...]    Run lowsuper in the foreground. Default: lowsuper/examples/quickstart.ini,
+#                        or minimal.ini if that lacks its programs or cannot switch users.
 #   test [ARGUMENT...]   Run ruff, mypy and the tests in a temporary Debian root: see fresh-root.sh.
 #                        With arguments, run only pytest. Arguments, PYTHON, LOWSUPER_VENV and
 #                        LOWSUPER_TIER each make the tests run directly on this host. Without root
@@ -13,6 +14,7 @@
 #   install              Install into /opt/lowsuper, with /usr/local/bin/lowsuper,
 #                        /sbin/lowsuper-init, the manual pages and the unit lowsuper@.service.
 #                        Root's running masters are upgraded. The checkout is not needed afterwards.
+#   uninstall            Remove what "install" created. Configurations, logs and data are kept.
 #   examples [NAME...]   Install lowsuper and the examples, with their programs and data.
 #   wheels DIRECTORY     Build wheels of lowsuper and its dependencies for this platform, to
 #                        install without a network or compiler.
@@ -23,11 +25,13 @@
 #   appliance [ARCH]     Install the prerequisites of appliance.sh, optionally for arm64 or armhf.
 #   appliance rauc       Also install those of the RAUC example.
 #
-# Each command first installs what is missing; a second run installs nothing. The services of newly
-# installed packages are neither started nor enabled, and no PostgreSQL cluster is created.
+# As root on Debian, each command first installs what is missing. The services of newly installed
+# packages are neither started nor enabled, and no PostgreSQL cluster is created. Given the build
+# tools, run, test, unit and wheels need neither root nor apt, and install needs no apt.
 #
 # Environment:
-#   PYTHON               The interpreter. Default: python3, or Debian's for an ARM appliance.
+#   PYTHON               The interpreter. Default: the first suitable python3 or python3.N in PATH,
+#                        or Debian's for an ARM appliance.
 #   LOWSUPER_VENV        The virtual environment. Default: .venv in the checkout.
 #   LOWSUPER_WHEELS      A directory of wheels for "install" to use instead of building.
 #   LOWSUPER_REQUIRE_ALL If not empty, "test" runs the slow matrices in full instead of a quarter of
@@ -35,6 +39,7 @@
 #   LOWSUPER_TIER        "any" skips a test that lacks a prerequisite, and "root" fails it. "vm" adds
 #                        the on-demand machines. Default: any, or root with LOWSUPER_REQUIRE_ALL.
 
+# shellcheck disable=SC2034,SC2154
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd -P)
@@ -46,7 +51,7 @@ unset LOWSUPER_VENV LOWSUPER_REQUIRE_ALL # lowsuper would read them as options
 python=${PYTHON:-python3}
 wheels=${LOWSUPER_WHEELS:-}
 
-for part in common checkout packages environment host install test wheels; do
+for part in common checkout packages tools environment host install run test wheels; do
   # shellcheck disable=SC1090
   . "$root/vagrant/provision/$part.sh"
 done
@@ -63,6 +68,7 @@ command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
 run | test | unit | setup | install) ;;
+uninstall) [ $# -eq 0 ] || die 'uninstall takes no arguments' ;;
 examples)
   # shellcheck disable=SC2086
   [ $# -gt 0 ] || set -- $default_examples
@@ -75,11 +81,11 @@ wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;
   exit 2
   ;;
 esac
-if [ "$command" = test ]; then
-  export LOWSUPER_TIER="$tier"
-elif ! is_root; then
-  die "must be run as root: sudo sh $0 $command"
-fi
+case $command in
+test) export LOWSUPER_TIER="$tier" ;;
+run | unit | wheels) ;;
+*) is_root || die "must be run as root: sudo sh $0 $command" ;;
+esac
 if [ "$command" = test ] && [ $# -eq 0 ]; then
   announce_omissions
   if [ -n "$(list_missing_privileges)" ]; then
@@ -96,16 +102,19 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 remove_install_policy
 create_log
-require_python
+case $command in
+uninstall) ;;
+install | examples) require_python public ;;
+*) require_python ;;
+esac
 
 # shellcheck disable=SC2046,SC2086
 case $command in
 run)
-  install_packages $build_packages $example_packages
   install_editable run
+  try_to_install $example_packages
   clean_up
-  [ $# -gt 0 ] || set -- "$root/lowsuper/examples/quickstart.ini"
-  exec "$venv/bin/lowsuper" "$@"
+  exec_lowsuper "$@"
   ;;
 test)
   if [ $# -gt 0 ]; then
@@ -117,16 +126,14 @@ test)
   run_all_checks
   ;;
 unit)
-  install_packages $build_packages
+  require_build_tools
   install_editable test
   cd "$root"
   run_pytest --numprocesses auto tests/unit "$@"
   ;;
 setup) set_up_tests ;;
-install)
-  install_packages $build_packages
-  install_lowsuper
-  ;;
+install) install_lowsuper ;;
+uninstall) uninstall_lowsuper ;;
 examples)
   install_packages $build_packages $(for name; do list_example_packages "$name"; done)
   install_lowsuper
@@ -136,7 +143,7 @@ examples)
   ;;
 kernel) unpack_kernel "$1" "$2" ;;
 wheels)
-  install_packages $build_packages
+  require_build_tools
   build_wheels "$1"
   ;;
 dist)

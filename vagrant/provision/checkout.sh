@@ -5,7 +5,7 @@
 # the files that git ignores. The upgrade tests build earlier releases, so it has the history too.
 copy_checkout() (
   mkdir -p "$2"
-  cd "$2"
+  cd "$2" || exit
   git init --quiet
   # The checkout may belong to another user, and git accepts safe.directory only from a file.
   export GIT_CONFIG_GLOBAL="$PWD/.git/global"

@@ -16,6 +16,16 @@ is_root() {
   [ "$(id -u)" -eq 0 ]
 }
 
+# is_public PATH: whether every user can execute the program at an absolute path.
+is_public() (
+  for path in "$1" "$(readlink -f "$1")"; do
+    while [ -n "$path" ]; do
+      [ -n "$(find -L "$path" -prune -perm -001)" ] || return 1
+      path=${path%/*}
+    done
+  done
+)
+
 create_log() {
   log=$(mktemp "${TMPDIR:-/tmp}/lowsuper-provision.XXXXXX")
 }

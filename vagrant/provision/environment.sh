@@ -1,68 +1,24 @@
-# The Python interpreter and virtual environments. Sourced by provision.sh.
+# Virtual environments. Sourced by provision.sh.
 # shellcheck shell=sh disable=SC2034,SC2154
 
 pip_advice='see the output above; the first installation requires network access'
-venv_package=
 
-# identify_python PYTHON: print the version and the resolved path of an interpreter.
-identify_python() {
-  "$1" -c 'import os, sys; print(sys.version, os.path.realpath(sys.executable))' 2>/dev/null
-}
-
-# Validate $python, make it an absolute path, and add the packages it needs to $build_packages.
-require_python() {
-  command -v "$python" >/dev/null ||
-    die "$python not found: apt-get install python3, or set PYTHON=/path/to/python3"
-  found=$("$python" -c '
-import os, sys, sysconfig
-if sys.version_info < (3, 11):
-    kind = "old"
-elif sys.base_prefix == "/usr":
-    kind = "debian"
-else:
-    try:
-        import ensurepip, venv
-        kind = os.path.exists(sysconfig.get_path("include") + "/Python.h") and "complete"
-    except ImportError:
-        kind = False
-print(kind or "partial", sys.executable)') || die "cannot run $python"
-  case $found in
-  old\ *)
-    die "$python is $("$python" -V 2>&1), but lowsuper requires 3.11 or later:" \
-      "set PYTHON=/path/to/python3"
-    ;;
-  partial\ *)
-    die "$python lacks the modules venv and ensurepip or the header Python.h:" \
-      "install its development files, or set PYTHON=/usr/bin/python3"
-    ;;
-  # Debian splits its Python into several packages.
-  debian\ *)
-    venv_package=python3-venv
-    build_packages="$build_packages $venv_package"
-    [ -n "$wheels" ] || build_packages="$build_packages python3-dev"
-    ;;
-  esac
-  python=${found#* }
-}
-
-# An ARM image has Debian's default Python, so it must be built with the same version.
-select_debian_python() {
-  python=/usr/bin/python3
-  [ -z "${PYTHON:-}" ] || [ "$(identify_python "$PYTHON")" = "$(identify_python "$python")" ] ||
-    die "ARM images require $python; unset PYTHON"
-}
-
-# create_venv DIRECTORY: an existing environment is kept unless it uses another interpreter.
+# create_venv DIRECTORY: an existing environment is repaired unless it uses another interpreter.
 create_venv() {
-  if [ -e "$1/bin/python" ] &&
-    [ "$(identify_python "$1/bin/python")" = "$(identify_python "$python")" ]; then
-    return
+  if [ "$(identify_python "$1/bin/python")" != "$(identify_python "$python")" ]; then
+    clear=
+    [ ! -e "$1/pyvenv.cfg" ] || clear=--clear
+    # shellcheck disable=SC2086
+    run_step "creating the virtual environment $1" \
+      "remove $1 and run this again" "$python" -m venv --without-pip $clear "$1"
   fi
-  clear=
-  [ ! -e "$1/pyvenv.cfg" ] || clear=--clear
-  # shellcheck disable=SC2086
-  run_step "creating the virtual environment $1" \
-    "remove $1 and run this again" "$python" -m venv $clear "$1"
+  # pip writes INSTALLER after a package's files. Without the metadata, it installs the package again.
+  for metadata in "$1"/lib/python3*/site-packages/*.dist-info; do
+    [ -e "$metadata/INSTALLER" ] || rm -rf "$metadata"
+  done
+  set -- "$1" "$1"/lib/python3*/site-packages/pip-*.dist-info
+  [ -e "$2" ] || run_step "installing pip into $1" \
+    "remove $1 and run this again" "$1/bin/python" -I -m ensurepip --default-pip
 }
 
 # pip_install ENVIRONMENT ARGUMENT...
@@ -93,6 +49,12 @@ install_editable() {
     "$1,$1 $digest" | "run,test $digest") return ;;
     esac
   fi
+  for directory in "$root/lowsuper" "$venv"; do
+    [ -w "$directory" ] || [ ! -e "$directory" ] ||
+      die "cannot write to $directory; run this as its owner, or in a clone of your own"
+  done
+  # A test run installs its own packages, in the background.
+  [ "$1" = test ] || require_build_tools
   create_venv "$venv"
   rm -f "$stamp"
   if [ "$1" = test ]; then

@@ -1,20 +1,24 @@
-# System-wide installation. Sourced by provision.sh.
+# System-wide installation and its removal. Sourced by provision.sh.
 # shellcheck shell=sh disable=SC2034,SC2154
 
 prefix=/opt/lowsuper
 units=/usr/local/lib/systemd/system
+extras=legion,timers,yaml
 
 # Running masters import modules on demand, so a release is never overwritten. Each one is installed
 # in a new tree, $prefix-N, and $prefix is a symbolic link to the latest.
-install_lowsuper() {
+install_lowsuper() (
+  ! command -v systemctl >/dev/null || mkdir -p /etc/lowsuper # may hold secrets: the caller's umask
+  umask 022
   digest=$(digest_release)
   tree=$(grep -lsxF "$digest" "$prefix"-[0-9]*/lowsuper-stamp | head -n 1)
   tree=${tree%/*}
   if [ -z "$tree" ]; then
+    require_build_tools
     number=1
     while [ -e "$prefix-$number/lowsuper-stamp" ]; do number=$((number + 1)); done
     tree=$prefix-$number
-    rm -rf "$tree" # left by an interrupted installation
+    remove_tree "$tree" # left by an interrupted installation
     populate_tree
     report_extra_packages "$prefix" "$tree"
     printf '%s\n' "$digest" >"$tree/lowsuper-stamp"
@@ -27,18 +31,77 @@ install_lowsuper() {
   /usr/local/bin/lowsuper reexec --all ||
     inform 'some masters still run the old release; restart them when convenient'
   remove_unused
-  command -v systemctl >/dev/null || return 0
-  mkdir -p "$units" /etc/lowsuper
-  cp "$root/vagrant/lowsuper@.service" "$units/"
+  ! command -v systemctl >/dev/null || install_unit
+  is_public "$python" || inform "warning: other users cannot run lowsuper, because they cannot run" \
+    "$python; install again with PYTHON=/path/to/another/python3"
+  is_public /usr/local/bin/lowsuper || inform 'warning: other users cannot run lowsuper;' \
+    'check the permissions with "namei -l /usr/local/bin/lowsuper"'
+)
+
+install_unit() {
+  mkdir -p "$units"
+  install -m 644 "$root/vagrant/lowsuper@.service" "$units/"
+  reload_units
+  inform "installed: $units/lowsuper@.service; lowsuper@web runs /etc/lowsuper/web.ini"
+}
+
+reload_units() {
   [ ! -d /run/systemd/system ] || run_step 'reloading the systemd units' \
     'try "systemctl daemon-reload" manually' systemctl daemon-reload
-  inform "installed: $units/lowsuper@.service; lowsuper@web runs /etc/lowsuper/web.ini"
+}
+
+uninstall_lowsuper() {
+  users=$(for tree in $(list_trees); do list_users "$tree"; done)
+  [ -z "$users" ] || die "lowsuper is running from $prefix; shut down these masters first:
+$users"
+  case $(readlink -f /sbin/init) in
+  */lowsuper-init) is_foreign /sbin/lowsuper-init ||
+    die '/sbin/init is lowsuper-init, so this host would not boot; restore its init first' ;;
+  esac
+  find /usr/local/bin/lowsuper /sbin/lowsuper-init /usr/local/share/ -type l -name '*lowsuper*' \
+    2>/dev/null | while read -r link; do is_foreign "$link" || rm "$link"; done
+  for tree in $(list_trees); do remove_tree "$tree"; done
+  is_foreign "$prefix" || rm -f "$prefix"
+  rm -f "$units/lowsuper@.service"
+  rmdir /etc/lowsuper 2>/dev/null || :
+  reload_units
+  inform 'uninstalled; configurations, logs, data and Debian packages were kept'
+}
+
+# list_users TREE: print the processes that run from a tree. The helpers of a smart daemon outlive
+# their master, and need no files.
+list_users() {
+  grep -HsF " $(readlink -f "$1")/" /proc/[0-9]*/maps | grep -v /lowsuper-helper | cut -d/ -f3 |
+    uniq | while read -r pid; do
+    # A container can have its own installation at the same path.
+    theirs=$(stat -c %d:%i "/proc/$pid/root$1" 2>/dev/null) &&
+      [ "$theirs" != "$(stat -c %d:%i "$1")" ] && continue
+    printf '  %s %s\n' "$pid" "$(tr -c '[:print:]' ' ' <"/proc/$pid/cmdline")"
+  done
+}
+
+# Print the installed trees, but no other directory with such a name, such as a checkout.
+list_trees() {
+  for path in "$prefix" "$prefix"-[0-9]*; do
+    case ${path#"$prefix"} in
+    -*[!0-9]*) ;;
+    *) [ -L "$path" ] || [ ! -e "$path/pyvenv.cfg" ] || echo "$path" ;;
+    esac
+  done
+}
+
+# remove_tree TREE: keep any files that were put next to the virtual environment.
+remove_tree() {
+  [ -e "$1/pyvenv.cfg" ] || return 0
+  (cd "$1" && rm -rf lowsuper-stamp bin include lib lib64 share .gitignore pyvenv.cfg)
+  rmdir "$1" 2>/dev/null || inform "keeping the other files in $1"
 }
 
 # Print a digest of the inputs of an installed tree.
 digest_release() {
   {
     identify_python "$python"
+    echo "$extras"
     if [ -n "$wheels" ]; then
       # The same wheels in another directory are the same release.
       (cd "$wheels" && find . -name '*.whl' -type f | digest_files)
@@ -57,9 +120,9 @@ digest_files() {
 populate_tree() {
   create_venv "$tree"
   if [ -n "$wheels" ]; then
-    set -- --no-index --find-links "$wheels" 'lowsuper[legion,timers]'
+    set -- --no-index --find-links "$wheels" "lowsuper[$extras]"
   else
-    set -- "${root}[legion,timers,yaml]"
+    set -- "${root}[$extras]"
   fi
   run_step "installing lowsuper into $tree" 'see the output above' pip_install "$tree" "$@"
   # Write the bytecode archive, which masters without root privileges cannot do.
@@ -81,28 +144,27 @@ report_extra_packages() {
       "$2/bin/python -m pip install$missing"
 }
 
+# is_foreign PATH: whether the path exists and is not a link that this script created.
+is_foreign() {
+  target=$(readlink "$1") || [ -e "$1" ] || return 1
+  ! printf '%s\n' "$target" | grep -Eq "^$prefix(-[0-9]+)?(/(bin|lib|lib64|share)/|$)"
+}
+
 # link_command LINK PROGRAM: create or update a link, unless other software owns the path.
 link_command() {
-  case $(readlink "$1" || [ ! -e "$1" ] || echo other) in
-  '' | "$prefix"/* | "$prefix"-[0-9]*/*)
-    mkdir -p "${1%/*}"
+  if is_foreign "$1"; then
+    inform "not replacing $1, which this script did not install; use $2"
+  else
     replace_symlink "$1" "$2"
     inform "installed: $1"
-    ;;
-  *) inform "not replacing $1, which this script did not install; use $2" ;;
-  esac
+  fi
 }
 
 # Link the manual pages and shell completions into /usr/local/share.
 link_shared() {
   find "$tree/share" -type f -name '*lowsuper*' 2>/dev/null | while read -r file; do
     destination=/usr/local/share/${file#"$tree/share/"}
-    case $(readlink "$destination" || [ ! -e "$destination" ] || echo other) in
-    '' | "$prefix"/* | "$prefix"-[0-9]*/*)
-      mkdir -p "${destination%/*}"
-      replace_symlink "$destination" "$file"
-      ;;
-    esac
+    is_foreign "$destination" || replace_symlink "$destination" "$file"
   done
   inform 'installed: manual pages (man lowsuper) and completions for bash, zsh and fish'
 }
@@ -110,13 +172,13 @@ link_shared() {
 # Remove the trees that no process has mapped, and point $prefix at the new one. Release 0.1.0 was
 # installed in $prefix itself, which must remain a directory while its masters run.
 remove_unused() {
-  for old in "$prefix" "$prefix"-[0-9]*; do
-    if [ -L "$old" ] || [ ! -d "$old" ] || [ "$old" = "$tree" ]; then
+  for old in $(list_trees); do
+    if [ "$old" = "$tree" ]; then
       continue
-    elif grep -qsF " $old/" /proc/[0-9]*/maps; then
+    elif grep -qsF " $(readlink -f "$old")/" /proc/[0-9]*/maps; then
       inform "keeping $old, which is in use; a later installation will remove it"
     else
-      rm -rf "$old"
+      remove_tree "$old"
     fi
   done
   [ -d "$prefix" ] && [ ! -L "$prefix" ] || replace_symlink "$prefix" "$tree"
@@ -124,6 +186,7 @@ remove_unused() {
 
 # replace_symlink LINK TARGET: replace a link atomically.
 replace_symlink() {
+  mkdir -p "${1%/*}"
   ln -sfn "$2" "$1.new"
   mv -fT "$1.new" "$1"
 }

@@ -29,6 +29,7 @@ services='memcached redis-server nginx postgresql etcd docker-registry haproxy n
 policy=/usr/sbin/policy-rc.d
 clusters=/etc/postgresql-common/createcluster.d/lowsuper.conf
 policy_mark='made by lowsuper/vagrant/provision.sh'
+apt_options='-qq -o DPkg::Lock::Timeout=300'
 has_updated_lists=
 
 default_examples='quickstart memcached-smart postgresql celery delayed_job dropbear-jail nginx
@@ -67,9 +68,7 @@ list_arm_packages() {
 
 # list_missing PACKAGE...: print the packages that are not installed.
 list_missing() {
-  command -v dpkg-query >/dev/null ||
-    die 'unsupported distribution: install a C compiler and the headers of libc, libcap' \
-      'and Python, then "python3 -m venv .venv && .venv/bin/pip install ."'
+  command -v dpkg-query >/dev/null || die "this command requires Debian, for the packages $*"
   installed=" $(dpkg-query -W -f '${Package}=${db:Status-Status} ' "$@" 2>/dev/null || :)"
   for package; do
     case $installed in
@@ -79,11 +78,19 @@ list_missing() {
   done
 }
 
-run_apt() {
-  apt-get -qq -o DPkg::Lock::Timeout=300 "$@"
+can_install() {
+  is_root && command -v apt-get >/dev/null && command -v dpkg-query >/dev/null
+}
+
+# try_to_install PACKAGE...: like install_packages, but a failure is only reported.
+try_to_install() {
+  can_install && [ -n "$(list_missing "$@")" ] || return 0
+  (install_packages "$@") || remove_install_policy
+  has_updated_lists=1
 }
 
 # install_packages PACKAGE...: install missing packages without starting or enabling services.
+# shellcheck disable=SC2086
 install_packages() {
   missing=$(list_missing "$@")
   [ -n "$missing" ] || return 0
@@ -102,12 +109,22 @@ install_packages() {
   esac
   export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
   [ -n "$has_updated_lists" ] || run_step 'updating the package lists' \
-    'check the network and /etc/apt/sources.list, then run this again' run_apt update
+    'check the network and /etc/apt/sources.list, then run this again' apt-get $apt_options update
   has_updated_lists=1
-  # shellcheck disable=SC2086
-  run_step "installing Debian packages: $missing" \
-    "try \"apt-get install $missing\" manually" run_apt install --no-install-recommends $missing
+  run_step "downloading Debian packages: $missing" "try \"apt-get install $missing\" manually" \
+    apt-get $apt_options install --no-install-recommends --download-only $missing
+  install_downloaded || exit
   unset DEBIAN_FRONTEND NEEDRESTART_SUSPEND
+  remove_install_policy
+}
+
+# Install $missing. An interruption would leave dpkg in need of repair, and services enabled.
+install_downloaded() (
+  trap '' HUP INT TERM
+  # shellcheck disable=SC2086
+  run_step 'installing them (Ctrl-C takes effect afterwards)' \
+    "try \"apt-get install $missing\" manually" \
+    setsid --wait apt-get $apt_options install --no-install-recommends $missing
   # Disable only the services that were just installed.
   for service in $services; do
     case " $missing" in
@@ -120,8 +137,7 @@ install_packages() {
   case " $missing" in
   *' podman '*) rm -f /etc/systemd/system/*.wants/podman* ;; # it has no init script
   esac
-  remove_install_policy
-}
+)
 
 # Remove the temporary settings that install_packages created.
 remove_install_policy() {

@@ -6,7 +6,7 @@ build_wheels() {
   create_venv "$venv"
   run_step "building wheels in $1" 'see the output above; network access is required' \
     "$venv/bin/python" -m pip --disable-pip-version-check --no-input wheel \
-    --use-pep517 --wheel-dir "$1" "${root}[legion,timers,yaml]"
+    --use-pep517 --wheel-dir "$1" "${root}[$extras]"
 }
 
 # build_dist DIRECTORY

@@ -71,6 +71,7 @@ def install(wheels: Path) -> None:
         env=os.environ
         | {RUNTIME: f"{wheels.parent}/.no-masters"}
         | {"LOWSUPER_WHEELS": str(wheels), "PYTHON": sys._base_executable, "PIP_COMPILE": "0"},
+        umask=0o027,
         capture_output=True,
         text=True,
         check=False,
@@ -164,6 +165,32 @@ def test_installation_does_not_break_running_masters(
     assert PREFIX.readlink() == Path(f"{PREFIX}-3")
     assert INIT.resolve().is_relative_to(PREFIX.resolve())
     assert run_cli(tmp_path, "--version").startswith("lowsuper ")
+
+
+@pytest.mark.slow
+def test_uninstall_removes_only_an_unused_installation(masters, tmp_path, own_system):
+    def list_files():
+        command = ["find", "/opt", "/usr/local", "/sbin/", "/etc", "-path", "*lowsuper*"]
+        return set(subprocess.check_output([*command, "!", "-type", "d"], text=True).splitlines())
+
+    uninstall = ["sh", ROOT / "vagrant/provision.sh", "uninstall"]
+    subprocess.run(uninstall, check=True)
+    for name in ("/etc/lowsuper/web.ini", f"{PREFIX}-0.5.0/README.rst", f"{PREFIX}-1/web.log"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).touch()
+    before = list_files()
+    install(pack_wheels(tmp_path / "wheels"))
+    installed = list_files()
+    assert [name for name in installed - before if not os.stat(name).st_mode & 0o004] == []
+
+    environment = {RUNTIME: f"{tmp_path}/.run"}
+    master = Release(PREFIX).master(str(masters.write(CONFIG)), cwd=tmp_path, env=environment)
+    masters.adopt(master).wait_ready()
+    assert subprocess.run(uninstall, check=False).returncode == 1
+    assert list_files() >= installed
+    assert master.stop() == 0
+    subprocess.run(uninstall, check=True)
+    assert list_files() == before
 
 
 def test_replaced_modules_do_not_break_a_running_master(masters, tmp_path, monkeypatch):

@@ -1,0 +1,115 @@
+"""provision.sh works with what a host has, and release.sh resumes where it stopped."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.masters import ROOT, need
+
+PYTHON = Path(sys.executable).resolve()
+PRELUDE = """
+python=python3 wheels=
+for part in common packages tools environment run; do . "$root/vagrant/provision/$part.sh"; done
+log=log
+"""
+
+
+def write_script(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def provision(tmp_path):
+    """Run provision.sh's functions on a host without a package manager, compiler or Python."""
+    (tmp_path / "bin").mkdir()
+    for name in ("sh", "find", "grep", "id", "readlink", "rm", "tail", "tr"):
+        (tmp_path / "bin" / name).symlink_to(shutil.which(name))
+
+    def run(script):
+        env = {"PATH": f"{tmp_path}/bin", "root": str(ROOT)}
+        command = ["sh", "-euc", PRELUDE + script]
+        return subprocess.run(
+            command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False
+        )
+
+    return run
+
+
+def test_unsuitable_python_is_skipped_unless_it_was_requested(provision, tmp_path):
+    write_script(tmp_path / "bin/python3", "exit 1")
+    (tmp_path / "bin/python3.12").symlink_to(PYTHON)
+    assert provision("select_python; echo $python").stdout == f"{tmp_path}/bin/python3.12\n"
+    assert provision("PYTHON=python3; select_python").returncode == 1
+
+
+def test_installation_prefers_a_python_that_everyone_can_run(provision, tmp_path):
+    need(Path("/usr/bin/python3").resolve() == PYTHON, "the system's Python")
+    (tmp_path / "bin").chmod(0o750)
+    (tmp_path / "bin/python3").symlink_to(PYTHON)
+    assert provision("select_python public; echo $python").stdout == "/usr/bin/python3\n"
+
+
+@pytest.mark.parametrize(
+    ("manager", "package"),
+    [("apt-get", "libcap-dev"), ("dnf", "glibc-static"), ("apk", "musl-dev"), ("pacman", "libcap")],
+)
+def test_missing_build_tools_are_named_in_one_command(provision, tmp_path, manager, package):
+    write_script(tmp_path / "bin" / manager, "exit 1")
+    result = provision("require_python; require_build_tools")
+    (command,) = map(str.split, result.stderr.splitlines()[1:])
+    assert (result.returncode, command[0]) == (1, manager)
+    assert {"gcc", package} <= set(command)
+
+
+def test_wheels_need_no_compiler(provision):
+    assert provision(f"wheels=. python='{PYTHON}'; require_build_tools").returncode == 0
+
+
+def test_interrupted_installation_of_pip_is_repaired(provision, tmp_path):
+    venv = tmp_path / "my venv"
+    subprocess.run([PYTHON, "-m", "venv", "--without-pip", venv], check=True)
+    (packages,) = venv.glob("lib/*/site-packages")
+    (packages / "pip-99.dist-info").mkdir()
+    (packages / "mine.py").touch()
+    assert provision(f"python='{PYTHON}'; create_venv 'my venv'").returncode == 0
+    subprocess.run([venv / "bin/python", "-c", "import mine, pip"], check=True)
+
+
+def test_quick_start_without_its_programs_runs_an_example_that_works(provision, tmp_path, masters):
+    write_script(tmp_path / "bin/lowsuper", 'echo "$1"')
+    result = provision("venv=.; exec_lowsuper")
+    example = Path(result.stdout.strip())
+    assert example.name in result.stderr
+    master = masters.start(example.read_text())
+    assert master.pid_of("worker")
+    assert master.stop() == 0
+
+
+def test_release_check_repeats_only_the_stages_that_have_not_passed(tmp_path):
+    write_script(tmp_path / "bin/git", "echo commit")
+    write_script(tmp_path / "vagrant/machines.sh", "echo $1 >>calls")
+    write_script(tmp_path / "vagrant/provision.sh", "echo $1 >>calls; [ $1 != dist ] || ls fixed")
+    script = shutil.copy(ROOT / "vagrant/release.sh", tmp_path / "vagrant")
+    for stage in ("suite", "guides", "upgrades", "machines", "appliance"):
+        (tmp_path / f"{stage}.passed").touch()
+
+    def check(*stages):
+        (tmp_path / "calls").write_text("")
+        env = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+        status = subprocess.run(["sh", script, tmp_path, *stages], env=env, check=False).returncode
+        return status, (tmp_path / "calls").read_text().split()
+
+    assert check() == (1, ["dist", "vagrant"])
+    (tmp_path / "fixed").touch()
+    assert check() == (0, ["dist", "test"])
+    assert check("vagrant", "unknown") == (2, [])
+    assert check() == (0, [])
+    assert check("vagrant") == (0, ["vagrant"])

@@ -1,0 +1,136 @@
+# The Python interpreter and the build tools. Sourced by provision.sh.
+# shellcheck shell=sh disable=SC2034,SC2154
+
+venv_package=
+
+# identify_python PYTHON: print the version and the resolved path of an interpreter.
+identify_python() {
+  "$1" -c 'import os, sys; print(sys.version, os.path.realpath(sys.executable))' 2>/dev/null
+}
+
+# Print the interpreters to consider, in order of preference.
+list_pythons() {
+  printf '%s\n' "$python"
+  [ -z "${PYTHON:-}" ] || return 0
+  printf '%s\n' "$PATH:/usr/bin" | tr : '\n' | grep ^/ | while read -r directory; do
+    printf '%s\n' "$directory/python3" "$directory"/python3.[1-9][0-9]
+  done
+}
+
+# locate_python PYTHON: print the absolute path of an interpreter, if lowsuper supports it.
+locate_python() {
+  "$1" -c 'import sys
+if sys.version_info < (3, 11) or "t" in sys.abiflags: sys.exit(1)
+print(sys.executable)' 2>/dev/null </dev/null
+}
+
+is_system_python() {
+  "$1" -c 'import sys; sys.exit(sys.base_prefix != "/usr")'
+}
+
+# is_complete_python PYTHON: distributions split Python into several packages.
+is_complete_python() {
+  "$1" -c 'import ensurepip, os, sys, sysconfig, venv
+if not sys.argv[1]: os.stat(sysconfig.get_path("include") + "/Python.h")' "$wheels" 2>/dev/null
+}
+
+# suits_wheels PYTHON: of all dependencies, cffi always needs a wheel for each version of Python.
+suits_wheels() {
+  [ -n "$wheels" ] || return 0
+  set -- "$wheels"/cffi-*-"$("$1" -c 'import sys; print("cp%d%d" % sys.version_info[:2])')"-*
+  [ -e "$1" ]
+}
+
+# select_python [public]: set $python to the first of the most suitable interpreters.
+select_python() {
+  best='' lowest=8
+  while [ "$lowest" -gt 0 ] && read -r candidate; do
+    candidate=$(locate_python "$candidate") || continue
+    penalty=0
+    suits_wheels "$candidate" || penalty=4
+    is_complete_python "$candidate" || { can_install && is_system_python "$candidate"; } ||
+      penalty=$((penalty + 2))
+    [ -z "${1:-}" ] || is_public "$candidate" || penalty=$((penalty + 1))
+    [ "$penalty" -ge "$lowest" ] || best=$candidate lowest=$penalty
+  done <<END
+$(list_pythons)
+END
+  [ -n "$best" ] || die "$python is missing, older than 3.11 or free-threaded:" \
+    'install Python 3.11 or later, or set PYTHON=/path/to/python3'
+  python=$best
+}
+
+# require_python [public]: select $python, and add the packages that it needs to $build_packages.
+require_python() {
+  select_python "$@"
+  python_package=python3
+  if is_system_python "$python"; then
+    resolved=$(readlink -f "$python")
+    case $resolved in
+    "$(readlink -f /usr/bin/python3)") ;;
+    /usr/bin/*) python_package=${resolved##*/} ;;
+    esac
+    venv_package=$python_package-venv
+    build_packages="$build_packages $venv_package"
+    [ -n "$wheels" ] || build_packages="$build_packages $python_package-dev"
+  elif ! is_complete_python "$python"; then
+    die "$python lacks the modules venv and ensurepip or the header Python.h:" \
+      'install its development files, or set PYTHON=/usr/bin/python3'
+  fi
+}
+
+# An ARM image has Debian's default Python, so it must be built with the same version.
+select_debian_python() {
+  python=/usr/bin/python3
+  [ -z "${PYTHON:-}" ] || [ "$(identify_python "$PYTHON")" = "$(identify_python "$python")" ] ||
+    die "ARM images require $python; unset PYTHON"
+}
+
+# can_link HEADER COMPILER [OPTION...]
+# shellcheck disable=SC2086
+can_link() {
+  header=$1
+  shift
+  printf '#include <%s>\nint main(void) { return 0; }\n' "$header" |
+    "$@" ${CPPFLAGS:-} ${CFLAGS:-} ${LDFLAGS:-} -x c -o /dev/null - 2>/dev/null
+}
+
+# Print the first thing that the installation of lowsuper lacks.
+# shellcheck disable=SC2086
+find_missing_tool() {
+  compiler=${CC:-$(command -v cc || echo gcc)}
+  if [ -n "$wheels" ]; then
+    is_complete_python "$python" || echo "the module ensurepip of $python"
+  elif ! can_link stdio.h $compiler; then
+    echo 'a C compiler'
+  elif ! can_link sys/capability.h $compiler; then
+    echo 'the headers of libcap and Linux'
+  elif ! can_link stdio.h $compiler -static && ! can_link stdio.h musl-gcc -static; then
+    echo 'a static C library'
+  elif ! is_complete_python "$python"; then
+    echo "the headers or the module ensurepip of $python"
+  fi
+}
+
+# Print the command for this host's package manager, or all commands if it has none of them.
+print_install_command() {
+  set -- "apt-get install ${build_packages# }" \
+    "dnf install gcc glibc-static libcap-devel $python_package-devel" \
+    'apk add gcc musl-dev linux-headers libcap-dev python3-dev' \
+    'pacman -S --needed gcc libcap python'
+  for line; do
+    if (PATH=$PATH:/sbin && command -v "${line%% *}" >/dev/null); then
+      set -- "$line"
+      break
+    fi
+  done
+  printf '\n  %s' "$@"
+}
+
+# Install the build tools if that is possible. Exit only if one is then missing.
+require_build_tools() {
+  # shellcheck disable=SC2086
+  try_to_install $build_packages
+  missing=$(find_missing_tool)
+  [ -z "$missing" ] || die "cannot find $missing; run this as root first:$(print_install_command)"
+}
