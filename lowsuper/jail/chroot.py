@@ -15,7 +15,7 @@ from errno import EINVAL, ENOENT
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import CHROOT, PIVOT
-from lowsuper.jail import root
+from lowsuper.jail import root, standard_mounts
 from lowsuper.linux import mount, pathpolicy
 
 TYPE_CHECKING = False
@@ -114,7 +114,7 @@ def _prepare_proc(flags: int) -> int:
     options such as hidepid.
     """
     if flags & mount.NEWPID:
-        return root.make_proc()
+        return standard_mounts.make_proc()
     return mount.clone_tree("/proc")
 
 
@@ -130,7 +130,7 @@ def _remount_proc(
     if is_foreign and not unshare_flags(jail) & mount.NEWNS:
         mount.unshare(mount.NEWNS)
         mount.make_slave("/")
-    proc_fd = root.make_proc()
+    proc_fd = standard_mounts.make_proc()
     try:
         root.attach_proc(proc_fd, on_created, hold_lock)
     finally:

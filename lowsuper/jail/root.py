@@ -45,7 +45,6 @@ Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _HOST_IDS = (0, 1 << 16)  # the ID range of a jail without a user namespace
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
-_PROC = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
 
 
 class CreatedMountPoint(Record):
@@ -179,7 +178,7 @@ def _private_filesystems(
 ) -> Iterator[tuple[str, int]]:
     """Yield the path and detached mount of each file system private to the jail."""
     assert jail.root is not None
-    yield "/proc", make_proc()
+    yield "/proc", standard_mounts.make_proc()
     keeps_dev = any(bind.target == "/dev" and not bind.optional for bind in jail.keeps)
     if jail.users is not None or (jail.standard_mounts and not keeps_dev):
         yield from _make_dev(jail.users or _HOST_IDS)
@@ -351,11 +350,6 @@ def _attach_ptmx(points: _MountPoints) -> None:
             os.close(tree_fd)
     except KernelError:
         pass  # the root is read-only, which is harmless if the jail needs no terminal
-
-
-def make_proc() -> int:
-    """Return a detached procfs mount for this PID namespace; the caller closes it."""
-    return mount.create_filesystem("proc", attributes=_PROC)
 
 
 def attach_proc(

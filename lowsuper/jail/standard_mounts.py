@@ -51,6 +51,11 @@ def _is_placeholder(path: str) -> bool:
     return stat.S_ISREG(mode)
 
 
+def make_proc() -> int:
+    """Return a detached procfs mount for this PID namespace; the caller closes it."""
+    return mount.create_filesystem("proc", attributes=_RESTRICTED | mount.ATTR_NOEXEC)
+
+
 def make_sys() -> int:
     """Return a detached read-only sysfs for this network namespace; the caller closes it."""
     attributes = _RESTRICTED | mount.ATTR_NOEXEC | mount.ATTR_RDONLY

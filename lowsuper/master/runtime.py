@@ -1,4 +1,4 @@
-"""The event loop, signal handling and child reaping of a supervising process.
+"""The event loop and child reaping of a supervising process.
 
 Both the master and the process outside a jail use this module.
 """
@@ -8,15 +8,14 @@ from __future__ import annotations
 import gc
 import os
 import resource
-from contextlib import suppress
 from time import monotonic_ns
 
-from lowsuper.core.base.signals import SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM
+from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.events import SignalReceived
-from lowsuper.linux import inotify, pidfd, proc
-from lowsuper.linux.loop import DuplicateSignals, EventLoop, format_traceback
+from lowsuper.linux import inotify, pidfd
+from lowsuper.linux.loop import EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
-from lowsuper.linux.primitives import _signal
+from lowsuper.master.signals import SignalReceiver
 from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SpawnLimit
 from lowsuper.process.spawn import Spawner
@@ -31,14 +30,9 @@ if TYPE_CHECKING:
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.hooks.runner import HookRunner
-    from lowsuper.linux.native import SignalInfo
     from lowsuper.log.master import MasterLog
 
 NICE = -10
-STOP_SIGNALS = (SIGTERM, SIGINT, SIGQUIT)  # the second one kills the daemons
-DUPLICATE_WINDOW = 250_000_000  # short, because a script may repeat the signal on purpose
-SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
-SI_KERNEL = 0x80  # see sigaction(2)
 
 MAX_LOOP_FAILURES = 100  # event loop failures tolerated during an orderly shutdown
 REAP_BUDGET: Ns = 5_000_000  # maximum time spent reaping per iteration
@@ -54,52 +48,6 @@ Automatic collection is disabled: it would scan thousands of daemons at unpredic
 nothing, because released objects have no cycles. Instead, each iteration collects the youngest
 generation, and the rare full collection catches unforeseen cycles.
 """
-
-
-def _find_foreground_group() -> int | None:
-    """Return the controlling terminal's foreground process group, or None without a terminal."""
-    with suppress(OSError):
-        fd = os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        try:
-            return os.tcgetpgrp(fd)
-        finally:
-            os.close(fd)
-    return None
-
-
-class ControllingTerminal:
-    """Tells the SIGHUP of a terminal's hangup from a request to reload.
-
-    A hangup erases the terminal's state, and a shell passes it on to background jobs too. Whether
-    this process is in the foreground must therefore be known beforehand.
-    """
-
-    def __init__(self, foreground_group: int) -> None:
-        self._is_foreground = foreground_group == os.getpgrp()
-        # A shell without job control marks `COMMAND &` only by ignoring SIGINT and replacing stdin.
-        is_asynchronous = _signal.getsignal(SIGINT) == _signal.SIG_IGN and not os.isatty(0)
-        self._is_detached = is_asynchronous or _signal.getsignal(SIGHUP) == _signal.SIG_IGN
-        session, pid = os.getsid(0), os.getppid()
-        self._shells = {session}  # the ancestors that may pass on a hangup
-        with suppress(OSError):
-            while pid and os.getsid(pid) == session:
-                self._shells.add(pid)
-                pid = proc.stat(pid).ppid
-
-    def on_continued(self) -> None:
-        """Notice that `fg` or `bg` has resumed this process."""
-        if (group := _find_foreground_group()) is not None:
-            self._is_foreground = group == os.getpgrp()
-
-    def is_hangup(self, info: SignalInfo) -> bool:
-        """Return whether a SIGHUP reports the loss of the terminal."""
-        if info.code == SI_KERNEL:
-            return True
-        return info.pid in self._shells and _find_foreground_group() is None
-
-    def stops_master(self, info: SignalInfo) -> bool:
-        """Return whether a hangup stops the master. The kernel spares background jobs."""
-        return not self._is_detached and (self._is_foreground or info.code == SI_KERNEL)
 
 
 class ProcessRuntime(ProcessContext):
@@ -139,10 +87,7 @@ class ProcessRuntime(ProcessContext):
         self.log, self.instance_lock, self.post_master = log, instance_lock, post_master
         reserve_descriptor()
         loop = EventLoop(log.put)
-        self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
-        group = _find_foreground_group()
-        self._terminal = None if group is None else ControllingTerminal(group)
-        loop.watch_signals(SIGNALS if group is None else (*SIGNALS, SIGCONT), self._on_signal)
+        SignalReceiver(post_master, self._on_sigchld).attach(loop)
         log.attach(loop)
         null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC) if null_fd < 0 else null_fd
         super().__init__(
@@ -150,18 +95,6 @@ class ProcessRuntime(ProcessContext):
         )
         gc.disable()
         gc.freeze()  # startup objects are permanent, so the collector can skip them
-
-    def _on_signal(self, info: SignalInfo) -> None:
-        terminal = self._terminal
-        if info.signo == SIGCHLD:
-            self._on_sigchld()
-        elif terminal and info.signo == SIGCONT:
-            terminal.on_continued()
-        elif terminal and info.signo == SIGHUP and terminal.is_hangup(info):
-            if terminal.stops_master(info):
-                self.post_master(SignalReceived(SIGHUP, is_hangup=True))
-        elif info.signo not in STOP_SIGNALS or not self._duplicates.is_duplicate(info):
-            self.post_master(SignalReceived(info.signo))
 
     def _on_sigchld(self) -> None:
         """Reap children. While many daemons exit, postpone the search for orphans."""
