@@ -15,7 +15,8 @@ sys.path += [os.path.abspath(f"{__file__}/../../.."), os.environ["PACKAGES"]]
 
 
 def end(*_):
-    os.write(1, " ".join(sys.modules).encode())
+    executed = (name for name, module in sys.modules.items() if type(module) is type(sys))
+    os.write(1, " ".join(executed).encode())
     os._exit(0)
 
 

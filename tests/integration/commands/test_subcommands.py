@@ -550,6 +550,7 @@ import sys
 from lowsuper.cli import main
 code = main(["status"])
 loaded = {name for name in sys.modules if name.startswith("lowsuper.")}
+loaded = {name for name in loaded if type(sys.modules[name]) is type(sys)}  # not deferred
 loaded -= {"lowsuper.core.base.options", "lowsuper.core.verbs", "lowsuper.commands.devices"}
 loaded -= {"lowsuper.commands", "lowsuper.commands.main",
     "lowsuper.commands.subcommands", "lowsuper.commands.status",
