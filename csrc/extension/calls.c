@@ -1,14 +1,16 @@
 /*
- * Stateless wrappers for system calls that Python 3.11 lacks, or provides only in modules that are
- * too slow to import at startup. Each returns a value >= 0, or -errno.
+ * Wrappers for system calls that Python 3.11 lacks, or provides only in modules that are too
+ * slow to import at startup. Each returns a value >= 0, or -errno.
  */
 #define _GNU_SOURCE
+#include <dirent.h>
 #include <fcntl.h>
 #include <linux/filter.h>
 #include <linux/keyctl.h>
 #include <linux/seccomp.h>
 #include <sched.h>
 #include <signal.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/fsuid.h>
 #include <sys/inotify.h>
@@ -157,6 +159,47 @@ int lowsuper_exit_info(int pidfd, struct lowsuper_exit_info *info)
 	return 0;
 }
 
+static volatile uint64_t watched_signals;	/* by any signalfd; bit n - 1 represents signal n */
+
+/* The kernel restores a thread's signal mask from the context when a handler returns. */
+static void block_watched_signals(int unused, siginfo_t *info, void *context)
+{
+	(void)unused;
+	if (info->si_code != SI_TKILL || info->si_pid != getpid())
+		return;
+	for (int signo = 1; signo <= 64; signo++)
+		if (watched_signals >> (signo - 1) & 1)
+			sigaddset(&((ucontext_t *)context)->uc_sigmask, signo);
+}
+
+/*
+ * A signalfd gets only the signals that every thread blocks, and a sitecustomize module may have
+ * started threads. Only a thread itself can change its mask, so interrupt each with SIGURG, which
+ * is otherwise ignored. A thread handles its own signals before those of the process, so there is
+ * no need to wait. Later threads inherit the mask.
+ */
+static void block_in_other_threads(uint64_t signals)
+{
+	struct sigaction action = {
+		.sa_sigaction = block_watched_signals,
+		.sa_flags = SA_SIGINFO | SA_RESTART,
+	};
+	DIR *threads = opendir("/proc/self/task");
+	struct dirent *entry;
+
+	if (!threads)
+		return;
+	watched_signals |= signals;
+	sigfillset(&action.sa_mask);
+	while ((entry = readdir(threads))) {
+		int tid = atoi(entry->d_name);
+
+		if (tid > 0 && tid != syscall(SYS_gettid) && !sigaction(SIGURG, &action, NULL))
+			syscall(SYS_tgkill, getpid(), tid, SIGURG);
+	}
+	closedir(threads);
+}
+
 /* Block `signals` (bit n - 1 represents signal n) and return a signalfd(2) for them. */
 int lowsuper_signalfd(uint64_t signals)
 {
@@ -168,6 +211,7 @@ int lowsuper_signalfd(uint64_t signals)
 			return -errno;
 	if (sigprocmask(SIG_BLOCK, &set, NULL))
 		return -errno;
+	block_in_other_threads(signals);
 	return result_of(signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK));
 }
 

@@ -82,7 +82,7 @@ def move_high(fd: int) -> int:
 
 
 def signalfd_create(signals: Iterable[int]) -> int:
-    """Block `signals` permanently in this thread and return a non-blocking signalfd.
+    """Block `signals` permanently in all threads and return a non-blocking signalfd.
 
     The caller closes it. See signalfd(2).
     """
