@@ -18,6 +18,7 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
+from lowsuper.process.python_helper import build_command
 from lowsuper.process.spawn import ChildProcess
 from lowsuper.process.user import resolve_identity
 
@@ -149,7 +150,7 @@ class AgentProcess:
             name=NAME,
             role=EXEC,
             programs=(os.fsencode(sys.executable),),
-            argv=tuple(map(os.fsencode, (sys.executable, "-I", "-m", MODULE))),
+            argv=tuple(map(os.fsencode, build_command(MODULE))),
             envp=(),
             fds=tuple(fds),
             inherits_oom_score=True,

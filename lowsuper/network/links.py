@@ -24,6 +24,7 @@ from lowsuper.linux import proc, unix
 from lowsuper.network.namespace import has_link
 from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
+from lowsuper.process.python_helper import build_command
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
@@ -141,7 +142,7 @@ class LinkManager:
         on_done: Callable[[str], None],
     ) -> None:
         assert self._helper is None, "a link helper is already running"
-        argv = [sys.executable, "-I", "-m", MODULE, action, ownership_alias(self._instance)]
+        argv = [*build_command(MODULE), action, ownership_alias(self._instance)]
         argv += map(format_link, links)
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         plan = SpawnPlan(

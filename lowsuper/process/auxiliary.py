@@ -61,7 +61,7 @@ def _auxiliary_name(pid: int) -> str:
         return ""
     # A process that has only just started has not set its name yet.
     matches = [each for each in (name, argv[0]) if each in _NAMES]
-    matches += [each for each in _MODULES if each in argv and "-m" in argv]
+    matches += [each for each in _MODULES if each in argv and "-I" in argv]
     return matches[0] if matches else ""
 
 

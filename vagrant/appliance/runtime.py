@@ -37,7 +37,7 @@ def _list_own_modules() -> Iterator[str]:
 BASE_MODULES = (
     *_list_own_modules(),
     "_cffi_backend",
-    "runpy",  # lowsuper starts some auxiliary processes with python -m
+    "runpy",  # see process/python_helper.py
     *(f"encodings.{name}" for name in ("utf_8", "ascii", "latin_1")),
 )
 """The modules that every appliance includes, along with their imports."""
@@ -78,7 +78,7 @@ class Runtime:
         for path in self._library.glob("_sysconfigdata*.py"):  # imported by a computed name
             self._add_file(path, f"{LIBRARY}/{path.name}")
         self.add_modules(*BASE_MODULES, without=("ssl", *LEGION_PACKAGES))
-        # Auxiliary processes started with -m do not go through the launcher.
+        # The appliance's own Python programs do not go through the launcher.
         site = run_quietly(INTERPRETER, "-Ic", "import site; print(site.getsitepackages()[-1])")
         archive.file(f"{site.strip()}/lowsuper.pth", f"{SITE}\n".encode())
         for program in ("lowsuper-helper", "lowsuper-init"):

@@ -308,7 +308,7 @@ def hang(tmp_path):
         "    print('HANGS', flush=True)\n"
         "    time.sleep(1000)\n"
         "link_helper.LinkBuilder._configure_jail_end = hang\n"
-        "link_helper.main(sys.argv[4:])\n"
+        "link_helper.main(sys.argv[6:])\n"
     )
     program.chmod(0o755)
     return program
@@ -356,7 +356,7 @@ def test_helper_reports_missing_pyroute2(masters, host, root, tmp_path):
         "import sys\n"
         "sys.modules['pyroute2'] = None\n"
         "from lowsuper.network import link_helper\n"
-        "sys.exit(link_helper.main(sys.argv[4:]))\n"
+        "sys.exit(link_helper.main(sys.argv[6:]))\n"
     )
     program.chmod(0o755)
     master = tamper(masters, host, program, 60_000_000_000, jail(root, ON_BRIDGE, DAEMON))

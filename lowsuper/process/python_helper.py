@@ -1,0 +1,27 @@
+"""The command line of a helper process that is written in Python."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from lowsuper.linux.bytecode_archive import PACKAGE, STANDARD_LIBRARY
+
+_PROGRAM = (
+    "import __future__, runpy, sys; sys.path[:] = [{parent!a}]; import lowsuper; "
+    "sys.path[:] = {path!a}; runpy.run_module(sys.argv.pop(1), run_name='__main__')"
+)
+
+
+def build_command(module: str) -> list[str]:
+    """Return a command that runs a module of this copy of lowsuper, with the same libraries.
+
+    The helper ignores the environment and the working directory. It runs no site hooks either,
+    because a thread that they start would keep it from entering a namespace or sandbox.
+    """
+    parent = os.path.dirname(PACKAGE)
+    path = [each for each in sys.path[0 if sys.flags.safe_path else 1 :] if os.path.isabs(each)]
+    # PYTHONPATH is usually meant for the daemons, so it only supplies what is not installed.
+    first = path.index(STANDARD_LIBRARY) if STANDARD_LIBRARY in path else 0
+    path = list(dict.fromkeys((*path[first:], parent, *path[:first])))
+    return [sys.executable, "-I", "-S", "-c", _PROGRAM.format(parent=parent, path=path), module]
