@@ -16,6 +16,7 @@ from lowsuper.core.base.errors import (
     LowsuperError,
     SpawnPlanError,
     escape_controls,
+    exit_on_debugger_quit,
 )
 
 TYPE_CHECKING = False
@@ -38,6 +39,7 @@ _MODULES = {
 }
 """The modules of the subcommands that need no master. For the others, see `core.verbs`."""
 _GC_THRESHOLD = 50_000  # more objects than the start of a client or a master allocates
+_NEED_NORMAL_EXIT = ("atexit", "cProfile", "pdb", "profiling", "pstats")  # they act afterwards
 # See `_is_shadowed_by_file`.
 _NEWER_SUBCOMMANDS = ("convert", "image", "example", "exec", "plot", "disable", "enable", "attach")
 
@@ -75,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def main_and_exit(arguments: Sequence[str] | None = None) -> Never:
     """Run the `lowsuper` command, and exit without the milliseconds of freeing every object."""
     code = main(arguments)
-    if "atexit" in sys.modules:  # a library may have registered a handler
+    if sys.gettrace() or sys.getprofile() or any(name in sys.modules for name in _NEED_NORMAL_EXIT):
         sys.exit(code)
     try:
         for stream in filter(None, (sys.stdout, sys.stderr)):
@@ -100,7 +102,8 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
         return error.exit_code
     except BrokenPipeError:
         return EXIT_INTERNAL_ERROR
-    except Exception:  # a bug: use an exit code that differs from a daemon failure
+    except Exception as error:  # a bug: use an exit code that differs from a daemon failure
+        exit_on_debugger_quit(error)
         import traceback
 
         traceback.print_exc()

@@ -29,6 +29,7 @@ from errno import EEXIST, ENOMEM, ENOSPC
 from heapq import heappop, heappush
 from time import monotonic_ns, sleep
 
+from lowsuper.core.base.errors import exit_on_debugger_quit
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
@@ -220,6 +221,7 @@ class EventLoop:
         try:
             function(*arguments)
         except Exception as error:  # one failure must not stop the other callbacks
+            exit_on_debugger_quit(error)
             line = (
                 f"unexpected error in {_callback_name(function)}, "
                 f"continuing: {format_traceback(error)}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
+from lowsuper.core.base.errors import exit_on_debugger_quit
 from lowsuper.core.events import (
     DropPrivileges,
     KillProcesses,
@@ -74,6 +75,7 @@ class MasterEffects:
         self, name: str | None, action: DaemonAction | MasterAction, error: Exception
     ) -> None:
         """Handle an unexpected error in a daemon's action, or the master's if `name` is None."""
+        exit_on_debugger_quit(error)
         if isinstance(action, DropPrivileges):
             raise FatalMasterError(error)
         subject = f"{name or 'master'}: {type(action).__name__}"

@@ -10,6 +10,7 @@ import os
 import resource
 from time import monotonic_ns
 
+from lowsuper.core.base.errors import exit_on_debugger_quit
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.events import SignalReceived
 from lowsuper.linux import inotify, pidfd
@@ -204,6 +205,7 @@ class ProcessRuntime(ProcessContext):
         try:
             self.loop.run_once(process_events, block=sleeps)
         except Exception as error:
+            exit_on_debugger_quit(error)
             self.failures += 1
             if self.failures > MAX_LOOP_FAILURES:
                 raise  # an orderly shutdown is impossible; the guards kill the daemons

@@ -97,6 +97,12 @@ class AdoptionError(LowsuperError):
         self.is_forbidden = is_forbidden
 
 
+def exit_on_debugger_quit(error: Exception) -> None:
+    """Exit if an unexpected exception is the `quit` command of pdb, which is not a bug."""
+    if type(error).__name__ == "BdbQuit":
+        raise SystemExit(1)
+
+
 def assert_never(value: Never) -> Never:
     """Mark code as unreachable for mypy, and raise AssertionError if it is reached."""
     raise AssertionError(f"not handled: {value!r}")
