@@ -38,6 +38,10 @@ _DECLARED = (MakeDirectories, ChangeDirectory, SetVariable, Print, Exit)
 """The hook actions whose whole effect is known in advance."""
 
 
+class ShellSyntaxError(UnusableError):
+    """A part of a shell command will fail. This is only a warning, because the rest may work."""
+
+
 class TemplateError(UnusableError):
     """A template fails in the environment of this process, which the master need not have."""
 
@@ -249,6 +253,7 @@ class Findings:
         if isinstance(error, UnusableError):
             reason, advice = error.reason, error.advice
             is_vital &= self._is_master or not isinstance(error, TemplateError)
+            is_vital &= not isinstance(error, ShellSyntaxError)
         else:
             reason, advice = str(error if isinstance(error, KernelError) else error.strerror), ""
             if error.errno == EACCES and os.geteuid() and not self._is_master:

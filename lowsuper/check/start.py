@@ -13,6 +13,7 @@ from errno import EACCES, EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
 
 from lowsuper.check.conditions import (
     Findings,
+    ShellSyntaxError,
     TemplateError,
     find_directory,
     find_refusal,
@@ -21,10 +22,11 @@ from lowsuper.check.conditions import (
 from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError, acting_as
 from lowsuper.check.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.check.programs import Launcher
+from lowsuper.check.variables import variable_warnings
 from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_ROOT
 from lowsuper.config.paths import list_daemon_paths
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
-from lowsuper.core.spec.command import parse_command, static_argv
+from lowsuper.core.spec.command import calls_builtin, parse_command, static_argv
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
     POST_STOP,
@@ -92,6 +94,11 @@ def check_command(launcher: Launcher, command: Command) -> None:
         raise UnusableError(reason, "use a single command without shell syntax")
     for program in static_argv(command)[:1]:
         launcher.check(program, by_shell=command.shell)
+    match static_argv(command) or command.argv:
+        case ["sh" | "/bin/sh", "-c", text, *_] if calls_builtin(text, "source"):
+            if launcher.files.resolve("/bin/sh").endswith("/dash"):
+                advice = "write . instead, and a path with a slash, as in . ./FILE"
+                raise ShellSyntaxError("/bin/sh is dash, which has no source command", advice)
 
 
 class _Start:
@@ -104,6 +111,7 @@ class _Start:
         self._reader = (
             conditions.restricted if self._files.has_host_root else None
         )  # of input files
+        self._inputs: list[tuple[str, str, bytes]] = []  # see `variable_warnings`
         self._identity = None
         with suppress(SpawnPlanError):  # reported with the other settings
             self._identity = find_identity(conditions, daemon)
@@ -139,6 +147,9 @@ class _Start:
             self._check_main_command(launcher, plan)
             self._check_lifecycle(launcher, plan)
             self._check_probes(launcher)
+            if changes is not None:
+                inherited = conditions.environment.variables
+                self._found.problems += variable_warnings(daemon, self._inputs, inherited, values)
         return self._found.problems
 
     def _build_plan(self, changes: tuple[EnvChange, ...]) -> SpawnPlan:
@@ -231,6 +242,7 @@ class _Start:
             return ("",)
         with acting_as(self._reader):
             data = envfile.read_bytes(optional + host, self._uid)
+        self._inputs.append((key, value, data))
         if syntax != "sh":
             variables.parse_foreign(data, host, syntax, None)
             return (optional + host,)

@@ -172,7 +172,7 @@ class _Resolver:
         targets = [each.target for each in daemon.mounts]
         for volume in () if _is_utility(daemon) else _unmounted(settings, targets):
             reason = f"data in the image's volume {volume} is lost at every restart"
-            self._warn(daemon.image, reason, f"add mounts = DIRECTORY:{volume}", daemon.name)
+            self._warn(daemon.image, reason, f"add mounts = DIRECTORY:{volume}:copy", daemon.name)
         self.problems += _check_volumes(daemon, root)
         if daemon.entrypoint is not None:
             settings = settings.replace(entrypoint=daemon.entrypoint, cmd=())
@@ -211,7 +211,10 @@ class _Resolver:
         """Entry points test their first argument before they initialize data and switch users."""
         assert daemon.image is not None
         reason = "the command needs a shell, so the Entrypoint gets /bin/sh instead of the program"
-        advice = "to expand variables, set expand_command = words; or else write sh -c 'SCRIPT'"
+        advice = "to expand variables, write ${NAME} and set expand_command = systemd"
+        if daemon.pre_start or daemon.reload_command or daemon.stop_command or daemon.post_stop:
+            advice += ", which runs the lifecycle commands without a shell too"
+        advice += "; where a shell is intended, write sh -c 'SCRIPT'"
         self._warn(daemon.image, reason, advice, daemon.name)
 
     def _warn_about_caps(self, reference: str, daemon: DaemonSpec, kept: Sequence[int]) -> None:
@@ -235,7 +238,8 @@ class _Resolver:
         indirect = [each.target for each in mounts if is_below(each.source, kept)]
         for volume in _unmounted(settings, (*kept, *indirect)):
             reason = f"data in the image's volume {volume} is lost when the jail stops or reloads"
-            self._warn(reference, reason, f"add namespace-keep-mount = DIRECTORY:{volume}")
+            advice = "create a directory that the image's user can write to, and add"
+            self._warn(reference, reason, f"{advice} namespace-keep-mount = DIRECTORY:{volume}")
         daemons = [
             self._apply_in_jail(each, spec, reference, root, settings) for each in spec.daemons
         ]

@@ -358,6 +358,16 @@ def ends_with_exec(command: Command) -> bool:
     return len(names) > 1 and names[0] == "exec"
 
 
+def calls_builtin(text: str, name: str) -> bool:
+    """Return whether a valid shell script has a command that starts with `name`."""
+    try:
+        words = list(_ShellTokenizer(f";{text}").scan()) if name in text else []
+    except ValueError:
+        return False
+    leaders = (words[index - 1] for index, word in enumerate(words) if word.value == name)
+    return any(x.value in (";", "&&", "||", "(", "{", "then", "else", "do") for x in leaders)
+
+
 def static_argv(command: Command) -> tuple[str, ...]:
     """Return a command's program and arguments, as far as they are known without a shell.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,7 +27,19 @@ def expand(text: str, variables: Mapping[str, str] | None, *, strict: bool = Fal
         ValueError: The template is malformed or too large, or a required variable is not set. The
             message never contains the value of a variable.
     """
-    return _expand(text, 0, variables, 0, strict=strict)[0]
+    unset: list[re.Match[str]] = []
+    result, _ = _expand(text, 0, variables, 0, unset)
+    if strict and unset:
+        raise ValueError(f"{_describe(unset[0])} is not set; set it, or write $$ for a dollar sign")
+    return result
+
+
+def list_unset(text: str, variables: Mapping[str, str]) -> list[str]:
+    """Return the names that have neither a value nor a default, up to any error in a template."""
+    unset: list[re.Match[str]] = []
+    with suppress(ValueError):
+        _expand(text, 0, variables, 0, unset)
+    return list(dict.fromkeys(token["bare"] or token["name"] for token in unset))
 
 
 def list_variables(text: str) -> list[str]:
@@ -35,7 +48,11 @@ def list_variables(text: str) -> list[str]:
 
 
 def _expand(
-    text: str, position: int, variables: Mapping[str, str] | None, depth: int, *, strict: bool
+    text: str,
+    position: int,
+    variables: Mapping[str, str] | None,
+    depth: int,
+    unset: list[re.Match[str]],
 ) -> tuple[str, int]:
     """Expand up to the closing brace of this depth; return the result and the end offset."""
     if depth > MAX_DEPTH:
@@ -49,10 +66,11 @@ def _expand(
         if token[0] == "${":
             raise ValueError("expected ${NAME} or ${NAME:-TEXT}; write $$ for a dollar sign")
         if token["operator"]:
-            value, position = _apply_operator(token, variables, depth, strict=strict)
+            value, position = _apply_operator(token, variables, depth, unset)
             result += value
-        elif token["bare"] or token["name"]:
-            result += _look_up(token, variables, strict=strict)
+        elif name := token["bare"] or token["name"]:
+            result += (variables or {}).get(name, "")
+            unset += [] if variables is None or name in variables else [token]
         else:
             result += chr(int(token["code"])) if token["code"] else token[0][0]
         if len(result) > MAX_LENGTH:
@@ -67,27 +85,27 @@ def _expand(
     return result, len(text)
 
 
-def _look_up(token: re.Match[str], variables: Mapping[str, str] | None, *, strict: bool) -> str:
+def _describe(token: re.Match[str]) -> str:
+    """Name a variable, unless it may be the part of a password after a stray dollar sign."""
     name = token["bare"] or token["name"]
-    if strict and variables is not None and name not in variables:
-        # The text after a stray dollar sign may be part of a password.
-        is_public = token["name"] or (
-            name.isupper() and not token.string[: token.start()][-1:].isalnum()
-        )
-        subject = f"variable {name}" if is_public else "the variable after a dollar sign"
-        raise ValueError(f"{subject} is not set; set it, or write $$ for a dollar sign")
-    return (variables or {}).get(name, "")
+    is_public = token["name"] or (
+        name.isupper() and not token.string[: token.start()][-1:].isalnum()
+    )
+    return f"variable {name}" if is_public else "the variable after a dollar sign"
 
 
 def _apply_operator(
-    token: re.Match[str], variables: Mapping[str, str] | None, depth: int, *, strict: bool
+    token: re.Match[str],
+    variables: Mapping[str, str] | None,
+    depth: int,
+    unset: list[re.Match[str]],
 ) -> tuple[str, int]:
     name, operator = token["name"], token["operator"]
     value = (variables or {}).get(name)
     is_set = bool(value) if ":" in operator else value is not None
     uses_word = operator[-1] == ("+" if is_set else "-")
     word, end = _expand(
-        token.string, token.end(), variables if uses_word else None, depth + 1, strict=strict
+        token.string, token.end(), variables if uses_word else None, depth + 1, unset
     )
     if operator[-1] == "?" and not is_set and variables is not None:
         raise ValueError(f"required variable {name} is not set" + (f": {word}" if word else ""))
