@@ -64,6 +64,13 @@ def parse_name(text: str) -> str:
     return text
 
 
+def require_mount_source(path: str) -> None:
+    """Raise ValueError if the source of a mount is a relative path."""
+    if path and not path.startswith("/"):
+        advice = f"write %(here)/{path.removeprefix('./')} (without edition = 2, %d for %(here)/)"
+        raise ValueError(f"{path} is not an absolute path; {advice}")
+
+
 def parse_choice(
     text: str, choices: Sequence[str], aliases: Mapping[str, str] | None = None
 ) -> str:

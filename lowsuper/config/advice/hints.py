@@ -15,12 +15,10 @@ EQUIVALENT_KEYS = {
     # supervisord
     "directory": "chdir",
     "environment": "env",
-    "autorestart": "restart",
     "startretries": "max_restarts",
     "startsecs": "min_uptime",
     "stopwaitsecs": "stop_timeout",
     "stopasgroup": "stop_group",
-    "killasgroup": "stop_group",
     "exitcodes": "success_codes",
     "stdout_logfile": "log",
     "stderr_logfile": "log_stderr",
@@ -43,17 +41,13 @@ EQUIVALENT_KEYS = {
     "timeoutstartsec": "start_timeout",
     "timeoutstopsec": "stop_timeout",
     "killsignal": "stopsignal",
-    "killmode": "stop_group",
     "watchdogsec": "watchdog",
     "notifyaccess": "notify_access",
     "nonewprivileges": "no_new_privs",
     "ambientcapabilities": "caps",
-    "capabilityboundingset": "caps",
-    "supplementarygroups": "add-gid",
     "ttypath": "tty",
     "standardoutput": "log",
     "standarderror": "log_stderr",
-    "oncalendar": "at",
     "oomscoreadjust": "oom_score",
     "limitnofile": "rlimit_nofile",
     "limitnproc": "rlimit_nproc",
@@ -72,31 +66,40 @@ EQUIVALENT_KEYS = {
     "cwd": "chdir",
     "user": "uid",
     "group": "gid",
-    "entrypoint": "command",
     "stop_grace_period": "stop_timeout",
-    "stop_signal": "stopsignal",
-    "healthcheck": "health",
     "mem_limit": "cgroup_memory_max",
     "graceful_timeout": "stop_timeout",
-    "container_name": "name",
-    "volumes": "mounts",
-    "ports": "listen",
     "schedule": "at",
+    "cron": "at",
+    "dotenv": "envfile",
     "logto": "log",
     "program": "command",
 }
-"""The closest lowsuper key for each lowercase key of another supervisor."""
+"""The lowsuper key for each lowercase key of another supervisor that takes the same values."""
 
 ADVICE = {
-    "autostart": "remove it; daemons start automatically unless start = manual is set",
+    "autostart": "daemons start automatically; to prevent that, use start = manual",
+    "autorestart": "use restart = always, on-failure or never",
+    "killasgroup": "remove it; SIGKILL always reaches all of a daemon's processes",
+    "killmode": "to send the stop signal only to the main process, use stop_group = false",
+    "oncalendar": "use at = MINUTE HOUR DAY MONTH WEEKDAY",
+    "healthcheck": "use health = exec:COMMAND",
+    "container_name": "remove it; the section header names the daemon",
+    "build": "build the image with another program, and use image = REFERENCE",
+    **dict.fromkeys(
+        ("volume", "volumes"), "use mounts = /SOURCE:/TARGET, and append :copy for an image's data"
+    ),
+    **dict.fromkeys(
+        ("port", "ports", "expose", "publish"),
+        "remove it, and set the port in the program's own options; daemons use the host's network",
+    ),
     "wantedby": "remove it; daemons start automatically",
     **dict.fromkeys(("numprocs", "instances", "scale"), "use replicas = N"),
     "priority": "use `requires` or `after` to set the start order",
     "redirect_stderr": "remove it; `log` captures both stdout and stderr",
-    "edition": "put it in [lowsuper]",
-    "image": "set the image key in a [daemon:NAME] section",
+    "edition": "write exactly edition = 2, in [lowsuper]",
 }
-"""Advice for keys of other supervisors that have no lowsuper equivalent."""
+"""Advice for keys of other supervisors that cannot simply be renamed."""
 
 _SECTIONS = (
     (("program:", "group:", "eventlistener:"), ("supervisord", "supervisorctl"), "supervisord"),

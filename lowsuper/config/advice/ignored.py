@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from lowsuper.config import secrets
 from lowsuper.config.advice.hints import advise_on_file
+from lowsuper.config.advice.unknown import suggest_option
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options
-from lowsuper.config.read.expand import suggest
 from lowsuper.config.read.keyval import format_items, parse_items
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
@@ -21,9 +21,6 @@ if TYPE_CHECKING:
 
     from lowsuper.config.read.option import Option, RawConfig
     from lowsuper.core.spec.hook import Hook
-
-_MAX_SUGGESTIONS = 20
-"""Maximum number of spelling suggestions; each takes milliseconds to compute."""
 
 _MAX_NAMES = 50
 _UNKNOWN = "unknown option or unused placeholder"
@@ -45,6 +42,7 @@ class IgnoredOptions:
         self._problems = problems
         self._ignored: dict[str, dict[str, ConfigOrigin]] = {}  # by category, then by name
         self._unused: set[str] = set()  # unknown names seen so far
+        self._spellings: dict[str, str] = {}
         self._unmatched: list[Option] = []  # unknown options without a suggestion
         self._pidfile_sections: set[str] | None = None  # the sections that have a pidfile
 
@@ -126,7 +124,7 @@ class IgnoredOptions:
             return  # already reported by `strict`
         first, _, rest = option.name.partition(" ")
         first = first.rstrip(":")
-        if first != option.name and options.is_option(first):
+        if first != option.name and options.has_effect(first):
             after = f"={option.value}" if option.value else ""
             advice = f"did you mean {first} = {secrets.hide_value(first, rest.strip() + after)}?"
             self._warn(option, "unknown option (missing = after the option name)", advice)
@@ -134,9 +132,7 @@ class IgnoredOptions:
         if option.name in self._unused:
             return
         self._unused.add(option.name)
-        cutoff = 0.75 if len(self._unused) <= _MAX_SUGGESTIONS else 1
-        suggestion = suggest(option.name, options.list_implemented(), cutoff)
-        if suggestion:
+        if suggestion := suggest_option(option.name, self._spellings):
             self._warn(option, _UNKNOWN, suggestion)
         else:
             self._unmatched.append(option)

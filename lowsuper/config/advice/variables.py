@@ -1,14 +1,30 @@
-"""Warnings about `env` lines that a shell or systemd would read differently."""
+"""Warnings about values that a shell, systemd or another edition would read differently."""
 
 from __future__ import annotations
 
-from lowsuper.core.spec.values import ConfigProblem
+import re
+
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.read.option import Option
 
 _COMMON = ("PATH", "HOME", "PWD", "USER")
+_DIRECTORY = r"""(?x)
+    (?:^|^-|[\s=:;,'"]) %d [\w-]* [./]+ [A-Za-z]  # the start of a path, unlike %d.%m or %dms
+    | ^-?%d [^%]*$ | ^(?!printf) [^%'"]* [\s=] %d /? (?:\s[^%]*)?$"""
+
+
+def find_magic(origin: ConfigOrigin, *, is_path: bool) -> list[ConfigProblem]:
+    """Warn about a magic variable that is left over in a line of edition 2."""
+    if re.search(_DIRECTORY, origin.value):
+        name, advice = "%d", "write %(here)/ for the directory of the file"
+    elif is_path and "%n" in origin.value:
+        name, advice = "%n", "write the name of the file instead"
+    else:
+        return []
+    return [ConfigProblem(origin, f"{name} is literal in edition 2", "", advice, is_error=False)]
 
 
 def find_literal(option: Option) -> list[ConfigProblem]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config.daemon.keys import parse_touch
+from lowsuper.config.values import require_mount_source
 from lowsuper.core.base.capabilities import CAPABILITIES, parse_capability
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import SECOND, parse_duration, parse_int, parse_size
@@ -197,6 +198,7 @@ def _parse_mount(text: str) -> BindMount:
     if len(parts) not in (2, 3) or options - {"copy"} not in (set(), {"ro"}, {"rw"}):
         forms = "SOURCE:TARGET[:ro|:rw]; with an image, also :copy or :ro,copy"
         raise ValueError(f"invalid mount {text}; expected {forms}")
+    require_mount_source(parts[0])
     for path in parts[:2]:
         if not path.startswith("/"):
             raise ValueError(f"{path or text} is not an absolute path")

@@ -545,8 +545,3 @@ def is_valid_item(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def list_names() -> list[str]:
-    """Return all daemon key names, for spelling suggestions."""
-    return list(NAMES)

@@ -32,8 +32,7 @@ def prepare(
     """Resolve the quotes, the escapes and `%(here)` in a value; return None for an invalid path."""
 
     def report(reason: str, advice: str) -> None:
-        origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
-        problems.append(ConfigProblem(origin, reason, advice=advice))
+        problems.append(ConfigProblem(_find_origin(line, path), reason, advice=advice))
 
     def rewrite(name: str, value: str) -> str:
         if name == "env" and env.looks_like_several(env.hide_files(value)):
@@ -58,7 +57,20 @@ def prepare(
         if name not in ("env", *_LISTS):
             value = "".join(env.split(value)[:2]) if name == "run-env" else unquote(value)
     value = _rewrite_settings(line.key, value, rewrite)
+    problems += _check_magic(line, path)
     return line.replace(value=value.replace("%(here)", here))
+
+
+def _find_origin(line: ConfigLine, path: str) -> ConfigOrigin:
+    return ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
+
+
+def _check_magic(line: ConfigLine, path: str) -> list[ConfigProblem]:
+    if "%d" not in line.value and "%n" not in line.value:
+        return []
+    from lowsuper.config.advice.variables import find_magic  # lazy for fast startup
+
+    return find_magic(_find_origin(line, path), is_path="=" not in line.value and _takes_text(line))
 
 
 def _has_shell_syntax(value: str) -> bool:

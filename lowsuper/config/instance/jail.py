@@ -7,6 +7,7 @@ A jail can have a root directory (`namespace`, `chroot` or `pivot-root`), new na
 from __future__ import annotations
 
 from lowsuper.config.daemon import images
+from lowsuper.config.values import require_mount_source
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import parse_bool, parse_int
 from lowsuper.core.spec.jail import AUTO_ID_RANGE, CHROOT, NAMESPACE, PIVOT, UNSHARE, JailSpec
@@ -100,6 +101,7 @@ def parse_keep_mount(text: str, root: str) -> BindMount:
     elif ":" in rest and _MOUNT_OPTIONS.intersection(mode.split(",")):
         raise ValueError(f"unsupported mount options {mode}; use ro or rw")
     before, colon, after = text.partition(":")
+    require_mount_source(before)
     source = parse_path(before)
     if colon:
         target = parse_path(after)

@@ -581,6 +581,15 @@ def is_extension(name: str) -> bool:
     return (name in NAMES or name in READER_OPTIONS) and name not in IMPLEMENTED
 
 
+def has_effect(name: str) -> bool:
+    """Return whether a name is that of a directive, or of an option that is not merely accepted."""
+    row = find_row(name)
+    if row is None:
+        return bool(find_reader_option(name))
+    is_unused = row.is_flag and row.target == SPEC and not row.field
+    return not is_unused and row.names[0] != "legion-scroll-list-max-size"
+
+
 def list_implemented() -> list[str]:
     """Return the names of all options and directives that lowsuper implements."""
     return [*NAMES, *READER_OPTIONS]

@@ -6,6 +6,7 @@ further file references.
 
 from __future__ import annotations
 
+from lowsuper.config.read.ini import FORMATS
 from lowsuper.config.read.requests import (
     UNKNOWN,
     FileContents,
@@ -237,6 +238,9 @@ def advise_on_path(path: str, option: Option) -> str:
     """Return a hint for an unreadable `path` that an option names."""
     if "$(" in path or "%(" in path or "@(" in path:
         return "this option is processed before $(...), @(...) and %(...) are expanded, as in uWSGI"
+    if option.name in FORMATS and option.origin.line and not set(path).isdisjoint("*?["):
+        loop = f"for-glob = {path}, {option.name} = %(_) and endfor ="
+        return f"a wildcard needs a matching file and the three lines {loop}"
     if path.startswith(("/", "-")) or option.origin.file in ("command line", "environment"):
         return ""
     if option.base:
@@ -252,11 +256,8 @@ def has_unknown(value: str) -> bool:
 def suggest(name: str, candidates: Collection[str], cutoff: float = 0.6) -> str:
     """Return a hint such as "did you mean NAME?" for an unknown name, or "".
 
-    Key names of other supervisors are recognized. `cutoff` is the minimum similarity from 0 to 1; a
-    value of 1 skips the slow fuzzy search.
+    `cutoff` is the minimum similarity from 0 to 1; a value of 1 skips the slow fuzzy search.
     """
-    from lowsuper.config.advice.hints import find_advice  # lazy for fast startup
-
-    advice = find_advice(name, candidates)
-    suggestion = "" if advice or cutoff == 1 else nearest_name(name, candidates, cutoff)
-    return f"did you mean {suggestion}?" if suggestion else advice
+    suggestion = name.lower() if name.lower() in candidates and not name.islower() else ""
+    suggestion = suggestion or ("" if cutoff == 1 else nearest_name(name, candidates, cutoff))
+    return suggestion and f"did you mean {suggestion}?"

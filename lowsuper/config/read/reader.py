@@ -271,7 +271,7 @@ class ConfigReader:
     def _require_known(self) -> None:
         """Reject undeclared placeholders in edition 2, or in all files for `strict` mode."""
         declared = self._custom or ()
-        candidates: dict[str, None] = {}
+        spellings: dict[str, str] = {}
         for option in self._options:
             is_undeclared = not (option.daemon or option.placeholder or option.name in declared)
             if (
@@ -279,10 +279,10 @@ class ConfigReader:
                 and (self._strict or option.base)
                 and not options.is_option(option.name)
             ):
-                candidates = candidates or dict.fromkeys(options.list_names())
-                advice = (
-                    self._suggest(option.name, candidates) or "define a placeholder with set-ph"
-                )
+                from lowsuper.config.advice.unknown import suggest_option  # lazy for fast startup
+
+                advice = suggest_option(option.name, spellings)
+                advice = advice or "to define a placeholder, use set-ph = NAME=VALUE"
                 reason = "unknown option" if option.base else "unknown option in strict mode"
                 self._error(option.origin, reason, advice)
 

@@ -325,8 +325,8 @@ def test_file_without_a_section_causes_a_warning():
 
 
 def test_unknown_key_is_an_error_under_strict():
-    (error,) = errors_of("strict = true", "proceses = 4")
-    assert "did you mean processes?" in error
+    (error,) = errors_of("strict = true", "reload-mersy = 4")
+    assert "did you mean reload-mercy?" in error
     assert errors_of("strict = true", "set-ph = x=1", "declare-option = y=env=$1", "y = A=1") == []
 
 

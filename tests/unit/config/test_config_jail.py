@@ -65,7 +65,7 @@ def test_keep_mount_has_a_source_and_a_target(value, keep):
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        ("dev", "dev must be an absolute path"),
+        ("dev", "dev is not an absolute path"),
         ("/a:b", "b must be an absolute path"),
         ("/a:/b/../..", "path /b/../.. must not contain .."),
         ("/a:/", "cannot mount over the jail root, which is set by the namespace option"),
@@ -79,9 +79,9 @@ def test_bad_keep_mount_is_an_error_and_all_are_reported(value, reason):
         load_lines(
             "namespace = /ns/001", f"namespace-keep-mount = {value}", "namespace-keep-mount = x"
         )
-    assert [problem.reason for problem in caught.value.problems] == [
+    assert [problem.reason.partition(";")[0] for problem in caught.value.problems] == [
         reason,
-        "x must be an absolute path",
+        "x is not an absolute path",
     ]
 
 

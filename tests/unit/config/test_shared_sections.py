@@ -36,6 +36,14 @@ def test_command_is_a_default(head):
     assert [each.command.text for each in found.values()] == ["one", "two"]
 
 
+@pytest.mark.parametrize(("shared", "own"), [("chdir", "release"), ("release", "chdir")])
+def test_release_and_chdir_count_as_one_key(head, shared, own):
+    text = f"{head}{DAEMONS}{own} = /own\n"
+    found = load(f"{text}[daemon:*]\n{shared} = /shared\n")
+    assert found["c"] == load(text)["c"]
+    assert getattr(found["a"], shared) == "/shared"
+
+
 def test_lines_are_expanded_for_each_daemon(head):
     shared = "[daemon:a, b]\nreplicas = 2\nnice = %(replica)\nlisten = 127.0.0.1:0\n"
     found = load(head + shared + "if-env = UNSET\nnice = 9\nendif =\n" + DAEMONS)
