@@ -64,15 +64,20 @@ class MemoryUsageReader:
         return [self._read_one(each.leaf, each.pid) for each in daemons]
 
     def _read_one(self, leaf: str | None, pid: int | None) -> int | None:
-        """Return the cgroup's memory.current, or else the total RSS of its processes."""
+        """Return the memory that counts toward a limit, or else the total RSS of the processes.
+
+        Without a limit, the controller may be younger than the processes and miss their memory.
+        """
         if leaf is None:
             return sum(resident_size(each) or 0 for each in with_descendants([pid or 0])) or None
         parent = leaf.rpartition("/")[0]
         if parent not in self._unaccounted:
             text = read_head(f"{leaf}/memory.current")
-            if text:
+            if text and any(read_head(f"{leaf}/memory.{x}") != b"max\n" for x in ("max", "high")):
                 return int(text)
-            if os.path.isdir(leaf):  # the memory controller is off for its siblings too
+            if not text and os.path.isdir(
+                leaf
+            ):  # the memory controller is off for its siblings too
                 self._unaccounted.add(parent)
         pids = read_head(f"{leaf}/cgroup.procs").split()
         if len(pids) == 1:
