@@ -300,6 +300,7 @@ class _Lib(Protocol):
     LOWSUPER_GUARD_DROP: int
     LOWSUPER_GUARD_QUIT: int
     LOWSUPER_GUARD_REMOVE: int
+    LOWSUPER_GUARD_DISABLE: int
     LOWSUPER_GUARD_SURVIVES: int
 
     def lowsuper_spawn(self, spawn: Spawn, plan: bytes, size: int, name: bytes) -> int: ...

@@ -9,7 +9,7 @@
 /*
  * The guard sends READY, FULL, EXPIRED and GUARDED, which acknowledges an ADD on request. The
  * master sends the other messages. `id` identifies the kill domain. The guard of release 0.2.0 or
- * earlier ignores REMOVE.
+ * earlier ignores REMOVE, and that of 0.5.0 or earlier ignores DISABLE.
  */
 enum lowsuper_guard_op {
 	LOWSUPER_GUARD_READY = 1,
@@ -20,7 +20,8 @@ enum lowsuper_guard_op {
 	LOWSUPER_GUARD_DROP,
 	LOWSUPER_GUARD_QUIT,
 	LOWSUPER_GUARD_GUARDED,
-	LOWSUPER_GUARD_REMOVE		/* followed by the name of an empty cgroup in dumb/ */
+	LOWSUPER_GUARD_REMOVE,		/* followed by the name of an empty cgroup in dumb/ */
+	LOWSUPER_GUARD_DISABLE		/* disable the unused controllers; answered with READY */
 };
 
 enum lowsuper_guard_flag {

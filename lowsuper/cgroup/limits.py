@@ -3,19 +3,21 @@
 Imported only when the configuration sets a cgroup limit. A cgroup has the controllers that its
 parent enables in `cgroup.subtree_control`. Except at the root of the hierarchy, that parent must
 not contain processes (the "no internal processes" rule in cgroups(7)). The master therefore moves
-itself and its descendants into a leaf named `master`, next to `dumb` and `smart`. It never moves
-unrelated processes.
+itself, its descendants and what earlier masters have left into a leaf named `master`, next to
+`dumb` and `smart`. It never moves unrelated processes.
 
 Under systemd, only the cgroups of a delegated unit may be modified. They are marked with the
-extended attribute `user.delegate`.
+extended attribute `user.delegate`. Without DelegateSubgroup=, systemd starts the next master in the
+unit's own cgroup, so the same rule requires that this master leave no controller enabled there.
 """
 
 from __future__ import annotations
 
 import os
-from errno import EBUSY, ENOENT, EOPNOTSUPP, EPERM
+from contextlib import suppress
+from errno import EACCES, EBUSY, ENOENT, EOPNOTSUPP, EPERM
 
-from lowsuper.cgroup.leaf import read_at
+from lowsuper.cgroup.leaf import is_populated, read_at
 from lowsuper.cgroup.paths import (
     DIRECTORY,
     MASTER,
@@ -26,7 +28,8 @@ from lowsuper.cgroup.paths import (
 )
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import proc, procfs
+from lowsuper.core.spec.model import outlives_master
+from lowsuper.linux import proc, procfs, systemd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,7 +45,7 @@ MAX_LISTED = 3  # processes listed in an error message
 MAX_MOVE_PASSES = 10  # children may fork while they are being moved
 
 _SCOPE = "systemd-run --scope -p Delegate=yes lowsuper ..."
-_DELEGATE = f"set Delegate=yes in the unit, or run {_SCOPE}"
+_DELEGATE = f"use lowsuper@.service, set Delegate=yes in the unit, or run {_SCOPE}"
 
 
 def find_controllers(settings: Iterable[CgroupSetting]) -> set[str]:
@@ -90,7 +93,7 @@ def apply_limits(
         if controllers <= available:
             continue
         try:
-            enable(tree, controllers)
+            enable(tree, controllers, for_smart=path.startswith(f"{tree.path}/smart/"))
         except KernelError as error:
             subject = f"{setting.file} = {setting.value} in {path}"
             reason = f"{error.call} {error.subject}"
@@ -99,7 +102,7 @@ def apply_limits(
     write_settings(directory_fd, path, settings)
 
 
-def enable(tree: CgroupTree, wanted: set[str]) -> None:
+def enable(tree: CgroupTree, wanted: set[str], *, for_smart: bool = False) -> None:
     """Enable controllers for an instance's leaf cgroups, moving the master if necessary.
 
     Raises:
@@ -107,34 +110,75 @@ def enable(tree: CgroupTree, wanted: set[str]) -> None:
     """
     if missing := wanted - _read_words(tree.base_fd, "cgroup.controllers"):
         _enable_in_parent(tree, missing)
-    for name, fd in (("", tree.base_fd), ("/dumb", tree.dumb_fd), ("/smart", tree.smart_fd)):
-        _add_controllers(fd, f"{tree.path}{name}", wanted)
+    _add_controllers(tree.base_fd, tree.path, wanted)
+    _add_controllers(tree.dumb_fd, f"{tree.path}/dumb", wanted)
+    if for_smart or not lacks_subgroup(tree.parent):
+        _add_controllers(tree.smart_fd, f"{tree.path}/smart", wanted)
     tree.controllers |= wanted
 
 
-def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
-    path = tree.path.rpartition("/")[0]
-    available = _read_words(tree.parent_fd, "cgroup.controllers")
-    for controller in sorted(missing - available):
-        subject = f"+{controller} to {path}/{SUBTREE}"
-        raise KernelError("write", ENOENT, subject, explain_missing(path, controller))
-    is_root = not _has_file(tree.parent_fd, "cgroup.type")  # the root cgroup has no type
-    if not is_root and _is_systemd() and not _is_within_delegated(path):
-        subject = f"+{min(missing)} to {path}/{SUBTREE}"
+def lacks_subgroup(path: str) -> bool:
+    """Return whether a cgroup is that of a systemd service without DelegateSubgroup=."""
+    return path.endswith(".service") and all(x.startswith(PREFIX) for x in _list_children(path))
+
+
+def reserve_controllers(tree: CgroupTree) -> None:
+    """Let a master that is about to drop its privileges add limits later, if its unit allows it."""
+    if is_delegated(tree.parent) and not lacks_subgroup(tree.parent):
+        with suppress(OSError):  # reported when a limit is added
+            _enable_in_parent(tree, _read_words(tree.parent_fd, "cgroup.controllers"))
+
+
+def require_controllers(path: str, wanted: set[str], master: int) -> None:
+    """Raise KernelError unless the process `master` can enable controllers below a cgroup."""
+    missing = wanted.difference(_read(f"{path}/{SUBTREE}").split())
+    if not missing:
+        return
+    absent = missing.difference(_read(f"{path}/cgroup.controllers").split())
+    subject = f"+{min(absent or missing)} to {path}/{SUBTREE}"
+    if absent:
+        raise KernelError("write", ENOENT, subject, explain_missing(path, min(absent)))
+    if not _is_root(path):
+        _require_delegation(path, subject)
+    if not os.access(f"{path}/{SUBTREE}", os.W_OK, effective_ids=True):
+        reason = f"{path} is not writable; if the master has dropped its privileges, restart it"
+        raise KernelError("write", EACCES, subject, reason)
+    if not _is_root(path) and not all(_is_movable(pid, master) for pid in _members(path)):
+        raise KernelError("write", EBUSY, subject, _explain_busy(path, master))
+
+
+def _require_delegation(path: str, subject: str) -> None:
+    if systemd.is_booted() and not _is_within_delegated(path):
         reason = f"{path} is managed by systemd, which would revert the change; {_DELEGATE}"
         raise KernelError("write", EPERM, subject, reason)
-    must_move = not is_root and os.getpid() in _members(tree.parent_fd)
-    if must_move:
+
+
+def _is_root(path: str) -> bool:
+    return not os.path.exists(f"{path}/cgroup.type")
+
+
+def _is_movable(pid: int, master: int) -> bool:
+    """Return whether a process in the master's cgroup belongs to it or to an earlier master."""
+    if pid == master or systemd.is_main_process(master) or procfs.is_descendant(pid, master):
+        return True
+    return _read(f"/proc/{pid}/comm").startswith("lowsuper-")
+
+
+def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
+    path = tree.parent
+    require_controllers(path, missing, os.getpid())
+    members = [] if _is_root(path) else _members(path)
+    if members:
         _move_to_master_leaf(tree)
     try:
         _add_controllers(tree.parent_fd, path, missing)
     except KernelError as error:
-        if must_move:
+        if os.getpid() in members:
             _move(tree.parent_fd, os.getpid())
         if error.errno != EBUSY:
             raise
         raise KernelError(
-            error.call, EBUSY, error.subject, _explain_busy(tree.parent_fd, path)
+            error.call, EBUSY, error.subject, _explain_busy(path, os.getpid())
         ) from error
 
 
@@ -148,7 +192,7 @@ def _add_controllers(directory_fd: int, path: str, wanted: set[str]) -> None:
 
 
 def _move_to_master_leaf(tree: CgroupTree) -> None:
-    """Move the master and its descendants from the parent cgroup into the `master` leaf."""
+    """Move our processes from the parent cgroup into the `master` leaf."""
     try:
         os.mkdir(MASTER, 0o755, dir_fd=tree.base_fd)
     except FileExistsError:
@@ -157,13 +201,11 @@ def _move_to_master_leaf(tree: CgroupTree) -> None:
         raise KernelError("mkdir", error.errno or 0, f"{tree.path}/{MASTER}") from error
     leaf_fd = os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)
     try:
-        _move(leaf_fd, os.getpid())
         for _ in range(MAX_MOVE_PASSES):
-            pids = _members(tree.parent_fd)
-            descendants = [pid for pid in pids if procfs.is_descendant(pid, os.getpid())]
-            if not descendants:
+            pids = [pid for pid in _members(tree.parent) if _is_movable(pid, os.getpid())]
+            if not pids:
                 return
-            for pid in descendants:
+            for pid in pids:
                 _move(leaf_fd, pid)
     finally:
         os.close(leaf_fd)
@@ -178,26 +220,33 @@ def _move(directory_fd: int, pid: int) -> None:
         raise KernelError("write", error.errno or 0, f"{pid} to cgroup.procs") from error
 
 
-def _members(directory_fd: int) -> list[int]:
+def _members(path: str) -> list[int]:
     """Return the PIDs in a cgroup, with 0 for processes outside our PID namespace."""
-    return list(map(int, read_at(directory_fd, "cgroup.procs").split()))
+    return list(map(int, _read(f"{path}/cgroup.procs").split()))
+
+
+def release_smart(tree: CgroupTree, spec: MasterSpec) -> None:
+    """Disable the controllers of smart daemons if they would only prevent a restart of the unit."""
+    is_needed = any(each.cgroup and outlives_master(each) for each in spec.daemons)
+    if not is_needed and lacks_subgroup(tree.parent):
+        _remove_controllers(tree.smart_fd, _read_words(tree.smart_fd, SUBTREE))
 
 
 def disable_controllers(tree: CgroupTree) -> None:
     """Disable unused controllers and move the master back to its original cgroup.
 
-    Nothing changes while a smart daemon is running, because it must keep its limits.
+    Running smart daemons keep theirs, and the kernel then refuses to disable those further up.
     """
-    if not _read_words(tree.base_fd, SUBTREE) or b"populated 1" in read_at(
-        tree.smart_fd, "cgroup.events"
-    ):
-        return
     enabled = _read_words(tree.base_fd, SUBTREE)
-    for fd in (tree.dumb_fd, tree.smart_fd, tree.base_fd):
+    if not enabled:
+        return
+    if not is_populated(tree.smart_fd):
+        _remove_controllers(tree.smart_fd, enabled)
+    for fd in (tree.dumb_fd, tree.base_fd):
         _remove_controllers(fd, enabled)
     if not _is_in_master_leaf(tree):
         return
-    if _list_children(tree.parent_fd) == [tree.name]:
+    if _list_children(tree.parent) == [tree.name]:
         _remove_controllers(tree.parent_fd, enabled)
     try:
         _write(tree.parent_fd, "cgroup.procs", "0")
@@ -221,8 +270,9 @@ def _remove_controllers(directory_fd: int, enabled: set[str]) -> None:
                 ) from error
 
 
-def _list_children(directory_fd: int) -> list[str]:
-    return [entry.name for entry in os.scandir(directory_fd) if entry.is_dir(follow_symlinks=False)]
+def _list_children(path: str) -> list[str]:
+    """Return the names of the child cgroups, except `.control`, in which systemd runs commands."""
+    return [x.name for x in os.scandir(path) if x.is_dir() and not x.name.startswith(".")]
 
 
 # Diagnostics.
@@ -242,7 +292,7 @@ def explain_missing(path: str, controller: str) -> str:
 
 def _explain_not_enabled(parent: str, controller: str) -> str:
     file = f"{parent}/{SUBTREE}"
-    if _is_systemd():
+    if systemd.is_booted():
         return f"{controller} is not enabled in {file}; {_DELEGATE}"
     return f"{controller} is not enabled in {file}; run echo +{controller} > {file}"
 
@@ -271,9 +321,9 @@ def explain_absent(controller: str) -> str:
     return f"this kernel or container provides no {controller} controller in {point}"
 
 
-def _explain_busy(directory_fd: int, path: str) -> str:
+def _explain_busy(path: str, master: int) -> str:
     """Describe the processes that prevent a cgroup from enabling controllers."""
-    others = [pid for pid in _members(directory_fd) if pid != os.getpid()]
+    others = [pid for pid in _members(path) if not _is_movable(pid, master)]
     names = [f"{pid} ({_read(f'/proc/{pid}/comm').strip()})" for pid in others[:MAX_LISTED]]
     more = f" and {len(others) - MAX_LISTED} more" if len(others) > MAX_LISTED else ""
     processes = f"{', '.join(names)}{more}" if others else "other processes"
@@ -284,11 +334,7 @@ def _explain_busy(directory_fd: int, path: str) -> str:
 
 
 def _dedicated_cgroup_hint() -> str:
-    return f"with {_SCOPE}" if _is_systemd() else "or set cgroup = PATH"
-
-
-def _is_systemd() -> bool:
-    return os.path.isdir("/run/systemd/system")
+    return f"with {_SCOPE}" if systemd.is_booted() else "or set cgroup = PATH"
 
 
 def _is_within_delegated(path: str) -> bool:
@@ -371,7 +417,7 @@ class MasterCgroup:
             except KernelError as error:
                 if error.errno != EBUSY:
                     raise
-                advice = _explain_busy(parent_fd, parent)
+                advice = _explain_busy(parent, os.getpid())
                 raise KernelError(error.call, EBUSY, error.subject, advice) from error
             write_settings(directory_fd, self.path, settings)
         finally:
@@ -421,6 +467,18 @@ class MasterCgroup:
             except OSError as error:
                 if error.errno not in (EBUSY, ENOENT):  # EBUSY: processes are still running
                     raise KernelError("rmdir", error.errno or 0, self.path) from error
+
+
+def require_master_cgroup(spec: MasterSpec, wanted: set[str]) -> None:
+    """Raise KernelError unless the `cgroup` option provides its own controllers and `wanted`."""
+    assert spec.cgroup is not None
+    own, parent = find_controllers(spec.cgroup_settings), os.path.dirname(spec.cgroup)
+    available = own.intersection(_read(f"{parent}/cgroup.controllers").split())
+    available.update(_read(f"{parent}/{SUBTREE}").split())
+    for controller in sorted((own | wanted) - available):
+        raise KernelError("cgroup", ENOENT, spec.cgroup, explain_missing(spec.cgroup, controller))
+    if missing := wanted.difference(_read(f"{spec.cgroup}/{SUBTREE}").split()):
+        _require_delegation(spec.cgroup, f"+{min(missing)} to {spec.cgroup}/{SUBTREE}")
 
 
 def _mark(path: str) -> None:
@@ -475,14 +533,6 @@ def _write_path(path: str, text: str) -> None:
 
 def _read_words(directory_fd: int, file: str) -> set[str]:
     return set(read_at(directory_fd, file).decode().split())
-
-
-def _has_file(directory_fd: int, file: str) -> bool:
-    try:
-        os.stat(file, dir_fd=directory_fd)
-    except FileNotFoundError:
-        return False
-    return True
 
 
 def _read(path: str) -> str:

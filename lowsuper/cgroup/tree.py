@@ -67,6 +67,7 @@ class CgroupTree:
     def __init__(self, path: str, parent_fd: int, base_fd: int) -> None:
         """Take ownership of the descriptors of the parent and instance directories."""
         self.path: Final = path
+        self.parent: Final = path.rpartition("/")[0]
         self.parent_fd: Final = parent_fd
         self.base_fd: Final = base_fd
         for name in ("dumb", "smart"):

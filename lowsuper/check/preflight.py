@@ -10,6 +10,7 @@ import os
 import stat
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
 
+from lowsuper.check.cgroups import check_new_limits
 from lowsuper.check.changes import judge_change
 from lowsuper.check.conditions import StartConditions
 from lowsuper.check.file_tree import FileTree
@@ -71,7 +72,8 @@ class Preflight:
 
     def check(self, active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
         """Return the errors that forbid a change, and the warnings that it would add."""
-        if spec.jail is not None:  # this process is inside it
+        is_jailed = spec.jail is not None
+        if is_jailed:  # this process is inside it
             active, spec = active.replace(jail=None), spec.replace(jail=None)
         differences = compare(active, self._started, spec)
         changed = frozenset(differences.restarted)
@@ -82,11 +84,13 @@ class Preflight:
         stopped = [each for each in spec.daemons if self._is_stopped_first(spec, each, changed)]
         serving = {each.name for each in stopped}
         vital = serving | self._find_awaited(spec, stopped, differences)
+        renewed = [] if is_jailed else index_of(spec).select(changed.union(differences.added))
         return [
             *judge_change(
                 old, new, vital=vital, serving=serving, restarts_master=not self._applies
             ),
             *_check_user(active, spec),
+            *check_new_limits(active, renewed, self._master_pid, () if new.hook_repair else vital),
             *(_check_inherited_hooks(active, spec) if self._applies else ()),
             *self._check_legions(active, new, differences),
             *self._check_addresses(active, new),

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from lowsuper.cgroup import limits
 from lowsuper.check import host_support, smart
+from lowsuper.check.cgroups import restart_warnings
 from lowsuper.check.conditions import (
     Findings,
     find_directory,
@@ -248,6 +249,7 @@ def check_settings(conditions: StartConditions, daemon: DaemonSpec) -> list[Conf
     identity = _check_identity(conditions, daemon, found)
     has_host_caps = daemon.caps != conditions.spec.caps and (jail is None or jail.users is None)
     host_support.check_support(daemon, found, repair, has_host_caps=has_host_caps)
+    found.problems += restart_warnings(conditions, daemon)
     if conditions.is_master or not os.geteuid():  # otherwise see `privilege_warnings`
         host_support.check_rlimits(daemon, found, repair)
     if conditions.is_master and (daemon.credentials or daemon.ns_pid or is_contained(daemon)):

@@ -154,6 +154,11 @@ class GuardProcess:
         packet = bytes(ffi.buffer(self._message)) + encoded
         return not lib.lowsuper_send(self.channel_fd, packet, len(packet), -1)
 
+    def disable_controllers(self) -> None:
+        """Make the guard disable the unused cgroup controllers, and wait briefly for that."""
+        self._send(lib.LOWSUPER_GUARD_DISABLE, 0)
+        self.wait_ready()
+
     def quit(self) -> None:
         """Make the guard exit immediately without killing anything."""
         self._send(lib.LOWSUPER_GUARD_QUIT, 0)

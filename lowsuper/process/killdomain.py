@@ -64,6 +64,8 @@ def instance_id(spec: MasterSpec) -> str:
 class KillDomainManager:
     """Owns the cgroup tree and the guard of one master."""
 
+    _spec: MasterSpec  # the latest configuration; set whenever there is a tree
+
     def __init__(self, context: ProcessContext) -> None:
         """Initialize without probing the host.
 
@@ -120,6 +122,7 @@ class KillDomainManager:
 
     def resume(self, spec: MasterSpec, saved: SavedKillDomainManager) -> None:
         """Restore the cgroup tree, its lock and the guard after a re-exec."""
+        self._spec = spec
         self._tried, self._controlled = saved["tried"], saved["controlled"]
         self._delegated, self.self_write = saved["delegated"], saved["self_write"]
         if saved["origin"] is not None:
@@ -160,6 +163,7 @@ class KillDomainManager:
             KernelError: The change cannot be applied.
         """
         update_master_cgroup(self._master_cgroup, spec)
+        self._spec = spec
 
     def prepare(self, spec: MasterSpec) -> None:
         """Create the cgroup tree if needed, and kill processes left by a previous master.
@@ -176,7 +180,7 @@ class KillDomainManager:
         )
         if not wanted:
             return
-        self._tried = True
+        self._spec, self._tried = spec, True
         try:
             if self._existing_tree is None:
                 trees.sweep_unlocked(f"{COMMAND_LINE}-")
@@ -488,6 +492,10 @@ class KillDomainManager:
         if self._guard is None:
             # Start the guard as root, so that it can remove cgroups that the user cannot.
             self._start_guard(self._tree)
+        if self._tree.parent.endswith(".service"):
+            from lowsuper.cgroup import limits
+
+            limits.reserve_controllers(self._tree)
         self._tree.delegate(uid, gid)
         self._delegated = True
 
@@ -534,11 +542,15 @@ class KillDomainManager:
         tree = self._tree
         if tree is None:
             return
-        if self._controlled and not self._delegated:
+        if self._controlled:
             from lowsuper.cgroup import limits
 
             try:
-                limits.disable_controllers(tree)
+                limits.release_smart(tree, self._spec)
+                if not self._delegated:
+                    limits.disable_controllers(tree)
+                elif self._guard is not None and limits.lacks_subgroup(tree.parent):
+                    self._guard.disable_controllers()  # systemd does not wait for the guard
             except KernelError as error:
                 self._log_line(str(error))
         tree.close(remove=not self._delegated)

@@ -59,6 +59,8 @@ struct guard {
 	struct domain domains[DOMAINS_MAX];
 };
 
+static void disable_unused(const struct guard *guard);
+
 static void notify_master(const struct guard *guard, int32_t op, uint32_t id)
 {
 	const struct lowsuper_guard_msg message = { .op = op, .id = id };
@@ -213,6 +215,10 @@ static void handle_message(struct guard *guard, const struct lowsuper_guard_msg 
 		close(passed_fd);
 	if (message->op == LOWSUPER_GUARD_QUIT)
 		_exit(0);
+	if (message->op == LOWSUPER_GUARD_DISABLE) {
+		disable_unused(guard);
+		notify_master(guard, LOWSUPER_GUARD_READY, 0);
+	}
 	if (message->op == LOWSUPER_GUARD_DROP) {
 		struct domain *domain = find_domain(guard, message->id);
 
@@ -280,9 +286,9 @@ static int is_populated(int events_fd)
 }
 
 /* Return whether a cgroup or any of its descendants contains a process. */
-static int has_processes(int dir_fd)
+static int has_processes(int dir_fd, const char *events_path)
 {
-	const int fd = openat(dir_fd, "cgroup.events", O_RDONLY | O_CLOEXEC);
+	const int fd = openat(dir_fd, events_path, O_RDONLY | O_CLOEXEC);
 	const int live = fd >= 0 && is_populated(fd);
 
 	if (fd >= 0)
@@ -313,7 +319,7 @@ static void remove_below(int dir_fd, int depth)
 
 				if (fd < 0)
 					continue;
-				if (has_processes(fd)) {
+				if (has_processes(fd, "cgroup.events")) {
 					close(fd);
 					continue;
 				}
@@ -371,6 +377,17 @@ static void disable_controllers(int dir_fd, const char *path)
 		close(fd);
 }
 
+/* Running smart daemons keep their controllers. The kernel then refuses those further up. */
+static void disable_unused(const struct guard *guard)
+{
+	disable_controllers(guard->instance_fd, "dumb/cgroup.subtree_control");
+	if (!has_processes(guard->instance_fd, "smart/cgroup.events"))
+		disable_controllers(guard->instance_fd, "smart/cgroup.subtree_control");
+	disable_controllers(guard->instance_fd, "cgroup.subtree_control");
+	if (!has_siblings(guard))
+		disable_controllers(guard->parent_fd, "cgroup.subtree_control");
+}
+
 static int enter_parent(const struct guard *guard)
 {
 	const int fd = openat(guard->parent_fd, "cgroup.procs", O_WRONLY | O_CLOEXEC);
@@ -416,13 +433,9 @@ static void remove_group(const struct guard *guard, const char *name)
 
 static void remove_cgroups(struct guard *guard)
 {
-	const int smart_fd = openat(guard->instance_fd, "smart",
-				    O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
-	const int smart_running = smart_fd >= 0 && has_processes(smart_fd);
+	const int smart_running = has_processes(guard->instance_fd, "smart/cgroup.events");
 	int enter_error;
 
-	if (smart_fd >= 0)
-		close(smart_fd);
 	/*
 	 * The guard may be in the master's leaf cgroup and must leave it before removing it. Moving
 	 * to the parent fails with EBUSY while the controllers that the master enabled for limits
@@ -430,12 +443,8 @@ static void remove_cgroups(struct guard *guard)
 	 * the next master removes it.
 	 */
 	enter_error = enter_parent(guard);
-	if (enter_error == EBUSY && !smart_running) {
-		disable_controllers(guard->instance_fd, "dumb/cgroup.subtree_control");
-		disable_controllers(guard->instance_fd, "smart/cgroup.subtree_control");
-		disable_controllers(guard->instance_fd, "cgroup.subtree_control");
-		if (!has_siblings(guard))
-			disable_controllers(guard->parent_fd, "cgroup.subtree_control");
+	if (enter_error == EBUSY) {
+		disable_unused(guard);
 		enter_error = enter_parent(guard);
 	}
 	remove_group(guard, "dumb");

@@ -12,11 +12,12 @@ import sys
 from textwrap import wrap
 
 from lowsuper.check import images
+from lowsuper.check.cgroups import require_limits
 from lowsuper.check.command import read_and_check
 from lowsuper.check.doctor import host, kernel_features
 from lowsuper.check.doctor import namespaces as spaces
 from lowsuper.config.advice.diagnostics import format_problem
-from lowsuper.core.base.errors import EXIT_CONFIG
+from lowsuper.core.base.errors import EXIT_CONFIG, KernelError, UnsupportedError
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.hook import MS_BIND, MS_REMOUNT, Mount
 from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
@@ -136,8 +137,8 @@ def _isolation_features(daemon: DaemonSpec) -> set[str]:
         needs.add("namespace pid")
     if daemon.root is not None or daemon.mounts or daemon.credentials or has_private_mounts(daemon):
         needs |= {*_MOUNT_FEATURES}
-    if daemon.root is not None:
-        needs.add("pivot_root")
+    if daemon.root is not None or daemon.image:
+        needs |= {"pivot_root", "root of a daemon"}
     if daemon.credentials:
         needs.add("fsopen")
     is_protected = daemon.protect_system or daemon.protect_home or daemon.private_devices
@@ -236,6 +237,8 @@ def main(args: Sequence[str]) -> int:
     needs = None if spec is None else required_features(spec)
     root = spec.jail.root if spec and spec.jail else None
     rows = _run_probes(root if root and os.path.isdir(root) else "/")
+    if spec is not None and "cgroup controllers" in (needs or ()):
+        rows = [_check_limits(spec, x) if x.name == "cgroup controllers" else x for x in rows]
     if "json" in options:
         text = format_json(rows, needs) + "\n"
     else:
@@ -255,6 +258,19 @@ def _check(args: Sequence[str]) -> MasterSpec | None:
     for problem in problems:
         sys.stderr.write(f"{format_problem(problem)}\n")
     return None if any(problem.is_error for problem in problems) else spec
+
+
+def _check_limits(spec: MasterSpec, row: ReportRow) -> ReportRow:
+    """Replace the general result for the cgroup controllers with that for a configuration."""
+    try:
+        require_limits(spec)
+    except UnsupportedError:
+        return row
+    except KernelError as error:
+        seen, _, advice = error.advice.partition("; ")
+        effect = "a master that is started from here cannot set the limits"
+        return row.replace(state=kernel_features.DEGRADED, seen=seen, effect=effect, advice=advice)
+    return row.replace(state=OK, seen="the limits can be set", effect="", advice="")
 
 
 def _run_probes(root: str) -> list[ReportRow]:

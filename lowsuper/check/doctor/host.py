@@ -15,7 +15,7 @@ from lowsuper.check.smart import check_state_directory
 from lowsuper.control.discovery import find_directory
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.spec.syscalls import MACHINES
-from lowsuper.linux import proc
+from lowsuper.linux import proc, systemd
 from lowsuper.linux.capabilities import read_securebits
 from lowsuper.linux.statedir import default_directory
 from lowsuper.network.pasta_command import find_pasta
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 MIN_OPEN_FILES = 1024
 MIN_PROCESSES = 256
-TIMEOUT = 5.0
 
 CAPABILITIES = {
     "chown": 0,
@@ -359,13 +358,13 @@ def _check_systemd_unit() -> ReportRow:
         "",
     )
     unit = next((part for part in reversed(path.split("/")) if part.endswith(".service")), "")
-    if not os.path.isdir("/run/systemd/system"):
+    if not systemd.is_booted():
         return ReportRow(name, OK, "systemd is not running")
     if not unit:
         return ReportRow(
             name, OK, "not running as a systemd service; the master's unit was not checked"
         )
-    settings = _read_unit_settings(unit)
+    settings = systemd.read_unit(unit, "KillMode", "Delegate")
     if not settings:
         return ReportRow(name, OK, f"{unit}; cannot read its settings with systemctl")
     mode, delegate = settings.get("KillMode", ""), settings.get("Delegate", "")
@@ -382,19 +381,6 @@ def _check_systemd_unit() -> ReportRow:
     return ReportRow(
         name, DEGRADED, observed, "; ".join(effects), f"set {', '.join(advice)} in the unit"
     )
-
-
-def _read_unit_settings(unit: str) -> dict[str, str]:
-    import subprocess
-
-    argv = ["systemctl", "show", "--property=KillMode,Delegate", "--", unit]
-    try:
-        result = subprocess.run(
-            argv, capture_output=True, text=True, check=True, timeout=TIMEOUT, stdin=-3
-        )
-    except (OSError, subprocess.SubprocessError):
-        return {}
-    return dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
 
 
 def _check_modules() -> Iterator[ReportRow]:

@@ -21,6 +21,7 @@ from lowsuper.check.users import check_idmapped_mount
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.jail.enter import CLONE_FLAGS
+from lowsuper.jail.root import attach_and_chdir
 from lowsuper.linux import mount
 
 TYPE_CHECKING = False
@@ -87,10 +88,11 @@ def probe_mounts(rows: list[ReportRow]) -> Iterator[ReportRow]:
             "namespace-overlay is unavailable",
             "use a kernel with CONFIG_OVERLAY_FS",
         ),
+        ("pivot_root", _try_jail_root, no_jails, "run lowsuper outside a chroot"),
         (
-            "pivot_root",
-            _try_pivot,
-            no_jails,
+            "root of a daemon",
+            _try_daemon_root,
+            "daemons with the root or image key cannot start",
             "boot with a root file system other than the initramfs (switch_root)",
         ),
         ("proc of a jail", _try_proc, no_jails, "run the container without masked paths in /proc"),
@@ -140,13 +142,17 @@ def _try_overlay() -> None:
     mount.create_filesystem("overlay", options=(("lowerdir", ":".join(layers)),))
 
 
-def _try_pivot() -> None:
+def _try_jail_root() -> None:
     _unshare_mounts()
-    tree_fd = mount.clone_tree("/")
-    target_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    mount.attach(tree_fd, target_fd, "/")
-    os.fchdir(tree_fd)
+    attach_and_chdir(mount.clone_tree("/"), "/dev")  # as for a jail, any directory other than /
     mount.pivot_to_cwd()
+
+
+def _try_daemon_root() -> None:
+    """Change the root as the helper does, which has no fallback for an initramfs."""
+    _unshare_mounts()
+    attach_and_chdir(mount.clone_tree("/"), "/dev")
+    mount.pivot_keeping_old_root(".")
 
 
 def _try_proc() -> None:

@@ -1,0 +1,32 @@
+"""What a process can learn about the systemd that manages it."""
+
+from __future__ import annotations
+
+import os
+
+MAIN_PID_VARIABLE = "SYSTEMD_EXEC_PID"
+QUERY_TIMEOUT = 5.0  # seconds
+
+
+def is_booted() -> bool:
+    """Return whether systemd is the init system; see sd_booted(3)."""
+    return os.path.isdir("/run/systemd/system")
+
+
+def is_main_process(pid: int) -> bool:
+    """Return whether systemd has executed this process itself (systemd 248)."""
+    return os.environ.get(MAIN_PID_VARIABLE) == str(pid)
+
+
+def read_unit(unit: str, *properties: str) -> dict[str, str]:
+    """Return those properties of a system unit that can be read. This blocks."""
+    import subprocess
+
+    argv = ["systemctl", "show", f"--property={','.join(properties)}", "--", unit]
+    try:
+        output = subprocess.check_output(
+            argv, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=QUERY_TIMEOUT
+        )
+    except (OSError, subprocess.SubprocessError):
+        return {}
+    return dict(line.split("=", 1) for line in os.fsdecode(output).splitlines() if "=" in line)
