@@ -221,8 +221,8 @@ class RequestContext:
         pairs, specs = self.supervisor.master.deployment.old_instances, self.supervisor.specs
         stoppable = {name for name in names if stops and not is_alias(specs[name])}
         old_instances = {alias: name for name, alias in pairs if alias not in stoppable}
-        changes = () if stops else self.supervisor.master.deployment.changes
-        removed = {each.name for each in changes if each.method == "remove"} - old_instances.keys()
+        removals = () if stops else self.supervisor.master.deployment.removals
+        removed = {each.name for each in removals} - old_instances.keys()
         remaining = [name for name in names if name not in old_instances and name not in removed]
         if names and not remaining:
             if names[0] in removed:

@@ -56,6 +56,7 @@ def describe_changes(
 
     `started` holds the daemons for which the plan starts a process on this node.
     """
+    has_plan = changes.replacements or changes.removals
     return {
         "added": list(changes.added),
         "removed": list(changes.removed),
@@ -64,30 +65,33 @@ def describe_changes(
         "values": [row for value in changes.values for row in _describe_value(value)],
         **({"uncached": list(changes.uncached)} if changes.uncached else {}),
         **({"envfiles": envfiles} if envfiles else {}),
-        **({"plan": _describe_plan(changes, started)} if changes.plan else {}),
+        **({"plan": _describe_plan(changes, started)} if has_plan else {}),
     }
 
 
 def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, object]:
-    waits = [(before, after) for before, after in changes.successions if before and after]
-    leaving = {name for before, _ in waits for name in before}
-    kept = [each for each in changes.plan if each.name not in leaving]
+    waits = [each for each in changes.waits if each.exits and each.starts]
+    leaving = {name for each in waits for name in each.exits}
+    kept = [each for each in changes.removals if each.name not in leaving]
     beside = {name for names in {x.successors or x.substitutes for x in kept} for name in names}
-    daemons = {}
-    for each in changes.plan:
-        stays = each.name not in leaving and (each.successors or each.dependents)
-        fields = {
-            "method": each.method,
-            "deferred": each.method in (ADD, START) and each.name not in started,
-            "overlaps": bool(stays) or (each.method == ADD and each.name in beside),
-            "awaits": list(each.awaited),
-            "reverts": each.previous is not None,
-            "substitutes": list(each.substitutes),
+    daemons: dict[str, dict[str, object]] = {}
+    for new in changes.replacements:
+        daemons[new.name] = {
+            "method": new.method,
+            "deferred": new.method in (ADD, START) and new.name not in started,
+            "overlaps": new.method == ADD and new.name in beside,
+            "awaits": list(new.awaited),
+            "reverts": new.previous is not None,
         }
-        daemons[each.name] = {key: value for key, value in fields.items() if value}
+    for old in changes.removals:
+        daemons[old.name] = {
+            "method": "remove",
+            "overlaps": old.name not in leaving and bool(old.successors or old.dependents),
+            "substitutes": list(old.substitutes),
+        }
     return {
-        "daemons": daemons,
-        "order": [{"exit": list(before), "start": list(after)} for before, after in waits],
+        "daemons": {name: {k: v for k, v in each.items() if v} for name, each in daemons.items()},
+        "order": [{"exit": list(each.exits), "start": list(each.starts)} for each in waits],
         "untouched": list(changes.untouched),
     }
 

@@ -29,7 +29,7 @@ from lowsuper.core.master import find_pending, find_waiting, is_ready
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
-from lowsuper.core.master.pending import changes_of
+from lowsuper.core.master.pending import replacements_of
 from lowsuper.core.report import messages
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
@@ -292,7 +292,7 @@ class QueryHandler:
     def _find_awaited(self, name: str) -> tuple[str, ...]:
         """Return the dependencies that have kept a daemon from getting its new settings."""
         master = self._supervisor.master
-        change = changes_of(master).get(name)
+        change = replacements_of(master).get(name)
         if change is None or (name, "skipped") not in master.deployment.outcomes:
             return ()
         names = index_of(self._supervisor.spec).expand(change.awaited)
@@ -352,9 +352,9 @@ class QueryHandler:
         """Map each daemon with a pending start to the dependencies that it is waiting for."""
         spec, master = self._supervisor.spec, self._supervisor.master
         blockers = find_unmet(spec, master, find_waiting(spec, master), self._supervisor.states)
-        for predecessors, successors in master.order.successions:
-            for name in blockers.keys() & successors:
-                names = tuple(dict.fromkeys(blockers[name].names + predecessors))
+        for wait in master.order.waits:
+            for name in blockers.keys() & wait.starts:
+                names = tuple(dict.fromkeys(blockers[name].names + wait.exits))
                 blockers[name] = blockers[name].replace(names=names)
         return blockers
 

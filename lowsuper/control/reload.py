@@ -21,7 +21,6 @@ from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.reload import changes, names, succession
-from lowsuper.core.reload.changes import IN_PLACE, REMOVE
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.index import index_of
@@ -85,9 +84,9 @@ class ReloadHandler:
         if not self._supervisor.is_drained:
             yield LATER  # the next status must show the rolling restarts
         differences = result.changes
-        planned = (each.name for each in differences.plan if each.method != REMOVE)
+        planned = (each.name for each in differences.replacements)
         names = list(dict.fromkeys((*differences.added, *differences.removed, *planned)))
-        moved = {each.name for each in differences.plan if each.method != IN_PLACE}
+        moved = {*differences.removed, *differences.started}
         runs = dict.fromkeys(self._find_on_trial(differences), 0) | dict(result.runs)
         earlier, runs = self._unproven.add(runs)
         is_removal = bool({x.name for x in before.daemons}.intersection(differences.removed))
@@ -162,7 +161,7 @@ class ReloadHandler:
         """Return the name and last run of each daemon that the change starts on this node."""
         master, states = self._supervisor.master, self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
-        started = {each.name for each in differences.plan if each.method != IN_PLACE}
+        started = differences.started
         # After a resignation, another node may be the one that starts a legion's daemons.
         lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
         return tuple(

@@ -11,8 +11,8 @@ from lowsuper.core.base.record import Record
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.reload.changes import Change
-    from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.reload.changes import Removal, Replacement
+    from lowsuper.core.reload.succession import Wait
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.hook import Hook
 
@@ -457,7 +457,7 @@ class DaemonFileTouched(Record):
 class ConfigReloaded(Record):
     """A reload has validated and activated the new configuration."""
 
-    successions: Successions = ()  # see `core.reload.succession`
+    waits: tuple[Wait, ...] = ()  # see `core.reload.succession`
     changed: tuple[str, ...] = ()  # daemons that need a new run to use the new configuration
     added: tuple[str, ...] = ()  # those among them that are new
     former_dependencies: tuple[tuple[str, str], ...] = ()  # as in ConfigApplied
@@ -466,8 +466,9 @@ class ConfigReloaded(Record):
 class ConfigApplied(Record):
     """`apply` has activated the new configuration."""
 
-    plan: tuple[Change, ...]  # see `core.master.plan`
-    successions: Successions = ()  # see `core.reload.succession`
+    replacements: tuple[Replacement, ...]  # see `core.master.plan`
+    removals: tuple[Removal, ...]
+    waits: tuple[Wait, ...] = ()  # see `core.reload.succession`
     added: tuple[str, ...] = ()
     former_dependencies: tuple[tuple[str, str], ...] = ()  # see `changes.find_former_dependencies`
 

@@ -79,7 +79,12 @@ from lowsuper.core.master import legion, plan
 from lowsuper.core.master.conditions import has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
-from lowsuper.core.master.pending import find_owner, find_previous, has_reversible_trial
+from lowsuper.core.master.pending import (
+    find_owner,
+    find_previous,
+    find_substituted,
+    has_reversible_trial,
+)
 from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ScheduledRunBlocked
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
@@ -171,8 +176,7 @@ class Supervisor:
         self._effects.load_state_machines()
         self.master = state
         self.table.resume(daemons)
-        planned = state.deployment.changes
-        self.table.restored = {x.name for x in planned if x.is_undone or x.substitutes}
+        self.table.restored = find_substituted(state) | state.deployment.undone
 
     def has_active_daemons(self, name: str) -> bool:
         """Return whether any daemon of a legion may still have processes."""
@@ -588,9 +592,9 @@ class Supervisor:
         self._previous = self.spec
         self._install_spec(spec)
         yield
-        loaded = ConfigApplied(diff.plan, diff.successions, diff.added, former)
+        loaded = ConfigApplied(diff.replacements, diff.removals, diff.waits, diff.added, former)
         changed = (*diff.added, *diff.restarted)
-        reloaded = ConfigReloaded(diff.successions, changed, diff.added, former)
+        reloaded = ConfigReloaded(diff.waits, changed, diff.added, former)
         self._followups.append((None, loaded if incremental else reloaded))
 
     def _restore(self) -> Iterator[None]:

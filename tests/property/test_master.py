@@ -368,9 +368,11 @@ class MasterMachine(RuleBasedStateMachine):
         differ = make_plan(differ, self.previous, there, self.spec, self.state, self.daemons, str)
         if applies:
             self.unwanted.update(differ.restarted)
-            self.send(ConfigApplied(differ.plan, differ.successions, differ.added))
+            self.send(
+                ConfigApplied(differ.replacements, differ.removals, differ.waits, differ.added)
+            )
         else:
-            self.send(ConfigReloaded(differ.successions))
+            self.send(ConfigReloaded(differ.waits))
 
     @precondition(lambda self: self.code is None)
     @rule(signal=SIGNALS)

@@ -17,15 +17,16 @@ from lowsuper.core.master import (
 )
 from lowsuper.core.master.conditions import is_broken, is_serving
 from lowsuper.core.master.pending import (
-    changes_of,
     find_pending,
     find_predecessors,
+    find_substituted,
     is_stopped,
+    replacements_of,
     select_autostart,
     select_enabled,
 )
 from lowsuper.core.master.states import FAILED, STOP, TERMINATE, UNCONFIRMED
-from lowsuper.core.reload.changes import ADD, IN_PLACE, ONE_BY_ONE, REMOVE
+from lowsuper.core.reload.changes import ADD, IN_PLACE, ONE_BY_ONE
 from lowsuper.core.report.log_events import ApplyStarted
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import starts_with_master
@@ -36,38 +37,38 @@ if TYPE_CHECKING:
 
     from lowsuper.core.events import ConfigApplied
     from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
-    from lowsuper.core.reload.changes import Change
+    from lowsuper.core.reload.changes import Replacement
     from lowsuper.core.spec.model import MasterSpec
 
-    Plan = Mapping[str, Change]
+    Plan = Mapping[str, Replacement]
 
 
 def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons) -> Result:
     """Begin to carry out a plan; see `core.master.plan`."""
-    index, plan = index_of(spec), {each.name: each for each in event.plan}
-    removed = tuple(name for name, each in plan.items() if each.method == REMOVE)
-    changed = tuple(name for name, each in plan.items() if each.method not in (ADD, REMOVE))
+    index, plan = index_of(spec), {each.name: each for each in event.replacements}
+    removed = tuple(each.name for each in event.removals)
+    changed = tuple(name for name, each in plan.items() if each.method != ADD)
     log = Log(ApplyStarted(event.added, tuple(n for n in removed if "~" not in n), changed))
     state = reconfigure.forget_removed_stops(spec, state)
     state = state.with_order(restarting=state.order.restarting.intersection(index.by_name))
-    state = reloading.add_successions(state, event.successions, daemons, ())
+    state = reloading.add_waits(state, event.waits, daemons, ())
     if state.resigned:
-        state = legion.forget_reconfigured(spec, state, tuple(plan))
+        state = legion.forget_reconfigured(spec, state, (*plan, *removed))
     # The other changes take effect as soon as their daemons are not pinned.
     moving = frozenset(
         n for n in changed if plan[n].method != IN_PLACE or plan[n].has_trial or plan[n].awaited
     )
-    state = _store(spec, state, plan, moving, daemons)
+    state = _store(spec, state, event, moving, daemons)
     state, handled = _queue(spec, state, plan, moving, daemons)
     state, stops = _remove(spec, state, [n for n in removed if n not in handled], daemons)
-    names = tuple(name for name, each in plan.items() if each.method not in (IN_PLACE, REMOVE))
+    names = tuple(name for name, each in plan.items() if each.method != IN_PLACE)
     state, updates = _update(spec, state, tuple(n for n in names if n not in handled), daemons)
     discarded = reloading.remove_unconfigured(spec, state, daemons)
     return state, (log, *discarded, *stops, *updates)
 
 
 def _store(
-    spec: MasterSpec, state: MasterState, plan: Plan, moving: NameSet, daemons: Daemons
+    spec: MasterSpec, state: MasterState, event: ConfigApplied, moving: NameSet, daemons: Daemons
 ) -> MasterState:
     """Let a plan supersede the earlier one for its daemons, and for those that match the file."""
     deployment, configured = state.deployment, index_of(spec).by_name
@@ -81,18 +82,21 @@ def _store(
         )
 
     matching = {n for n in deployment.pinned - moving - aliases if not awaits_start(n)}
-    state = rollout.withdraw(state, matching.union(plan.keys() - configured.keys()))
+    state = rollout.withdraw(state, matching.union(each.name for each in event.removals))
     state = state.with_deployment(old_instances=pairs)
     state = overlap.begin_trials(spec, state, matching)  # an old instance must still be retired
     # A rolling restart that is already queued must still take place.
     queued = {name for each in deployment.rollouts for name in each.queue} - deployment.pinned
-    changes = {name: each for name, each in changes_of(state).items() if each.method != REMOVE}
-    for name, change in plan.items():
-        if change.method != IN_PLACE or name in moving:
-            is_queued = name in queued and change.method == IN_PLACE
-            changes[name] = change.replace(method=ONE_BY_ONE) if is_queued else change
+    new = {
+        x.name: x.replace(method=ONE_BY_ONE) if x.method == IN_PLACE and x.name in queued else x
+        for x in event.replacements
+        if x.method != IN_PLACE or x.name in moving
+    }
     return state.with_deployment(
-        changes=tuple(changes.values()), pinned=state.deployment.pinned & aliases
+        replacements=tuple({**replacements_of(state), **new}.values()),
+        removals=event.removals,
+        undone=state.deployment.undone.difference(new),
+        pinned=state.deployment.pinned & aliases,
     )
 
 
@@ -122,7 +126,7 @@ def _queue(
     return state, handled
 
 
-def _has_turn(change: Change) -> bool:
+def _has_turn(change: Replacement) -> bool:
     """Return whether a single daemon needs a rollout, in which it waits or is checked."""
     return bool(change.awaited) or change.method == IN_PLACE
 
@@ -132,9 +136,10 @@ def _find_outgoing(
 ) -> dict[str, Names]:
     """Map daemons to the removed processes that keep serving until the former pass a trial."""
     predecessors, serving = find_predecessors(state), dict["Names", list[str]]()
-    for name, change in plan.items():
-        if change.successors and name not in predecessors and _is_serving(state, name, daemons):
-            serving.setdefault(change.successors, []).append(name)
+    for removal in state.deployment.removals:
+        name = removal.name
+        if removal.successors and name not in predecessors and _is_serving(state, name, daemons):
+            serving.setdefault(removal.successors, []).append(name)
     unproven = moving.union(state.deployment.unproven, (n for n in plan if plan[n].method == ADD))
     outgoing: dict[str, Names] = {}
     for successors, removed in serving.items():
@@ -179,23 +184,22 @@ def _divide(
 
 def _remove(spec: MasterSpec, state: MasterState, names: list[str], daemons: Daemons) -> Result:
     """Stop the removed daemons, except for those that `recovery` releases later."""
-    changes, predecessors = changes_of(state), find_predecessors(state)
-    behind = recovery.find_behind(state)
-    exchanged = {name for name in names if changes[name].substitutes}
+    predecessors, behind = find_predecessors(state), recovery.find_behind(state)
+    substituted = find_substituted(state).intersection(names)
     needed = {
-        name
-        for name in names
-        if is_serving(daemons.get(name)) and not behind.isdisjoint(changes[name].dependents)
+        each.name
+        for each in state.deployment.removals
+        if is_serving(daemons.get(each.name)) and not behind.isdisjoint(each.dependents)
     }
-    others = {*names} - exchanged - (needed - predecessors)
+    others = {*names} - substituted - (needed - predecessors)
     state, actions = stop_order.stop(spec, state, others, STOP, daemons)
-    state, more = stop_order.stop(spec, state, exchanged & predecessors, TERMINATE, daemons)
+    state, more = stop_order.stop(spec, state, substituted & predecessors, TERMINATE, daemons)
     return state, (*actions, *more)
 
 
 def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     """Start or restart these daemons at once, with the current configuration."""
-    index, changes = index_of(spec), changes_of(state)
+    index, changes = index_of(spec), replacements_of(state)
     replaced = [name for name in names if changes[name].method != ADD]
     state = rollout.dequeue(trials.set_outcome(state, replaced, None), replaced)
     state = start_order.replace_unsupervised(spec, state, replaced, daemons)

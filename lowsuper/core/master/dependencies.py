@@ -13,7 +13,7 @@ from lowsuper.core.master.conditions import (
     is_ready,
     is_start_pending,
 )
-from lowsuper.core.master.pending import changes_of, find_serving_old_instances
+from lowsuper.core.master.pending import find_serving_old_instances, replacements_of
 from lowsuper.core.master.states import RUNNING
 from lowsuper.core.spec.index import index_of
 
@@ -127,7 +127,7 @@ def applies(index: DaemonIndex, state: MasterState, name: str, node: str) -> boo
     """
     if name not in state.deployment.pinned:
         return True
-    change = changes_of(state).get(name)
+    change = replacements_of(state).get(name)
     return not ((change and node in change.gained) or index.members(node) <= index.oneshots)
 
 

@@ -27,10 +27,10 @@ from lowsuper.core.master import (
 )
 from lowsuper.core.master.conditions import has_failed, is_inactive
 from lowsuper.core.master.pending import (
-    changes_of,
     find_owner,
     find_pending,
     find_serving_old_instances,
+    find_substituted,
     select_enabled,
 )
 from lowsuper.core.master.states import (
@@ -82,12 +82,10 @@ def _handle(spec: MasterSpec, state: MasterState, event: Notification, daemons: 
             if event.abandoned:
                 state = state.replace(code=state.code or EXIT_ABANDONED)
             # The exit of a predecessor frees daemons that do not depend on it.
-            affects_others = bool(state.order.successions)
+            affects_others = bool(state.order.waits)
             state, actions = _on_down(spec, state, event.name)
         case DaemonFinished():
-            affects_others = event.failed or bool(
-                state.order.successions or state.deployment.pinned
-            )
+            affects_others = event.failed or bool(state.order.waits or state.deployment.pinned)
             state, actions = _on_finished(spec, state, event, daemons)
         case AwaitDependencies():
             state = state.with_order(restart_waiting=state.order.restart_waiting | {event.name})
@@ -172,8 +170,8 @@ def _on_down(
         return state, actions
     daemon, this = index_of(spec).by_name.get(name), {name}
     if daemon is None:
-        deployment, change = state.deployment, changes_of(state).get(name)
-        if was_stopped and change and change.substitutes:
+        deployment = state.deployment
+        if was_stopped and name in find_substituted(state):
             return state, actions  # it may have to come back; see `recovery`
         others = tuple(pair for pair in deployment.old_instances if pair[1] != name)
         state = state.with_deployment(old_instances=others, pinned=deployment.pinned - this)

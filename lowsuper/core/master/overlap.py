@@ -47,7 +47,7 @@ def find_replaceable(
     # stopped rather than kept as well, unless the old instance is unhealthy.
     serving = find_serving_old_instances(state, daemons).items()
     excluded = {name for name, old in serving if is_healthy(daemons[old])}
-    excluded.update(name for exclusive, _ in state.order.successions for name in exclusive)
+    excluded.update(name for wait in state.order.waits for name in wait.exits)
     return tuple(
         each.name
         for each in index_of(spec).select(names)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from typing import Literal
 
     from lowsuper.core.master.states import Daemons, MasterState, Names, Outcome
-    from lowsuper.core.reload.changes import Change
+    from lowsuper.core.reload.changes import Replacement
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     StopStage = Literal["", "queued", "stopping"]
@@ -77,35 +77,39 @@ def _find_rollout_stage(state: MasterState, name: str) -> RolloutStage | None:
     return SKIPPED if (name, SKIPPED) in deployment.outcomes or name in deployment.pinned else None
 
 
-_latest: tuple[tuple[Change, ...], dict[str, Change]] = (), {}
+_latest: tuple[tuple[Replacement, ...], dict[str, Replacement]] = (), {}
 
 
-def changes_of(state: MasterState) -> Mapping[str, Change]:
+def replacements_of(state: MasterState) -> Mapping[str, Replacement]:
     """Return the unfinished changes by daemon name, reusing the previous result if possible."""
     global _latest  # noqa: PLW0603
-    if _latest[0] is not (changes := state.deployment.changes):
+    if _latest[0] is not (changes := state.deployment.replacements):
         _latest = changes, {each.name: each for each in changes}
     return _latest[1]
 
 
 def find_previous(state: MasterState, name: str) -> DaemonSpec | None:
     """Return the specification that a failed deployment has sent a daemon back to, if any."""
-    change = changes_of(state).get(name)
-    return change.previous if change is not None and change.is_undone else None
+    return replacements_of(state)[name].previous if name in state.deployment.undone else None
 
 
 def is_substitute(state: MasterState, name: str) -> bool:
     """Return whether a removed daemon is ready to take the place of this one again."""
-    return any(name in each.substitutes for each in state.deployment.changes)
+    return any(name in each.substitutes for each in state.deployment.removals)
+
+
+def find_substituted(state: MasterState) -> set[str]:
+    """Return the removed daemons that come back if their substitutes fail."""
+    return {each.name for each in state.deployment.removals if each.substitutes}
 
 
 def has_reversible_trial(spec: MasterSpec, state: MasterState, name: str) -> bool:
     """Return whether a daemon is on trial, and a failure would bring an earlier release back."""
-    deployment, changes = state.deployment, changes_of(state)
+    deployment, changes = state.deployment, replacements_of(state)
     if name in deployment.pinned or not any(each.name == name for each in deployment.trials):
         return False
-    related = (changes[each] for each in index_of(spec).siblings(name) if each in changes)
-    return any(x.previous and not x.is_undone for x in related) or is_substitute(state, name)
+    related = index_of(spec).siblings(name) - deployment.undone
+    return any(changes[n].previous for n in related if n in changes) or is_substitute(state, name)
 
 
 def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
@@ -176,14 +180,14 @@ def find_serving_old_instances(state: MasterState, daemons: Daemons) -> dict[str
     }
 
 
-def find_successors(state: MasterState) -> frozenset[str]:
+def find_held_back(state: MasterState) -> frozenset[str]:
     """Return the daemons that are waiting for a predecessor to release a resource."""
-    return frozenset(name for _, successors in state.order.successions for name in successors)
+    return frozenset(name for wait in state.order.waits for name in wait.starts)
 
 
 def find_predecessors(state: MasterState) -> frozenset[str]:
-    """Return the daemons that must exit before their successors can start."""
-    return frozenset(name for before, after in state.order.successions if after for name in before)
+    """Return the daemons that must exit before others can start."""
+    return frozenset(name for wait in state.order.waits if wait.starts for name in wait.exits)
 
 
 def find_owner(state: MasterState, alias: str) -> str | None:

@@ -191,9 +191,7 @@ def awaits_state_changes(state: MasterState) -> bool:
         or state.reload.apply_pending
         or state.reload.postponed
         or state.due
-        or state.deployment.rollouts
-        or state.deployment.trials
-        or state.deployment.changes
+        or state.deployment.is_active
     )
 
 
@@ -266,7 +264,7 @@ def _handle_event(  # noqa: C901, PLR0912
 def _on_control_daemon_exited(
     spec: MasterSpec, state: MasterState, event: ControlDaemonExited, daemons: Daemons, now: Ns
 ) -> Result:
-    is_recovered = state.deployment.changes and recovery.is_covered(state, event.name)
+    is_recovered = state.deployment.is_active and recovery.is_covered(state, event.name)
     if state.phase in (STOPPING, ENDED) or is_recovered:
         return state, ()
     # Keep the exit code of an abandoned daemon even if the control daemon succeeded.
@@ -611,10 +609,12 @@ def _shut_down(
         touch_hooks=(),
         due=(),
         order=state.order.replace(
-            waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, successions=()
+            waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, waits=()
         ),
         reload=Reloading(),
-        deployment=state.deployment.replace(changes=(), rollouts=(), trials=()),
+        deployment=state.deployment.replace(
+            replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
+        ),
         files=FileChanges(),
         stop_requested=requested,
     )

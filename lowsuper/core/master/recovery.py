@@ -1,6 +1,6 @@
 """The way back from a failed `apply`, and the removed daemons that are kept for it.
 
-A daemon whose `Change` has `previous` returns to those settings if its trial fails. A removed
+A daemon whose `Replacement` has `previous` returns to those settings if its trial fails. A removed
 dependency makes room for a substitute that fails beside it, and comes back if that does not help.
 """
 
@@ -11,14 +11,15 @@ from lowsuper.core.master import overlap, reloading, rollout, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.pending import (
-    changes_of,
     find_previous,
     is_stopped,
     is_substitute,
+    replacements_of,
     select_enabled,
 )
 from lowsuper.core.master.states import FAILED, REVERTED, STOP, TERMINATE, UNCONFIRMED
-from lowsuper.core.reload.changes import ONE_BY_ONE, REMOVE
+from lowsuper.core.reload.changes import ONE_BY_ONE
+from lowsuper.core.reload.succession import Wait
 from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.index import index_of
 
@@ -26,7 +27,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.events import MasterAction, RunFailed
     from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
-    from lowsuper.core.reload.changes import Change
+    from lowsuper.core.reload.changes import Removal
     from lowsuper.core.spec.model import MasterSpec
 
 
@@ -38,11 +39,11 @@ def on_run_failed(
     failed, logs = rollout.on_run_failed(spec, state, event, daemons)
     if failed is state:
         return state, ()
-    exchanges = [each for each in state.deployment.changes if name in each.substitutes]
-    if any(not is_stopped(state, each.name, daemons) for each in exchanges):
-        return _make_room(spec, state, name, exchanges, daemons)
-    if exchanges:
-        state, actions = _give_up(spec, failed, name, exchanges, daemons)
+    removals = [each for each in state.deployment.removals if name in each.substitutes]
+    if any(not is_stopped(state, each.name, daemons) for each in removals):
+        return _make_room(spec, state, name, removals, daemons)
+    if removals:
+        state, actions = _give_up(spec, failed, name, removals, daemons)
     else:
         state, actions = _revert(spec, failed, name, daemons)
     return state, (*logs, *actions)
@@ -55,15 +56,15 @@ def is_covered(state: MasterState, name: str) -> bool:
 
 
 def _make_room(
-    spec: MasterSpec, state: MasterState, name: str, exchanges: list[Change], daemons: Daemons
+    spec: MasterSpec, state: MasterState, name: str, removals: list[Removal], daemons: Daemons
 ) -> Result:
     """Stop removed daemons, but not their dependents, and try their substitutes once more."""
-    old = tuple(each.name for each in exchanges)
-    tried = trials.find_names(state).intersection(n for x in exchanges for n in x.substitutes)
+    old = tuple(each.name for each in removals)
+    tried = trials.find_names(state).intersection(n for x in removals for n in x.substitutes)
     # One that has no process yet has lost no attempt.
     new = index_of(spec).in_file_order(n for n in tried if not is_stopped(state, n, daemons))
     waiting = tuple(sorted(tried | {name}))
-    state = reloading.add_successions(state, ((old, waiting),), daemons, ())
+    state = reloading.add_waits(state, (Wait(old, waiting),), daemons, ())
     state, stops = stop_order.stop(spec, state, {*old} - state.order.stopping, TERMINATE, daemons)
     state, restarts = stop_order.stop_and_start(spec, state, {name, *new}, TERMINATE, daemons)
     log = Log(RecoveryStarted(name, f"stopping {', '.join(old)} and trying once more"))
@@ -71,33 +72,35 @@ def _make_room(
 
 
 def _give_up(
-    spec: MasterSpec, state: MasterState, name: str, exchanges: list[Change], daemons: Daemons
+    spec: MasterSpec, state: MasterState, name: str, removals: list[Removal], daemons: Daemons
 ) -> Result:
     """Stop the substitutes of removed daemons. `advance` then starts those again."""
-    names = index_of(spec).in_file_order(n for each in exchanges for n in each.substitutes)
+    names = index_of(spec).in_file_order(n for each in removals for n in each.substitutes)
     state = rollout.dequeue(trials.end(state, names), names)
     state = trials.set_outcome(trials.set_outcome(state, names, UNCONFIRMED), (name,), FAILED)
     state = state.with_order(restarting=state.order.restarting.difference(names))
     state, stops = stop_order.stop_with_dependents(spec, state, names, TERMINATE, daemons)
-    old = ", ".join(each.name for each in exchanges)
+    old = ", ".join(each.name for each in removals)
     return state, (Log(RecoveryStarted(name, f"returning to {old}")), *stops)
 
 
 def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
     """Send a daemon back to its previous settings, and then the other replicas one at a time."""
-    index, changes, deployment = index_of(spec), changes_of(state), state.deployment
+    index, changes, deployment = index_of(spec), replacements_of(state), state.deployment
     group = [each.name for each in select_enabled(state, index.select(index.siblings(name)))]
-    undone = {n for n in group if n in changes and changes[n].previous and not changes[n].is_undone}
+    undone = {n for n in group if n in changes and changes[n].previous} - deployment.undone
     if not undone or name in deployment.pinned:
         return state, ()
     moved = [n for n in group if n not in deployment.pinned and n in changes]
     halted, first, queue = _divide(state, name, moved, undone, daemons)
     changes = {
-        n: x.replace(method=ONE_BY_ONE, awaited=(), is_undone=True) if n in undone else x
+        n: x.replace(method=ONE_BY_ONE, awaited=()) if n in undone else x
         for n, x in changes.items()
     }
     state = trials.end(state, group).with_deployment(
-        changes=tuple(changes.values()), pinned=deployment.pinned | undone
+        replacements=tuple(changes.values()),
+        pinned=deployment.pinned | undone,
+        undone=deployment.undone | undone,
     )
     if queue:
         state = trials.begin(rollout.enqueue(state, queue, first), first)
@@ -138,48 +141,45 @@ def find_behind(state: MasterState) -> NameSet:
     return deployment.pinned.union(
         order.stop_queue | order.stopping,
         (name for name, _ in deployment.old_instances),
-        (each.name for each in deployment.changes if each.has_trial),
+        (each.name for each in deployment.replacements if each.has_trial),
     )
 
 
 def advance(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     """Forget the completed changes, and stop, discard or bring back the removed daemons."""
     deployment = state.deployment
-    if not deployment.changes:
+    if not (deployment.replacements or deployment.removals):
         return state, ()
     in_progress = deployment.pinned.union(
         trials.find_names(state),
         (name for name, _ in deployment.old_instances),
         *((*each.queue, *each.updated) for each in deployment.rollouts),
     )
-    changes = tuple(
-        each
-        for each in deployment.changes
-        if each.name in (daemons if each.method == REMOVE else in_progress)
-    )
-    if len(changes) < len(deployment.changes):
-        state = state.with_deployment(changes=changes)
+    done = replacements_of(state).keys() - in_progress
+    done.update(each.name for each in deployment.removals if each.name not in daemons)
+    if done:
+        state = state.with_plan(lambda name: name not in done)
     covering = {alias for _, alias in deployment.old_instances}  # their successor's trial decides
-    removed = [x for x in changes if x.method == REMOVE and x.name not in covering]
+    removed = [x for x in state.deployment.removals if x.name not in covering]
     return _advance_removed(spec, state, removed, daemons) if removed else (state, ())
 
 
 def _advance_removed(
-    spec: MasterSpec, state: MasterState, removed: list[Change], daemons: Daemons
+    spec: MasterSpec, state: MasterState, removed: list[Removal], daemons: Daemons
 ) -> Result:
     behind = find_behind(state) | state.deployment.unproven
     released, actions = list[str](), list["MasterAction"]()
-    for change in removed:
-        name, substitutes = change.name, change.substitutes
-        is_needed = not behind.isdisjoint((*change.dependents, *substitutes))
+    for removal in removed:
+        name, substitutes = removal.name, removal.substitutes
+        is_needed = not behind.isdisjoint((*removal.dependents, *substitutes))
         if not trials.is_settled(state, name):
             continue
         if not is_stopped(state, name, daemons):
             released += () if is_needed else (name,)
         elif not substitutes:
             continue  # it is being discarded
-        elif blocked := _find_blocked(spec, state, change, daemons):
-            return _give_up(spec, state, blocked, [change], daemons)
+        elif blocked := _find_blocked(spec, state, removal, daemons):
+            return _give_up(spec, state, blocked, [removal], daemons)
         elif is_needed and all(trials.is_at_rest(state, n, daemons) for n in substitutes):
             state = state.replace(
                 active_count=state.active_count + 1, pending_starts=state.pending_starts + 1
@@ -192,10 +192,10 @@ def _advance_removed(
     return state, (*actions, *stops)
 
 
-def _find_blocked(spec: MasterSpec, state: MasterState, change: Change, daemons: Daemons) -> str:
+def _find_blocked(spec: MasterSpec, state: MasterState, removal: Removal, daemons: Daemons) -> str:
     """Return a substitute that cannot start because one of its own dependencies has failed."""
     index, nodes = index_of(spec), Availability(spec, state, daemons)
-    for name in index.in_file_order(state.order.blocked.intersection(change.substitutes)):
+    for name in index.in_file_order(state.order.blocked.intersection(removal.substitutes)):
         if name in index.cohort_of and any(map(nodes.is_abandoned, index.cohort_of[name].requires)):
             return name
     return ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from lowsuper.core.events import Broadcast, Dispatch, Kill, Reload, RemoveDaemon
 from lowsuper.core.master import overlap, rollout, start_order, stop_order, survivors
 from lowsuper.core.master.conditions import is_inactive, is_start_pending
-from lowsuper.core.master.pending import is_stopped, select_autostart
+from lowsuper.core.master.pending import find_substituted, is_stopped, select_autostart
 from lowsuper.core.master.reconfigure import forget_removed_stops, stop_disallowed
 from lowsuper.core.master.states import (
     COMMIT,
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import ConfigReloaded
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
-    from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.reload.succession import Wait
     from lowsuper.core.spec.model import MasterSpec
 
 
 def remove_unconfigured(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Actions:
     """Discard the inactive daemons that are no longer configured and cannot come back."""
-    kept = {each.name for each in state.deployment.changes if each.substitutes}
+    kept = find_substituted(state)
     return tuple(
         RemoveDaemon(name)
         for name, current in daemons.items()
@@ -61,17 +61,17 @@ def inherit_stops(
     return state.replace(manually_stopped=tuple(dict.fromkeys((*state.manually_stopped, *heirs))))
 
 
-def add_successions(
-    state: MasterState, successions: Successions, daemons: Daemons, kept: Collection[str]
+def add_waits(
+    state: MasterState, waits: tuple[Wait, ...], daemons: Daemons, kept: Collection[str]
 ) -> MasterState:
-    """Make successors wait for their predecessors to exit, except for the `kept` processes."""
-    pairs = (
-        (tuple(n for n in before if not (n in kept or is_stopped(state, n, daemons))), after)
-        for before, after in successions
+    """Make daemons wait for the exit of others, except for the `kept` processes."""
+    needed = (
+        x.replace(
+            exits=tuple(n for n in x.exits if not (n in kept or is_stopped(state, n, daemons)))
+        )
+        for x in waits
     )
-    return state.with_order(
-        successions=(*state.order.successions, *(pair for pair in pairs if pair[0]))
-    )
+    return state.with_order(waits=(*state.order.waits, *(each for each in needed if each.exits)))
 
 
 def _resume_triggered(
@@ -128,7 +128,7 @@ def reload_all(
     hooks = (*state.reload.old_exit_hooks, *find_hooks(spec, *phases))
     state = survivors.choose(spec, state, event.changed, daemons)
     kept = state.reload.survivors
-    state = add_successions(state, event.successions, daemons, kept)
+    state = add_waits(state, event.waits, daemons, kept)
     overlapping: Names = ()
     if not (hooks or index.has_order or forced):
         overlapping = overlap.find_replaceable(spec, state, index.by_name, daemons)
@@ -151,7 +151,7 @@ def reload_all(
             order=Ordering(
                 background=order.background,
                 restart_waiting=order.restart_waiting,
-                successions=order.successions,
+                waits=order.waits,
                 outdated=order.outdated,
             )
         )

@@ -17,11 +17,11 @@ from lowsuper.core.master import legion, overlap, start_order, stop_order, trial
 from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
 from lowsuper.core.master.dependencies import Availability, applies, select_first
 from lowsuper.core.master.pending import (
-    changes_of,
     find_pending,
     find_previous,
     find_serving_old_instances,
     is_stopped,
+    replacements_of,
     select_enabled,
 )
 from lowsuper.core.master.states import FAILED, REVERTED, SKIPPED, UNCONFIRMED, Deployment, Rollout
@@ -69,12 +69,10 @@ def request(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
     others = frozenset[str]().union(*{index.siblings(name) for name in enabled}) - index.oneshots
     # The request demands a new process with the current configuration, whatever was planned.
     changes = (
-        x.replace(method=ONE_BY_ONE, awaited=(), previous=None, is_undone=False)
-        if x.name in enabled
-        else x
-        for x in deployment.changes
+        x.replace(method=ONE_BY_ONE, awaited=(), previous=None) if x.name in enabled else x
+        for x in deployment.replacements
     )
-    state = state.with_deployment(changes=tuple(changes))
+    state = state.with_deployment(replacements=tuple(changes), undone=deployment.undone - enabled)
     queue = tuple(name for name in names if name in enabled)
     return enqueue(state, queue, index.in_file_order(others - deployment.pinned))
 
@@ -94,8 +92,8 @@ def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
     """Exclude these daemons from every deployment. Their next start uses the current file."""
     names = frozenset(names)
     state = trials.set_outcome(trials.end(dequeue(state, names), names), names, None)
-    changes = tuple(each for each in state.deployment.changes if each.name not in names)
-    return state.with_deployment(changes=changes, pinned=state.deployment.pinned - names)
+    state = state.with_plan(lambda name: name not in names)
+    return state.with_deployment(pinned=state.deployment.pinned - names)
 
 
 def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
@@ -143,8 +141,8 @@ def suspend_all(state: MasterState) -> MasterState:
     unproven = trials.find_names(state) - deployment.find(FAILED, REVERTED)
     state = trials.set_outcome(state, unproven, UNCONFIRMED)
     state = trials.set_outcome(state, (n for x in deployment.rollouts for n in x.queue), SKIPPED)
-    changes = tuple(each for each in deployment.changes if each.name in deployment.pinned)
-    return state.with_deployment(changes=changes, rollouts=(), trials=())
+    state = state.with_plan(lambda name: name in deployment.pinned)
+    return state.with_deployment(rollouts=(), trials=())
 
 
 def release_all(state: MasterState) -> MasterState:
@@ -310,7 +308,7 @@ def _replace_serving(
     # If the stop had to wait, the rule might forbid it by then.
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
-    index, change = index_of(spec), changes_of(state).get(name)
+    index, change = index_of(spec), replacements_of(state).get(name)
     if name in index.cohort_of and not find_previous(state, name):
         nodes = Availability(spec, state, daemons)
         for node in nodes.find_start_obstacles(index.cohort_of[name]):
@@ -343,7 +341,7 @@ def _replace(
     advanced = Rollout(queue, (*rollout.updated, name))
     rollouts = tuple(advanced if each == rollout else each for each in state.deployment.rollouts)
     state = state.with_deployment(rollouts=rollouts)
-    change, current = changes_of(state).get(name), daemons.get(name)
+    change, current = replacements_of(state).get(name), daemons.get(name)
     actions: Actions = ()
     if change and change.method == IN_PLACE and isinstance(current, Up):
         if change.has_trial:

@@ -23,7 +23,7 @@ from lowsuper.core.master.dependencies import (
     find_unmet_devices,
     select_unhindered,
 )
-from lowsuper.core.master.pending import find_successors, find_unsupervised, is_stopped
+from lowsuper.core.master.pending import find_held_back, find_unsupervised, is_stopped
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DependencyUnavailable
 from lowsuper.core.spec.index import index_of
@@ -46,7 +46,7 @@ def start(state: MasterState, daemons: Sequence[DaemonSpec], *, is_counted: bool
     Args:
         is_counted: `pending_starts` already includes these daemons.
     """
-    deferred = find_successors(state) | state.order.outdated
+    deferred = find_held_back(state) | state.order.outdated
     queued = {x.name for x in daemons if x.requires or x.wants or x.after or x.name in deferred}
     immediate = [each.name for each in daemons if each.name not in queued]
     state = state.replace(
@@ -81,7 +81,7 @@ def start_waiting(
     candidates = _group(index, order.waiting, own, (*causes, *nodes.newly_blocked))
     for cohort, names in candidates.items():
         unhindered |= select_unhindered(index, state, names, nodes.find_start_obstacles(cohort))
-    eligible = _select_startable(index, state, unhindered - find_successors(state))
+    eligible = _select_startable(index, state, unhindered - find_held_back(state))
     # The outcome of the previous run must not be mistaken for that of the pending start.
     stale = index.in_file_order(n for n in own - {*eligible} if type(daemons.get(n)) is Finished)
     actions = (*logs, *(Dispatch(name, ResetFailures()) for name in stale))

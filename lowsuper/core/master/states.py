@@ -6,14 +6,14 @@ from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from typing import Final, Literal
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
-    from lowsuper.core.reload.changes import Change
-    from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.reload.changes import Removal, Replacement
+    from lowsuper.core.reload.succession import Wait
     from lowsuper.core.spec.hook import Hook
 
     Daemons = Mapping[str, State]
@@ -57,6 +57,7 @@ class Ordering(Record):
     """The starts and stops that wait for other daemons; see `start_order` and `stop_order`."""
 
     wire_name = "Ordering"
+    wire_fields = (("waits", "successions"),)
 
     waiting: NameSet = NONE  # to be started once their dependencies allow it
     blocked: NameSet = NONE  # waiting for a required dependency that is not being started
@@ -67,7 +68,7 @@ class Ordering(Record):
     stop_modes: tuple[tuple[str, NameSet], ...] = ()  # of the daemons in `stop_queue`
     stopping: NameSet = NONE  # sent a stop event, and not down yet
     restarting: NameSet = NONE  # to be started again as soon as they are down
-    successions: Successions = ()  # see `core.reload.succession`
+    waits: tuple[Wait, ...] = ()  # see `core.reload.succession`
     former_dependencies: frozenset[tuple[str, str]] = frozenset()  # of processes; not configured
     outdated: NameSet = NONE  # smart daemons whose next start must not adopt a running process
 
@@ -114,13 +115,16 @@ class Deployment(Record):
     """The daemons that are between two releases."""
 
     wire_name = "Deployment"
+    wire_fields = (("replacements", "changes"),)
 
-    changes: tuple[Change, ...] = ()  # the unfinished part of the plan of `apply`
+    replacements: tuple[Replacement, ...] = ()  # the unfinished part of the plan of `apply`
     rollouts: tuple[Rollout, ...] = ()
     trials: tuple[Trial, ...] = ()
     old_instances: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
     pinned: NameSet = NONE  # daemons that keep an earlier configuration whenever they start
     outcomes: frozenset[tuple[str, Outcome]] = frozenset()  # at most one for each daemon
+    removals: tuple[Removal, ...] = ()  # the rest of the plan
+    undone: NameSet = NONE  # sent back to `Replacement.previous`
 
     def find(self, *outcomes: Outcome) -> NameSet:
         """Return the daemons that have one of these outcomes."""
@@ -129,7 +133,7 @@ class Deployment(Record):
     @property
     def is_active(self) -> bool:
         """Whether a deployment depends on the changes of daemon states."""
-        return bool(self.rollouts or self.trials or self.changes)
+        return bool(self.rollouts or self.trials or self.replacements or self.removals)
 
     @property
     def in_progress(self) -> NameSet:
@@ -202,6 +206,15 @@ class MasterState(Record):
     def with_reload(self, **changes: object) -> MasterState:
         """Return a copy with some fields of `reload` changed."""
         return self.replace(reload=self.reload.replace(**changes))
+
+    def with_plan(self, is_kept: Callable[[str], bool]) -> MasterState:
+        """Return a copy in which only some daemons keep their part in the plan of `apply`."""
+        deployment = self.deployment
+        return self.with_deployment(
+            replacements=tuple(each for each in deployment.replacements if is_kept(each.name)),
+            removals=tuple(each for each in deployment.removals if is_kept(each.name)),
+            undone=frozenset(filter(is_kept, deployment.undone)),
+        )
 
     def with_deployment(self, **changes: object) -> MasterState:
         """Return a copy with some fields of `deployment` changed."""

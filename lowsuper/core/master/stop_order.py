@@ -215,10 +215,10 @@ def _stop_event(mode: str) -> DaemonEvent:
 
 def _remove_predecessors(state: MasterState, names: Collection[str]) -> MasterState:
     """Stop waiting for these predecessors, which have exited or are no longer stopping."""
-    if not state.order.successions:
+    if not state.order.waits:
         return state
     remaining = (
-        (tuple(name for name in predecessors if name not in names), successors)
-        for predecessors, successors in state.order.successions
+        wait.replace(exits=tuple(name for name in wait.exits if name not in names))
+        for wait in state.order.waits
     )
-    return state.with_order(successions=tuple(pair for pair in remaining if pair[0]))
+    return state.with_order(waits=tuple(wait for wait in remaining if wait.exits))

@@ -12,14 +12,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from typing import Final, Literal
 
-    from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.reload.succession import Wait
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-    Method = Literal["add", "remove", "in-place", "start", "one-by-one", "beside", "stop-first"]
+    Method = Literal["add", "in-place", "start", "one-by-one", "beside", "stop-first"]
 
-# The values of `Change.method`.
+# The values of `Replacement.method`.
 ADD: Final = "add"
-REMOVE: Final = "remove"
 IN_PLACE: Final = "in-place"  # the process keeps running
 START: Final = "start"  # there is no process to replace
 ONE_BY_ONE: Final = "one-by-one"
@@ -82,10 +81,10 @@ class FieldChange(Record):
     new: object
 
 
-class Change(Record):
-    """How `apply` treats one daemon; see `core.master.plan`."""
+class Replacement(Record):
+    """How `apply` treats a configured daemon; see `core.master.plan`."""
 
-    wire_name = "Change"
+    wire_name = "Replacement"
 
     name: str
     method: Method
@@ -93,8 +92,14 @@ class Change(Record):
     awaited: tuple[str, ...] = ()  # it stays as it is until these dependencies are up to date
     gained: tuple[str, ...] = ()  # dependencies that do not bind it until then
     previous: DaemonSpec | None = None  # what it returns to if its trial fails
-    is_undone: bool = False  # it has been sent back to `previous`
-    # A removed daemon keeps serving for the sake of these.
+
+
+class Removal(Record):
+    """A daemon that `apply` removes, and those for whose sake it keeps serving."""
+
+    wire_name = "Removal"
+
+    name: str
     successors: tuple[str, ...] = ()  # take over its work
     dependents: tuple[str, ...] = ()  # required it before the change
     substitutes: tuple[str, ...] = ()  # required in its place; it makes room for them if they fail
@@ -111,9 +116,15 @@ class ConfigDiff(Record):
     updated_in_place: tuple[str, ...] = ()  # need no restart; includes added ones that still run
     uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
     # Filled in by `core.master.plan`.
-    plan: tuple[Change, ...] = ()
-    successions: Successions = ()
+    replacements: tuple[Replacement, ...] = ()
+    removals: tuple[Removal, ...] = ()
+    waits: tuple[Wait, ...] = ()
     untouched: tuple[str, ...] = ()
+
+    @property
+    def started(self) -> set[str]:
+        """The daemons that the plan gives a new process, if they should run."""
+        return {each.name for each in self.replacements if each.method != IN_PLACE}
 
     @property
     def restarted(self) -> tuple[str, ...]:

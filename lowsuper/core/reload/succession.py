@@ -7,6 +7,7 @@ resource that the file shows to be shared: that of an `overlap` daemon, or of se
 
 from __future__ import annotations
 
+from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_alias, is_scheduled
 from lowsuper.core.spec.replicas import replica_set_of
 
@@ -17,18 +18,26 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Endpoint
 
-    Successions = tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]
     Resource = tuple[str, Hashable]  # kind and value
     Resolver = Callable[[str], str]  # returns an absolute path without symbolic links
 
 
-def find_successions(
+class Wait(Record):
+    """Daemons that start only after others have exited."""
+
+    wire_name = "Wait"
+
+    exits: tuple[str, ...]
+    starts: tuple[str, ...]
+
+
+def find_waits(
     started: Mapping[str, DaemonSpec],
     after: MasterSpec,
     resolve: Resolver,
     serving: Mapping[str, tuple[str, ...]] | None = None,
-) -> Successions:
-    """Return (predecessors, successors) for each resource that moves between daemons.
+) -> tuple[Wait, ...]:
+    """Return a wait for each resource that moves between daemons.
 
     Args:
         started: The specification that each daemon was last started with, by name.
@@ -37,23 +46,23 @@ def find_successions(
     """
     configured = {daemon.name: daemon for daemon in after.daemons}
     released, acquired = _find_moves(started, configured, resolve, serving or {})
-    successions = _match(
+    waits = _match(
         {name: _relate_paths(each, "is", "contains") for name, each in released.items()},
         {name: _relate_paths(each, "contains", "is") for name, each in acquired.items()},
     )
-    successions += _find_displaced_sockets(started, configured)
+    waits += _find_displaced_sockets(started, configured)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     removed = tuple(name for name in started if name not in configured)
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
     if removed and members:
-        successions.append((removed, members))
+        waits.append(Wait(removed, members))
     # A running smart daemon cannot overlap with its new instance, although nothing waits for it.
-    successions += [
-        ((name,), ())
+    waits += [
+        Wait((name,), ())
         for name, before in started.items()
         if before.pidfile is not None and name in configured and configured[name].overlap
     ]
-    return tuple(dict.fromkeys(successions))
+    return tuple(dict.fromkeys(waits))
 
 
 def _find_moves(
@@ -231,12 +240,12 @@ def addresses_conflict(one: Endpoint, other: Endpoint) -> bool:
 def find_displacing(before: MasterSpec, after: MasterSpec) -> set[str]:
     """Return the daemons whose new address cannot be bound until an old socket is closed."""
     old, new = ({x.name: x for x in each.daemons if x.listen} for each in (before, after))
-    return {name for _, names in _find_displaced_sockets(old, new) for name in names}
+    return {name for wait in _find_displaced_sockets(old, new) for name in wait.starts}
 
 
 def _find_displaced_sockets(
     started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec]
-) -> Iterator[tuple[tuple[str, ...], tuple[str, ...]]]:
+) -> Iterator[Wait]:
     """Yield all users of an obsolete socket, with those of a new one that needs its address."""
     old, new = _find_socket_users(started), _find_socket_users(configured)
     obsolete: dict[Hashable, list[Endpoint]] = {}
@@ -246,7 +255,7 @@ def _find_displaced_sockets(
     for wanted, names in new.items():
         for held in obsolete.get(wanted.port or wanted.host, ()):
             if addresses_conflict(held, wanted):
-                yield tuple(old[held]), tuple(names)
+                yield Wait(tuple(old[held]), tuple(names))
 
 
 def _find_socket_users(daemons: Mapping[str, DaemonSpec]) -> dict[Endpoint, list[str]]:
@@ -259,11 +268,11 @@ def _find_socket_users(daemons: Mapping[str, DaemonSpec]) -> dict[Endpoint, list
 
 def _match(
     released: Mapping[str, Iterable[Hashable]], acquired: Mapping[str, Iterable[Hashable]]
-) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
+) -> list[Wait]:
     """Pair the daemons that release a resource with those that acquire it."""
-    predecessors, successors = _invert(released), _invert(acquired)
-    pairs = ((predecessors[x], names) for x, names in successors.items() if x in predecessors)
-    return [(old, new) for old, new in pairs if old != new or len(old) > 1]
+    exits, starts = _invert(released), _invert(acquired)
+    pairs = ((exits[x], names) for x, names in starts.items() if x in exits)
+    return [Wait(old, new) for old, new in pairs if old != new or len(old) > 1]
 
 
 def _invert(resources: Mapping[str, Iterable[Hashable]]) -> dict[Hashable, tuple[str, ...]]:

@@ -13,7 +13,7 @@ from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.daemon import states
 from lowsuper.core.master import states as master_states
 from lowsuper.core.reexec import ReexecSnapshot
-from lowsuper.core.reload import changes
+from lowsuper.core.reload import changes, succession
 from lowsuper.core.spec import command, hook, jail, legion, machine, model, values
 from lowsuper.linux import passwd
 from lowsuper.linux.inherited_fds import set_inheritable
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 MODULES = (
     *(values, command, events, hook, jail, legion, machine, model),
-    *(states, master_states, changes, passwd),
+    *(states, master_states, changes, succession, passwd),
 )
 """The modules that define the records in the saved state."""
 _PATH_POLICY_VERSION = 4  # the first version of the state whose writer has the path policy

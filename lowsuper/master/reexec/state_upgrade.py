@@ -61,7 +61,7 @@ _ALIAS_FIELDS = ("name", "restart", "on_give_up", "health", "groups")  # see `Da
 
 def upgrade(fields: Fields) -> None:
     """Convert a decoded state of any supported version in place."""
-    steps = _upgrade_to_2, _upgrade_to_3, _upgrade_to_4, _upgrade_to_5
+    steps = _upgrade_to_2, _upgrade_to_3, _upgrade_to_4, _upgrade_to_5, _upgrade_to_6
     for version, step in enumerate(steps, 2):
         if fields["version"] < version:
             step(fields)
@@ -181,6 +181,21 @@ def _upgrade_to_5(fields: Fields) -> None:
         changes.setdefault(removed, {"method": "remove", "dependents": []})["dependents"] += [name]
     deployment["outcomes"] = to_plain(frozenset(outcomes.items()))
     deployment["changes"] = [{CLASS: "Change", "name": n, **each} for n, each in changes.items()]
+
+
+def _upgrade_to_6(fields: Fields) -> None:
+    """Divide the planned changes into replacements, removals and progress, and name the waits."""
+    order, deployment = (fields["master"].get(each, {}) for each in ("order", "deployment"))
+    pairs, changes = order.get("successions", ()), deployment.get("changes", ())
+    order["successions"] = [{CLASS: "Wait", "exits": old, "starts": new} for old, new in pairs]
+    deployment["undone"] = _as_set(x["name"] for x in changes if x.pop("is_undone", False))
+    deployment.update(changes=[], removals=[])
+    for change in changes:
+        if change["method"] == "remove":
+            del change["method"]
+            deployment["removals"].append(change | {CLASS: "Removal"})
+        else:
+            deployment["changes"].append(change | {CLASS: "Replacement"})
 
 
 def _rename(old: Fields, names: dict[str, str]) -> Fields:

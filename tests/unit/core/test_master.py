@@ -71,7 +71,8 @@ from lowsuper.core.master import (
     MasterState,
     find_waiting,
 )
-from lowsuper.core.reload.changes import Change
+from lowsuper.core.reload.changes import Removal, Replacement
+from lowsuper.core.reload.succession import Wait
 from lowsuper.core.report.log_events import (
     DependencyUnavailable,
     HookFailed,
@@ -108,11 +109,11 @@ def config(*daemons, **fields):
     return MasterSpec("m", daemons=daemons, **fields)
 
 
-def applied(added, removed, changed, successions=()):
+def applied(added, removed, changed, waits=()):
     """Return the event for a plan in which no daemon waits for a dependency."""
-    methods = {"add": added, "remove": removed, "stop-first": changed}
-    plan = tuple(Change(name, method) for method, names in methods.items() for name in names)
-    return ConfigApplied(plan, successions, added)
+    methods = {"add": added, "stop-first": changed}
+    plan = tuple(Replacement(name, method) for method, names in methods.items() for name in names)
+    return ConfigApplied(plan, tuple(map(Removal, removed)), waits, added)
 
 
 class Play:
@@ -219,8 +220,8 @@ def test_successor_starts_after_its_predecessor_exits(applies):
     play = Play(config(daemon("old"), daemon("c"))).boot()
     play.spec = config(daemon("new"), daemon("c"), daemon("other"))
     play.daemons = {"new": Down(), "other": Down()} | play.daemons
-    heirs = ((("old",), ("new",)),)
-    event = applied(("new", "other"), ("old",), (), heirs) if applies else ConfigReloaded(heirs)
+    waits = (Wait(("old",), ("new",)),)
+    event = applied(("new", "other"), ("old",), (), waits) if applies else ConfigReloaded(waits)
     done = play.step(event)
     assert Dispatch("other", Start()) in done
     assert Dispatch("new", Start()) not in done
@@ -228,13 +229,13 @@ def test_successor_starts_after_its_predecessor_exits(applies):
     assert find_waiting(play.spec, play.state) >= {"new"}
     assert Dispatch("new", Start()) in play.down("old")
     play.settle("new")
-    assert (play.state.order.successions, play.state.order.waiting) == ((), set())
+    assert (play.state.order.waits, play.state.order.waiting) == ((), set())
 
 
 def test_daemons_that_swap_resources_start_after_both_have_exited():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    heirs = ((("a",), ("b",)), (("b",), ("a",)))
-    assert acts(play.step(applied((), (), ("a", "b"), heirs))) == [
+    waits = (Wait(("a",), ("b",)), Wait(("b",), ("a",)))
+    assert acts(play.step(applied((), (), ("a", "b"), waits))) == [
         Dispatch("b", Terminate()),
         Dispatch("a", Terminate()),
     ]

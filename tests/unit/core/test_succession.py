@@ -45,7 +45,7 @@ def plan(before, after, **options):
 
 
 def find(before, after):
-    return plan(before, after).successions
+    return tuple(map(tuple, plan(before, after).waits))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def replicas(name, count, command="serve", source=None, **fields):
 def find_kept(before, after):
     """Return the removed daemons that serve until their successors are proven."""
     stopped = {name for names, _ in find(before, after) for name in names}
-    return {each.name for each in plan(before, after).plan if each.successors} - stopped
+    return {each.name for each in plan(before, after).removals if each.successors} - stopped
 
 
 def waits(before, after, old, new):

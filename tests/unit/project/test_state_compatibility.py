@@ -9,7 +9,8 @@ import pytest
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.master.states import Deployment, Rollout, Trial
-from lowsuper.core.reload.changes import Change
+from lowsuper.core.reload.changes import Removal, Replacement
+from lowsuper.core.reload.succession import Wait
 from lowsuper.linux.native import lib
 from lowsuper.master.reexec import resume, state_file, state_upgrade
 
@@ -73,7 +74,7 @@ def replicas(*releases):
 def test_rollout_of_version_3_continues_where_it_was():
     saved = {"rollouts": [[["web-2", "web-3"], 1, 0]]}
     state = upgrade(saved, replicas("new", "new", "new"), replicas("new", "new", "old"))
-    assert state.deployment.replace(changes=()) == Deployment(
+    assert state.deployment.replace(replacements=()) == Deployment(
         (),
         (Rollout(("web-3",), ("web-1", "web-2")),),
         (Trial("web-2"),),
@@ -102,10 +103,30 @@ def test_sets_of_version_4_become_changes_and_outcomes():
     state_upgrade.upgrade({"version": 4, "master": master, "spec": {"daemons": daemons}})
     deployment = from_plain(master, find_classes(resume.MODULES)).deployment
     assert deployment.outcomes == {("web-1", "failed"), ("web-2", "skipped")}
-    assert deployment.changes == (
-        Change("web-2", "one-by-one", has_trial=True, awaited=("pg",), gained=("pg",)),
-        Change("web-3", "in-place", has_trial=True, awaited=("pg",)),
-        Change("db", "remove", dependents=("web-2",)),
+    assert deployment.replacements == (
+        Replacement("web-2", "one-by-one", has_trial=True, awaited=("pg",), gained=("pg",)),
+        Replacement("web-3", "in-place", has_trial=True, awaited=("pg",)),
+    )
+    assert deployment.removals == (Removal("db", dependents=("web-2",)),)
+
+
+def test_changes_of_version_5_are_divided():
+    changes = [
+        {"class": "Change", "name": "web", "method": "one-by-one", "is_undone": True},
+        {"class": "Change", "name": "db", "method": "remove", "substitutes": ["pg"]},
+    ]
+    master = {
+        "class": "MasterState",
+        "order": {"class": "Ordering", "successions": [[["db"], ["pg"]]]},
+        "deployment": {"class": "Deployment", "changes": changes},
+    }
+    state_upgrade.upgrade({"version": 5, "master": master})
+    state = from_plain(master, find_classes(resume.MODULES))
+    assert state.order.waits == (Wait(("db",), ("pg",)),)
+    assert state.deployment == Deployment(
+        (Replacement("web", "one-by-one"),),
+        removals=(Removal("db", substitutes=("pg",)),),
+        undone=frozenset({"web"}),
     )
 
 
