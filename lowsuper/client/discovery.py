@@ -10,6 +10,7 @@ from lowsuper.client.connection import ClientError, NoMasterError, UnknownNameEr
 from lowsuper.client.master import Client
 from lowsuper.control import discovery
 from lowsuper.control.discovery import (
+    DEFAULT_FILE,
     NO_SOCKET,
     PARENT_VARIABLE,
     RUN_MASTER_VARIABLE,
@@ -83,13 +84,14 @@ def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[R
         return _find_by_path(target)
     found = list_instances()
     if not target:
-        found = _consider_parent(found, names)
+        found = _consider_parent(_omit_other_projects(found), names)
         if not found:
-            raise NoMasterError("no-master", "no master is running")
+            raise NoMasterError("no-master", f"no master is running{_how_to_start()}")
         return found
     named = [each for each in found if each.name == target]
     if not named:
-        raise NoMasterError("no-master", f"master {target} is not running{_alternatives(target)}")
+        problem = f"master {target} is not running{_how_to_start()}"
+        raise NoMasterError("no-master", problem + _alternatives(target))
     return named[:1]
 
 
@@ -105,6 +107,36 @@ def list_instances() -> list[RunningMaster]:
         roots = discovery.find_instances(discovery.ROOT_RUNTIME_DIR)
         found += [each for each in roots if each.socket and os.access(each.socket, os.W_OK)]
     return found
+
+
+def _omit_other_projects(found: list[RunningMaster]) -> list[RunningMaster]:
+    """Inside a project with the default file, omit the masters of other such projects."""
+    projects = [each for each in found if _is_project(each)]
+    if not projects or _find_parent() is not None:
+        return found
+    try:
+        directory = discovery.find_logical_directory()
+    except OSError:
+        return found
+    while not os.path.isfile(path := os.path.join(directory, DEFAULT_FILE)):
+        if directory == os.path.dirname(directory):
+            return found
+        directory = os.path.dirname(directory)
+    own = discovery.select(projects, path)
+    return [each for each in found if each in own or each not in projects] or _find_by_path(
+        os.path.relpath(path)
+    )
+
+
+def _is_project(master: RunningMaster) -> bool:
+    """Return whether a master runs ./lowsuper.ini, rather than a file such as /etc/lowsuper.ini."""
+    if os.path.basename(master.typed or master.file) != DEFAULT_FILE:
+        return False
+    try:
+        words = os.fsdecode(proc.read_file(f"/proc/{master.pid}/cmdline")).split("\0")
+    except OSError:
+        return False
+    return not any(f"/{DEFAULT_FILE}" in each.removeprefix("./") for each in words)
 
 
 def _find_parent() -> RunningMaster | None:
@@ -183,7 +215,7 @@ def _find_by_path(path: str) -> list[RunningMaster]:
     queried = list(map(_add_file, instances))
     if found := discovery.select([each for each in queried if each is not None], path):
         return found
-    problem = f"no master is running {path}"
+    problem = f"no master is running {path}{_how_to_start(path)}"
     if None in queried:
         problem = f"cannot determine whether a master is running {path}; use -n NAME"
     raise NoMasterError("no-master", problem + _alternatives(""))
@@ -327,6 +359,12 @@ def _is_new(pid: int) -> bool:
     except OSError:
         return False
     return clock_gettime(CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK") < STARTUP_GRACE
+
+
+def _how_to_start(path: str = DEFAULT_FILE) -> str:
+    from shlex import quote
+
+    return f"; start one with lowsuper run {quote(path) if os.path.isfile(path) else 'FILE'}"
 
 
 def _alternatives(target: str) -> str:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from os.path import isfile
+
+from lowsuper.client import ClientError
 from lowsuper.commands.screen import fold, write
 from lowsuper.commands.subcommands import (
     BROKEN_PIPE,
@@ -105,8 +108,28 @@ def parse(args: Sequence[str]) -> Invocation:
         options[name] = _parse_seconds(name, options[name])
     call = Invocation(subcommand, tuple(names), options)
     if "help" not in options:
+        call = _select_by_file(call)
         _require_names(call)
     return call.replace(names=("*",)) if "all" in options and subcommand != "signal" else call
+
+
+def _select_by_file(call: Invocation) -> Invocation:
+    """Read `apply FILE`, `diff FILE` and `status FILE` as -n FILE, unless FILE names a daemon."""
+    if call.subcommand not in ("apply", "diff", "status") or len(call.names) != 1:
+        return call
+    path = call.names[0]
+    if call.has("instance") or not (path.endswith(".ini") or isfile(path)):
+        return call
+    if "/" not in path:
+        try:
+            with call.connect() as master:
+                master.request("status", names=[path])
+            return call
+        except ClientError as error:
+            if error.code not in ("unknown-name", "no-master"):
+                return call
+        path = path if path.endswith(".ini") else f"./{path}"
+    return call.replace(names=(), options=call.options | {"instance": path})
 
 
 def _parse_arguments(
@@ -139,6 +162,8 @@ def _expand_alias(subcommand: str, arg: str) -> str:
         return f"--signal={letters}"  # -HUP, as in kill(1)
     if subcommand == "logs" and letters.isdigit():
         return f"--lines={letters}"  # -20, as in tail(1)
+    if subcommand == "logs" and arg.partition("=")[0] == "--tail":
+        return arg.replace("--tail", "--lines", 1)  # as in Compose
     return arg
 
 

@@ -21,6 +21,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+DEFAULT_FILE = "lowsuper.ini"  # see `control.default_file`
 RUNTIME_DIR_VARIABLE = "LOWSUPER_RUNTIME_DIR"
 ROOT_RUNTIME_DIR = "/run/lowsuper"
 SOCKET_VARIABLE = "LOWSUPER_SOCKET"

@@ -109,7 +109,7 @@ DAEMON_VERBS = (
          ONE_OR_MORE, synopsis="NAME PID",
          handler="commands.adopt", required=("name", "pid")),
     Verb("exec", "execute.execute", "run a command in the context of a daemon",
-         ONE_OR_MORE, ("user",), synopsis="NAME [-- COMMAND...]",
+         ONE_OR_MORE, ("user", "interactive", "tty"), synopsis="NAME [-- COMMAND...]",
          handler="commands.execute", access=OWNER, required=("name", "argv"), uses_files=True),
     # An earlier release would ignore the field `user` of "exec".
     Verb("exec-as", handler="commands.execute", access=OWNER, required=("name", "argv", "user"),

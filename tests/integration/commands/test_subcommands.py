@@ -102,7 +102,8 @@ def test_status_of_a_dead_daemon_with_a_pidfile_exits_with_1(fake, shell, tmp_pa
 
 def test_status_without_a_master_is_4(runtime, shell):
     done = shell.pipe("status")
-    assert (done.returncode, done.stderr) == (4, "lowsuper: no master is running\n")
+    assert done.returncode == 4
+    assert done.stderr.startswith("lowsuper: no master is running")
     assert shell.pipe("stop", "web").returncode == 1
 
 

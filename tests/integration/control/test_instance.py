@@ -316,7 +316,7 @@ def test_unprivileged_user_has_private_runtime_directory(open_masters, login):
     assert run_cli("logs", "web") == "hello\n"
     assert run_cli("list") == "web\ndb\n"
     assert run_cli("shutdown") == ""
-    assert run_cli("status") == "lowsuper: no master is running\n"
+    assert run_cli("status").startswith("lowsuper: no master is running")
 
 
 @needs_root

@@ -58,6 +58,8 @@ STDLIB_OF_PURE_BY_MODULE = {
     "core.spec.template": {"re"},
     "config.read.formats": {"sys", "xml", "yaml"},
     "config.read.blocks": {"re"},
+    "config.read.shared": {"itertools"},
+    "config.advice.variables": {"re"},
     "config.instance.network": {"ipaddress"},
     "config.instance.publish": {"ipaddress"},
     "config.daemon.hosts": {"ipaddress"},
