@@ -11,6 +11,7 @@ import sys
 
 from lowsuper import importer
 from lowsuper.core.base.errors import (
+    ERROR,
     EXIT_INTERNAL_ERROR,
     ConfigError,
     LowsuperError,
@@ -252,5 +253,8 @@ def _fill_standard_descriptors() -> None:
 
 
 def _print_error(text: str) -> None:
+    from lowsuper.linux.systemd import is_journal
+
+    priority = f"<{ERROR}>" if is_journal(2) else ""
     # sys.stderr is None if descriptor 2 was closed at startup.
-    os.write(2, f"lowsuper: {text}\n".encode("utf-8", "backslashreplace"))
+    os.write(2, f"{priority}lowsuper: {text}\n".encode("utf-8", "backslashreplace"))

@@ -31,7 +31,7 @@ UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and 
 _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
-    "lowsuper.cgroup": ("leaf", "paths", "tree"),
+    "lowsuper.cgroup": ("leaf", "limits", "paths", "tree"),
     "lowsuper.check": ("changes", "jail", "preflight", "problems", "users"),
     "lowsuper.config": ("paths",),
     "lowsuper.config.advice": ("uwsgi_options",),
@@ -41,12 +41,16 @@ DEFERRED = {
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
         *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),
-        *("apply", "plan", "recovery", "reloading", "rollout"),
+        *("apply", "plan", "recovery", "reloading", "rollout", "summary"),
     ),
     "lowsuper.core.reload": ("changes", "succession"),
+    "lowsuper.core.report": ("messages", "priorities"),
     "lowsuper.core.spec": ("hook", "template"),
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
-    "lowsuper.linux": ("capabilities", "files", "inotify", "listener", "pathpolicy", "statedir"),
+    "lowsuper.linux": (
+        *("capabilities", "files", "inotify", "listener"),
+        *("pathpolicy", "statedir", "systemd"),
+    ),
     "lowsuper.log": ("relay", "reopen", "streams"),
     "lowsuper.master": ("relays",),
     "lowsuper.master.daemons": ("exec_commands",),

@@ -30,6 +30,7 @@ class LeafCgroup:
         "_events_fd",
         "_on_removed",
         "_oom_baseline",
+        "_oom_reported",
         "_parent_fd",
         "defer_removal",
         "directory_fd",
@@ -62,7 +63,7 @@ class LeafCgroup:
         self.directory_fd, self._parent_fd = directory_fd, parent_fd
         self._controllers, self._on_removed = controllers, on_removed
         self._events_fd = -1
-        self._oom_baseline = (0, 0)
+        self._oom_baseline, self._oom_reported = (0, 0), 0
         self.is_removed = False  # set by `remove_if_empty`
         self.limited = False  # if true, the next run must not reuse this cgroup
         # Sets a deadline at which the cgroup is killed; None if that is unsupported.
@@ -129,6 +130,12 @@ class LeafCgroup:
                 self._oom_baseline = _count_ooms(self.directory_fd)
         except OSError:
             return  # at worst, earlier kills are reported again
+
+    def take_oom_kills(self) -> int:
+        """Return the number of OOM kills since the last call or the baseline."""
+        known = max(self._oom_reported, self._oom_baseline[0])
+        self._oom_reported = max(known, _count_ooms(self.directory_fd)[0])
+        return self._oom_reported - known
 
     def find_oom(self) -> str:
         """Describe the memory limit that caused an OOM kill in the cgroup, or return "".

@@ -5,6 +5,7 @@ from __future__ import annotations
 from lowsuper.client import Client, ClientError, WaitTimeoutError, list_instances
 from lowsuper.commands import screen
 from lowsuper.commands.dependents import Dependents
+from lowsuper.commands.losses import reporting_kills
 from lowsuper.commands.output import print_daemons, print_json
 from lowsuper.commands.progress import ProgressLine, ShutdownReporter
 from lowsuper.commands.subcommands import FAILED, UsageError, print_error
@@ -33,7 +34,7 @@ def change_state(call: Invocation) -> int:
         is_reported = call.subcommand not in ("start", "enable") and not call.has("quiet")
         dependents = Dependents(call, master) if is_reported else None
         try:
-            with ProgressLine(call) as progress:
+            with reporting_kills(master), ProgressLine(call) as progress:
                 tell = progress.show_daemons
                 method(call.names, wait=wait, timeout=call.timeout, tell=tell, **options)
         finally:

@@ -9,6 +9,7 @@ from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
 from lowsuper.commands.errors import print_last_lines, report_error
+from lowsuper.commands.losses import reporting_kills
 from lowsuper.commands.output import print_json
 from lowsuper.commands.plan import count_changes, format_plan
 from lowsuper.commands.progress import ProgressLine
@@ -94,7 +95,7 @@ def diff(call: Invocation) -> int:
 
 def apply(call: Invocation) -> int:
     """Apply configuration changes without restarting unchanged daemons."""
-    with call.connect() as master:
+    with call.connect() as master, reporting_kills(master):
         try:
             return _deploy(call, master)
         except KeyboardInterrupt:

@@ -14,6 +14,7 @@ from lowsuper.commands.devices import (
     select_devices,
     split_names,
 )
+from lowsuper.commands.losses import find_recent
 from lowsuper.commands.output import (
     add_old_instances,
     format_notices,
@@ -93,7 +94,9 @@ def why(call: Invocation) -> int:
         daemons = list(map(Daemon, status["daemons"]))
         # On the lord, a daemon is on standby only while the legion's hooks run.
         led = {x["name"] for x in status.get("legions", ()) if x["state"] == "lord"}
-        names = [x.name for x in daemons if call.names or x.standby in led or not _is_healthy(x)]
+        recent = find_recent(status)
+        notable = recent.keys() | {x.name for x in daemons if x.standby in led}
+        names = [x.name for x in daemons if call.names or x.name in notable or not _is_healthy(x)]
         if call.has("json"):
             if devices and not names:
                 print_json({"devices": devices})
@@ -106,7 +109,9 @@ def why(call: Invocation) -> int:
     now = clock_gettime(CLOCK_MONOTONIC)
     color = screen.wants_color(call.options.get("color", "auto"))
     sections = [text for text in (format_notices(status), format_devices(devices)) if text]
-    sections += (format_why(each, now, color=color, width=screen.width()) for each in reports)
+    for each in reports:
+        losses = recent.get(each.name, ())
+        sections.append(format_why(each, now, color=color, width=screen.width(), losses=losses))
     screen.write("\n".join(sections))
     if not sections:
         count = len(daemons)
@@ -127,7 +132,14 @@ def _is_healthy(daemon: Daemon) -> bool:
     return is_inactive or (is_up and not is_flapping(daemon, now))
 
 
-def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int = 0) -> str:
+def format_why(
+    reasons: Reasons,
+    now: float,
+    *,
+    color: bool = False,
+    width: int = 0,
+    losses: Iterable[tuple[float, str]] = (),
+) -> str:
     """Format the `lowsuper why` report of one daemon, wrapped to `width` unless it is 0."""
     state = screen.escape(reasons.state)
     if color:
@@ -137,9 +149,9 @@ def format_why(reasons: Reasons, now: float, *, color: bool = False, width: int 
     words = "not finished yet" if is_working else screen.escape(reasons.words)
     summary = _wrap(heading, f"({words})", width).removeprefix(heading)
     lines = [f"{screen.escape(reasons.name)}: {state} {summary}"]
-    lines += [
-        _wrap(f"  {label:<12} ", text, width) for label, text in _why_rows(reasons, now) if text
-    ]
+    rows = _why_rows(reasons, now)
+    rows += [("killed", f"{_ago(at, now)}: {screen.escape(text)}") for at, text in losses]
+    lines += [_wrap(f"  {label:<12} ", text, width) for label, text in rows if text]
     if reasons.history:
         lines += ["", "Recent events"]
         lines += [

@@ -132,6 +132,10 @@ if TYPE_CHECKING:
             """The state of each mount and link, by name."""
 
         @property
+        def losses(self) -> Mapping[tuple[str, str], tuple[Ns, LogEvent]]:
+            """The latest kill of each daemon, by its name and the cause."""
+
+        @property
         def notices(self) -> list[str]:
             """The recoveries from failures during this boot, as text."""
 

@@ -475,6 +475,11 @@ def describe_device(
     }
 
 
+def describe_loss(name: str, cause: str, at: Ns, event: LogEvent) -> dict[str, object]:
+    """Return an OOM kill, or a stop that needed SIGKILL, as a JSON object."""
+    return {"name": name, "cause": cause, "monotonic": seconds(at), "line": failure_text(event)}
+
+
 def failure_text(event: LogEvent | None) -> str | None:
     """Format the log event of a failed start, or return None if there is none."""
     return None if event is None else messages.format_log_event(event)

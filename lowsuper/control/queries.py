@@ -98,6 +98,8 @@ class QueryHandler:
         if self._supervisor.spec.legions:
             head["legions"] = self._describe_legions()
         head |= self._describe_devices()
+        if losses := self._master.losses:
+            head["losses"] = [describe.describe_loss(*key, *losses[key]) for key in losses]
         yield f'{encode(head)[:-1]},"daemons":['.encode()
         yield from self._render_daemons(names)
         yield b"]}\n"

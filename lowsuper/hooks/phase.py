@@ -15,7 +15,6 @@ from lowsuper.core.master.hooks import EXIT_HOOK, advance, check
 from lowsuper.core.report.messages import (
     format_jail_hook,
     format_jail_hook_failure,
-    format_log_event,
 )
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.hooks.runner import HookRunner
@@ -76,7 +75,7 @@ class _PhaseRunner:
             self._loop,
             spawner,
             log.put,
-            lambda event: log.put(format_log_event(event)),
+            log.put_event,
             null_fd=null_fd,
         )
         self._exec_context = self._context.exec_context
@@ -88,11 +87,11 @@ class _PhaseRunner:
         while pending:
             step = advance(pending)
             for line in step.output:
-                self._log.put(line)
+                self._log.inform(line)
             if step.hook is None:
                 return
             if step.exit_code is not None:
-                self._log.put(f"jail: {format_jail_hook(step.hook)}: exit")
+                self._log.inform(f"jail: {format_jail_hook(step.hook)}: exit")
                 raise PhaseAbortedError("", step.exit_code)
             failure = check(step.hook, self._run_hook(step.hook))
             if failure is not None:
@@ -106,7 +105,7 @@ class _PhaseRunner:
         """Run one hook to completion."""
         if isinstance(hook.action, SetVariable | ChangeDirectory):
             return self._exec_context.apply_hook(hook.action)
-        self._log.put(f"running {format_jail_hook(hook)}")
+        self._log.inform(f"running {format_jail_hook(hook)}")
         self._log.flush()  # keep this line ahead of the hook's output
         self._result = None
         self._hooks.run(hook, self._exec_context.environment)

@@ -7,6 +7,7 @@ function from a state and an event to a new state and actions.
 
 from __future__ import annotations
 
+from lowsuper.core.base.errors import ERROR, INFO
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGINT, SIGTERM, SIGUSR1, exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
@@ -162,6 +163,7 @@ class LogLine(Record):
     """Write a line to the log."""
 
     text: str
+    priority: int = INFO
 
 
 class CreateNetwork(Record):
@@ -335,7 +337,10 @@ def _timer_expired(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     if state.phase == ALIVE and state.goal == RUN and state.deferred_reload:
         return _reload(spec, state, state.deferred_reload, state.forced_reload, now)
     if state.phase == ALIVE and state.stops > 1:
-        return state, (LogLine("timed out waiting for the jail to stop; killing it"), KillJail())
+        return state, (
+            LogLine("timed out waiting for the jail to stop; killing it", ERROR),
+            KillJail(),
+        )
     return state, ()
 
 
@@ -416,14 +421,14 @@ def _hook_finished(spec: MasterSpec, state: JailState, event: HookFinished, now:
         return _advance(spec, state, now)
     line = format_jail_hook_failure(hook, failure)
     if not failure.fatal:
-        return _prepend_actions([LogLine(line)], _advance(spec, state, now))
+        return _prepend_actions([LogLine(line, ERROR)], _advance(spec, state, now))
     return _hook_failed(spec, state, line, now)
 
 
 def _hook_failed(spec: MasterSpec, state: JailState, line: str, now: Ns) -> Result:
     """Exit if a hook fails at the first start. Later, that is a failure of the jail's setup."""
     if state.creations <= (1 if state.phase == ALIVE else 0):  # the first start
-        return _prepend_actions([LogLine(line)], _abort(state, hooks.EXIT_HOOK))
+        return _prepend_actions([LogLine(line, ERROR)], _abort(state, hooks.EXIT_HOOK))
     if state.phase == ALIVE:
         return state.replace(failure=line, pending_hooks=()), (KillJail(),)
     # An attempt that ends before the jail exists counts like one that ends in it.
@@ -570,7 +575,7 @@ def _defer_exit(state: JailState, event: JailExited) -> Result:
 def _network_removed(spec: MasterSpec, state: JailState, problem: str, now: Ns) -> Result:
     event = state.deferred_exit
     assert event is not None
-    log_line: list[Action] = [LogLine(problem)] if problem else []
+    log_line: list[Action] = [LogLine(problem, ERROR)] if problem else []
     state = state.replace(network="", deferred_exit=None)
     return _prepend_actions(log_line, _jail_exited(spec, state, event, now))
 
@@ -583,7 +588,7 @@ def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns)
     if state.failure:
         event = event.replace(code=EXIT_FAILED, failure=state.failure)
     if event.failure:
-        queued.append(LogLine(event.failure))
+        queued.append(LogLine(event.failure, ERROR))
     state = state.replace(phase=WAITING, master_started=False, pending_hooks=(), failure="")
     code = exit_code(event.status) if event.code is None else event.code
     if state.goal == STOP:
@@ -606,7 +611,9 @@ def _recover(
     if state.last_setup[0] < state.creations:
         state = state.replace(last_setup=(state.creations, event.failure or "jail setup failed"))
     if state.may_revert:
-        queued.append(LogLine(format_log_event(ReloadFailed("the jail could not be set up"))))
+        queued.append(
+            LogLine(format_log_event(ReloadFailed("the jail could not be set up")), ERROR)
+        )
         return state.replace(may_revert=False), (*queued, RestoreConfig())
     return _recreate(spec, state, event, queued, now)
 
@@ -623,7 +630,9 @@ def _recreate(
     if event.code == 0:
         outcome = "lost its shared PID namespace"
     after = f"in {format_duration(delay)}" if delay else "now"
-    queued.append(LogLine(f"jail {outcome} after {format_duration(age)}; recreating it {after}"))
+    queued.append(
+        LogLine(f"jail {outcome} after {format_duration(age)}; recreating it {after}", ERROR)
+    )
     if state.hook is None and not delay:
         return _prepend_actions(queued, _prepare(spec, state, now))
     queued.append(SetJailTimer(Ns(now + max(delay, 1))))

@@ -18,6 +18,12 @@ def is_main_process(pid: int) -> bool:
     return os.environ.get(MAIN_PID_VARIABLE) == str(pid)
 
 
+def is_journal(fd: int) -> bool:
+    """Return whether a descriptor leads to the journal, which reads `<PRIORITY>` prefixes."""
+    status = os.fstat(fd)
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
 def read_unit(unit: str, *properties: str) -> dict[str, str]:
     """Return those properties of a system unit that can be read. This blocks."""
     import subprocess

@@ -14,9 +14,10 @@ from contextlib import suppress
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.base.errors import LowsuperError, escape_unprintable
+from lowsuper.core.base.errors import INFO, WARNING, LowsuperError, escape_unprintable
+from lowsuper.core.report import messages, priorities
 from lowsuper.core.spec.model import RFC3339, is_rotated, master_log_use
-from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux import pathpolicy, safepath, systemd
 from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import locate_file
@@ -26,6 +27,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedLog
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.spec.paths import PathUse
@@ -266,6 +268,7 @@ class MasterLog:
         self.has_new = False  # lines were added since the last flush
         self.exited_daemons: list[str] = []  # exited daemons whose output must precede these lines
         self.on_redirect: Callable[[], None] | None = None  # called after stderr is replaced
+        self._is_journal = _writes_to_journal()
         self._writer = NonBlockingWriter(2, self._format)
 
     def save_state(self) -> SavedLog:
@@ -293,14 +296,26 @@ class MasterLog:
 
             self._encode = encode
 
-    def put(self, line: str, **fields: str) -> None:
-        """Queue a message for the next `flush`. `fields` appear only in JSON logs."""
+    def put(self, line: str, priority: int = WARNING, /, **fields: str) -> None:
+        """Queue a message for the next `flush`.
+
+        The priority appears only in the journal, and `fields` only in JSON logs.
+        """
         if self.tap is not None:
             self.tap.append(line)
         self.has_new = True
-        self._writer.put(self._format(line, **fields))
+        self._writer.put(self._format(line, priority, **fields))
 
-    def _format(self, line: str, **fields: str) -> str:
+    def inform(self, line: str) -> None:
+        """Queue a message that does not report a problem."""
+        self.put(line, INFO)
+
+    def put_event(self, event: LogEvent, /, **fields: str) -> None:
+        """Queue the message of a log event."""
+        priority = priorities.priority_of(event) if self._is_journal else INFO
+        self.put(messages.format_log_event(event), priority, **fields)
+
+    def _format(self, line: str, priority: int = WARNING, /, **fields: str) -> str:
         if self._encode is not None:
             line = self._encode(
                 {
@@ -317,7 +332,7 @@ class MasterLog:
             line = f"{time.strftime(self.date_format)} - {_format_text(line)}"
         else:
             line = _format_text(line)
-        return line
+        return f"<{priority}>{line}" if self._is_journal and priority != INFO else line
 
     def hold(self, *, is_held: bool) -> None:
         """Pause or resume logging. The most recent lines are written after resuming."""
@@ -402,6 +417,7 @@ class MasterLog:
     def after_redirect(self) -> None:
         """Start using the file that has replaced standard error."""
         self._writer.redirect(2)
+        self._is_journal = _writes_to_journal()
         if self.on_redirect is not None:
             self.on_redirect()
 
@@ -438,6 +454,10 @@ class MasterLog:
             self.open(self.path)
         except OSError as error:
             self.put(f"cannot reopen the log file: {error}")
+
+
+def _writes_to_journal() -> bool:
+    return "JOURNAL_STREAM" in os.environ and systemd.is_journal(2)
 
 
 def _rotate(file: pathpolicy.ResolvedPath) -> None:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.linux import systemd
+from lowsuper.linux.primitives import _socket
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -15,7 +18,7 @@ class StartupNotifier:
     """A callback that lets the waiting foreground process exit successfully."""
 
     def __init__(self, fd: int) -> None:
-        """Take the write end of the foreground process's pipe, or -1 if no process waits."""
+        """Take the channel to the foreground process, or -1 if no process waits."""
         self.fd = fd
 
     def __call__(self) -> None:
@@ -36,11 +39,17 @@ def daemonize(log_path: str) -> Callable[[], None]:
     `log_path`, and exits with 125. Call this before the master creates any thread, child or
     descriptor.
     """
-    read_fd, write_fd = os.pipe()
+    read_fd, write_fd = (each.detach() for each in _socket.socketpair())
+    address, foreground = os.environ.get("NOTIFY_SOCKET"), os.getpid()
     child = os.fork()
     if child != 0:
         os.close(write_fd)
         os.waitpid(child, 0)
+        if address and (pid := os.read(read_fd, 32)):
+            from lowsuper.sdnotify.send import report_main_pid
+
+            report_main_pid(address, int(pid))
+            os.write(read_fd, b"\0")
         if os.read(read_fd, 1):
             os._exit(0)
         os.write(2, f"lowsuper: the master exited during startup; see {log_path}\n".encode())
@@ -49,6 +58,11 @@ def daemonize(log_path: str) -> Callable[[], None]:
     os.setsid()
     if os.fork() != 0:
         os._exit(0)
+    if address:  # the service manager ignores this process until the foreground one has named it
+        os.write(write_fd, b"%d" % os.getpid())
+        os.read(write_fd, 1)
+        if systemd.is_main_process(foreground):
+            os.environ[systemd.MAIN_PID_VARIABLE] = str(os.getpid())
     null_fd = os.open("/dev/null", os.O_RDONLY)
     os.dup2(null_fd, 0)
     os.close(null_fd)

@@ -7,7 +7,7 @@ from errno import ENOENT
 
 from lowsuper.config.read.files import load_config
 from lowsuper.control.discovery import find_logical_directory
-from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.base.errors import ERROR, WARNING, ConfigError, LowsuperError
 from lowsuper.core.reload import succession
 from lowsuper.core.spec.model import (
     apply_defaults,
@@ -378,7 +378,7 @@ class ConfigReloader:
         """Log the reader's messages and deliver its result. `spec` is None on failure."""
         self._log.tap = self.messages = []
         for line in lines:
-            self._log.put(line)
+            self._log.put(line, ERROR if spec is None else WARNING)
         try:
             spec = spec and self._finalize(spec)
         except (LowsuperError, OSError) as error:
@@ -386,9 +386,9 @@ class ConfigReloader:
 
             spec = None
             for line in format_error_lines(error):
-                self._log.put(line)
+                self._log.put(line, ERROR)
         if spec is None:
-            self._log.put("invalid configuration; keeping the current one")
+            self._log.put("invalid configuration; keeping the current one", ERROR)
         self._log.tap = None
         if spec is None and self._interfaces.request_handler is not None:
             self._interfaces.request_handler.on_loaded(None, None, self.messages)

@@ -111,7 +111,7 @@ def restore(context: MasterContext, early: EarlyBootDaemons | None = None) -> No
             each.name for each in context.spec.daemons if disabled.is_disabled(each, added)
         )
         for name in stopped:
-            context.log_line(f"{name}: disabled; use lowsuper enable to start it")
+            context.log.inform(f"{name}: disabled; use lowsuper enable to start it")
             if early is not None:
                 early.discard(name)
         context.post_master(ControlCommand("stop", stopped))

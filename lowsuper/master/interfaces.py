@@ -75,6 +75,7 @@ class MasterInterfaces:
     _access: control_socket.SocketAccess  # set when the socket is opened
     _control_path: str | None = None  # a reload does not move the socket
     _is_open = _removes_fifo = False
+    summary = ""  # for the service manager; see `core.master.summary`
 
     def __init__(
         self,
@@ -270,15 +271,16 @@ class MasterInterfaces:
     def notify_reloading(self) -> bool:
         """Announce that a reload has started; return whether any client awaits its result."""
         if self._service_manager is not None:
-            self._service_manager.report_phase("reloading", lambda: "reading the configuration")
+            self._service_manager.report_phase("reloading", "reading the configuration")
         return self.request_handler is not None and self.request_handler.on_loading()
 
     def notify_status(self, phase: str, suffix: str = "") -> None:
-        """Send the master's phase and daemon count to the service manager."""
+        """Send the phase and `summary`, or else the daemon count, to the service manager."""
         if self._service_manager is not None:
             count = len(self._master.spec.daemons)
-            text = f"{phase}: {count} daemon{'' if count == 1 else 's'}{suffix}"
-            self._service_manager.report_phase(phase, lambda: text)
+            text = self.summary or f"{count} daemon{'' if count == 1 else 's'}{suffix}"
+            is_premature = phase == "booting" and not self.summary
+            self._service_manager.report_phase(phase, "" if is_premature else f"{phase}: {text}")
 
     def remove_files(self) -> None:
         """Close the master FIFO and the namespace socket, and remove the pidfiles."""

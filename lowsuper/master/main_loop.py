@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from time import monotonic_ns
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
-from lowsuper.core.master import BOOTING, RUNNING, STOPPING, is_replacing, only_awaits_readiness
+from lowsuper.core.master import (
+    BOOTING,
+    RUNNING,
+    STOPPING,
+    is_replacing,
+    only_awaits_readiness,
+    summary,
+)
 from lowsuper.core.master.pacing import EventPacer
 from lowsuper.core.master.pending import find_active_manual
 from lowsuper.master.effects import FatalMasterError
@@ -16,6 +25,7 @@ if TYPE_CHECKING:
 
 EXIT_FAILED = 125
 PHASES = {"running": "ready", "ended": "stopping"}  # names reported to the service manager
+SUMMARY_TIMER = "summary"
 
 
 class MainLoop:
@@ -26,6 +36,8 @@ class MainLoop:
         self._pacer = EventPacer()
         self._is_reloadable = False  # as last reported to the outer process of the jail
         self._is_accepted = False  # the jail's hooks have succeeded
+        self._wants_summary = "NOTIFY_SOCKET" in os.environ
+        self._summarized = -1, ""  # `Supervisor.handled` and the phase after the last iteration
 
     def run(self) -> int:
         """Run the event loop until the master has stopped, and return the exit code.
@@ -89,10 +101,31 @@ class MainLoop:
                 attempt(self._report_to_outside)
         phase = self._supervisor.master.phase
         self._context.domains.is_shutting_down = phase == STOPPING
+        if self._wants_summary:
+            attempt(self._schedule_summary)
         if not self._supervisor.master.reload.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()
         attempt(self._master.logs.flush)
+
+    def _schedule_summary(self) -> None:
+        """Keep the service manager's status line current, without a scan for every event."""
+        loop, phase = self._master.loop, self._supervisor.master.phase
+        handled, last_phase = self._summarized
+        if phase == RUNNING != last_phase:  # it accompanies READY=1
+            self._summarize()
+        elif handled != self._supervisor.handled and not loop.timer_deadline(SUMMARY_TIMER):
+            delay = SECOND // 10 if phase == RUNNING else SECOND
+            loop.set_timer(SUMMARY_TIMER, loop.now() + delay, self._summarize)
+        self._summarized = self._supervisor.handled, phase
+
+    def _summarize(self) -> None:
+        supervisor, channel = self._supervisor, self._context.jail_channel
+        self._master.loop.cancel_timer(SUMMARY_TIMER)
+        text = summary.summarize(supervisor.spec, supervisor.master, supervisor.states)
+        self._master.interfaces.summary = text
+        if channel is not None:
+            channel.send("summary", text)
 
     def _report_to_outside(self) -> None:
         """Report to the outer process what it needs to replace this jail."""

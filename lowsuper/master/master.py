@@ -109,6 +109,7 @@ class MasterProcess:
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
         )
         self.runs.starter.on_address_lost = self._undo_change
+        self.losses = context.report.losses
         self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
 

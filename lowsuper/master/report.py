@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
+from lowsuper.core.report import messages
+from lowsuper.core.report.log_events import DaemonDied, DaemonKilled, ProcessOomKilled
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -14,6 +17,7 @@ if TYPE_CHECKING:
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.log.master import MasterLog
 
+MAX_LOSSES = 100
 MAX_PENDING_EVENTS = 1000  # events buffered before the histories are updated
 
 
@@ -24,7 +28,8 @@ class EventReporter:
         self._log = log
         self.listener: Callable[[str | None, LogEvent], None] | None = None
         """Receives each event and its daemon's name, for clients that subscribe to events."""
-        self._format: Callable[[LogEvent], str] | None = None
+        self.losses: dict[tuple[str, str], tuple[Ns, LogEvent]] = {}
+        """The latest kill of each daemon, by its name and the cause. They outlast the daemon."""
         self._histories: dict[str, DaemonHistory] | None = None
         self._pending: list[tuple[Ns, LogEvent]] = []  # not yet added to a history
 
@@ -47,41 +52,49 @@ class EventReporter:
     def resume(self, histories: dict[str, DaemonHistory]) -> None:
         """Continue the histories of the previous program: see `master.reexec.saved_history`."""
         self._histories = histories
+        for history in histories.values():
+            for at, event in history.events:
+                self._record_loss(at, event)
+
+    def _record_loss(self, at: Ns, event: LogEvent) -> None:
+        if isinstance(event, DaemonKilled) and event.waited:
+            key = event.name, "stop"
+        elif isinstance(event, (DaemonDied, ProcessOomKilled)) and event.oom:
+            key = event.name, "oom"
+        else:
+            return
+        self.losses.pop(key, None)
+        self.losses[key] = at, event
+        if len(self.losses) > MAX_LOSSES:
+            del self.losses[next(iter(self.losses))]
 
     def log_event(self, event: LogEvent) -> None:
         """Log an event, record it in its daemon's history and notify subscribers."""
-        if self._format is None:
-            from lowsuper.core.report.messages import (
-                format_log_event,  # deferred to speed up startup
-            )
-
-            self._format = format_log_event
         fields = {"event": event.wire_name}
         name: str | None = None
         if "name" in event.__match_args__:
             name = fields["daemon"] = event.name  # type: ignore[union-attr]  # checked above
             self._pending.append((monotonic_ns(), event))
+            self._record_loss(*self._pending[-1])
             if len(self._pending) > MAX_PENDING_EVENTS:
                 self.histories  # noqa: B018  # flushes the pending events
         if self.listener is not None:
             self.listener(name, event)
         if "status" in event.__match_args__:
             self._log.exited_daemons.append(name or "")
-        self._log.put(self._format(event), **fields)
+        self._log.put_event(event, **fields)
 
     def log_states(self, states: Mapping[str, State]) -> None:
         """Log the state of every daemon."""
-        from lowsuper.core.report.messages import describe_history, describe_state
-
         now = monotonic_ns()
         for name, state in states.items():
-            line = f"{name}: {describe_state(state, now)}"
+            line = f"{name}: {messages.describe_state(state, now)}"
             entry = self.histories.get(name)
             if entry is not None:
                 last = entry.exit
                 past = (None, None, "") if last is None else (last.status, now - last.at, last.oom)
-                line += f"; {describe_history(entry.restarts, *past)}"
-            self._log.put(line)
+                line += f"; {messages.describe_history(entry.restarts, *past)}"
+            self._log.inform(line)
 
     def split_history(self, name: str, new_name: str) -> None:
         """Copy the history of a daemon's current process to a new name."""

@@ -13,7 +13,7 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns
 from zlib import crc32
 
 from lowsuper.cgroup import leaf as leaves
-from lowsuper.cgroup import paths
+from lowsuper.cgroup import limits, paths
 from lowsuper.cgroup import tree as trees
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
 from lowsuper.core.base.signals import SIGKILL
@@ -126,9 +126,7 @@ class KillDomainManager:
         self._tried, self._controlled = saved["tried"], saved["controlled"]
         self._delegated, self.self_write = saved["delegated"], saved["self_write"]
         if saved["origin"] is not None:
-            from lowsuper.cgroup.limits import MasterCgroup
-
-            self._master_cgroup = MasterCgroup(spec, instance_id(spec), saved["origin"])
+            self._master_cgroup = limits.MasterCgroup(spec, instance_id(spec), saved["origin"])
         if saved["tree"] is not None:
             self._tree = trees.CgroupTree(*saved["tree"])
         if saved["guard"] is not None:
@@ -144,6 +142,8 @@ class KillDomainManager:
             path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers
         )
         leaf.limited = limited
+        if "memory" in self._tree.controllers:
+            leaf.take_oom_kills()  # the previous program has reported them
         leaf.set_kill_deadline, leaf.defer_removal = self._plain_callbacks
         return leaf
 
@@ -234,8 +234,6 @@ class KillDomainManager:
         settings = [setting for daemon in spec.daemons for setting in daemon.cgroup]
         if not settings:
             return
-        from lowsuper.cgroup import limits
-
         self._controlled = True
         try:
             limits.enable(tree, limits.find_controllers(settings))
@@ -248,8 +246,6 @@ class KillDomainManager:
         Raises:
             KernelError: A limit cannot be set. The message includes the cause and a remedy.
         """
-        from lowsuper.cgroup import limits
-
         assert self._tree is not None, "a leaf requires a cgroup tree"
         leaf.limited = True
         limits.apply_limits(self._tree, leaf.directory_fd, leaf.path, settings)
@@ -291,8 +287,6 @@ class KillDomainManager:
             self._tried = False
             raise KernelError("kill-domain", EBUSY, str(error)) from error
         if self._tree is None and spec.cgroup:
-            from lowsuper.cgroup import limits
-
             file = spec.cgroup[0].file
             reason = limits.explain_absent(file.partition(".")[0]) or "cannot create cgroups"
             raise KernelError("cgroup", EOPNOTSUPP, f"{file} = {spec.cgroup[0].value}", reason)
@@ -493,8 +487,6 @@ class KillDomainManager:
             # Start the guard as root, so that it can remove cgroups that the user cannot.
             self._start_guard(self._tree)
         if self._tree.parent.endswith(".service"):
-            from lowsuper.cgroup import limits
-
             limits.reserve_controllers(self._tree)
         self._tree.delegate(uid, gid)
         self._delegated = True
@@ -543,8 +535,6 @@ class KillDomainManager:
         if tree is None:
             return
         if self._controlled:
-            from lowsuper.cgroup import limits
-
             try:
                 limits.release_smart(tree, self._spec)
                 if not self._delegated:
@@ -564,9 +554,7 @@ def enter_master_cgroup(spec: MasterSpec) -> MasterCgroup | None:
     """
     if spec.cgroup is None:
         return None
-    from lowsuper.cgroup.limits import MasterCgroup
-
-    return MasterCgroup(spec, instance_id(spec))
+    return limits.MasterCgroup(spec, instance_id(spec))
 
 
 def update_master_cgroup(cgroup: MasterCgroup | None, spec: MasterSpec) -> None:

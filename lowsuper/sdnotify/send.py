@@ -7,9 +7,10 @@ blocks: messages are queued and retried.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EAGAIN, EINVAL, ENOBUFS
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, escape_unprintable
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import discard
 from lowsuper.linux.loop import READ
@@ -26,11 +27,20 @@ BOOTING, READY, RELOADING, STOPPING = "booting", "ready", "reloading", "stopping
 
 KEY, WATCHDOG_KEY, RELAY_KEY = "parent", "parent watchdog", "parent relay"  # timer keys
 RETRY_DELAY: Ns = SECOND // 10
+MAIN_PID_TIMEOUT = 30.0  # seconds
 MAX_QUEUED = 16
 MAX_FORWARDED = 64  # datagrams per loop iteration
 PAUSE_KEY = "notify relay pause\0"
 MAX_BYTES = 8192
+MAX_STATUS = 3000  # systemd ignores a message of more than PIPE_BUF bytes
 _RETRY_ERRNOS = (EAGAIN, ENOBUFS)
+
+
+def _parse_address(address: str) -> bytes:
+    if address[:1] not in ("/", "@") or len(address) < 2:
+        raise KernelError("NOTIFY_SOCKET", EINVAL, address)
+    name = os.fsencode(address)
+    return b"\0" + name[1:] if name.startswith(b"@") else name
 
 
 class NotifyQueue:
@@ -42,10 +52,7 @@ class NotifyQueue:
         Raises:
             KernelError: The address is invalid.
         """
-        if address[:1] not in ("/", "@") or len(address) < 2:
-            raise KernelError("NOTIFY_SOCKET", EINVAL, address)
-        name = os.fsencode(address)
-        self._address = b"\0" + name[1:] if name.startswith(b"@") else name
+        self._address = _parse_address(address)
         self._key = key
         self._waiting: list[bytes] = []
         self._has_failed = False
@@ -64,6 +71,8 @@ class NotifyQueue:
 
     def send(self, text: bytes) -> None:
         """Send or queue a message. It is dropped if the queue is full."""
+        if text.startswith(b"STATUS="):  # outdated lines must not crowd out READY=1
+            self._waiting = [each for each in self._waiting if not each.startswith(b"STATUS=")]
         if len(self._waiting) < MAX_QUEUED:
             self._waiting.append(text)
         self._flush()
@@ -99,7 +108,7 @@ class NotifyClient:
         """
         self._outbox = NotifyQueue(address, KEY)
         self._interval, self._pid = interval, pid
-        self._phase = BOOTING
+        self._phase, self._status = BOOTING, ""
         self._loop: EventLoop
 
     def attach(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
@@ -109,13 +118,14 @@ class NotifyClient:
         if self._interval:
             self._ping_watchdog()
 
-    def report_phase(self, phase: str, status: Callable[[], str]) -> None:
-        """Report the master's phase if it has changed. `status` returns the STATUS= text."""
-        if phase == self._phase:
+    def report_phase(self, phase: str, status: str) -> None:
+        """Report the master's phase and its STATUS= text if either has changed."""
+        if (phase, status) == (self._phase, self._status):
             return
-        self._phase = phase
-        text = os.fsencode(status().replace("\n", " "))
-        match phase:
+        entered = phase if phase != self._phase else ""
+        self._phase, self._status = phase, status
+        text = os.fsencode(escape_unprintable(status))[:MAX_STATUS]
+        match entered:
             case "ready":
                 main = b"\nMAINPID=%d" % self._pid if self._pid else b""
                 self._outbox.send(b"READY=1" + main + b"\nSTATUS=" + text)
@@ -125,7 +135,7 @@ class NotifyClient:
             case "stopping":
                 self._outbox.send(b"STOPPING=1\nSTATUS=" + text)
             case _:
-                pass
+                self._outbox.send(b"STATUS=" + text)
 
     def close(self, code: int) -> None:
         """Close the socket, first sending EXIT_STATUS= if this process is pid 1."""
@@ -172,6 +182,15 @@ def open_notify_client(
         return None
     client.attach(loop, log_line)
     return client
+
+
+def report_main_pid(address: str, pid: int) -> None:
+    """Name the successor of this process. With NotifyAccess=main, no other process can."""
+    sender = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
+    sender.settimeout(MAIN_PID_TIMEOUT)
+    with suppress(OSError):  # the master reports an unusable address
+        sender.sendto(b"MAINPID=%d" % pid, _parse_address(address))
+    sender.close()
 
 
 class NotifyRelay:

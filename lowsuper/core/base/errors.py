@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 EXIT_INTERNAL_ERROR = 125
 EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127  # for a command, as in env(1)
+ERROR, WARNING, INFO = 3, 4, 6  # the priorities of log messages; see syslog(3)
+
 EXIT_CONFIG = 78
 
 

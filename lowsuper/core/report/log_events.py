@@ -126,6 +126,28 @@ class DaemonReady(Record):
     elapsed: Ns  # time since the start
 
 
+class ReadinessOverdue(Record):
+    """A daemon is taking unusually long to become ready, and keeps running."""
+
+    wire_name = "DaemonReadyOverdue"
+    wire_fields = (("detail", "finding"),)
+
+    name: str
+    pid: int
+    waited: Ns
+    detail: str  # the last result of its probe
+
+
+class ProcessOomKilled(Record):
+    """The OOM killer has killed processes of a daemon, which may itself keep running."""
+
+    wire_name = "DaemonOutOfMemory"
+
+    name: str
+    count: int
+    oom: str  # as in Exited
+
+
 class StartTimedOut(Record):
     """A daemon was not ready within `start_timeout` and is being stopped."""
 
@@ -574,6 +596,8 @@ ProcessLogEvent = (
 )
 PolicyLogEvent = (
     DaemonReady
+    | ReadinessOverdue
+    | ProcessOomKilled
     | StartTimedOut
     | WatchdogExpired
     | HealthCheckFailed

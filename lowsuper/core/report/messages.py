@@ -160,6 +160,13 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  
     match event:
         case log_events.DaemonReady(pid=pid, elapsed=elapsed):
             return f"{_pid_prefix(pid)}is ready after {format_duration(elapsed)}"
+        case log_events.ReadinessOverdue(waited=waited, detail=detail):
+            return (
+                f"warning: not ready after {format_duration(waited)}: {detail}; still waiting "
+                "(correct the ready key and run lowsuper apply, or set start_timeout)"
+            )
+        case log_events.ProcessOomKilled(count=count, oom=oom):
+            return f"out of memory ({oom}): the OOM killer killed {count} of its processes"
         case log_events.StartTimedOut(waited=waited, detail=detail):
             return f"not ready after {format_duration(waited)}: {detail}; stopping{_SLOW_START}"
         case log_events.WatchdogExpired(pid=pid, silence=silence):

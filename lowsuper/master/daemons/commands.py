@@ -336,7 +336,7 @@ class LifecycleCommands:
                 self._advance(job, is_set_up=False)
             return
         self._track(job, process)
-        self._context.log_line(f"{name}: running {batch.key}")
+        self._context.log.inform(f"{name}: running {batch.key}")
         if batch.key == RELOAD_COMMAND:
             self._loop.call_guarded(self.on_reload, batch.spec, process)
 

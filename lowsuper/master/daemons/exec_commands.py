@@ -81,7 +81,7 @@ class ExecCommand:
         if spec.image is not None and not self._pid:
             self._keep_overlay(session.pid)
         user = request.user and f" as user {request.user}"
-        self._context.log_line(f"{spec.name}: running a command{user} for uid {client.uid}")
+        self._context.log.inform(f"{spec.name}: running a command{user} for uid {client.uid}")
         return session
 
     def _spawn(self, session: ExecSession, request: ControlRequest, client: UserIdentity) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import (
     LookupFailed,
@@ -15,6 +16,7 @@ from lowsuper.core.events import (
     TimerExpired,
 )
 from lowsuper.core.master.pending import has_reversible_trial
+from lowsuper.core.report.log_events import ReadinessOverdue
 from lowsuper.core.spec.model import (
     can_name_successor,
     has_lifecycle_commands,
@@ -48,12 +50,14 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.commands import LifecycleCommands
+    from lowsuper.master.daemons.oom_watch import OomWatch
     from lowsuper.master.daemons.smart import SmartDaemons
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandRun
     from lowsuper.process.plan import SpawnPlan, UserIdentity
 
-DAEMON_TIMER = "daemon"
+DAEMON_TIMER, OVERDUE_TIMER = "daemon", "overdue"
+READY_OVERDUE: Ns = 30 * SECOND
 
 
 class DaemonRunner:
@@ -62,6 +66,7 @@ class DaemonRunner:
     # Created on first use.
     commands: LifecycleCommands | None = None
     _smart: SmartDaemons | None = None
+    _oom_watch: OomWatch | None = None
     _followed_at = -1  # `Supervisor.posted` when the working directory was last resolved
 
     def __init__(self, context: MasterContext) -> None:
@@ -169,6 +174,19 @@ class DaemonRunner:
         directories = self.preparer.directories
         located = spec if directories is None else directories.for_probe(spec, spec.ready)
         self._context.get_monitor().await_ready(located, run, lambda: self._find_run(spec, run))
+        at = self._loop.now() + READY_OVERDUE
+        self._loop.set_timer((OVERDUE_TIMER, spec.name), at, lambda: self._log_overdue(spec.name))
+
+    def _log_overdue(self, name: str) -> None:
+        """Log that a run is still not ready, unless that was done before a re-exec."""
+        state, report = self._context.supervisor.states.get(name), self._context.report
+        if not isinstance(state, Up) or state.ready:
+            return
+        earlier = (event for _, event in report.histories[name].events)
+        if not any(isinstance(x, ReadinessOverdue) and x.pid == state.pid for x in earlier):
+            waited = self._loop.now() - state.since
+            detail = state.detail or "readiness was not reported"
+            report.log_event(ReadinessOverdue(name, state.pid, waited, detail))
 
     def schedule_health_check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
         """Schedule a health check. A change of the daemon's state cancels the check."""
@@ -278,6 +296,10 @@ class DaemonRunner:
             path = self._context.exec_context.environment.path
             self.get_smart().manager.configure(in_effect, self._context.users.identities, path)
         self.starter.configure(spec)
+        if self._oom_watch is None and any(each.cgroup for each in in_effect.daemons):
+            from lowsuper.master.daemons.oom_watch import OomWatch
+
+            self._oom_watch = OomWatch(self._context, self.table)
         if has_lifecycle_commands(spec):
             self.get_commands().configure(spec)
 
@@ -311,6 +333,10 @@ class DaemonRunner:
             self._next_checks.pop(name, None)
         if self._context.monitor is not None:
             self._context.monitor.on_state_change(name, state)
+            if not isinstance(state, Up) or state.ready:
+                self._loop.cancel_timer((OVERDUE_TIMER, name))
+        if self._oom_watch is not None and (run := self.table.current.get(name)) and run.leaf:
+            self._oom_watch.cover(run.leaf)
         if self.commands is not None:
             self.commands.on_state_change(name, state)
         if self.starter.spares is not None:

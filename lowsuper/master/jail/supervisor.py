@@ -31,7 +31,6 @@ from lowsuper.core.events import (
     SelectFifo,
     WritePidfiles,
 )
-from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec import hook as hook_actions
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import EnvChange
@@ -137,9 +136,7 @@ class JailSupervisor:
         self._started: set[str] = set()  # manual daemons that are active
         self.sources: dict[str, str] = {}  # of the current jail; see `locate_sources`
         self._attempted: set[HookAction] = set()  # the hooks of earlier jails
-        self._runtime = ProcessRuntime(
-            log, instance_lock, self.post_master, lambda event: log.put(format_log_event(event))
-        )
+        self._runtime = ProcessRuntime(log, instance_lock, self.post_master, log.put_event)
         self._loop = self._runtime.loop
         self._output = JailOutput(self._runtime)
         self._directory = self._runtime.exec_context.directory
@@ -214,10 +211,15 @@ class JailSupervisor:
                     self._on_action_error(action, error)
         if self._handler is not None:
             self._handler.wake_waiters()
+        self._notify_status()
+
+    def _notify_status(self) -> None:
         if self._state.goal == lifecycle.STOP:
             self._interfaces.notify_status("stopping", " in a jail")
         elif self._state.ready and self._state.goal == lifecycle.RUN:
             self._interfaces.notify_status("ready", " in a jail")
+        elif self._interfaces.summary:
+            self._interfaces.notify_status(self.phase)
 
     def _mark_repeated(self) -> MasterSpec:
         """Return the configuration, marking the hooks that an earlier jail may have run."""
@@ -302,7 +304,10 @@ class JailSupervisor:
                     names.discard(name)
                 elif len(names) < MAX_STOPPED:
                     names.add(name)
+            case ["summary", text]:
+                self._interfaces.summary = text
             case ["ready"]:
+                self._interfaces.summary = ""  # a current one follows
                 self._queue.append(lifecycle.JailReady())
             case ["reloadable", flag]:
                 self._queue.append(lifecycle.JailReloadable(flag == "1"))
@@ -368,6 +373,8 @@ class JailSupervisor:
             self._spec, self._proven = self._proven, None
         self._runtime.exec_context.restore(self._spec.env)
         self._queue.append(exit_event)
+        if self._state.goal == lifecycle.RUN:
+            self._interfaces.summary = "the jail has exited"
         if self._cgroups is not None:
             self._runtime.attempt(self._cgroups.release)
         if self._overlays is not None:
@@ -377,8 +384,8 @@ class JailSupervisor:
 
     def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912  # one case per action
         match action:
-            case lifecycle.LogLine(text=text):
-                self._log.put(text)
+            case lifecycle.LogLine(text=text, priority=priority):
+                self._log.put(text, priority)
             case lifecycle.CreateJail():
                 self._start_jail()
             case lifecycle.StartJailedMaster():
@@ -499,7 +506,7 @@ class JailSupervisor:
                 jail_spec = jail_spec.replace(scratch=scratch)
             if jail_spec.users is not None:
                 jail_spec, users, ids_fd = ids.prepare(jail_spec, self._instance_lock.name)
-                self._log.put(ids.describe_ids(jail_spec))
+                self._log.inform(ids.describe_ids(jail_spec))
                 joined = [*joined, users]
                 opened.append(users.fd)
             cgroup_fd = self._create_cgroup(jail_spec)

@@ -199,7 +199,7 @@ class MasterRestorer:
             if old_version == new_version
             else f"{new_version} (previously {old_version})"
         )
-        master.log_line(f"reexec: now running lowsuper {change}; daemons were not restarted")
+        master.log.inform(f"reexec: now running lowsuper {change}; daemons were not restarted")
 
     def _reactivate(self, spec: DaemonSpec, state: State) -> None:
         """Find a smart daemon's processes again, and restart a readiness probe."""

@@ -52,6 +52,8 @@ from lowsuper.core.report.log_events import (
     PidfileOverdue,
     PidfileProblem,
     PidfileWaitFailed,
+    ProcessOomKilled,
+    ReadinessOverdue,
     ReloadCompleted,
     ReloadFailed,
     ReloadStarted,
@@ -252,6 +254,17 @@ LINES = [
     (
         ScheduledRunBlocked("backup", "db"),
         "backup: scheduled run missed: dependency not ready: db",
+    ),
+    (
+        ReadinessOverdue("web", 7, 30 * SECOND, "refused"),
+        (
+            "web: warning: not ready after 30 s: refused; still waiting "
+            "(correct the ready key and run lowsuper apply, or set start_timeout)"
+        ),
+    ),
+    (
+        ProcessOomKilled("web", 2, "memory.max 8M"),
+        "web: out of memory (memory.max 8M): the OOM killer killed 2 of its processes",
     ),
     (
         WatchLoopDetected("web", "/srv/app.log", 3, SECOND),

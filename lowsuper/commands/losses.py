@@ -1,0 +1,52 @@
+"""Report processes that were killed, by the OOM killer or because a stop timed out."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from time import monotonic
+
+from lowsuper.client import ClientError
+from lowsuper.client.startup import abridge
+from lowsuper.commands.subcommands import print_error
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from typing import Any
+
+    from lowsuper.client import Client
+
+RECENT = 24 * 3600.0  # seconds
+
+
+def find_recent(status: dict[str, Any]) -> dict[str, list[tuple[float, str]]]:
+    """Return the time and text of each daemon's recent losses, including its old instances."""
+    found: dict[str, list[tuple[float, str]]] = {}
+    for each in status.get("losses", ()):
+        if status["monotonic"] - each["monotonic"] < RECENT:
+            text = each["line"].removeprefix(f"{each['name']}: ")
+            found.setdefault(each["name"].partition("~")[0], []).append((each["monotonic"], text))
+    return found
+
+
+@contextmanager
+def reporting_kills(master: Client) -> Iterator[None]:
+    """Warn of the stops that needed SIGKILL during a request, even a failed one."""
+    since = monotonic()
+    try:
+        yield
+    except ClientError as error:
+        if error.code == "failed":
+            _report_kills(master, since)
+        raise
+    _report_kills(master, since)
+
+
+def _report_kills(master: Client, since: float) -> None:
+    with suppress(ClientError):
+        losses = master.request("status").get("losses", ())
+        if names := [x["name"] for x in losses if x["cause"] == "stop" and x["monotonic"] > since]:
+            print_error(
+                f"warning: {abridge(names, ', ')}: stop timed out and needed SIGKILL; "
+                "check stopsignal, stop_command and stop_timeout"
+            )
