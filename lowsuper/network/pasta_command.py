@@ -31,10 +31,10 @@ _NEW_OPTIONS = {
 }
 """Options and the releases that introduced them. Debian's build reports no version."""
 _LOOPBACK_FAULT = (
-    "shows clients on this host as 127.0.0.1 or ::1, so a daemon that trusts loopback addresses, "
-    "such as the PostgreSQL image, admits every local user without a password"
+    "shows clients on this host as 127.0.0.1 or ::1, so a daemon that trusts loopback addresses "
+    "admits every local user without a password"
 )
-_LOOPBACK_REMEDY = ", or set POSTGRES_INITDB_ARGS=--auth-host=scram-sha-256 for a new database"
+_POSTGRES_REMEDY = ", or set POSTGRES_INITDB_ARGS=--auth-host=scram-sha-256 for a new database"
 _GREETING_FAULT = "stalls connections from other hosts if the server sends first, as in SMTP"
 _DNS_FAULT = "cannot forward DNS over TCP to the host's name server, so large responses are lost"
 
@@ -82,8 +82,10 @@ def list_faults(path: str, spec: MasterSpec, *, forwards_dns: bool) -> list[str]
     """
     ports = spec.jail.published if spec.jail else ()
     is_reachable = any(port.protocol == "tcp" and not port.is_loopback for port in ports)
+    is_postgres = spec.jail is not None and any(x.name == "PGDATA" for x in spec.jail.image_env)
+    alternative = _POSTGRES_REMEDY if is_postgres else ""
     faults = (
-        (_OCTOBER_2024, not _authenticates_loopback(spec), _LOOPBACK_FAULT, _LOOPBACK_REMEDY),
+        (_OCTOBER_2024, not _authenticates_loopback(spec), _LOOPBACK_FAULT, alternative),
         (_JUNE_2023, is_reachable, _GREETING_FAULT, ""),
         (_AUGUST_2024, forwards_dns, _DNS_FAULT, ""),
     )

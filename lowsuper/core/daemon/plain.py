@@ -253,7 +253,8 @@ def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result
             return stop_for_reload(spec, state, now)
         case Kill():
             stopping, actions = kill_now(state, DOWN, now)
-            stopping = stopping.replace(main_exited=state.background)
+            is_early = bool(spec.image_env and spec.ready) and not state.ready
+            stopping = stopping.replace(main_exited=state.background, may_be_initializing=is_early)
             killed = Log(DaemonKilled(spec.name, state.pid, 0))
             return stopping, (*actions, killed, *report_failed_start(spec, state.first_attempt))
         case _:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 
-from lowsuper.core.daemon.states import Stopping
+from lowsuper.core.base.signals import SIGKILL, exit_code
+from lowsuper.core.daemon.states import Stopping, Up
 from lowsuper.core.events import ControlCommand, ResetFailures, Terminate
 from lowsuper.process import entry_point
 from lowsuper.process.daemon_run import DaemonRun
@@ -31,6 +33,7 @@ class RunSignaller:
     def __init__(self, context: MasterContext, table: RunTable) -> None:
         self._context, self._loop, self._table = context, context.loop, table
         self._suspensions: dict[str, Suspension] = {}
+        self._holds: dict[DaemonRun, bool] = {}  # whether the wait for a script has timed out
 
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
@@ -65,11 +68,8 @@ class RunSignaller:
             pid, now = daemon_run.main_pid, self._loop.now()
             if not (pid and entry_point.would_interrupt(pid, signal)):
                 return False
+            self._holds[daemon_run] = now >= until
             if now >= until:
-                self._context.log_line(
-                    f"warning: {daemon_run.name}: timed out waiting for the entry point script; "
-                    "an initialization may be incomplete; check the data, and raise stop_timeout"
-                )
                 return False
             self._loop.set_timer(("hold", pid), min(now + HOLD_INTERVAL, until), poll)
             return True
@@ -85,6 +85,28 @@ class RunSignaller:
             return False
         self._context.log_line(f"{name}: the stop signal waits for the entry point script")
         return True
+
+    def on_exit(self, daemon_run: DaemonRun, status: int | None) -> None:
+        """Warn if the main process of a container was killed before it was known to be ready."""
+        name, supervisor = daemon_run.name, self._context.supervisor
+        has_timed_out = self._holds.pop(daemon_run, None)
+        spec, state = supervisor.specs.get(name), supervisor.states.get(name)
+        if spec is None or not spec.image_env or status is None:
+            return
+        signal = exit_code(status) - 128  # also if a shell reports the signal of its child
+        if isinstance(state, Stopping) and state.may_be_initializing:
+            # Without a probe, or after its script, dying of the stop signal is an ordinary stop.
+            is_early = bool(spec.ready) and signal > 0 and has_timed_out is None
+            is_cut = has_timed_out or is_early or signal == SIGKILL
+            advice = ", and let it finish or raise stop_timeout"
+        else:
+            is_starting = bool(spec.ready) and isinstance(state, Up) and not state.ready
+            is_cut, advice = is_starting and (os.WIFSIGNALED(status) or signal == SIGKILL), ""
+        if is_cut:
+            self._context.log_line(
+                f"warning: {name}: killed before it was known to be ready; "
+                f"an initialization may be incomplete; check the data{advice}"
+            )
 
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""

@@ -46,11 +46,11 @@ if TYPE_CHECKING:
 class _EventPoster:
     """Posts the events of one run. A closure would need five times as much memory."""
 
-    __slots__ = ("_context", "_table", "run")
+    __slots__ = ("_context", "_signaller", "_table", "run")
     run: DaemonRun
 
-    def __init__(self, context: MasterContext, table: RunTable) -> None:
-        self._context, self._table = context, table
+    def __init__(self, context: MasterContext, table: RunTable, signaller: RunSignaller) -> None:
+        self._context, self._table, self._signaller = context, table, signaller
 
     def __call__(self, event: DaemonEvent) -> None:
         if isinstance(event, Exited) and self._context.follow_copy(self.run.name, event):
@@ -58,6 +58,8 @@ class _EventPoster:
         is_exit = isinstance(event, (Exited, KillDomainEmpty))
         if is_exit:
             self._context.logs.flush_relays(self.run.name)
+        if isinstance(event, Exited):
+            self._signaller.on_exit(self.run, event.status)
         self._context.post_daemon(self.run.name, event)
         if is_exit and self.run.over:
             self._table.defer_release(self.run)
@@ -212,7 +214,7 @@ class DaemonStarter:
         domain_type: str,
     ) -> DaemonRun:
         """Add a plain daemon's process to the run table, and return the new run."""
-        post = _EventPoster(self._context, self._table)
+        post = _EventPoster(self._context, self._table, self._signaller)
         post.run = daemon_run = DaemonRun(
             self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
         )

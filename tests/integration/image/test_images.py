@@ -91,6 +91,27 @@ def test_interrupted_entry_point_script_is_reported(host):
 
 
 @pytest.mark.parametrize(
+    ("keys", "action", "warnings"),
+    [
+        ("command = sh /entry trap\nready = exec:ls /no", "stop app", 1),
+        ("command = sh /entry trap\nready = exec:ls", "wait app && lowsuper stop app", 0),
+        ("command = sh /entry trap", "stop app", 1),
+        ("command = sh /entry\nready = exec:ls /no\nstop_group = true", "stop app", 1),
+        ("command = sh /entry\nready = exec:ls /no", "shutdown --kill", 1),
+        ("command = sh /entry\nready = exec:ls /no\ncontrol = true", "signal KILL app", 1),
+    ],
+)
+def test_container_that_is_killed_before_it_is_ready_is_reported(host, keys, action, warnings):
+    script = "test -z $1 || trap : TERM; touch /out/began; sleep 1000; exit"
+    host.build_cached(files={"/entry": script})
+    host.write(f"{LAYOUTS['daemon']}stop_timeout = 0.3s\n{keys}")
+    host.output("lowsuper app.ini >>log 2>&1 & master=$!")
+    host.wait("test -e /run/out/began")
+    host.run(f"lowsuper {action}; kill $master; wait $master")
+    assert host.output("cat log").count("initialization") == warnings
+
+
+@pytest.mark.parametrize(
     "keys",
     [
         "command = sh /server\nready = exec:cat /out/began",

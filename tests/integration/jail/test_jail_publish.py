@@ -16,6 +16,7 @@ import pytest
 from lowsuper.client import Client, ClientError
 from lowsuper.config.read.files import load_config
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
+from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import mount
 from lowsuper.network.pasta_command import list_faults
 from tests.support.events import Event
@@ -228,6 +229,15 @@ def test_loopback_warning_ends_when_postgresql_authenticates(tmp_path, arguments
     options = ["--namespace=/srv", "--namespace-publish=5432:5432"]
     spec = load_config([*options, f"--env=POSTGRES_INITDB_ARGS={arguments}"], {})
     assert len(list_faults(str(tmp_path / "pasta"), spec, forwards_dns=False)) == count
+
+
+@pytest.mark.parametrize("variable", ["PGDATA", "NGINX_VERSION"])
+def test_only_the_postgresql_image_gets_advice_about_postgresql(tmp_path, variable):
+    (tmp_path / "pasta").touch()
+    spec = load_config(["--namespace=/srv", "--namespace-publish=127.0.0.1:8080:80"], {})
+    spec = spec.replace(jail=spec.jail.replace(image_env=(EnvChange(variable, "1"),)))
+    (fault,) = list_faults(str(tmp_path / "pasta"), spec, forwards_dns=False)
+    assert ("postgres" in fault.lower()) == (variable == "PGDATA")
 
 
 def test_busy_port_prevents_the_start(site):
