@@ -13,10 +13,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from types import TracebackType
-    from typing import Any, Literal, Self
+    from typing import Any, Literal, Self, TypeVar
 
     from lowsuper.client.daemon import Fields
 
+    T = TypeVar("T")
     Names = str | Iterable[str]
     """One or more daemon names. Queries also accept patterns such as `web*`."""
     TargetState = Literal["running", "ready", "stopped", "exited"]
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 TIMEOUT = 10.0
 """Response timeout in seconds for requests that do not wait for a daemon."""
+JAIL_RETRY_DELAY = 0.05  # seconds
 INPUT_BYTES = 4096  # per request; PIPE_BUF, so that lines from several clients do not mix
 INPUT_RETRY_DELAY = 0.05  # seconds, while a daemon's input pipe is full
 
@@ -411,7 +413,8 @@ class Client:
     ) -> None:
         """Undo `disable`, and start the daemons that start with the master. See `start`."""
         end = None if timeout is None else monotonic() + timeout
-        response = self._config_request("enable", names=_list(names))
+        selected = _list(names)
+        response = _await_jail(lambda _: self._config_request("enable", names=selected), timeout)
         if wait:
             self.await_up(response, end, tell=tell)
 
@@ -631,12 +634,27 @@ class Client:
         timeout: float | None,
         tell: ProgressCallback | None,
     ) -> None:
+        selected = _list(names)
         if wait:
             from lowsuper.client.startup import start_and_wait
 
-            start_and_wait(self, do, _list(names), timeout, tell)
+            _await_jail(lambda left: start_and_wait(self, do, selected, left, tell), timeout)
         else:
-            self.request(do, names=_list(names))
+            _await_jail(lambda _: self.request(do, names=selected), timeout)
+
+
+def _await_jail(attempt: Callable[[float | None], T], timeout: float | None) -> T:
+    """Call `attempt` with the remaining time, and again while the jail is being created."""
+    end = None if timeout is None else monotonic() + timeout
+    while True:
+        try:
+            return attempt(timeout)
+        except ClientError as error:
+            if not error.answer.get("jail_pending"):
+                raise
+        sleep(JAIL_RETRY_DELAY)
+        if end is not None and (timeout := round(end - monotonic(), 2)) <= 0:
+            raise WaitTimeoutError("timeout", "timed out waiting for the jail to be created")
 
 
 class Pause:

@@ -37,7 +37,7 @@ class Dependents:
             daemons = master.status()
             named = master.status(call.names) if any(x.requires for x in daemons.values()) else {}
         except ClientError as error:
-            if error.code not in ("not-permitted", "unknown-name"):
+            if error.code not in ("not-permitted", "not-possible", "unknown-name"):
                 raise
             return
         edges = ((needed, x.name) for x in daemons.values() for needed in x.requires)

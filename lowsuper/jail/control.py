@@ -23,6 +23,7 @@ from lowsuper.control.protocol import (
     RUNNING,
     TIMEOUT,
     RequestError,
+    error_response,
     image_env_response,
     resolve_names,
     success_response,
@@ -271,13 +272,13 @@ class OuterRequestHandler:
         yield image_env_response(() if jail is None else jail.image_env)
 
     def _forward(self) -> ResponseJob:
-        if not self._outer.is_open:
-            raise self._unavailable()
-        yield FORWARD
+        yield FORWARD if self._outer.is_open else self._unavailable()
 
-    def _unavailable(self) -> RequestError:
+    def _unavailable(self) -> bytes:
         reason = f"the jail is unavailable while {self._outer.phase}"
-        return RequestError(NOT_POSSIBLE, self._add_setup_failure(reason))
+        error = RequestError(NOT_POSSIBLE, self._add_setup_failure(reason))
+        _, failure = self._outer.last_setup
+        return error_response(error, jail_pending=self._is_creating and not failure)
 
     def _add_setup_failure(self, reason: str) -> str:
         """Append the cause if the last attempt to create the jail failed."""
@@ -330,7 +331,8 @@ class OuterRequestHandler:
     def disable(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Update the record of disabled daemons, then let the jailed master stop or start them."""
         if not self._outer.is_open:
-            raise self._unavailable()
+            yield self._unavailable()
+            return
         spec, record = self._outer.spec, self._outer.find_disabled_record()
         names = yield from resolve_names(request.names, {each.name: each for each in spec.daemons})
         change = change_names(spec, request, names)
@@ -402,7 +404,8 @@ class OuterRequestHandler:
         """Send the new daemons to the jailed master, then forward the client to apply them."""
         outer = self._outer
         if not outer.is_open:
-            raise self._unavailable()
+            yield self._unavailable()
+            return
         current = {daemon.name: daemon for daemon in outer.spec.daemons}
         data = yield from self._workers.gather(
             connection, lambda _: _prepare_apply(outer), spec_transfer.TIMEOUT

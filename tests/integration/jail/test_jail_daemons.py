@@ -67,12 +67,13 @@ def test_daemon_output_follows_a_reopened_log(masters, jail, tmp_path):
     wait_text(log, "42x")
 
 
-def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path):
+@pytest.mark.parametrize("verb", ["wait", "start", "restart"])
+def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path, verb):
     os.mkfifo(gate := tmp_path / "gate")
     masters.begin(f"{jail}exec-pre-jail = cat {gate}\n{DAEMON}")
     wait_file(tmp_path / "control")
-    with subprocess.Popen(command("wait", "a", "--timeout", str(DEADLINE))) as patient:
-        code = subprocess.call(command("wait", "a", "--timeout", "0.5"), timeout=DEADLINE)
+    with subprocess.Popen(command(verb, "a", "--timeout", str(DEADLINE))) as patient:
+        code = subprocess.call(command(verb, "a", "--timeout", "0.5"), timeout=DEADLINE)
         gate.write_text("")
     assert (code, patient.returncode) == (124, 0)
 
