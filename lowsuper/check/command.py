@@ -165,7 +165,6 @@ def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
     """Return problems for legions whose libraries, ciphers or TLS files are unusable."""
     from lowsuper.check.libraries import etcd3gw_warnings
     from lowsuper.legion.etcd.driver import require_etcd_client
-    from lowsuper.legion.etcd.tls import check_tls_files
     from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 
     disable_unused_legacy_provider(each.cipher for each in spec.legions)
@@ -178,6 +177,8 @@ def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
                 found += etcd3gw_warnings(legion.origin)
                 require_etcd_client(legion)
                 if spec.jail is None or not spec.jail.has_separate_root:
+                    from lowsuper.legion.etcd.tls import check_tls_files  # requires ssl
+
                     # The master may have more privileges than this process.
                     found += check_tls_files(legion, must_open=False)
         except UnsupportedError as error:

@@ -1,10 +1,11 @@
-"""Find the daemon keys that this host does not support."""
+"""Find the settings that this host does not support."""
 
 from __future__ import annotations
 
 import resource
 
 from lowsuper.cgroup import limits, paths
+from lowsuper.config.paths import find_origin
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.linux import capabilities, proc
 from lowsuper.linux.native import lib
@@ -13,7 +14,7 @@ from lowsuper.process.rlimits import merge_limits
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.check.conditions import Findings
-    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def check_support(daemon: DaemonSpec, found: Findings, repair: str, *, has_host_caps: bool) -> None:
@@ -32,6 +33,20 @@ def check_support(daemon: DaemonSpec, found: Findings, repair: str, *, has_host_
     if has_host_caps and kept and (missing := capabilities.find_unavailable(kept)):
         reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
         found.fail(at("caps", ""), reason, "remove them from the caps key")
+
+
+def check_prctl(spec: MasterSpec, found: Findings) -> None:
+    """Report the options that need python-prctl, if it is missing."""
+    origins = [each.origin for each in spec.legions]
+    if spec.caps is not None:
+        origins.append(find_origin(spec, ("cap",), ""))
+    has_title = spec.procname_master or spec.auto_procname
+    if (origins or has_title) and capabilities.read_securebits() is None:
+        reason, advice = "cannot import python-prctl", "install it, or remove this option"
+        for origin in origins:
+            found.fail(origin, reason, advice)
+        for origin in (each for each in spec.origins if has_title and "procname" in each.key):
+            found.warn(origin, f"{reason}, so the process title is not set", advice)
 
 
 def check_rlimits(daemon: DaemonSpec, found: Findings, repair: str) -> None:

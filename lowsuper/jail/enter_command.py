@@ -12,6 +12,7 @@ from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
 from lowsuper.core.base.signals import SIGKILL, exit_code
 from lowsuper.jail import enter
+from lowsuper.linux.capabilities import require_prctl
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.procfs import is_descendant
 from lowsuper.linux.unix import peer_credentials
@@ -148,6 +149,7 @@ def _query_image_env(pid: int, directory: str | None) -> dict[str, str]:
 
 
 def _enter(target: str, command: Sequence[str], user: str) -> int:
+    require_prctl()
     process, directory = _find_jail(target)
     try:
         variables = _query_image_env(process.pid, directory)

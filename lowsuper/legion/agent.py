@@ -19,8 +19,6 @@ import sys
 from errno import EAGAIN, ECONNRESET, EPIPE
 from time import CLOCK_BOOTTIME
 
-import prctl
-
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.legion import messages
 from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, PROMISE_FD, decode_config
@@ -256,7 +254,6 @@ def main() -> int:
     sock = socket.socket(fileno=CHANNEL_FD)
     sock.setblocking(False)
     channel = MasterChannel(sock)
-    prctl.set_name("lowsuper-legion")
     try:
         prepare(channel, config).run(awaits_join=config.awaits_join)
     except (MasterGoneError, LowsuperError):

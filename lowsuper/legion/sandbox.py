@@ -16,8 +16,6 @@ from contextlib import suppress
 from errno import EPERM
 from signal import SIGKILL
 
-import prctl
-
 from lowsuper.core.base import bpf
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.syscalls import ARM, MACHINES, syscall_numbers
@@ -127,8 +125,13 @@ def confine(uid: int, gid: int, *, threads: bool) -> list[str]:
 
     Raises:
         KernelError: Privileges could not be dropped.
+        UnsupportedError: python-prctl is unavailable.
     """
     assert len(os.listdir("/proc/self/task")) == 1, "the process must be single-threaded"
+    capabilities.require_prctl()
+    import prctl
+
+    prctl.set_name("lowsuper-legion")
     if threads:
         _load_unwinder()
     problems = _drop_privileges(uid, gid)
@@ -170,6 +173,8 @@ def _drop_privileges(uid: int, gid: int) -> list[str]:
 
 
 def _drop_capabilities() -> None:
+    import prctl
+
     supported = capabilities.list_supported()
     kinds = (prctl.CAP_INHERITABLE, prctl.CAP_EFFECTIVE, prctl.CAP_PERMITTED)
     try:

@@ -53,7 +53,10 @@ class ConfigApplier:
         self._subsystems.configure_activation(spec)
         self.configure_daemons(spec)
         if spec.procname_master or spec.auto_procname:
-            set_title(spec)
+            try:
+                set_title(spec)
+            except ImportError:
+                self._context.log_line("warning: cannot set the title; install python-prctl")
 
     def configure_daemons(self, spec: MasterSpec) -> None:
         """Provide the users, sockets and images of a configuration and of earlier generations."""

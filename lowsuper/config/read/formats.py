@@ -383,7 +383,11 @@ class _XmlReader:
 
 
 def _parse_xml(text: str, selected: str, issues: list[SyntaxIssue]) -> ParsedFile:
-    reader = _XmlReader(selected)
+    try:
+        reader = _XmlReader(selected)
+    except ImportError:
+        advice = "build Python with expat, or use an INI file"
+        raise FormatError(0, "XML needs pyexpat, which is not installed", advice) from None
     try:
         reader.read(text)
     except reader.error as error:

@@ -109,11 +109,14 @@ def require_etcd_client(legion: LegionSpec) -> None:
     """Check that the etcd client library can be imported.
 
     Raises:
-        UnsupportedError: etcd3gw is not installed.
+        UnsupportedError: etcd3gw or ssl is not installed.
     """
     try:
         import lowsuper.legion.etcd.client  # noqa: F401  # imports etcd3gw
     except ImportError as error:
+        if error.name in ("ssl", "_ssl"):
+            reason = "etcd requires Python's ssl module; build Python with OpenSSL"
+            raise UnsupportedError(f"legion {legion.name}: {reason}") from None
         raise UnsupportedError(
             f"legion {legion.name}: etcd requires the Python package etcd3gw ({error}); "
             "run pip install 'lowsuper[legion]'"
@@ -144,7 +147,7 @@ class EtcdDriver(ElectionDriver):
 
         Raises:
             KernelError: A certificate cannot be read.
-            UnsupportedError: etcd3gw is not installed.
+            UnsupportedError: etcd3gw or ssl is not installed.
         """
         assert legion.etcd is not None, "the legion must use etcd"
         require_etcd_client(legion)

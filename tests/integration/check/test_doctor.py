@@ -101,6 +101,35 @@ def test_configuration_is_checked_without_prctl(tmp_path, options, is_needed):
     assert (code, rows["module prctl"]["needed"]) == (is_needed, is_needed)
 
 
+LEGION = f"--legion=k 127.0.0.1:1 1 aes-256-gcm:{'0123456789abcdef' * 2}"
+
+
+@pytest.mark.parametrize(
+    ("module", "option", "code"),
+    [
+        ("prctl", "--procname-master=title", 0),
+        ("_prctl", "--cap=kill", 78),
+        ("prctl", LEGION, 78),
+        ("cryptography", LEGION, 78),
+        ("_ssl", "--legion-etcd=k http://127.0.0.1:1", 78),
+        ("cronsim", "--cron=0 0 -1 -1 -1 true", 78),
+        ("pyexpat", "--xml=a.xml", 78),
+    ],
+)
+def test_check_names_a_missing_module(tmp_path, module, option, code):
+    (tmp_path / "a.xml").write_text("<uwsgi/>")
+    argv, env = [*DOCTOR[:-1], "check", "--attach-daemon=true", option], hiding(tmp_path, module)
+    done = subprocess.run(argv, env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (code, "")
+    assert module.lstrip("_") in done.stdout
+
+
+def test_master_runs_without_its_title(tmp_path):
+    options = ("--procname-master=title", "--attach-daemon2=cmd=true,control=true")
+    env = hiding(tmp_path, "prctl") | {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
+    subprocess.run([*DOCTOR[:-1], *options], env=env, timeout=DEADLINE, check=True)
+
+
 @needs_root
 def test_master_starts_no_daemon_if_it_cannot_restrict_its_capabilities(tmp_path):
     options = ("--cap", "kill", "--attach-daemon2", f"cmd=touch {tmp_path}/started,control=true")
