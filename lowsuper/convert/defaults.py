@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from lowsuper.config.daemon.keys import NAMES
+from lowsuper.config.daemon.restart import parse_backoff, parse_max_restarts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,4 +45,8 @@ def list_redundant(daemon: DaemonSection) -> list[Setting]:
                         redundant.append(line)
                 except ValueError:
                     continue  # reported as a refusal
+    with suppress(ValueError):  # unset, or reported as a refusal
+        limit, window = parse_max_restarts(daemon.get("max_restarts"))
+        if limit * parse_backoff(daemon.get("backoff"))[0] >= window:  # it can never be reached
+            redundant += daemon.find("max_restarts")
     return redundant

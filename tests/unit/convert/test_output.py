@@ -167,3 +167,9 @@ def test_services_whose_private_ports_become_open_are_one_loss(convert, images):
     lines = (f"  {name}: {{image: a, command: a, {keys}}}\n" for name, keys in services.items())
     _, [loss] = convert("a.yml", f"services:\n{''.join(lines)}", images=images)
     assert loss.endswith("[db, admin]")
+
+
+@pytest.mark.parametrize(("delay", "has_limit"), [(1, True), (5, False)])
+def test_unreachable_start_limit_is_omitted(convert, delay, has_limit):
+    unit = f"[Service]\nExecStart=/bin/true\nRestart=always\nRestartSec={delay}\n"
+    assert ("max_restarts" in convert("a.service", unit)[0]) == has_limit
