@@ -7,6 +7,9 @@
 #include "helper/output/tee_output.h"
 #include "helper/output/text.h"
 
+/* Programs such as Vite also clear a terminal by scrolling its contents out of view. */
+#define EMPTY_LINES_MAX 2
+
 static void stage(struct lowsuper_ring *staged, const char *bytes, size_t size)
 {
 	memcpy(bytes_of(staged) + staged->total, bytes, size);
@@ -29,11 +32,21 @@ static size_t stage_labelled(struct output *output, int slot, const char *bytes,
 		line = space - extra;
 	}
 	if (output->partial_slot != slot) {
+		const int is_empty = output->is_terminal && bytes[0] == '\n';
+
+		if (is_empty && output->empty_lines == EMPTY_LINES_MAX)
+			return line;
+		output->empty_lines = is_empty ? output->empty_lines + 1 : 0;
+		output->filter.state = IN_TEXT;
 		if (output->partial_slot)
 			stage(staged, "\n", 1);
 		stage(staged, label, extra - 1);
 	}
 	stage(staged, bytes, line);
+	if (output->is_terminal) {
+		staged->total -= line;
+		staged->total += filter_screen(&output->filter, bytes_of(staged) + staged->total, line);
+	}
 	output->partial_slot = bytes[line - 1] == '\n' ? 0 : slot;
 	return line;
 }

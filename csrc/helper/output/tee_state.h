@@ -6,6 +6,7 @@
 #include <sys/ioctl.h>
 
 #include "common/channel.h"
+#include "helper/output/screen.h"
 #include "helper/output/writer.h"
 #include "protocol/constants.h"
 #include "protocol/ring.h"
@@ -33,6 +34,8 @@ struct output {
 	int partial_slot;		/* slot whose labelled line is unterminated, or 0 */
 	struct lowsuper_ring *staged;	/* linear buffer; bytes `sent` to `total` are unwritten */
 	struct lowsuper_tee_loss *loss;
+	struct screen_filter filter;	/* for labelled lines on a terminal */
+	int empty_lines;		/* consecutive ones among those */
 };
 
 struct source {

@@ -290,6 +290,20 @@ def test_each_daemon_gets_a_pty_when_output_is_a_terminal(masters, shell, tmp_pa
     assert max(len(re.sub("\x1b\\[[\\d;]*m", "", line)) for line in text.splitlines()) <= 80
 
 
+@pytest.mark.parametrize("has_prefix", [True, False])
+def test_daemon_with_a_prefix_cannot_clear_the_terminal(masters, shell, tmp_path, has_prefix):
+    clear, kept = "\x1b[1;1H\x1b[0J\x1bc\x1b[?1049h\x1b[3A", "\x1b[31mJ\x1b[K\x1b[?25h\n"
+    (tmp_path / "text").write_text("\n" * 22 + clear + kept)
+    path = masters.write(
+        f"log-prefix = {has_prefix}\nexit-when-done = true\n"
+        "attach-daemon2 = name=web,cmd=cat {T}/text,restart=never\n"
+    )
+    with shell.terminal(str(path)) as terminal:
+        _, text = terminal.wait()
+    assert (f" {kept}" if has_prefix else clear + kept) in text
+    assert text.count("web |") == (3 if has_prefix else 0)
+
+
 def test_names_are_colored_on_a_terminal(masters, shell, tmp_path):
     """Standard output is a terminal, and standard error is a file."""
     err = tmp_path / "err"
