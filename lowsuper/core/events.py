@@ -53,6 +53,7 @@ class CheckHealth(Record):
     """Run the health check now. Failures do not count before `health_grace` has passed."""
 
     ready_at: Ns  # when the daemon became ready
+    failures: int = 0  # these still count, because later responses may be those of other processes
 
 
 class Terminate(Record):
@@ -371,6 +372,7 @@ class RunFailed(Record):
 
     name: str
     is_recycled: bool = False  # it has exited successfully, and is restarted nevertheless
+    is_unhealthy: bool = False  # it has failed its health check
 
 
 class DaemonDown(Record):

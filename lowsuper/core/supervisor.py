@@ -13,6 +13,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, is_recycled
 from lowsuper.core.daemon_table import DaemonTable
@@ -76,7 +77,7 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.master import legion, plan
-from lowsuper.core.master.conditions import has_run_failed, is_accompanied
+from lowsuper.core.master.conditions import can_share_check, has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import (
@@ -266,18 +267,21 @@ class Supervisor:
         return is_down and self.specs[name].pidfile is not None
 
     def limit_start(self, spec: DaemonSpec) -> DaemonSpec:
-        """Return the settings for a trial that can be undone, or else `spec` itself.
+        """Return the settings for a daemon's trial, or else `spec` itself.
 
-        A failed release is not retried immediately, because the recovery would have to kill it.
-        With `auto_revert`, there is a default `start_timeout`, so that a hang is undone too.
+        One failed check is not enough if another process may have answered it. In a trial that can
+        be undone, there is no immediate retry, because the recovery would have to kill it. With
+        `auto_revert`, there is a default `start_timeout`, so that a hang is undone too.
         """
-        can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
-        is_affected = can_hang or spec.exponential_backoff
-        if not (is_affected and has_reversible_trial(self.spec, self.master, spec.name)):
+        is_hasty = spec.health_fails == 1 and can_share_check(spec)
+        if is_hasty and any(each.name == spec.name for each in self.master.deployment.trials):
+            spec = spec.replace(health_fails=2)
+        if not has_reversible_trial(self.spec, self.master, spec.name):
             return spec
+        can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
         if can_hang and plan.has_auto_revert(spec, self.spec):
             spec = spec.replace(start_timeout=commands.DEFAULT_START_TIMEOUT)
-        return spec.replace(exponential_backoff=False)
+        return spec.replace(backoff=spec.backoff or (SECOND, SECOND))
 
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table
@@ -311,7 +315,8 @@ class Supervisor:
     ) -> None:
         if self.master.deployment.is_active and has_run_failed(before, event, state):
             is_routine = type(event) is Exited and is_recycled(spec, event.status)
-            self._followups.append((None, RunFailed(spec.name, is_routine)))
+            is_unhealthy = type(event) is HealthCheckResult
+            self._followups.append((None, RunFailed(spec.name, is_routine, is_unhealthy)))
 
     def _update_spec(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
@@ -334,6 +339,12 @@ class Supervisor:
         elif is_scheduled(spec):
             self._effects.runs.check_failure(spec.replace(name=owner), actions)
 
+    def _log_daemon_event(self, name: str, event: LogEvent) -> None:
+        """Log an event of a daemon's state machine, without a retry that a recovery cancels."""
+        if getattr(event, "retry_delay", 0) and has_reversible_trial(self.spec, self.master, name):
+            event = event.replace(retry_delay=None)
+        self._effects.log_event(event)
+
     def _log_master_event(self, event: LogEvent) -> None:
         """Log an event of the master's state machine. A missed run also calls for an alert."""
         self._effects.log_event(event)
@@ -353,7 +364,7 @@ class Supervisor:
     def _perform_daemon(  # noqa: C901, PLR0912
         self, name: str, spec: DaemonSpec, action: DaemonAction
     ) -> None:
-        effects, runs = self._effects, self._effects.runs
+        runs = self._effects.runs
         match action:
             case Spawn(run=run):
                 failure = runs.spawn(spec, run)
@@ -364,7 +375,7 @@ class Supervisor:
             case CancelTimer():
                 runs.cancel_timer(name)
             case Log(event=log_event):
-                effects.log_event(log_event)
+                self._log_daemon_event(name, log_event)
             case StartOutcome(ok=ok, first=first):
                 self._followups.append((None, StartOutcome(name, ok, first)))
             case SendSignal(run=run, signal=signal, group=group, send_cont=send_cont):

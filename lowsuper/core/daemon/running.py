@@ -77,7 +77,9 @@ def step(  # noqa: C901, PLR0911  # one case per event
             return _on_health_event(spec, state, event, now)
         case CheckHealth() if state.ready and spec.health is not None:
             checked_from = max(1, event.ready_at + health_grace(spec))
-            return state.replace(checked_from=checked_from), (ScheduleHealthCheck(state.run, now),)
+            failed = max(state.failed_checks, event.failures)
+            state = state.replace(checked_from=checked_from, failed_checks=failed)
+            return state, (ScheduleHealthCheck(state.run, now),)
         case WatchdogMissed():
             log_event = WatchdogExpired(spec.name, state.pid, event.silence)
             then: AfterStop = CRASHED if spec.control else UNREADY  # even if it exits with 0

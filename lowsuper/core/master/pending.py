@@ -180,6 +180,24 @@ def find_serving_old_instances(state: MasterState, daemons: Daemons) -> dict[str
     }
 
 
+def find_stand_in(state: MasterState, name: str, daemons: Daemons) -> str:
+    """Return the old instance that serves instead of a daemon that is set aside, or `name`."""
+    if not is_set_aside(state, name, daemons):
+        return name
+    return find_serving_old_instances(state, daemons).get(name, name)
+
+
+def is_set_aside(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a failed deployment keeps a daemon down, in favour of other processes."""
+    if not state.deployment.is_unfinished:
+        return False
+    pending, current = find_pending(state, name), daemons.get(name)
+    is_down = pending.stop or type(current) is Down
+    is_reverted = name in state.deployment.undone and is_inactive(current)
+    has_failed = pending.rollout in (FAILED, UNCONFIRMED) or name in state.deployment.rejected
+    return not pending.start and bool(is_reverted or (is_down and has_failed))
+
+
 def find_held_back(state: MasterState) -> frozenset[str]:
     """Return the daemons that are waiting for a predecessor to release a resource."""
     return frozenset(name for wait in state.order.waits for name in wait.starts)

@@ -613,7 +613,7 @@ def _shut_down(
         ),
         reload=Reloading(),
         deployment=state.deployment.replace(
-            replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
+            replacements=(), removals=(), undone=NONE, rejected=NONE, rollouts=(), trials=()
         ),
         files=FileChanges(),
         stop_requested=requested,

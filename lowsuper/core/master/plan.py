@@ -10,7 +10,7 @@ from lowsuper.core.daemon import Down
 from lowsuper.core.master import substitutes, trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_inactive, is_serving
 from lowsuper.core.master.dependencies import Availability, with_dependencies
-from lowsuper.core.master.pending import find_pending, replacements_of
+from lowsuper.core.master.pending import find_pending, replacements_of, select_enabled
 from lowsuper.core.reload import succession
 from lowsuper.core.reload.changes import (
     ADD,
@@ -137,6 +137,9 @@ class _Planner:
         in_place = self._index.select(diff.updated_in_place)
         kept = {x.name for x in in_place if is_scheduled(x) or not self._needs_start(x.name)}
         self._starting.update(self._added, self._changed - kept)
+        # The file is restored, but the previous settings have not worked in the meantime.
+        behind = select_enabled(self._state, self._index.select(self._state.deployment.pinned))
+        self._revive(each.name for each in behind if is_broken(self._daemons.get(each.name)))
 
     def select_removed(self, removed: Names) -> None:
         """Find the successors and dependents of the removed daemons and old instances (7)."""

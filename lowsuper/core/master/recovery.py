@@ -7,7 +7,7 @@ dependency makes room for a substitute that fails beside it, and comes back if t
 from __future__ import annotations
 
 from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
-from lowsuper.core.master import overlap, reloading, rollout, stop_order, trials
+from lowsuper.core.master import overlap, rejected, reloading, rollout, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.pending import (
@@ -45,7 +45,10 @@ def on_run_failed(
     if removals:
         state, actions = _give_up(spec, failed, name, removals, daemons)
     else:
+        on_trial = trials.find_names(state)
         state, actions = _revert(spec, failed, name, daemons)
+        if state is failed and event.is_unhealthy:
+            state, actions = rejected.hold(spec, state, name, on_trial, daemons)
     return state, (*logs, *actions)
 
 
@@ -103,8 +106,9 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
         undone=deployment.undone | undone,
     )
     if queue:
-        state = trials.begin(rollout.enqueue(state, queue, first), first)
-    state = trials.set_outcome(trials.set_outcome(state, first, None), {name} & {*first}, REVERTED)
+        state = rollout.enqueue(state, queue, first)
+    # The previous settings need a trial too, since the files may have changed.
+    state = trials.set_outcome(trials.begin(state, first), {name} & {*first}, REVERTED)
     state = state.with_order(restarting=state.order.restarting - halted)
     state, stops = stop_order.stop(spec, state, halted, TERMINATE, daemons)
     state, restarts = stop_order.stop_and_start(spec, state, first, TERMINATE, daemons)
@@ -146,6 +150,15 @@ def find_behind(state: MasterState) -> NameSet:
 
 
 def advance(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
+    """Advance the rejected daemons and the plan."""
+    if state.deployment.rejected:
+        state, starts = rejected.advance(spec, state, daemons)
+        if starts:
+            return state, starts
+    return _advance_plan(spec, state, daemons)
+
+
+def _advance_plan(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     """Forget the completed changes, and stop, discard or bring back the removed daemons."""
     deployment = state.deployment
     if not (deployment.replacements or deployment.removals):

@@ -81,7 +81,9 @@ def handle_command(
             state = start_order.replace_unsupervised(spec, state, names, daemons)
             if command == "try-restart":
                 idle = {n for n in names if is_stopped(state, n, daemons)}
-                idle.difference_update(find_serving_old_instances(state, daemons))
+                idle.difference_update(
+                    find_serving_old_instances(state, daemons), state.deployment.rejected
+                )
                 idle.update(state.manually_stopped)
                 names = tuple(name for name in names if name not in idle)
             else:
@@ -183,7 +185,7 @@ def _start_due(
 ) -> Result:
     """Start the triggered daemons, except those that were stopped manually."""
     state = legion.defer_first_runs(state, index_of(spec).select(due), daemons)
-    selected = select_enabled(state, index_of(spec).select(due))
+    selected = select_enabled(state, index_of(spec).select(due - state.deployment.rejected))
     inactive = [
         each
         for each in selected

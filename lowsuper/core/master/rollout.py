@@ -93,7 +93,9 @@ def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
     names = frozenset(names)
     state = trials.set_outcome(trials.end(dequeue(state, names), names), names, None)
     state = state.with_plan(lambda name: name not in names)
-    return state.with_deployment(pinned=state.deployment.pinned - names)
+    return state.with_deployment(
+        pinned=state.deployment.pinned - names, rejected=state.deployment.rejected - names
+    )
 
 
 def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
@@ -142,7 +144,7 @@ def suspend_all(state: MasterState) -> MasterState:
     state = trials.set_outcome(state, unproven, UNCONFIRMED)
     state = trials.set_outcome(state, (n for x in deployment.rollouts for n in x.queue), SKIPPED)
     state = state.with_plan(lambda name: name in deployment.pinned)
-    return state.with_deployment(rollouts=(), trials=())
+    return state.with_deployment(rollouts=(), trials=(), rejected=frozenset())
 
 
 def release_all(state: MasterState) -> MasterState:
@@ -298,7 +300,8 @@ def _list_required(spec: MasterSpec, state: MasterState, name: str) -> Names:
 def _has_failed(state: MasterState, name: str, daemons: Daemons) -> bool:
     current = daemons.get(name)
     is_routine = has_finished(current) or (isinstance(current, Backoff) and current.is_recycled)
-    return is_broken(current) and not is_routine and trials.is_settled(state, name)
+    is_down = is_broken(current) or name in state.deployment.rejected
+    return is_down and not is_routine and trials.is_settled(state, name)
 
 
 def _replace_serving(

@@ -109,6 +109,7 @@ class Trial(Record):
     ready_at: Ns = 0  # when it became ready; 0: it is not ready
     is_checked: bool = False  # the health check has been requested
     passes: int = 0  # how many times in a row it has succeeded
+    failures: int = 0  # how many times in all it has failed, after `health_grace`
 
 
 class Deployment(Record):
@@ -125,6 +126,7 @@ class Deployment(Record):
     outcomes: frozenset[tuple[str, Outcome]] = frozenset()  # at most one for each daemon
     removals: tuple[Removal, ...] = ()  # the rest of the plan
     undone: NameSet = NONE  # sent back to `Replacement.previous`
+    rejected: NameSet = NONE  # kept down after a failed health check; see `rejected`
 
     def find(self, *outcomes: Outcome) -> NameSet:
         """Return the daemons that have one of these outcomes."""
@@ -133,7 +135,9 @@ class Deployment(Record):
     @property
     def is_active(self) -> bool:
         """Whether a deployment depends on the changes of daemon states."""
-        return bool(self.rollouts or self.trials or self.replacements or self.removals)
+        return bool(
+            self.rollouts or self.trials or self.replacements or self.removals or self.rejected
+        )
 
     @property
     def in_progress(self) -> NameSet:

@@ -119,10 +119,12 @@ def judge(
             trial = trial.replace(is_checked=True)
             actions.append(Dispatch(name, CheckHealth(trial.ready_at)))
         elif current.checked_from or current.failed_checks:
-            trial = trial.replace(passes=0) if current.detail else trial
+            trial = (
+                trial.replace(passes=0, failures=current.failed_checks) if current.detail else trial
+            )
         elif trial.passes < _count_extra_checks(spec, state, daemon, daemons):
             trial = trial.replace(passes=trial.passes + 1)
-            actions.append(Dispatch(name, CheckHealth(trial.ready_at)))
+            actions.append(Dispatch(name, CheckHealth(trial.ready_at, trial.failures)))
         else:
             passed.add(name)
         trials.append(trial)
@@ -135,14 +137,15 @@ def _count_extra_checks(
     """Return how often a check must be repeated because other processes may have answered it.
 
     If one of those is unhealthy itself, a series would fail the release that is to replace it.
+    A revert has to expect that.
     """
-    if not can_share_check(daemon):
+    if not can_share_check(daemon) or daemon.name in state.deployment.undone:
         return 0
     index, name = index_of(spec), daemon.name
     sharing = {n for n in index.siblings(name) if index.by_name[n].health == daemon.health}
     sharing.update(alias for owner, alias in state.deployment.old_instances if owner == name)
-    others = [daemons[each] for each in sharing - {name} if is_serving(daemons.get(each))]
-    if not all(map(is_healthy, others)):
+    others = {each for each in sharing - {name} if is_serving(daemons.get(each))}
+    if not all(is_healthy(daemons[each]) for each in others - find_names(state)):
         return 0
     return min(_CHECKS_PER_PROCESS * len(others), _MAX_EXTRA_CHECKS)
 

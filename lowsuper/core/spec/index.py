@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import Endpoint
 
     Names = tuple[str, ...]
     NameSet = frozenset[str]
@@ -48,6 +49,10 @@ class DaemonIndex:
             if each.chdir is not None and each.root is None:
                 last = each.chdir.rstrip("/").rpartition("/")[2]
                 self.by_directory_name.setdefault(last, []).append(each)
+        self._by_socket: dict[Endpoint, list[str]] = {}
+        for each in daemons:
+            for socket in each.listen:
+                self._by_socket.setdefault(socket.endpoint.replace(text=""), []).append(each.name)
         self._replicas = find_members(daemons)
         self.sets = {name: frozenset(names) for name, names in self._replicas.items()}
         self.set_of = {name: node for node, names in self.sets.items() for name in names}
@@ -93,6 +98,10 @@ class DaemonIndex:
     def siblings(self, name: str) -> NameSet:
         """Return a daemon and the other replicas of its set."""
         return self.members(self.set_of.get(name, name))
+
+    def socket_users(self, endpoint: Endpoint) -> list[str]:
+        """Return the daemons that have an address in `listen`."""
+        return self._by_socket[endpoint.replace(text="")]
 
     def nodes_of(self, name: str) -> Names:
         """Return the nodes under which other daemons can depend on a daemon."""

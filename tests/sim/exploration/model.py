@@ -12,7 +12,7 @@ from functools import cache
 from typing import NamedTuple
 
 from lowsuper.core import events
-from lowsuper.core.report.log_events import RecoveryStarted, ShutdownStarted
+from lowsuper.core.report.log_events import HealthCheckFailed, RecoveryStarted, ShutdownStarted
 from lowsuper.core.spec.hook import Hook
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from tests.sim.exploration import adapter, properties
@@ -58,6 +58,7 @@ class World(NamedTuple):
     replaceable: frozenset[str] = frozenset()  # daemons that a request may replace without a gap
     hook: str = ""  # the release whose hook is running
     fallback: tuple[File, tuple] | None = None  # `loaded` and `releases` if a hook fails now
+    rejected: frozenset[tuple[str, str]] = frozenset()  # (daemon, release) that failed a trial
 
 
 # The values of `Event.nature`.
@@ -169,6 +170,7 @@ class Step:
         self.timers, self.releases = dict(world.timers), dict(world.releases)
         self.stopped, self.replaceable = set(world.stopped), set(world.replaceable)
         self.hook, self.fallback = world.hook, world.fallback
+        self.rejected = set(world.rejected)
         self.has_loaded = self.has_restored = False
         self.actions: list[str] = []  # for the trace
         self._restore(world.core)
@@ -230,6 +232,7 @@ class Step:
                 frozenset(self.replaceable),
                 self.hook,
                 self.fallback,
+                frozenset(self.rejected),
             )
         )
 
@@ -316,6 +319,8 @@ class Step:
             field = {"replicas": int(edit)} if edit.isdecimal() else {"release": edit}
             self.file = self.file._replace(**field)
         verb, *operands = text.split()
+        if verb not in ("reexec", "stop"):
+            self.rejected.clear()
         if verb == "reexec":
             if self.master.can_reexec():
                 self._restore(adapter.save_and_load(self.before.core))
@@ -362,6 +367,7 @@ class Step:
 
     def _load(self, *, incremental: bool) -> None:
         self.actions.append("reads the file")
+        self.rejected.clear()
         if not incremental and load(self.system, self.file).hooks:
             running = [x for x in self.processes.values() if x.phase != STOPPING]
             self.fallback = self.loaded, tuple((each.name, each.release) for each in running)
@@ -511,6 +517,8 @@ class Step:
         self.actions.append(f"starts {process}")
         properties.check_start(self, process, previous)
         properties.check_writers(self, process)
+        properties.check_rejection(self, process)
+        self.rejected.discard((name, release))
         rivals = [x for x in self.processes.values() if x.service == process.service == "db"]
         if rivals and self.system.has_shared_port:
             process = process._replace(phase=DOOMED)
@@ -566,6 +574,10 @@ class Step:
 
     def log_event(self, event) -> None:
         self.master.on_log_event(event)
+        if type(event) is HealthCheckFailed and self.daemons[event.name].listen:
+            is_tried = self.status_before()[event.name].rollout == "active"
+            if is_tried and self.is_available(service_of(event.name)):
+                self.rejected.add((event.name, self.processes[event.name].release))
         if type(event) is RecoveryStarted:
             self.actions.append(f"recovers: {event.action}")
             self.replaceable.update(self.members(service_of(event.name)))

@@ -14,6 +14,9 @@ writers
 recovery
     A failed `apply` leaves the previous release serving if the daemon has `auto_revert`, was
     renamed, or is a removed dependency.
+rejection
+    A release that has failed the health check of its trial does not start on a socket that another
+    process serves, unless a command asks for that.
 diff
     `diff` is empty exactly when every daemon is on the current file.
 """
@@ -40,7 +43,7 @@ if TYPE_CHECKING:
     from tests.sim.exploration.model import Step
 
 AVAILABILITY, CONVERGENCE, RESULT, DIFF = "availability", "convergence", "result", "diff"
-WRITERS, RECOVERY = "writers", "recovery"
+WRITERS, RECOVERY, REJECTION = "writers", "recovery", "rejection"
 
 
 class Violation(BaseException):
@@ -139,6 +142,11 @@ def check_writers(step: Step, process: Process) -> None:
         spec = step.daemons.get(other.daemon)
         if spec and spec.stop_first and process.daemon in spec.requires:
             raise Violation(WRITERS, f"{process} starts while {other} holds its lock")
+
+
+def check_rejection(step: Step, process: Process) -> None:
+    if (process.name, process.release) in step.rejected and step.is_available(process.service):
+        raise Violation(REJECTION, f"{process} is started again beside a serving process")
 
 
 def check_hook(step: Step) -> None:

@@ -197,6 +197,16 @@ SYSTEMS = (
         (*APPLY, "restart web"),
     ),
     System(
+        "rejected-replicas",
+        (WEB + "replicas = 2\nready = notify\nlisten = 127.0.0.1:8000\n" + HEALTH,),
+        (*APPLY, "v2: reload", *CONTROL_REPLICAS, "stop web-2"),
+    ),
+    System(
+        "rejected-overlap",
+        (OVERLAP.replace(" {release}", "") + "ready = notify\n" + HEALTH,),
+        ("v2: restart web", "v1: restart web", "v2: reload", "reexec", "stop web", "start web"),
+    ),
+    System(
         "revert",
         (WEB + "ready = notify\nauto_revert = true\n", PROXY + "command = proxy {release}\n"),
         (*APPLY, "v2: reload", *CONTROL_WEB),
