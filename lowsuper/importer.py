@@ -52,7 +52,11 @@ DEFERRED = {
         *("pathpolicy", "statedir", "systemd"),
     ),
     "lowsuper.log": ("relay", "reopen", "streams"),
-    "lowsuper.master": ("relays",),
+    "lowsuper.master": (
+        "poweroff",
+        "shutdown",
+        "relays",
+    ),
     "lowsuper.master.daemons": ("exec_commands",),
     "lowsuper.process": (
         *("secret_files", "entry_point", "envfile"),

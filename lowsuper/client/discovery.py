@@ -86,7 +86,9 @@ def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[R
     if not target:
         found = _consider_parent(_omit_other_projects(found), names)
         if not found:
-            raise NoMasterError("no-master", f"no master is running{_how_to_start()}")
+            raise NoMasterError(
+                "no-master", f"no master is running{_suggest_sudo() or _how_to_start()}"
+            )
         return found
     named = [each for each in found if each.name == target]
     if not named:
@@ -100,13 +102,23 @@ def list_instances() -> list[RunningMaster]:
 
     The current user's masters come first, followed by root's masters that the user can access.
     """
-    found = discovery.find_instances()
-    for directory in discovery.find_other_directories(os.environ):
-        found += discovery.find_instances(directory)
-    if os.geteuid() and not os.environ.get(discovery.RUNTIME_DIR_VARIABLE):
-        roots = discovery.find_instances(discovery.ROOT_RUNTIME_DIR)
-        found += [each for each in roots if each.socket and os.access(each.socket, os.W_OK)]
-    return found
+    return [*discovery.find_instances(), *filter(_is_accessible, _list_root_instances())]
+
+
+def _list_root_instances() -> list[RunningMaster]:
+    if not os.geteuid() or os.environ.get(discovery.RUNTIME_DIR_VARIABLE):
+        return []
+    return discovery.search([discovery.ROOT_RUNTIME_DIR])
+
+
+def _is_accessible(instance: RunningMaster) -> bool:
+    return bool(instance.socket) and os.access(instance.socket, os.W_OK)
+
+
+def _suggest_sudo() -> str:
+    """Return a suffix that names root's masters which this user may not access, or ""."""
+    names = ", ".join(x.name for x in _list_root_instances() if not _is_accessible(x))
+    return names and f" as this user; root runs {names}: use sudo, or set control-allow"
 
 
 def _omit_other_projects(found: list[RunningMaster]) -> list[RunningMaster]:
@@ -215,7 +227,7 @@ def _find_by_path(path: str) -> list[RunningMaster]:
     queried = list(map(_add_file, instances))
     if found := discovery.select([each for each in queried if each is not None], path):
         return found
-    problem = f"no master is running {path}{_how_to_start(path)}"
+    problem = f"no master is running {path}{'' if _suggest_sudo() else _how_to_start(path)}"
     if None in queried:
         problem = f"cannot determine whether a master is running {path}; use -n NAME"
     raise NoMasterError("no-master", problem + _alternatives(""))
@@ -370,12 +382,12 @@ def _how_to_start(path: str = DEFAULT_FILE) -> str:
 def _alternatives(target: str) -> str:
     found = list_instances()
     if not found:
-        return "; no other master was found"
+        return _suggest_sudo() or "; no other master was found"
     from lowsuper.core.base.suggest import nearest_name
 
     nearest = nearest_name(target, [each.name for each in found])
     hint = f"; did you mean {nearest}?" if nearest else "; running masters:"
-    return f"{hint}\n{_format_instances(found)}"
+    return f"{_suggest_sudo()}{hint}\n{_format_instances(found)}"
 
 
 def _format_instances(instances: list[RunningMaster]) -> str:

@@ -9,12 +9,13 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
+from contextlib import suppress
 from struct import Struct
 from time import monotonic, sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
-from lowsuper.linux import proc
+from lowsuper.linux import proc, statedir
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -44,29 +45,20 @@ FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 # The runtime directory.
 
 
-def find_directory(environ: Mapping[str, str], configured: str | None = None) -> str:
-    """Return the runtime directory: `configured`, LOWSUPER_RUNTIME_DIR or the default."""
+def list_directories(environ: Mapping[str, str], configured: str | None = None) -> list[str]:
+    """Return this user's runtime directories: `configured`, LOWSUPER_RUNTIME_DIR or the defaults.
+
+    A new master uses the first that works. Both masters and clients search them all.
+    """
     if directory := configured or environ.get(RUNTIME_DIR_VARIABLE):
-        return directory
-    return ROOT_RUNTIME_DIR if os.geteuid() == 0 else _list_user_directories(environ)[0]
+        return [directory]
+    return [ROOT_RUNTIME_DIR] if os.geteuid() == 0 else statedir.user_directories(environ)
 
 
-def find_other_directories(environ: Mapping[str, str], configured: str | None = None) -> list[str]:
-    """Return the other runtime directories in which a non-root user may have masters."""
-    if configured or environ.get(RUNTIME_DIR_VARIABLE) or os.geteuid() == 0:
-        return []
-    return _list_user_directories(environ)[1:]
-
-
-def _list_user_directories(environ: Mapping[str, str]) -> list[str]:
-    from lowsuper.linux.statedir import user_directories
-
-    return [*user_directories(environ), last_resort_directory()]
-
-
-def last_resort_directory() -> str:
-    """Return the runtime directory of a user without a home. Any user can take this name."""
-    return f"/tmp/lowsuper-{os.geteuid()}"  # noqa: S108  # masters and clients check the owner
+def is_last_resort(directory: str) -> bool:
+    """Return whether a runtime directory has a name that any user can take."""
+    is_similar = directory.endswith(f"/lowsuper-{os.geteuid()}")  # saves most clients an import
+    return is_similar and directory == statedir.last_resort_directory()
 
 
 def _is_private(directory: str) -> bool:
@@ -163,13 +155,15 @@ def find_instances(directory: str | None = None) -> list[RunningMaster]:
     """Return the running masters in a runtime directory, sorted by name.
 
     If a lock file is not readable, only the socket path and the listener's pid are reported. None
-    selects the default directory.
+    selects all of this user's directories.
 
     Raises:
         KernelError: The directory exists but cannot be read.
     """
-    directory = find_directory(os.environ) if directory is None else directory
-    if directory == last_resort_directory() and not _is_private(directory):
+    if directory is None:
+        first, *others = list_directories(os.environ)
+        return search((first, *others)) if others else find_instances(first)
+    if is_last_resort(directory) and not _is_private(directory):
         return []
     try:
         dir_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -187,6 +181,15 @@ def find_instances(directory: str | None = None) -> list[RunningMaster]:
     finally:
         os.close(dir_fd)
     return [instance for instance in found if instance is not None]
+
+
+def search(directories: Iterable[str]) -> list[RunningMaster]:
+    """Return the running masters in those of the runtime directories that can be read."""
+    found = []
+    for directory in directories:
+        with suppress(KernelError):
+            found += find_instances(directory)
+    return found
 
 
 def _find_instance(name: str, directory: str, dir_fd: int) -> RunningMaster | None:
@@ -256,7 +259,7 @@ def find_pid(file: str, directory: str | None = None) -> int:
     """Return the pid of the master that uses a configuration file, or 0 if there is none.
 
     For a jailed master, this is the process outside the jail. Pids can be reused, so open a pidfd
-    and repeat the lookup before sending a signal. None selects the default runtime directory.
+    and repeat the lookup before sending a signal. See `find_instances` for `directory`.
 
     Raises:
         LowsuperError: Several masters use the file under different instance names.

@@ -27,13 +27,12 @@ from lowsuper.control.discovery import (
     NO_SOCKET,
     POLL_INTERVAL,
     escape,
-    find_directory,
-    find_instances,
-    find_other_directories,
     find_unresolved_path,
-    last_resort_directory,
+    is_last_resort,
+    list_directories,
     normalize_config_path,
     read_holder,
+    search,
 )
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import proc, safepath
@@ -107,11 +106,6 @@ class InstanceLock:
             OSError: The directory or a lock file cannot be opened.
             UntrustedError: The directory has unsafe ownership or permissions.
         """
-        for each in (each for other in others for each in find_instances(other)):
-            if self._has_explicit_name and each.name == self.name:
-                raise _already_running(f"instance {self.name}", each.pid)
-            if not self._has_explicit_name and self._file and each.file == self._file:
-                raise _already_running(self._file, each.pid)
         self.directory_fd = _open_directory(directory)
         self.directory = directory
         if self._has_explicit_name:
@@ -128,6 +122,12 @@ class InstanceLock:
                 self.name = f"{self.name}-{suffix}"
                 self._lock_or_raise(f"{self.name}.lock", f"instance {self.name}")
         self.write_holder()
+        # Only now, so that two masters that start simultaneously cannot both miss the other.
+        for each in (each for each in search(others) if each.pid != os.getpid()):
+            if self._has_explicit_name and each.name == self.name:
+                raise _already_running(f"instance {self.name}", each.pid)
+            if not self._has_explicit_name and self._file and each.file == self._file:
+                raise _already_running(self._file, each.pid)
 
     def _format_symlink_conflict(self) -> str:
         """Return a warning that another master was started through the same symlink.
@@ -356,8 +356,7 @@ def lock_instance(
     lock = InstanceLock(
         spec.name, file, has_explicit_name=has_explicit_name, unresolved_path=unresolved_path
     )
-    directories = [find_directory(environ, spec.runtime_dir)]
-    directories += find_other_directories(environ, spec.runtime_dir)
+    directories = list_directories(environ, spec.runtime_dir)
     problem = ""
     for directory in directories:
         try:
@@ -384,7 +383,7 @@ def _open_directory(path: str) -> int:
     parent, _, name = path.rstrip("/").rpartition("/")
     if name in ("", ".", ".."):
         raise safepath.UntrustedPathError("the path must end in a directory name")
-    is_shared = path == last_resort_directory()
+    is_shared = is_last_resort(path)
     parent_fd = safepath.open_trusted(parent or "/", sticky=True, create=not is_shared)
     try:
         try:

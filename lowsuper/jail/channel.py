@@ -88,6 +88,7 @@ class InnerChannel:
         "disabled",
         "fd",
         "name",
+        "on_power_off",
         "on_redirect",
         "pid",
         "reload_failed",
@@ -101,6 +102,7 @@ class InnerChannel:
         self._channel, self.fd, self.name, self.pid = channel, channel.fileno(), name, pid
         self.server: Callable[[], ControlServer] | None = None  # returns the control server
         self.on_redirect: Callable[[], None] = lambda: None  # called after the log is replaced
+        self.on_power_off: Callable[[], object] = lambda: None  # see `master.poweroff`
         self.cgroup_fd: int | None = None  # see `jail.cgroups`; -1 if needed but unavailable
         self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
@@ -159,6 +161,8 @@ class InnerChannel:
         match fields:
             case ["go"]:
                 self._may_start = True
+            case ["poweroff"]:
+                self.on_power_off()
             case ["log"]:
                 os.dup2(fds[0], 1)
                 os.dup2(fds[0], 2)

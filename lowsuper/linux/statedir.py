@@ -6,7 +6,10 @@ All access goes through one descriptor, so the directory stays in use even if it
 from __future__ import annotations
 
 import os
+import pwd
+from contextlib import suppress
 from errno import EINVAL, EPERM
+from stat import S_ISVTX, S_IWOTH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import safepath
@@ -16,8 +19,30 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 DEFAULT_DIRECTORY = "/run/lowsuper/state"
+TMP, SHM = "/tmp", "/dev/shm"  # noqa: S108  # the owner of each entry is checked
 DIRECTORY_MODE = 0o700
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+def _is_own(path: str) -> bool:
+    try:
+        return path.startswith("/") and os.stat(path).st_uid == os.geteuid()
+    except OSError:
+        return False
+
+
+def shared_directory() -> str:
+    """Return /tmp, or /dev/shm if any user can replace the entries of /tmp, as in Kubernetes."""
+    with suppress(OSError):
+        mode = os.stat(TMP).st_mode
+        if mode & S_IWOTH and not mode & S_ISVTX:
+            return SHM
+    return TMP
+
+
+def last_resort_directory() -> str:
+    """Return the runtime directory of a user without a home. Any user can take this name."""
+    return f"{shared_directory()}/lowsuper-{os.geteuid()}"
 
 
 def user_directory(environ: Mapping[str, str] = os.environ) -> str:
@@ -26,11 +51,8 @@ def user_directory(environ: Mapping[str, str] = os.environ) -> str:
     Unlike XDG_RUNTIME_DIR, this directory does not depend on a login session.
     """
     home = environ.get("HOME", "").rstrip("/")
-    try:
-        if not home.startswith("/") or os.stat(home).st_uid != os.geteuid():
-            return ""  # for example after su or setpriv
-    except OSError:
-        return ""
+    if not _is_own(home):
+        return ""  # for example after su or setpriv
     base = environ.get("XDG_STATE_HOME", "").rstrip("/")
     return f"{base if base.startswith('/') else f'{home}/.local/state'}/lowsuper"
 
@@ -38,11 +60,34 @@ def user_directory(environ: Mapping[str, str] = os.environ) -> str:
 def user_directories(environ: Mapping[str, str] = os.environ) -> list[str]:
     """Return the runtime directories of a non-root user; a new master uses the first that works.
 
-    Clients search all of them, because XDG_RUNTIME_DIR is not set under cron or su.
+    The list ends with those that a login would use, since cron, su and sudo lack its environment.
     """
-    runtime_dir = environ.get("XDG_RUNTIME_DIR", "")
-    directories = [f"{runtime_dir.rstrip('/')}/lowsuper"] if runtime_dir.startswith("/") else []
-    return [*directories, *filter(None, (user_directory(environ),))]
+    directories = [
+        _session_directory(environ.get("XDG_RUNTIME_DIR", "")),
+        user_directory(environ),
+        last_resort_directory(),
+        _session_directory(f"/run/user/{os.geteuid()}"),
+        user_directory({"HOME": environ.get("HOME", "")}),
+    ]
+    with suppress(KeyError):
+        directories.append(user_directory({"HOME": pwd.getpwuid(os.geteuid()).pw_dir}))
+    unique: dict[str, str] = {}
+    for each in filter(None, directories):
+        # Any user can make the last resort a link to one of the others.
+        key = each if each == last_resort_directory() else safepath.canonical_path(each)
+        unique.setdefault(key, each)
+    return [*unique.values()]
+
+
+def _session_directory(base: str) -> str:
+    """Return our directory in an XDG_RUNTIME_DIR, or "" if that is another user's, as after su."""
+    path = f"{base.rstrip('/')}/lowsuper"
+    try:
+        owner = os.stat(base).st_uid
+    except OSError:
+        owner = os.geteuid()  # the master tries to create it
+    is_shared = owner == 0 and (_is_own(path) or os.access(base, os.W_OK))
+    return path if base.startswith("/") and (owner == os.geteuid() or is_shared) else ""
 
 
 def default_directory(uid: int) -> str:
@@ -60,7 +105,7 @@ def default_directory(uid: int) -> str:
         parent = os.path.dirname(parent)
     if os.access(parent, os.W_OK, effective_ids=True):
         return system_directory
-    return f"/tmp/lowsuper-state-{uid}"  # noqa: S108  # `open_directory` checks the owner
+    return f"{shared_directory()}/lowsuper-state-{uid}"
 
 
 def prepare_for(directory: str, uid: int, gid: int) -> None:

@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
+import os
+
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ReloadFailed
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
-from lowsuper.master import disabled
+from lowsuper.master import disabled, poweroff, shutdown
 from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
 from lowsuper.master.configure import ConfigApplier
 from lowsuper.master.context import MasterContext
@@ -112,6 +114,18 @@ class MasterProcess:
         self.losses = context.report.losses
         self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
+        if context.jail_channel is not None:
+            context.jail_channel.on_power_off = self._stop_all
+        elif "INVOCATION_ID" in os.environ:
+            poweroff.PowerOffDetector(context, lambda: self.spec.daemons, self._stop_all)
+
+    def _stop_all(self) -> bool:
+        """Stop even the smart daemons and exit, unless a controlling process decides that."""
+        if self.observer is not None:
+            return False
+        self.log.inform("the system is shutting down: stopping all daemons")
+        self.observer = shutdown.OrderedShutdown(self.loop, self.supervisor, "system").poll
+        return True
 
     def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:
         """Apply the initial configuration. `early` holds the daemons started by lowsuper-init.

@@ -88,7 +88,8 @@ class ProcessRuntime(ProcessContext):
         self.log, self.instance_lock, self.post_master = log, instance_lock, post_master
         reserve_descriptor()
         loop = EventLoop(log.put)
-        SignalReceiver(post_master, self._on_sigchld).attach(loop)
+        self.signals = SignalReceiver(post_master, self._on_sigchld)
+        self.signals.attach(loop)
         log.attach(loop)
         null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC) if null_fd < 0 else null_fd
         super().__init__(

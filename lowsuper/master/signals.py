@@ -77,6 +77,7 @@ class SignalReceiver:
         self, post_master: Callable[[MasterEvent], None], on_sigchld: Callable[[], None]
     ) -> None:
         self._post_master, self._on_sigchld = post_master, on_sigchld
+        self.post_stop = post_master  # see `master.poweroff`
         self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
         group = _find_foreground_group()
         self._terminal = None if group is None else ControllingTerminal(group)
@@ -94,5 +95,7 @@ class SignalReceiver:
         elif terminal and info.signo == SIGHUP and terminal.is_hangup(info):
             if terminal.stops_master(info):
                 self._post_master(SignalReceived(SIGHUP, is_hangup=True))
-        elif info.signo not in STOP_SIGNALS or not self._duplicates.is_duplicate(info):
+        elif info.signo not in STOP_SIGNALS:
             self._post_master(SignalReceived(info.signo))
+        elif not self._duplicates.is_duplicate(info):
+            self.post_stop(SignalReceived(info.signo))

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, ReportRow, read_number
 from lowsuper.check.file_tree import UnusableError
 from lowsuper.check.smart import check_state_directory
-from lowsuper.control.discovery import find_directory
+from lowsuper.control.discovery import list_directories
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.spec.syscalls import MACHINES
 from lowsuper.linux import proc, systemd
@@ -306,7 +306,8 @@ def check_pasta() -> ReportRow:
 
 def _check_runtime_directory() -> ReportRow:
     name = "runtime directory"
-    path = find_directory(os.environ)
+    directories = list_directories(os.environ)
+    path = next((each for each in directories if not _check_directory(each)), directories[0])
     reason = _check_directory(path)
     if reason:
         effect = "no control socket: subcommands such as status cannot reach the master"

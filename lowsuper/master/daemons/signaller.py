@@ -83,7 +83,7 @@ class RunSignaller:
             return False
         if not is_held():
             return False
-        self._context.log_line(f"{name}: the stop signal waits for the entry point script")
+        self._context.log.inform(f"{name}: the stop signal waits for the entry point script")
         return True
 
     def on_exit(self, daemon_run: DaemonRun, status: int | None) -> None:

@@ -7,6 +7,7 @@ runs the master inside it. `jail.channel` describes the messages between the two
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ECONNRESET, EPIPE
 
 from lowsuper.check import jail as jail_check
@@ -42,6 +43,7 @@ from lowsuper.jail.root import CreatedMountPoint, locate_sources
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.safepath import absolute_path
+from lowsuper.master import poweroff
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces
@@ -156,6 +158,16 @@ class JailSupervisor:
         self._configure(spec)
         self._interfaces.open(spec)
         self._cgroup = enter_master_cgroup(spec)
+        if "INVOCATION_ID" in os.environ:
+            poweroff.PowerOffDetector(self._runtime, lambda: self._spec.daemons, self._stop_all)
+
+    def _stop_all(self) -> bool:
+        """Let the jailed master stop even its smart daemons; return whether it was told to."""
+        if self.is_open and self._state.goal == lifecycle.RUN and self.relay is None:
+            with suppress(OSError):
+                self.send(["poweroff"])
+                return True
+        return False
 
     def run(self) -> int:
         """Supervise the jail until its final exit, and return the exit code."""
