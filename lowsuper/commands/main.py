@@ -124,10 +124,11 @@ def _select_by_file(call: Invocation) -> Invocation:
         try:
             with call.connect() as master:
                 master.request("status", names=[path])
-            return call
         except ClientError as error:
             if error.code not in ("unknown-name", "no-master"):
                 return call
+        else:
+            return call
         path = path if path.endswith(".ini") else f"./{path}"
     return call.replace(names=(), options=call.options | {"instance": path})
 
