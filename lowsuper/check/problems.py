@@ -96,6 +96,7 @@ def check_options(conditions: StartConditions) -> list[ConfigProblem]:
     _check_master_files(conditions, found)
     _check_hooks(conditions, found)
     _check_legions(conditions, found)
+    host_support.check_prctl(spec, found)
     if spec.cgroup is not None and (reason := limits.explain_invalid_path(spec.cgroup)):
         found.fail(find_origin(spec, ("cgroup",), ""), reason)
     if has_smart_daemons(spec) and conditions.files.has_host_root:
