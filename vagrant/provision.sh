@@ -34,8 +34,8 @@
 #                        or Debian's for an ARM appliance.
 #   LOWSUPER_VENV        The virtual environment. Default: .venv in the checkout.
 #   LOWSUPER_WHEELS      A directory of wheels for "install" to use instead of building.
-#   LOWSUPER_REQUIRE_ALL If not empty, "test" runs the slow matrices in full instead of a quarter of
-#                        each, and fails if this host rules out a test.
+#   LOWSUPER_REQUIRE_ALL If not empty, "test" also runs the tests marked slow, and fails if this
+#                        host rules out a test.
 #   LOWSUPER_TIER        "any" skips a test that lacks a prerequisite, and "root" fails it. "vm" adds
 #                        the on-demand machines. Default: any, or root with LOWSUPER_REQUIRE_ALL.
 

@@ -1,9 +1,8 @@
-"""Order and pace the tests of a parallel run, and estimate the time that is left."""
+"""Order and pace the tests of a parallel run."""
 
 from __future__ import annotations
 
 import gc
-import math
 import os
 import time
 from collections import Counter, defaultdict
@@ -37,21 +36,12 @@ alternate between idle CPUs and an overload that causes timeouts.
 """
 
 MAX_DELAY = 10.0
-REPORT_INTERVAL = 30.0
-
-
-def pytest_addoption(parser):
-    parser.addoption(
-        "--time-left", action="store_true", help="estimate the remaining time of a parallel run"
-    )
 
 
 def pytest_configure(config):
     # Keep the collection order: the largest groups are not the slowest.
     if hasattr(config.option, "loadscopereorder"):
         config.option.loadscopereorder = False
-    if config.getoption("time_left") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Estimate(config))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -123,28 +113,3 @@ def estimate_costs(ids: list[str]) -> dict[str, float]:
         / cases[test.partition("[")[0]]
         for test in ids
     }
-
-
-class Estimate:
-    """Extrapolates from the finished tests, which are a fair sample of all; see `plan_starts`."""
-
-    def __init__(self, config: pytest.Config):
-        self._config = config
-        self._left: dict[str, float] = {}
-        self._done = 0.0
-        self._started = self._reported = time.monotonic()
-
-    @pytest.hookimpl(optionalhook=True)
-    def pytest_xdist_node_collection_finished(self, ids):
-        self._left = estimate_costs(ids)
-        self._started = time.monotonic()
-
-    def pytest_runtest_logreport(self, report):
-        if report.when == "teardown":
-            self._done += self._left.pop(report.nodeid, 0.0)
-        now = time.monotonic()
-        if self._done and now - self._reported >= REPORT_INTERVAL:
-            self._reported = now
-            minutes = (now - self._started) / 60 * sum(self._left.values()) / self._done
-            reporter = self._config.pluginmanager.get_plugin("terminalreporter")
-            reporter.write(f"\nabout {math.ceil(minutes)} min left\n", flush=True)

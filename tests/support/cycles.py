@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FunctionType, MethodType
 
 from lowsuper.cli import main as lowsuper
-from lowsuper.master.runtime import ProcessRuntime
+from lowsuper.master.signals import SignalReceiver
 
 collect = gc.collect
 
@@ -37,15 +37,15 @@ def write_report(path: Path) -> None:
 def main() -> int:
     """Run lowsuper."""
     report = Path(sys.argv.pop(1))
-    handle = ProcessRuntime._on_signal
+    handle = SignalReceiver._on_signal
 
-    def on_signal(runtime: ProcessRuntime, info) -> None:
+    def on_signal(receiver: SignalReceiver, info) -> None:
         if info.signo == signal.SIGUSR2:
             write_report(report)
         else:
-            handle(runtime, info)
+            handle(receiver, info)
 
-    ProcessRuntime._on_signal = on_signal
+    SignalReceiver._on_signal = on_signal
     gc.collect = lambda _generation=2: 0
     return lowsuper()
 

@@ -1,4 +1,4 @@
-"""Scale the randomized tests and the largest matrices; see LOWSUPER_EFFORT in docs/testing.rst."""
+"""Scale the randomized tests, and mark cases as slow; see docs/testing.rst."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import os
 import pytest
 
 EFFORT = float(os.environ.get("LOWSUPER_EFFORT", "0.25"))
-ON_DEMAND = pytest.mark.skipif(EFFORT < 1, reason="on demand: LOWSUPER_EFFORT=1")
 
 
 def times(count: int) -> int:
@@ -16,8 +15,6 @@ def times(count: int) -> int:
     return math.ceil(count * EFFORT)
 
 
-def sample(cases, *representatives) -> list:
-    """Return the parameters of a test. All but the representatives need an effort of 1."""
-    return [
-        case if case in representatives else pytest.param(case, marks=ON_DEMAND) for case in cases
-    ]
+def slow_except(cases, *quick) -> list:
+    """Return the parameters of a test, with the mark `slow` on all but the given ones."""
+    return [case if case in quick else pytest.param(case, marks=pytest.mark.slow) for case in cases]

@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 from once import find_shared, make_once
 
-from tests.support.effort import sample
 from tests.support.polling import attempts
 
 HELPERS = {
@@ -27,7 +26,7 @@ HELPERS = {
     "glibc": ("-Os", "-static"),
     "sanitized": ("-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
 }
-BUILDS = sample(HELPERS, "installed", "sanitized")  # test_builds.py always tests glibc
+BUILDS = tuple(HELPERS)
 
 
 @pytest.fixture(scope="session")

@@ -18,7 +18,7 @@ first_test_packages='cmake make git'
 # A test that uses one of these need not check for it.
 basic_test_packages='procps curl iproute2 busybox-static e2fsprogs'
 test_tools='strace valgrind man-db mmdebstrap openssh-client iputils-arping zsh fish python3-pytest
-  qemu-utils qemu-user linux-libc-dev-armhf-cross sudo skopeo umoci docker-registry'
+  qemu-utils qemu-user linux-libc-dev-armhf-cross sudo skopeo umoci docker-registry shellcheck'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
 test_supervisors='uwsgi-core systemd tini dumb-init podman runc'

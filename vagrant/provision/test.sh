@@ -4,17 +4,16 @@
 omissions='' # what this run leaves out and why, one per line
 scratch=''   # the temporary directory of a restricted run
 tester=''    # the temporary user of a restricted run
-sample=''    # --sample, if this run has it; see tests/plugins/sampling.py
+marks=''     # the argument of pytest's -m
 quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
 
 # Say what this run leaves out, before anything is installed. Exit unless skips are allowed.
 announce_omissions() {
   omissions=$(list_omissions)
-  # A restricted host runs every case that it can, since it might rule out the representatives.
-  if [ -z "$omissions${LOWSUPER_EFFORT:-}" ] && [ "$LOWSUPER_TIER" = any ]; then
-    sample=--sample
-    report_omissions 'further cases of slow matrices; LOWSUPER_REQUIRE_ALL=1 runs them'
+  if [ -z "${LOWSUPER_EFFORT:-}" ] && [ "$LOWSUPER_TIER" = any ]; then
+    marks='not slow'
+    omissions=$(printf '%s\n' "$omissions" 'tests marked slow; LOWSUPER_REQUIRE_ALL=1 runs them')
   fi
   report_omissions "$omissions"
   [ -z "$omissions" ] || [ "$LOWSUPER_TIER" = any ] ||
@@ -150,6 +149,16 @@ install_if_possible() {
   if is_root && command -v dpkg-query >/dev/null; then install_packages "$@"; fi
 }
 
+# Only a restricted host can lack shellcheck.
+check_scripts() {
+  if ! command -v shellcheck >/dev/null; then
+    omissions=$(printf '%s\n' "$omissions" 'shellcheck, which is not installed')
+    return
+  fi
+  find .ci vagrant tests -type f \( -name '*.sh' -o -path '.ci/*' -o -name 'lowsuper.p*' \) \
+    -exec shellcheck {} + || die 'shellcheck found problems'
+}
+
 # Install the Debian packages on one CPU and the Python packages on another, and run the linters.
 # shellcheck disable=SC2086
 set_up_and_lint() {
@@ -166,12 +175,14 @@ set_up_and_lint() {
   unset PIP_COMPILE
   inform 'running ruff and mypy'
   "$venv/bin/python" -m ruff check . || die 'ruff found problems'
+  "$venv/bin/python" -m ruff format --check . || die 'run "ruff format ."'
   "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
   compile_tests $quick_tiers $slow_tiers
   if ! wait "$programs"; then
     [ -n "$scratch" ] || exit 1
     omit_tiers_without_programs
   fi
+  check_scripts
 }
 
 # The quick checks come first, and a failure among them ends the run.
@@ -179,23 +190,23 @@ set_up_and_lint() {
 run_all_checks() {
   install_if_possible git $venv_package
   [ -z "$(list_missing_privileges)" ] || prepare_restricted_run
-  cd "$root"
+  cd "$root" || exit
   set_up_and_lint
   [ -z "$tester" ] || chown -R "$tester:" "$scratch"
   skipped=$venv/skipped-tests result=0
   rm -f "$skipped"
-  inform 'running the quick tests, about a minute; the other tests then estimate their time'
+  inform 'running the quick tests, and then those that start real processes'
   unpack_appliance_packages &
   run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" --maxschedchunk 20 \
-    $sample $quick_tiers || result=$?
+    -m "$marks" $quick_tiers || result=$?
   wait "$!"
   if [ "$result" -eq 0 ] && [ -n "$slow_tiers" ]; then
     # Most of these spend their time waiting, so use more workers than CPUs; see STEADY_WORKERS in
     # tests/plugins/schedule.py. Each collects all tests, so limit their number on a large host.
     workers=$(($(nproc) * 5))
     [ "$workers" -le 24 ] || workers=24
-    run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --time-left --durations 10 \
-      --numprocesses "$workers" --dist loadgroup $sample $slow_tiers || result=$?
+    run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --durations 10 \
+      --numprocesses "$workers" --dist loadgroup -m "$marks" $slow_tiers || result=$?
   fi
   report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
     sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"

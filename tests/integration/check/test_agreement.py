@@ -12,7 +12,7 @@ import shutil
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.image_host import IMAGE, Host
 from tests.support.jails import make_root
 from tests.support.masters import needs_root
@@ -157,7 +157,7 @@ def start(host, text, is_settled):
 
 
 @pytest.mark.parametrize(
-    "context", sample(CONTEXTS, "uid", "uid option", "private_tmp", "root", "image", "jail")
+    "context", slow_except(CONTEXTS, "uid", "uid option", "private_tmp", "root", "image", "jail")
 )
 def test_check_start_and_apply_agree(host, context):
     mistakes = list_mistakes(context)

@@ -11,7 +11,7 @@ import signal
 import pytest
 
 from tests.integration.process.test_daemons_misbehaving import unprivileged
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.events import RELOAD_REFUSED
 from tests.support.masters import IS_ROOT, Masters, is_alive, need
 
@@ -135,7 +135,7 @@ STAGES = (  # one error from each stage of loading a configuration
     "two with one pidfile",
     "missing chdir of the master",
 )
-each_stage = pytest.mark.parametrize("row", sample(BAD, *STAGES))
+each_stage = pytest.mark.parametrize("row", slow_except(BAD, *STAGES))
 
 
 def is_one_line(master, pattern):

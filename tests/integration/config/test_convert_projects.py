@@ -161,7 +161,6 @@ services:
     assert (tmp_path / "out/copy").read_text() == "--mode=1,a,b\n"
 
 
-@pytest.mark.slow_matrix
 @needs_root
 @pytest.mark.parametrize(
     ("option", "start"),

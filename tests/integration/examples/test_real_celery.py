@@ -12,7 +12,7 @@ from signal import SIGTERM
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.masters import wait_file, wait_text
 from tests.support.real_programs import check_smart_lifecycle, run_client
 
@@ -87,7 +87,7 @@ def test_celery_finishes_its_task_when_it_is_stopped(masters, directory, celery)
     assert result.exists()
 
 
-@pytest.mark.parametrize("pool", sample(["solo", PREFORK], PREFORK))
+@pytest.mark.parametrize("pool", slow_except(["solo", PREFORK], PREFORK))
 def test_celery_runs_tasks_before_and_after_its_master_is_replaced(
     masters, directory, celery, pool
 ):

@@ -61,7 +61,6 @@ def test_timing_test_is_retried_and_reported(run, capfd):
     assert "test_a.py::test_flaky" in capfd.readouterr().err
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "source",
     [
@@ -79,7 +78,6 @@ def test_unit_test_is_never_retried(run):
     assert run(FLAKY, directory="unit") == 1
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("source", "status"),
     [
@@ -101,29 +99,12 @@ def test_skips_are_listed_unless_they_are_intended(run, tmp_path):
     assert (tmp_path / "list").read_text() == "needs: IPv6\n" * 2
 
 
-MATRICES = """
-@pytest.fixture
-def masters(): pass
-
-@pytest.mark.parametrize("letter", "abcd")
-@pytest.mark.parametrize("digit", "12")
-def test_slow(masters, letter, digit): os.mkdir(f"slow-{letter}{digit}")
-
-@pytest.mark.parametrize("digit", "12")
-def test_quick(digit): os.mkdir(f"quick-{digit}")
-"""
-
-
-def test_sample_of_a_slow_matrix_varies_every_parameter(run, tmp_path):
-    assert run(MATRICES, "-p", "sampling", "--sample", "--skip-list=list", LOWSUPER_TIER="any") == 0
-    first, second = (path.name for path in tmp_path.glob("slow-*"))
-    assert (first[-2] != second[-2], first[-1] != second[-1]) == (True, True)
-    assert len([*tmp_path.glob("quick-*")]) == 2
-    assert len((tmp_path / "list").read_text().splitlines()) == 6
-
-
-def test_sample_is_an_error_if_all_tests_are_required(run):
-    assert run(MATRICES, "-p", "sampling", "--sample") == 1
+@pytest.mark.parametrize(("guard", "status"), [("test_a.py", 4), ("test_other.py", 0)])
+def test_security_test_cannot_be_slow(run, tmp_path, guard, status):
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/security.rst").write_text(f"``integration/{guard}``")
+    source = "@pytest.mark.slow\ndef test_slow(): assert False\ndef test_quick(): pass"
+    assert run(source, "-p", "guards", "-m", "not slow") == status
 
 
 def test_cases_of_a_function_share_its_estimated_cost():

@@ -14,7 +14,7 @@ import pytest
 
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.image.resolve import _join
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import need, needs_root
 
@@ -239,7 +239,9 @@ def test_prune_keeps_only_the_latest_pending_update(host):
         "rm $entry/config.json; mkdir $entry/config.json",
         "rm -r $entry/rootfs; touch $entry/rootfs",
         "rm -r $entry; touch $entry",
-        *sample(["rm -r $entry/rootfs", "truncate -s 0 $entry/config.json"]),  # see the next test
+        *slow_except(
+            ["rm -r $entry/rootfs", "truncate -s 0 $entry/config.json"]
+        ),  # see the next test
     ],
 )
 def test_pull_repairs_a_damaged_image(host, damage):

@@ -9,7 +9,7 @@ import os
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.image_host import IMAGE, LAYOUTS, Host
 from tests.support.images import require
 from tests.support.masters import needs_root
@@ -97,7 +97,7 @@ def is_known_difference(line: str) -> bool:
     return kind in ("mount", "device") and rest.startswith((*PODMAN_MOUNTS, *NEWER_MASKS))
 
 
-@pytest.mark.parametrize("image", sample(IMAGES, "root", "name", "unknown-number"))
+@pytest.mark.parametrize("image", slow_except(IMAGES, "root", "name", "unknown-number"))
 def test_process_sees_the_same_as_under_podman(host, image):
     config = IMAGES[image]
     host.build(files={"/report": REPORT, "/tmp/shipped": "", "/run/shipped": ""}, **config)

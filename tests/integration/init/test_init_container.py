@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.init_process import NAMESPACE, Console
 from tests.support.masters import DEADLINE, need, wait_file
 from tests.support.terminals import Terminal
@@ -24,7 +24,7 @@ SIGKILL, SIGTERM = signal.SIGKILL, signal.SIGTERM
 FAILURES = {"lowsuper-init": (127, 126), "tini": (127, 126), "dumb-init": (2, 2)}
 
 
-@pytest.fixture(params=[*sample(["glibc"]), "installed", "sanitized", "tini", "dumb-init"])
+@pytest.fixture(params=[*slow_except(["glibc"]), "installed", "sanitized", "tini", "dumb-init"])
 def entry(request):
     """The name and the command of a container's init: ours in three builds, or another."""
     if request.param in FAILURES:

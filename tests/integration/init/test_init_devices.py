@@ -67,7 +67,6 @@ def test_failed_mount_is_reported_and_refuses_writes(start):
     assert is_writable(machine)
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize("key", ["requires", "wants", "after"])
 def test_slow_check_continues_in_the_background_across_a_reexec(start, key):
     fsck = "fsck = sh -c 'echo >>/run/checks; until [ -e /run/go ]; do sleep 0.1; done'"
@@ -120,7 +119,6 @@ def test_fifo_beside_the_random_seed_does_not_block_the_boot(start, tmp_path):
     ctl(machine, "is-active", "ssh")
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize("text", ["", "; A comm", "[machine]\nlink = lo,dhcp\n[lowsuper]\n"])
 def test_configuration_without_daemons_triggers_the_fallback(tmp_path, text):
     (directory := tmp_path / "etc/lowsuper").mkdir(parents=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.descriptors import read_idle_fds, wait_fds
-from tests.support.effort import sample, times
+from tests.support.effort import times
 from tests.support.events import JAIL_DIED, JAIL_RECREATING
 from tests.support.jails import crash_at_each_mount_step, find_jail_init, make_root
 from tests.support.masters import children_of, find_program, needs_root, wait_gone
@@ -96,8 +96,7 @@ def test_host_mount_table_is_unchanged_when_the_outer_process_is_killed(masters,
     assert not before.list_changes()
 
 
-# test_jail_master.py always tests a jail without a user namespace.
-@pytest.mark.parametrize("users", sample(["false", "true"], "true"))
+@pytest.mark.parametrize("users", ["false", "true"])
 def test_crash_at_a_mount_step_leaves_shared_host_mounts_unchanged(masters, host, root, users):
     # With a user namespace, the first step is that of another process; without it there is no jail.
     first = 2 if users == "true" else 1

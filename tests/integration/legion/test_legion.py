@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.events import BECAME_LORD, exited
 from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
 from tests.support.masters import (
@@ -62,7 +62,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", sample(WAYS, "multicast", "unicast6"))
+@pytest.mark.parametrize("way", slow_except(WAYS, "multicast", "unicast6"))
 @pytest.mark.timing
 def test_takeover_is_immediate_when_the_lord_stops(legion, way):
     begin(legion, **WAYS[way])
@@ -124,7 +124,9 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("kind", sample(KINDS, "goes there and stays", "is a child of a shell"))
+@pytest.mark.parametrize(
+    "kind", slow_except(KINDS, "goes there and stays", "is a child of a shell")
+)
 def test_every_daemon_type_stops_when_leadership_is_lost(legion, kind):
     """uWSGI signals only a process group, which these daemons do not lead.
 
@@ -137,7 +139,7 @@ def test_every_daemon_type_stops_when_leadership_is_lost(legion, kind):
     expect_takeover(legion, 1)
 
 
-@pytest.mark.parametrize("who", sample(["master", "agent", "both"], "master", "agent"))
+@pytest.mark.parametrize("who", slow_except(["master", "agent", "both"], "master", "agent"))
 def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who):
     pid = begin(legion, words="")
     pids = {"master": [legion.nodes[1].pid], "agent": [legion.agent_of(1)]}

@@ -88,7 +88,6 @@ def wait_lord(agents, lord):
 # Elections.
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.timing
 @pytest.mark.parametrize("cipher", ["aes-256-gcm", "chacha20-poly1305", "aes-256-cbc", "bf-cbc"])
 def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
@@ -161,7 +160,6 @@ def test_agents_of_ipv6_elect(agents):
     assert high.log_lines()[0] == f"listening on [::1]:{port}"
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.timing
 @needs_root
 @pytest.mark.parametrize("group", [GROUP, GROUP6, f"{GROUP6}%v0"])

@@ -10,7 +10,7 @@ import signal
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.legions import TOLERANCE
 from tests.support.masters import needs_root
 
@@ -37,7 +37,7 @@ def test_two_nodes_elect_the_higher_valor(legion, kinds, cipher):
     legion.journal.check()
 
 
-@pytest.mark.parametrize("kinds", sample(MIXTURES, "ulu", "lul"))
+@pytest.mark.parametrize("kinds", slow_except(MIXTURES, "ulu", "lul"))
 def test_takeover_when_the_lord_stops_gracefully(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)
@@ -52,7 +52,7 @@ def test_takeover_when_the_lord_stops_gracefully(legion, kinds):
     legion.journal.check()
 
 
-@pytest.mark.parametrize("kinds", sample(MIXTURES, "luu", "ulu"))
+@pytest.mark.parametrize("kinds", slow_except(MIXTURES, "luu", "ulu"))
 def test_takeover_when_the_lord_is_killed(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)
@@ -61,7 +61,7 @@ def test_takeover_when_the_lord_is_killed(legion, kinds):
     legion.journal.check()
 
 
-@pytest.mark.parametrize("kinds", sample(["luu", "llu"], "luu"))
+@pytest.mark.parametrize("kinds", slow_except(["luu", "llu"], "luu"))
 def test_lowsuper_lord_that_is_cut_off_stops_before_another_starts(legion, kinds):
     start(legion, kinds)
     legion.journal.wait(1, 30)

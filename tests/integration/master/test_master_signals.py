@@ -7,9 +7,8 @@ import time
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.linux.loop import DuplicateSignals
 from lowsuper.linux.native import SignalInfo
-from lowsuper.master.runtime import ProcessRuntime
+from lowsuper.master.signals import SignalReceiver
 from tests.support.events import NONZERO, killed
 from tests.support.masters import is_alive, wait_gone
 
@@ -52,13 +51,12 @@ def test_duplicate_signal_from_timeout_counts_once(monkeypatch):
     """timeout(1) leads the process group, and signals first its child and then that group."""
     monkeypatch.setattr(os, "getpgrp", lambda: 77)
     posted = []
-    runtime = ProcessRuntime.__new__(ProcessRuntime)
-    runtime.post_master, runtime._duplicates = posted.append, DuplicateSignals(3600 * SECOND)
-    runtime._terminal = None
+    monkeypatch.setattr("lowsuper.master.signals.DUPLICATE_WINDOW", 3600 * SECOND)
+    receiver = SignalReceiver(posted.append, pytest.fail)
     signals = signal.SIGTERM, signal.SIGTERM, signal.SIGHUP, signal.SIGHUP
     for number in signals:
-        runtime._on_signal(SignalInfo(number, 77, 0, 0))
-    runtime._on_signal(SignalInfo(signal.SIGTERM, 78, 0, 0))
+        receiver._on_signal(SignalInfo(number, 77, 0, 0))
+    receiver._on_signal(SignalInfo(signal.SIGTERM, 78, 0, 0))
     assert [each.signal for each in posted] == [*signals[1:], signal.SIGTERM]
 
 

@@ -1,4 +1,7 @@
-"""A master works with site hooks, unusual installations and Python's development tools."""
+"""A master works with site hooks, unusual installations and Python's development tools.
+
+.ci/newest-python runs this file too, without the programs that other tests need.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import PatchedMaster, make_root
-from tests.support.masters import PROGRAM, ROOT, RUNTIME, Master, needs_root
+from tests.support.jails import PatchedMaster
+from tests.support.masters import PROGRAM, ROOT, RUNTIME, Master, is_alive, needs_root
 from tests.support.polling import DEADLINE
 from tests.support.ports import free_port
 
@@ -34,9 +37,46 @@ def launch(masters, program, *arguments, **keywords):
     return masters.adopt(kind(*arguments, cwd=masters.directory, **keywords))
 
 
+def ask(masters, *words):
+    env = {RUNTIME: f"{masters.directory}/.run"}
+    subprocess.run([*PROGRAM, *words], env=env, check=True, timeout=DEADLINE)
+
+
+def describe_jail(root):
+    """Return the options of a jail that uses the host's programs."""
+    for name in ("usr", "proc", "dev"):
+        (root / name).mkdir(parents=True)
+    for name in ("bin", "lib", "lib64"):
+        (root / name).symlink_to(f"usr/{name}")
+    return f"namespace = {root}\nnamespace-keep-mount = ro:/usr\n"
+
+
+@needs_root
+def test_jail_has_the_standard_modules_of_this_interpreter(masters, tmp_path):
+    master = masters.start(
+        f"[lowsuper]\n{describe_jail(tmp_path / 'root')}"
+        "[daemon:job]\ncommand = /bin/true\nevery = 1s\njitter = 100ms\n"
+        "[daemon:nightly]\ncommand = /bin/true\nat = 0 3 * * *\n"
+        "[daemon:web]\ncommand = echo up; exec sleep 1000\nready = log:u.\n"
+    )
+    master.wait_started("job")
+    ask(masters, "restart", "web")
+    assert master.stop() == 0
+    master.expect_silence("Error")
+
+
+def test_reexec_keeps_daemons_and_signals_with_another_thread(masters, hook):
+    master = masters.start(DAEMON, env=hook)
+    pid = master.pid_of("a")
+    ask(masters, "reexec")
+    assert is_alive(pid)
+    assert master.stop() == 0
+    assert not is_alive(pid)
+
+
 @pytest.mark.parametrize("is_jailed", [False, pytest.param(True, marks=needs_root)])
 def test_signals_reach_a_master_with_another_thread(masters, hook, tmp_path, is_jailed):
-    jail = f"namespace = {make_root(tmp_path / 'root')}\n" if is_jailed else ""
+    jail = describe_jail(tmp_path / "root") if is_jailed else ""
     master = masters.start(f"[lowsuper]\n{jail}{DAEMON}", env=hook)
     assert len([*Path(f"/proc/{master.pid}/task").iterdir()]) == 2
     master.signal(signal.SIGHUP)
@@ -82,8 +122,7 @@ def test_coverage_includes_forked_workers(masters, tmp_path):
     program = (sys.executable, "-m", "coverage", "run", f"--rcfile={ROOT}/pyproject.toml", SCRIPT)
     master = launch(masters, program, masters.write(DAEMON)).wait_ready()
     masters.write(f"{DAEMON}env = A=b\n")
-    env = {RUNTIME: f"{tmp_path}/.run"}
-    subprocess.run([*PROGRAM, "apply"], env=env, check=True, timeout=DEADLINE)
+    ask(masters, "apply")
     assert master.stop() == 0
     covered = []
     for file in tmp_path.glob(".coverage.*"):

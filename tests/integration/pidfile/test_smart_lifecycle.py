@@ -14,7 +14,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from tests.support.descriptors import read_idle_fds
-from tests.support.effort import sample, times
+from tests.support.effort import slow_except, times
 from tests.support.events import any_of, killed
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -390,7 +390,7 @@ def test_attempts_do_not_overlap(masters, domain_type):
 
 
 @pytest.mark.parametrize("text", ["", "nonsense\n", "1\n", None])
-@pytest.mark.parametrize("kind", sample(KINDS, "background", "smart2"))
+@pytest.mark.parametrize("kind", slow_except(KINDS, "background", "smart2"))
 def test_pidfile_corrupted_while_the_daemon_runs(masters, kind, text):
     """No instance is started; a pidfile written by lowsuper is rewritten."""
     case = Case(masters, "cgroup" if has_cgroups() else "shim", kind)

@@ -19,7 +19,6 @@ from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.machine import MACHINE_KEYS
 from lowsuper.config.instance.options import OPTIONS
 from lowsuper.core.spec.hook import HookAction
-from tests.support.effort import EFFORT
 from tests.support.jails import make_root
 from tests.support.masters import Master, needs_root, wait_text
 
@@ -143,7 +142,7 @@ EXAMPLES = {
     for name, each_list in examples.items()
     for index, each in enumerate(each_list)
 }
-COMPONENTS = ("a", "a/b", "a/b/name") if EFFORT >= 1 else ("a/b", "a/b/name")
+COMPONENTS = ("a", "a/b", "a/b/name")
 
 
 def test_every_setting_with_a_path_declares_its_use():

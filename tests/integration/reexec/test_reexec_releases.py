@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.events import REEXECUTED
 from tests.support.images import build_image
 from tests.support.installed import install
@@ -119,7 +119,7 @@ def test_commands_in_a_container_of_an_earlier_release_have_hosts(masters, tmp_p
         assert master.stop() == 0
 
 
-@pytest.mark.parametrize("commit", [*sample(SNAPSHOTS, SNAPSHOTS[0]), *REEXEC_RELEASES])
+@pytest.mark.parametrize("commit", [*slow_except(SNAPSHOTS, SNAPSHOTS[0]), *REEXEC_RELEASES])
 def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, start_earlier, commit):
     masters.allow_survivors()
     (tmp_path / "touched").touch()

@@ -14,7 +14,7 @@ import pytest
 import lowsuper
 from lowsuper.master.reexec import state_file
 from tests.support.control import Client, socket_of
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.installed import BEGIN, RUN, install
 from tests.support.masters import (
     DEADLINE,
@@ -35,7 +35,7 @@ STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
 IN_REAL_RUN = "import os\nif os.environ['LOWSUPER_REEXEC'].startswith('resume'):\n"
 BREAK_HISTORY = "from lowsuper.master.report import EventReporter; EventReporter.resume = None\n"
 from_each_release = pytest.mark.parametrize(
-    "start", ["current", *sample(REEXEC_RELEASES, REEXEC_RELEASES[-1])], indirect=True
+    "start", ["current", *slow_except(REEXEC_RELEASES, REEXEC_RELEASES[-1])], indirect=True
 )
 
 

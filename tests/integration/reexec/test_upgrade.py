@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.effort import sample
+from tests.support.effort import slow_except
 from tests.support.masters import ROOT, RUNTIME, Master, kill_all, needs_root, wait_text
 from tests.support.releases import (
     RELEASES,
@@ -125,7 +125,7 @@ def use_everything(masters, master: Master) -> None:
     kill_all([int((directory / "db.pid").read_text())])
 
 
-@pytest.mark.parametrize("commit", sample(RELEASES, RELEASES[-1]))
+@pytest.mark.parametrize("commit", slow_except(RELEASES, RELEASES[-1]))
 def test_installation_does_not_break_running_masters(
     masters, tmp_path, tmp_path_factory, own_system, commit
 ):

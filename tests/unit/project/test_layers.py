@@ -270,6 +270,13 @@ def test_replaced_module_is_not_imported_directly(what, users):
     } == users
 
 
+def test_design_lists_every_private_module():
+    texts = {text for name in MODULES for k in ("now", "called") for text in read_imports(name)[k]}
+    private = {text.partition(".")[0] for text in foreign(texts) if text.startswith("_")}
+    design = (ROOT.parent / "docs/design.rst").read_text(encoding="utf-8")
+    assert {name for name in private if f"``{name}``" not in design} == set()
+
+
 def test_only_the_configuration_reader_knows_about_editions():
     """An edition is translated into settings. Other code may name it only in text for people."""
     for name, path in MODULES.items():
