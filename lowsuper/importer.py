@@ -34,9 +34,15 @@ DEFERRED = {
     "lowsuper.cgroup": ("leaf", "limits", "paths", "tree"),
     "lowsuper.check": ("changes", "jail", "preflight", "problems", "users"),
     "lowsuper.config": ("paths",),
-    "lowsuper.config.advice": ("uwsgi_options",),
+    "lowsuper.config.advice": (
+        "diagnostics",
+        "hints",
+        "unknown_names",
+        "uwsgi_options",
+        "variables",
+    ),
     "lowsuper.config.daemon": ("images",),
-    "lowsuper.config.read": ("keyval",),
+    "lowsuper.config.read": ("keyval", "shared"),
     "lowsuper.control": ("permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (

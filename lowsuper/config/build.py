@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from lowsuper.config import secrets, values
+from lowsuper.config.advice import diagnostics
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
@@ -133,9 +134,7 @@ class SpecBuilder:
 
             problems = merge_problems(problems, daemons)
         if len(problems) > 1:
-            from lowsuper.config.advice.diagnostics import merge_shared
-
-            problems = merge_shared(problems, daemons)
+            problems = diagnostics.merge_shared(problems, daemons)
         return sorted(problems, key=lambda problem: problem.is_error)
 
     def _add_summary_warnings(self, spec: MasterSpec) -> None:

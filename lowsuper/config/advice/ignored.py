@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets
 from lowsuper.config.advice.hints import advise_on_file
-from lowsuper.config.advice.unknown import suggest_option
+from lowsuper.config.advice.unknown_names import suggest_option
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config import secrets, values
+from lowsuper.config.advice import unknown_names, variables
 from lowsuper.config.daemon import keys
 from lowsuper.config.read import keyval
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
@@ -390,9 +391,7 @@ class DaemonBuilder:
         self, draft: _DaemonDraft, origin: ConfigOrigin, name: str, advice: str
     ) -> None:
         """Report an unknown daemon key, with a spelling suggestion if available."""
-        from lowsuper.config.advice.unknown import explain_key  # lazy for fast startup
-
-        self._error(draft, origin, *explain_key(name, advice, self._suggestions))
+        self._error(draft, origin, *unknown_names.explain_key(name, advice, self._suggestions))
 
     def _error(
         self, draft: _DaemonDraft, origin: ConfigOrigin, reason: str, advice: str = ""
@@ -418,9 +417,7 @@ def check_env(option: Option) -> list[ConfigProblem]:
     """Warn about an `env` line that is taken more literally than it looks."""
     if option.base or set(option.value).isdisjoint("$,'\""):  # edition 2 has quotes and variables
         return []
-    from lowsuper.config.advice.variables import find_literal  # lazy for fast startup
-
-    return find_literal(option)
+    return variables.find_literal(option)
 
 
 def _drop_dependent_fields(draft: _DaemonDraft) -> None:

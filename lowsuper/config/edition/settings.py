@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.config.advice import variables
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.images import split_file_reference
 from lowsuper.config.edition import env
@@ -68,9 +69,8 @@ def _find_origin(line: ConfigLine, path: str) -> ConfigOrigin:
 def _check_magic(line: ConfigLine, path: str) -> list[ConfigProblem]:
     if "%d" not in line.value and "%n" not in line.value:
         return []
-    from lowsuper.config.advice.variables import find_magic  # lazy for fast startup
-
-    return find_magic(_find_origin(line, path), is_path="=" not in line.value and _takes_text(line))
+    is_path = "=" not in line.value and _takes_text(line)
+    return variables.find_magic(_find_origin(line, path), is_path=is_path)
 
 
 def _has_shell_syntax(value: str) -> bool:

@@ -6,6 +6,7 @@ FILE`. The remaining arguments are configuration files, which are read after all
 
 from __future__ import annotations
 
+from lowsuper.config.advice import unknown_names
 from lowsuper.config.instance import options
 from lowsuper.config.read.ini import FORMATS
 from lowsuper.config.read.option import Option
@@ -81,13 +82,11 @@ class _ArgumentParser:
             reason = "unsupported uWSGI control command"
             self._error(argument, reason, f"use {_COMMANDS[name]}")
         elif not is_known:
-            from lowsuper.config.advice.unknown import suggest_option  # lazy for fast startup
-
             found = [*filter(options.has_effect, options.find_by_prefix(name))] if name else []
             advice = (
                 f"possible matches: {', '.join(found)}" if 1 < len(found) <= _MAX_CANDIDATES else ""
             )
-            advice = advice or suggest_option(name, {})
+            advice = advice or unknown_names.suggest_option(name, {})
             if not advice:
                 advice = f"to define a placeholder, use --set-ph {name}=VALUE"
             self._error(argument, "unknown option", advice)

@@ -11,8 +11,9 @@ directives (`include`, `for`, `set`, `strict`, ...) executed immediately; `$(...
 from __future__ import annotations
 
 from lowsuper.config import secrets
+from lowsuper.config.advice import hints, unknown_names
 from lowsuper.config.instance import options
-from lowsuper.config.read import blocks, expand
+from lowsuper.config.read import blocks, expand, shared
 from lowsuper.config.read.ini import (
     DAEMON_PREFIX,
     FACT_MAGIC,
@@ -279,9 +280,7 @@ class ConfigReader:
                 and (self._strict or option.base)
                 and not options.is_option(option.name)
             ):
-                from lowsuper.config.advice.unknown import suggest_option  # lazy for fast startup
-
-                advice = suggest_option(option.name, spellings)
+                advice = unknown_names.suggest_option(option.name, spellings)
                 advice = advice or "to define a placeholder, use set-ph = NAME=VALUE"
                 reason = "unknown option" if option.base else "unknown option in strict mode"
                 self._error(option.origin, reason, advice)
@@ -544,8 +543,6 @@ class ConfigReader:
             self._problems += find_ignored_daemons(path, parsed, (*wanted, *SECTIONS))
         if any(is_read):
             return
-        from lowsuper.config.advice import hints  # lazy for fast startup
-
         foreign = hints.detect_file_type(parsed)
         self._foreign_format = self._foreign_format or foreign
         suggestion = f"this looks like {foreign}" if foreign else self._suggest(wanted[0], names)
@@ -611,10 +608,8 @@ class ConfigReader:
         """Replace the shared sections with a copy of their lines for each daemon."""
         if not any(is_shared(each.daemon) for each in self._options):
             return
-        from lowsuper.config.read.shared import distribute  # lazy for fast startup
-
         written, self._options = self._options, []
-        for option in distribute(written, self._problems):
+        for option in shared.distribute(written, self._problems):
             self._position = option.origin
             self._budget.charge(len(option.value), 0)
             self._require_capacity(1)

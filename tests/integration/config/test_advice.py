@@ -13,7 +13,7 @@ import pytest
 from lowsuper.check.command import read_and_check
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.advice.hints import ADVICE, EQUIVALENT_KEYS
-from lowsuper.config.advice.unknown import suggest_option
+from lowsuper.config.advice.unknown_names import suggest_option
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from tests.support.image_host import IMAGE, Host

@@ -58,7 +58,7 @@ def test_missing_path_that_may_be_created_is_a_warning(
 
 
 def test_template_is_not_run_by_a_shell(check):
-    assert check("expand_command = line", "sleep $A; $B") == {}
+    assert check("expand_command = line", "sleep ${A:-1}; ${B:-}") == {}
 
 
 def test_doubled_percent_sign_before_a_placeholder(check):
