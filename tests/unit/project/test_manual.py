@@ -39,7 +39,6 @@ SETTINGS = [entry for entry in ENTRIES if entry.scope in GENERATOR.TABLES]
 
 # Defaults that the code applies at run time to a field that is None.
 RUNTIME_DEFAULTS = {
-    "max_throttle": backoff.DEFAULT_MAX_DELAY,
     "health_every": transitions.DEFAULT_HEALTH_INTERVAL,
     "health_fails": transitions.DEFAULT_HEALTH_FAILS,
     "log_backups": streams.DEFAULT_BACKUPS,
@@ -57,11 +56,11 @@ def settings_with(pattern):
     return found
 
 
-def effective_config(entry, line):
+def effective_config(entry, line, edition=2):
     """Load a configuration with one extra line in the section that the entry belongs to."""
     sections = {
-        "option": "[lowsuper]\nwait-for-fs = /a\nwait-for-interface = lo\nlogto = /log\n"
-        "cron = 1 1 1 1 -1 true\n",
+        "option": f"[lowsuper]\nedition = {edition}\nwait-for-fs = /a\nwait-for-interface = lo\n"
+        "logto = /log\ncron = 1 1 1 1 -1 true\n",
         "daemon key": "[daemon:a]\ncommand = a | b\npidfile = /a.pid\n",
         "machine key": "[machine]\nhostname = a\n",
     }
@@ -71,7 +70,10 @@ def effective_config(entry, line):
         sections["option"] += "legion-mcast = jobs 225.1.1.1:9191 1 aes-256-gcm:secret\n"
     sections[entry.scope] += line
     spec = apply_defaults(load_text("\n".join(sections.values())))
-    daemons = tuple(each.replace(origin=None) for each in spec.daemons)
+    daemons = tuple(
+        each.replace(origin=None, exponential_backoff=bool(each.exponential_backoff))
+        for each in spec.daemons
+    )
     return spec.replace(daemons=daemons, origins=(), notices=())
 
 
@@ -123,13 +125,26 @@ def test_every_setting_states_its_default():
     assert [entry.names for entry in SETTINGS if not re.search(pattern, entry.body)] == []
 
 
-@pytest.mark.parametrize(("entry", "default"), settings_with(r"Default:\s\*\*(.+?)\*\*"))
-def test_documented_default_is_the_actual_default(entry, default):
-    name = entry.names[0]
-    if name in RUNTIME_DEFAULTS:
+def list_defaults():
+    """Yield each default in bold. It holds in both editions, unless the entry gives both."""
+    for entry in SETTINGS:
+        text = " ".join(entry.body.partition("Default:")[2].split())
+        new, _, old = text.partition("; in edition 1, ")
+        for edition, default in ((1, old or new), (2, new)):
+            if match := re.match(r"\*\*(.+?)\*\*", default):
+                label = f"{entry.scope}:{entry.names[0]}-{edition}"
+                yield pytest.param(entry, edition, match[1], id=label)
+
+
+@pytest.mark.parametrize(("entry", "edition", "default"), list(list_defaults()))
+def test_documented_default_is_the_actual_default(entry, edition, default):
+    name, unset = entry.names[0], effective_config(entry, "", edition)
+    if name == "max_throttle":
+        assert keys.NAMES[name].parse(default) == backoff.restart_delay(unset.daemons[-1], 1000, 0)
+    elif name in RUNTIME_DEFAULTS:
         assert keys.NAMES[name].parse(default) == RUNTIME_DEFAULTS[name]
     else:
-        assert effective_config(entry, f"{name} = {default}") == effective_config(entry, "")
+        assert effective_config(entry, f"{name} = {default}", edition) == unset
 
 
 @pytest.mark.parametrize(("entry", "line"), settings_with(r"Example: ``(.+?)``"))
@@ -139,7 +154,7 @@ def test_example_is_valid(entry, line):
     if entry.scope == "option":
         assert effective_config(entry, line) != effective_config(entry, "")
     else:
-        GENERATOR.TABLES[entry.scope][name].parse(value.replace("%%", "%"))
+        GENERATOR.TABLES[entry.scope][name].parse(value)
 
 
 def test_referenced_manual_pages_exist():
