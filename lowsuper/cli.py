@@ -166,7 +166,7 @@ def _control_or_start(args: list[str]) -> int:
     """Run a control subcommand if the arguments contain one; otherwise start a master."""
     if args[0] == "run":
         try:
-            return _start(args[1:])
+            return _start(args[1:], has_default=True)
         except ConfigError as error:
             if _lacks_dashes(args[1:], error):
                 _print_error(
@@ -215,8 +215,14 @@ def _prepare_many_imports() -> Archive:
     return ARCHIVE
 
 
-def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
+def _start(
+    args: Sequence[str], listener: ControllerChannel | None = None, *, has_default: bool = False
+) -> int:
     archive = _prepare_many_imports()
+    if has_default and (not args or args[0].startswith("-")):
+        from lowsuper.control.default_file import add_default_file
+
+        args = add_default_file(list(args))
     from lowsuper.master.start import start_master
 
     code = start_master(list(args), listener)

@@ -16,10 +16,12 @@ from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import EXEC_ADVICE
 from lowsuper.config.read.files import load_config
+from lowsuper.control.default_file import add_default_file
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
     ConfigError,
+    LowsuperError,
     UnsupportedError,
 )
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
@@ -40,10 +42,10 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
 
 
-USAGE = """Usage: lowsuper check [--json] [--exec] [--strict] FILE... [--OPTION VALUE]...
+USAGE = """Usage: lowsuper check [--json] [--exec] [--strict] [FILE]... [--OPTION VALUE]...
 
 Validate a configuration, including its users, groups, directories and programs.
-No daemon is started.
+No daemon is started. The default file is ./lowsuper.ini.
 
   --json    print the result as JSON
   --exec    run the commands in @(exec://...) substitutions
@@ -56,9 +58,14 @@ Exit status: 0 if there are no errors, otherwise 78.
 def main(argv: Sequence[str]) -> int:
     """Run `lowsuper check` with the arguments after the subcommand; return the exit code."""
     options, config_args = split_known(argv, (HELP, OptionSpec("json"), OptionSpec("exec")))
-    if not config_args or "help" in options:
-        stdio.write(USAGE, 1 if options else 2)
-        return 0 if "help" in options else EXIT_INTERNAL_ERROR
+    if "help" in options:
+        stdio.write(USAGE)
+        return 0
+    try:
+        config_args = add_default_file(config_args)
+    except LowsuperError as error:
+        stdio.write(f"{USAGE}\nlowsuper: {error}\n", 2)
+        return EXIT_INTERNAL_ERROR
     spec, problems = read_and_check(config_args, runs_commands="exec" in options)
     if "json" in options:
         text = format_json(problems, spec) + "\n"
@@ -75,7 +82,7 @@ def _summarize(
     errors = sum(problem.is_error for problem in problems)
     counts = f"{_count(errors, 'error')}, {_count(len(problems) - errors, 'warning')}"
     if spec is None:
-        return f"{COMMAND_LINE if args[0].startswith('-') else args[0]}: {counts}\n"
+        return f"{COMMAND_LINE if not args or args[0].startswith('-') else args[0]}: {counts}\n"
     return f"{spec.name}: {_count(len(spec.daemons), 'daemon')}, {counts}\n"
 
 
@@ -112,6 +119,16 @@ def read_and_check(
     if not spec.daemons and spec.machine is None:
         problems = _add_no_daemon_error(spec, problems)
     return spec, sort_problems(list(dict.fromkeys(problems)))
+
+
+def print_errors(spec: MasterSpec) -> None:
+    """Print the errors that `check` finds in the configuration of a master that is starting."""
+    found = exposure.check_daemons(spec, spec.daemons) + exposure.check_files(spec)
+    problems = deduplicate(found + _check_host(spec), spec.daemons)
+    if not spec.daemons:
+        problems = _add_no_daemon_error(spec, problems)
+    lines = (f"lowsuper: {format_problem(x)}\n" for x in sort_problems(problems) if x.is_error)
+    stdio.write("".join(lines), 2)
 
 
 def _check_host(spec: MasterSpec) -> list[ConfigProblem]:

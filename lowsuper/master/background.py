@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.linux import systemd
 from lowsuper.linux.primitives import _socket
@@ -10,6 +11,8 @@ from lowsuper.linux.primitives import _socket
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from lowsuper.core.spec.model import MasterSpec
 
 EXIT_FAILED = 125
 
@@ -31,13 +34,13 @@ class StartupNotifier:
                 os.close(fd)
 
 
-def daemonize(log_path: str) -> Callable[[], None]:
+def daemonize(spec: MasterSpec, log_path: str) -> Callable[[], None]:
     """Double-fork into a new session, and return only in the background process.
 
-    The foreground process exits with status 0 when the returned function is called. If the
-    background process exits first, the foreground process prints an error that refers to
-    `log_path`, and exits with 125. Call this before the master creates any thread, child or
-    descriptor.
+    The foreground process prints the errors of `check`, and exits with status 0 when the returned
+    function is called. If the background process exits first, the foreground process prints an
+    error that refers to `log_path`, and exits with 125. Call this before the master creates any
+    thread, child or descriptor.
     """
     read_fd, write_fd = (each.detach() for each in _socket.socketpair())
     address, foreground = os.environ.get("NOTIFY_SOCKET"), os.getpid()
@@ -50,6 +53,11 @@ def daemonize(log_path: str) -> Callable[[], None]:
 
             report_main_pid(address, int(pid))
             os.write(read_fd, b"\0")
+        # The master runs regardless, and unwinding would remove its lock files.
+        with suppress(Exception, KeyboardInterrupt):
+            from lowsuper.check.command import print_errors  # only this process pays for it
+
+            print_errors(spec)
         if os.read(read_fd, 1):
             os._exit(0)
         os.write(2, f"lowsuper: the master exited during startup; see {log_path}\n".encode())

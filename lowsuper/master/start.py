@@ -104,7 +104,7 @@ def _run_with_lock(
     if background:
         from lowsuper.master.background import daemonize
 
-        ready = daemonize(background)
+        ready = daemonize(spec, background)
         instance_lock.write_holder()
         if spec.daemonize2:
             announce = ready

@@ -1,0 +1,92 @@
+"""Command lines that users bring from Compose and foreman."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.image_host import Host
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+PROJECT = """[lowsuper]
+edition = 2
+kill-domain = shim
+[daemon:web]
+command = sh -c 'echo first; pwd; exec sleep 1000'
+"""
+START = "lowsuper run --daemonize2 log && lowsuper wait -q --running web"
+
+
+@pytest.fixture
+def host(tmp_path):
+    for name in "ab":
+        (tmp_path / name / "src").mkdir(parents=True)
+        (tmp_path / name / "lowsuper.ini").write_text(PROJECT)
+    with Host(tmp_path) as found:
+        yield found
+
+
+def test_advice_on_how_to_begin_works(host):
+    lines = re.search("lines (.*?), (.*?), (.*?) and (.*?);", host.output("lowsuper run", 125))
+    text = "\n".join(lines.groups()).replace("COMMAND", "sleep 1000")
+    (host.directory / "lowsuper.ini").write_text(text)
+    host.output("lowsuper check && lowsuper check --json --strict")
+    host.output("lowsuper", 2)
+    command = re.search("lowsuper run.*", host.output("lowsuper status", 4))[0]
+    host.output(f"{command} --daemonize2 log && lowsuper wait NAME && lowsuper shutdown")
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "cd a; chown nobody lowsuper.ini",
+        "ln -s a/lowsuper.ini .; chown nobody a/lowsuper.ini",
+        "ln -s a/lowsuper.ini .; chown -h nobody lowsuper.ini",
+    ],
+)
+def test_default_file_of_another_user_is_refused(host, setup):
+    host.output(f"{setup}; lowsuper run", 125)
+    host.output("lowsuper check --exec", 125)
+
+
+def test_other_configuration_replaces_the_default_file(host):
+    host.output("cd a; echo invalid >>lowsuper.ini; lowsuper check", 78)
+    host.output("lowsuper run --attach-control-daemon /bin/true")
+    host.output("UWSGI_ATTACH_CONTROL_DAEMON=/bin/true lowsuper run")
+    host.output("UWSGI_INI=../b/lowsuper.ini lowsuper check")
+    assert "lowsuper.ini" not in host.run("lowsuper run -- true")[1]
+
+
+def test_two_projects_are_not_confused(host):
+    host.output(f"cd a; {START}; lowsuper reexec")
+    host.output("cd ../b/src; lowsuper stop web", 1)
+    host.output("cd ..; lowsuper shutdown", 1)
+    host.output(START)
+    host.wait("lowsuper logs --tail 1 web", f"...{host.directory}/b")
+    assert host.output("lowsuper exec -it web ls -d $PWD") == f"{host.directory}/b\n"
+    host.output("lowsuper shutdown; cd ..; lowsuper is-active web && lowsuper shutdown")
+
+
+def test_installed_file_is_reachable_from_a_project(host):
+    host.output("cd a; lowsuper ../b/lowsuper.ini --daemonize2 log && lowsuper shutdown")
+
+
+def test_file_as_operand(host):
+    host.output(f"cd a; {START}; cd ../b; {START}")
+    host.output(r"printf '[daemon:x.ini]\ncommand = sleep 9\nstart = manual\n' >>lowsuper.ini")
+    assert "x.ini" not in host.output("lowsuper diff ../a/lowsuper.ini")
+    assert "x.ini" in host.output("lowsuper apply -q lowsuper.ini && lowsuper status lowsuper.ini")
+    host.output("touch x.ini; lowsuper status x.ini", 3)
+    host.output("lowsuper apply x.ini", 2)
+    host.output("lowsuper shutdown; cd ../a; lowsuper shutdown")
+
+
+@pytest.mark.parametrize("option", ["--daemonize", "--daemonize2"])
+def test_background_start_prints_the_errors_of_check(host, option):
+    host.write("env = A=@(exec://echo read >>reads)\n[daemon:web]\ncommand = /missing")
+    said = host.output(f"lowsuper app.ini {option} log")
+    errors = re.findall(".*: error: .*", host.output("lowsuper check app.ini", 78))
+    assert said.splitlines() == [f"lowsuper: {each}" for each in errors]
+    assert host.output("lowsuper shutdown -q; cat reads") == "read\n"
