@@ -24,6 +24,7 @@ from zlib import crc32
 
 import pytest
 
+from lowsuper.linux import native
 from tests.support.events import PREFIX, Event
 from tests.support.polling import DEADLINE, attempts
 
@@ -54,6 +55,14 @@ def need(condition: bool, what: str) -> None:
 needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs: root")
 
 Pattern = Event | str
+
+
+def _send_signal(pidfd: int, number: int) -> None:
+    """Like `signal.pidfd_send_signal`, which the Python of conda-forge lacks."""
+    try:
+        native.pidfd_send_signal(pidfd, number)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror) from None  # such as ProcessLookupError
 
 
 def _search(patterns: Sequence[Pattern], line: str) -> re.Match[str] | None:
@@ -89,7 +98,7 @@ class Master:
             **popen,
         )
         self.pid = self._process.pid
-        self.pidfd = os.pidfd_open(self.pid)
+        self.pidfd = native.pidfd_open(self.pid)
         self._out = self._process.stdout
         if self._out is not None:
             os.set_blocking(self._out.fileno(), False)
@@ -249,7 +258,7 @@ class Master:
     # Process control.
 
     def signal(self, number: int) -> None:
-        signal.pidfd_send_signal(self.pidfd, number)
+        _send_signal(self.pidfd, number)
 
     def wait(self, timeout: float = DEADLINE) -> int:
         """Wait for the master to exit and return its `Popen.returncode`."""
@@ -294,7 +303,7 @@ class Master:
     def close(self) -> None:
         """Kill the master if it is running, and with it its plain daemons."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+            _send_signal(self.pidfd, signal.SIGKILL)
         self._process.wait()
         if self._out is not None:
             self._out.close()
@@ -454,7 +463,7 @@ class Masters:
 def wait_gone(pid: int, timeout: float = DEADLINE) -> None:
     """Wait until no live process has this pid; a zombie counts as gone."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = native.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
@@ -559,9 +568,9 @@ def kill_all(pids) -> None:
     """Kill processes through pidfds and wait for them to exit."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(pid)
+            pidfd = native.pidfd_open(pid)
             try:
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                _send_signal(pidfd, signal.SIGKILL)
             finally:
                 os.close(pidfd)
             wait_gone(pid)
@@ -569,9 +578,9 @@ def kill_all(pids) -> None:
 
 def send(pid: int, number: int) -> None:
     """Send a signal through a pidfd."""
-    pidfd = os.pidfd_open(pid)
+    pidfd = native.pidfd_open(pid)
     try:
-        signal.pidfd_send_signal(pidfd, number)
+        _send_signal(pidfd, number)
     finally:
         os.close(pidfd)
 

@@ -167,6 +167,7 @@ prepare_dropbear_jail() {
 # sshd: a Debian root file system that accepts root's authorized keys. This takes about a minute.
 prepare_sshd_jail() {
   [ ! -d /srv/guests ] || return 0
+  # shellcheck disable=SC1091
   (. /etc/os-release && mmdebstrap --quiet --variant=minbase --include=openssh-server \
     "$VERSION_CODENAME" /srv/guests)
   install -d -m 700 /srv/guests/root/.ssh

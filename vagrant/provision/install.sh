@@ -181,7 +181,7 @@ remove_unused() {
       remove_tree "$old"
     fi
   done
-  [ -d "$prefix" ] && [ ! -L "$prefix" ] || replace_symlink "$prefix" "$tree"
+  if [ ! -d "$prefix" ] || [ -L "$prefix" ]; then replace_symlink "$prefix" "$tree"; fi
 }
 
 # replace_symlink LINK TARGET: replace a link atomically.

@@ -152,6 +152,7 @@ unpack() {
   shift
   rm -rf "$destination.part"
   mkdir "$destination.part"
+  # shellcheck disable=SC2016
   run_step "unpacking $*" 'check the network, or run apt-get update' sh -ec '
 cd "$1"
 shift

@@ -9,6 +9,7 @@
 #   example.sh run PORT        Boot the device, with its SSH server at 127.0.0.1:PORT.
 #   example.sh ssh PORT COMMAND
 
+# shellcheck disable=SC2317  # the functions are called by name
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd -P)
@@ -52,7 +53,7 @@ END
 
 # The boot disk has the U-Boot script and the boot state. The storage has both slots and /data.
 disks() {
-  rm -rf boot.disk storage.disk "$1/boot"
+  rm -rf boot.disk storage.disk "${1:?}/boot"
   mkdir "$1/boot"
   mkimage -A x86 -T script -C none -d "$here/boot.cmd" "$1/boot/boot.scr" >/dev/null
   truncate -s 4M boot.disk
