@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, time, timedelta
 from select import POLLIN, poll
 from time import monotonic
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 COLORS = ("36", "33", "35", "32", "34")
 MAX_LINES = 10_000  # in one response; see lowsuper-control(7)
+BATCH_SIZE = 200  # logs per connection; their names fit in a request, and their files in a worker
 GATHER_TIMEOUT = 1.0  # seconds for the recent output of all daemons, so that it can be merged
 
 
@@ -87,6 +88,7 @@ class Log:
         self.lines: list[Line] = []  # not printed yet
         self.stamp = ""  # the latest one; it also applies to the following lines that have none
         self.has_responded = self.has_failed = False
+        self.is_repeated = False  # another log shows the same file
 
 
 class LogPrinter:
@@ -99,16 +101,15 @@ class LogPrinter:
         self._is_json, self._is_terminal = call.has("json"), screen.is_terminal()
         self._is_colored = screen.wants_color(call.options.get("color", "auto"))
         self._files: dict[str, Log] = {}
+        self._wants_hint = bool(call.names) and not (self._is_json or call.has("quiet"))
 
     def add(self, log: Log, response: dict[str, Any]) -> bool:
         """Store a response; return False if it is from a file that another log shows already."""
         is_first, log.has_responded = not log.has_responded, True
-        if "file" in response and not self._is_json:
-            owner = self._files.setdefault(response["file"], log)
-            if owner is not log:
-                owner.names += log.names
-                owner.label = response["file"].rpartition("/")[2]
-                return False
+        if "ok" in response and not self._is_json:
+            self._begin(log, response)
+        if log.is_repeated:
+            return False
         if response.get("event") == "lost" and not self._is_json:
             print_error(f"{log.label}: some output was overwritten before it could be read")
         lines = []
@@ -127,6 +128,20 @@ class LogPrinter:
             response = {**response, "stderr": True}
         screen.write(f"{jsonline.encode(response)}\n")
         return True
+
+    def _begin(self, log: Log, response: dict[str, Any]) -> None:
+        """Note where the output of a log is stored."""
+        owner = self._files.setdefault(response["file"], log) if "file" in response else log
+        log.is_repeated = owner is not log
+        if log.is_repeated:
+            owner.names += log.names
+            owner.label = response["file"].rpartition("/")[2]
+        if "master_file" in response and self._wants_hint:
+            self._wants_hint = False
+            print_error(
+                f"{log.label}: no output in memory; older output may be in "
+                f"{response['master_file']}, where log-prefix = true names each line's daemon"
+            )
 
     def _check_since(self, log: Log, lines: list[Line], *, is_first: bool) -> None:
         if is_first and not log.stamp:
@@ -206,34 +221,26 @@ def _show_many(
 def _follow_many(
     call: Invocation, master: Client, printer: LogPrinter, logs: list[Log], fields: dict[str, Any]
 ) -> None:
-    """Print output until the master exits. Each log uses a separate connection."""
-    requested, deadline = tuple(logs), call.deadline
-    streams: dict[int, tuple[Client, Log]] = {}
-    poller = poll()
-    with ExitStack() as stack:
-        for log in logs:
-            stream = stack.enter_context(master.open_another())
-            stream.stream_lines("logs", follow=True, **log.request, **fields)
-            streams[stream.fileno()] = stream, log
-            poller.register(stream, POLLIN)
-        gather_until = monotonic() + GATHER_TIMEOUT
-        gather_until = min(gather_until, deadline or gather_until)
-        is_gathering = True
-        while streams:
-            wait_ms = max(0, gather_until - monotonic()) * 1000
-            for fd, _ in poller.poll(wait_ms if is_gathering else _poll_timeout(deadline)):
-                if not _receive(printer, *streams[fd]):
-                    poller.unregister(fd)
-                    stream, log = streams.pop(fd)
-                    stream.close()
-                    if not log.lines:
-                        logs.remove(log)
-            is_gathering = monotonic() < gather_until and not all(
-                log.has_responded for _, log in streams.values()
-            )
-            if not is_gathering:
-                printer.print_merged(logs)
-    if requested and all(log.has_failed for log in requested):
+    """Print output until the master exits."""
+    deadline = call.deadline
+    with closing(
+        LogStreams(master, printer, {**fields, "unique": not call.has("json"), "end": deadline})
+    ) as streams:
+        for is_stderr in (None, True):
+            selected = [log for log in logs if log.request["stderr"] is is_stderr]
+            for start in range(0, len(selected), BATCH_SIZE):
+                streams.open(selected[start : start + BATCH_SIZE])
+        gather_until = min(monotonic() + GATHER_TIMEOUT, deadline or float("inf"))
+        while True:
+            shown = [log for log in logs if log.lines or not (log.has_failed or log.is_repeated)]
+            wait_ms = (gather_until - monotonic()) * 1000
+            is_gathering = wait_ms > 0 and not all(log.has_responded for log in shown)
+            if not (is_gathering and streams.connections):
+                printer.print_merged(shown)
+            if not streams.connections:
+                break
+            streams.receive(wait_ms if is_gathering else _poll_timeout(deadline))
+    if logs and all(log.has_failed for log in logs):
         printer.status = 1
 
 
@@ -250,12 +257,57 @@ def _poll_timeout(deadline: float | None) -> float | None:
     return (deadline - monotonic()) * 1000 + 1
 
 
-def _receive(printer: LogPrinter, stream: Client, log: Log) -> bool:
-    """Store the available lines of a log stream; return whether to keep following it."""
-    received = stream.take_lines()
-    try:
-        return received is not None and all(printer.add(log, stream.parse(x)) for x in received)
-    except ClientError as error:
-        print_error(str(error))  # keep following the other daemons
-        log.has_failed = True
-        return False
+class LogStreams:
+    """The connections on which logs are followed."""
+
+    def __init__(self, master: Client, printer: LogPrinter, fields: dict[str, Any]) -> None:
+        self._master, self._printer, self._fields = master, printer, fields
+        self._poller = poll()
+        self.connections: dict[int, tuple[Client, dict[str, Log]]] = {}
+
+    def open(self, logs: list[Log]) -> None:
+        """Follow the same stream of several daemons."""
+        stream, named = self._master.open_another(), {log.request["name"]: log for log in logs}
+        self.connections[stream.fileno()] = stream, named
+        self._poller.register(stream, POLLIN)
+        names = [*named] if len(logs) > 1 else None
+        lines = stream.stream_lines(
+            "logs", follow=True, names=names, **logs[0].request, **self._fields
+        )
+        if names and "names" not in jsonline.decode(next(lines, "{}")):
+            self._close(stream.fileno())  # an older master follows only one log per connection
+            for log in logs:
+                self.open([log])
+        elif names:
+            self._read(stream.fileno())  # more lines may be buffered
+
+    def receive(self, timeout_ms: float | None) -> None:
+        """Wait for responses, and pass them to the printer."""
+        for fd, _ in self._poller.poll(timeout_ms):
+            self._read(fd)
+
+    def _read(self, fd: int) -> None:
+        stream, named = self.connections[fd]
+        lines, first = stream.take_lines(), next(iter(named))
+        for line in lines or ():
+            try:
+                response = stream.parse(line)
+                if log := named.get(response.get("name", first)):
+                    log.has_failed = False
+                    self._printer.add(log, response)
+            except ClientError as error:  # keep following the other daemons
+                for name, log in named.items():
+                    if error.answer.get("name", name) == name:
+                        log.has_failed, text = True, str(error)
+                        print_error(text if text.startswith(name) else f"{name}: {text}")
+        if lines is None or all(log.has_failed or log.is_repeated for log in named.values()):
+            self._close(fd)
+
+    def _close(self, fd: int) -> None:
+        self._poller.unregister(fd)
+        self.connections.pop(fd)[0].close()
+
+    def close(self) -> None:
+        """Close all connections."""
+        for fd in tuple(self.connections):
+            self._close(fd)

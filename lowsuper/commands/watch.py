@@ -21,6 +21,7 @@ from lowsuper.commands.procs import MemoryUsageReader
 from lowsuper.commands.show import format_why
 from lowsuper.commands.subcommands import print_error
 from lowsuper.commands.table import summarize
+from lowsuper.core.base.output_text import last_state
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -216,7 +217,7 @@ class _WatchLoop:
                 return format_why(reasons, clock_gettime(CLOCK_MONOTONIC)).splitlines()
             count = max(1, lines + self._board.top)
             output = source.master.logs(daemon.name, count)
-            return [screen.escape_line(each).expandtabs() for each in output]
+            return [screen.escape_line(last_state(each)).expandtabs() for each in output]
         except ClientError as error:
             return [screen.escape(error.message)]
 

@@ -5,14 +5,20 @@ A client that falls behind receives a `lost` event with the amount that it misse
 
 from __future__ import annotations
 
+import os
 from collections import deque
+from contextlib import suppress
+from functools import partial
+from resource import RLIMIT_NOFILE, getrlimit
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
+from lowsuper.control.merge import MergedJobs
 from lowsuper.control.protocol import (
     MAX_LINES,
     NOT_POSSIBLE,
     SCHEMA,
+    TOO_MANY,
     RequestError,
     success_response,
 )
@@ -20,7 +26,7 @@ from lowsuper.control.server import PARK, timestamp_fields
 from lowsuper.control.worker import timeout_message
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.jsonline import encode
-from lowsuper.core.base.output_text import SEARCHED_LINES, drop_before, excerpt
+from lowsuper.core.base.output_text import SEARCHED_LINES, drop_before, excerpt, split_lines
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
@@ -39,10 +45,13 @@ if TYPE_CHECKING:
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.master import MasterLog
     from lowsuper.log.tail import LogFollower
 
     class OutputSource(Protocol):
         """The master's methods for reading daemon output; see `master.master`."""
+
+        log: MasterLog
 
         def tail(self, spec: DaemonSpec, lines: int) -> bytes:
             """Return a daemon's last output lines; raise LowsuperError if they are unavailable."""
@@ -159,6 +168,8 @@ class OutputReader:
     def __init__(self, master: OutputSource, workers: WorkerPool) -> None:
         self._master, self._workers = master, workers
         self._followed: dict[ClientConnection, DaemonSpec] = {}  # as it was last started
+        self._start_callbacks: dict[ClientConnection, Callable[[DaemonSpec], None]] = {}
+        self._buffer_count = 0  # that `follow_many` holds open
 
     def on_started(self, spec: DaemonSpec) -> None:
         """Tell the clients that follow a daemon which settings its new run has."""
@@ -166,6 +177,8 @@ class OutputReader:
             if before.name == spec.name and before is not spec:
                 self._followed[connection] = spec
                 connection.wake()
+        for callback in self._start_callbacks.values():
+            callback(spec)
 
     def read_last(
         self, spec: DaemonSpec, connection: ClientConnection, timeout: Ns, since: str
@@ -174,7 +187,7 @@ class OutputReader:
 
         def read() -> bytes:
             try:
-                lines = _split_lines(self._master.tail(spec, SEARCHED_LINES))
+                lines = split_lines(self._master.tail(spec, SEARCHED_LINES))
                 lines = excerpt(drop_before(lines, since))
                 return b"+" + "".join(f"{x}\n" for x in lines).encode("utf-8", "surrogateescape")
             except LowsuperError as error:
@@ -189,7 +202,7 @@ class OutputReader:
             return [], f"{spec.name}: cannot read the log: {timeout_message(timeout)}"
         if data.startswith(b"-"):
             return [], _decode(data[1:])
-        return _split_lines(data[1:]), None
+        return split_lines(data[1:]), None
 
     def respond(
         self, spec: DaemonSpec, request: ControlRequest, connection: ClientConnection
@@ -207,6 +220,61 @@ class OutputReader:
                 pass
         finally:
             del self._followed[connection]
+
+    def follow_many(
+        self, specs: dict[str, DaemonSpec], request: ControlRequest, connection: ClientConnection
+    ) -> ResponseJob:
+        """Follow several daemons, with one worker for their files. A later log is added to them."""
+        jobs, sources = MergedJobs(connection.wake), set[object]()
+
+        def add(*daemons: DaemonSpec) -> None:
+            files = {}
+            for each in daemons:
+                spec = _select_stream(each, request)
+                if each.name not in specs or _source_of(spec) in sources:
+                    continue
+                sources.add(_source_of(spec))
+                connection.wake()
+                if _logs_to_file(spec):
+                    files[each.name] = spec
+                else:
+                    jobs.add([each.name], partial(self._follow_buffer, spec, request))
+            if files:
+                work = partial(self._follow_files, files.values(), request)
+                jobs.add([*files], lambda _: self._workers.stream(connection, work), is_polled=True)
+
+        yield success_response(names=[*specs])
+        add(*specs.values())
+        self._start_callbacks[connection] = add
+        try:
+            yield from jobs.run()
+        finally:
+            del self._start_callbacks[connection]
+
+    def _follow_buffer(
+        self, spec: DaemonSpec, request: ControlRequest, wake: Callable[[], None]
+    ) -> ResponseJob:
+        """Follow a log in the master, where it takes a descriptor that a daemon might need."""
+        if self._buffer_count >= getrlimit(RLIMIT_NOFILE)[0] // 4:
+            raise RequestError(TOO_MANY, "too many followed logs for the limit of open files")
+        self._buffer_count += 1
+        try:
+            yield from self._respond(spec, request, wake)
+        finally:
+            self._buffer_count -= 1
+
+    def _follow_files(
+        self, specs: Collection[DaemonSpec], request: ControlRequest, loop: EventLoop
+    ) -> ResponseJob:
+        """Follow log files in a worker."""
+        jobs, seen = MergedJobs(_noop), set[str]()
+        for spec in specs:
+            path = canonical_path(spec.log.path if spec.log else "")
+            is_repeated = request.unique and path in seen
+            own = request.replace(follow=False, lines=0) if is_repeated else request
+            jobs.add([spec.name], partial(self._respond, spec, own, worker_loop=loop))
+            seen.add(path)
+        return jobs.run()
 
     def _follow(
         self, request: ControlRequest, connection: ClientConnection
@@ -251,7 +319,7 @@ class OutputReader:
         try:
             follower = self._master.follow(spec, wake, worker_loop) if request.follow else None
         except LowsuperError as error:
-            raise RequestError(NOT_POSSIBLE, str(error)) from None
+            raise self._explain(spec, error) from None
         try:
             if follower is not None and request.raw:
                 follower.whole_lines = False
@@ -268,39 +336,57 @@ class OutputReader:
         try:
             return self._master.tail(spec, count)
         except LowsuperError as error:
-            raise RequestError(NOT_POSSIBLE, str(error)) from None
+            raise self._explain(spec, error) from None
+
+    def _explain(self, spec: DaemonSpec, error: LowsuperError) -> RequestError:
+        path = self._find_master_file(spec)
+        hint = path and f"; so far it is in {path}, and log-prefix does not apply to it"
+        return RequestError(NOT_POSSIBLE, f"{error}{hint}")
+
+    def _find_master_file(self, spec: DaemonSpec) -> str:
+        """Return the file of the master that receives a daemon's output, or ""."""
+        kind = "stdout" if spec.log is None else spec.log.kind
+        if kind not in ("stdout", "stderr"):
+            return ""
+        target = ""
+        with suppress(OSError):  # unlike stat(2), this cannot block
+            target = os.readlink(f"/proc/self/fd/{1 if kind == 'stdout' else 2}")
+        path = self._master.log.path or target
+        return path if path.startswith("/") and not path.startswith("/dev/") else ""
 
     def _yield_tail(self, spec: DaemonSpec, count: int) -> ResponseJob:
         data = self._read_tail(spec, count)
         fields = f'"name":{encode(spec.name.removesuffix(STDERR_SUFFIX))}'
         if spec.log is not None and _logs_to_file(spec):
             fields += f',"file":{encode(canonical_path(spec.log.path))}'
+        elif count and not data and (path := self._find_master_file(spec)):
+            fields += f',"master_file":{encode(path)}'
         yield f'{{"schema":1,"ok":true,{fields},"lines":['.encode()
         start, comma = 0, ""
         while start < len(data):
             end = data.find(b"\n", start + CHUNK_SIZE)
             end = len(data) if end < 0 else end + 1
-            texts = _split_lines(data[start:end])
+            texts = split_lines(data[start:end])
             yield (comma + encode(texts)[1:-1]).encode()
             start, comma = end, ","
         yield b"]}\n"
 
 
 def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
-    name, partial, skipped = spec.name.removesuffix(STDERR_SUFFIX), b"", 0
+    name, rest, skipped = spec.name.removesuffix(STDERR_SUFFIX), b"", 0
     while True:
         data = follower.read(CHUNK_SIZE)
         if follower.skipped > skipped:
             skipped = follower.skipped
-            lost = {"schema": SCHEMA, "event": "lost", "bytes": skipped}
+            lost = {"schema": SCHEMA, "event": "lost", "name": name, "bytes": skipped}
             yield f"{encode(lost)}\n".encode()
         if not data:
             yield PARK
             continue
-        *lines, partial = (partial + data).split(b"\n")
-        if len(partial) > MAX_LINE_SIZE:
-            lines.append(partial)
-            partial = b""
+        *lines, rest = (rest + data).split(b"\n")
+        if len(rest) > MAX_LINE_SIZE:
+            lines.append(rest)
+            rest = b""
         for start in range(0, len(lines), 64):
             texts = [_decode(line) for line in lines[start : start + 64]]
             yield f"{encode({'schema': SCHEMA, 'name': name, 'lines': texts})}\n".encode()
@@ -342,11 +428,3 @@ def _noop() -> None:
 
 def _decode(line: bytes) -> str:
     return line.decode("utf-8", "surrogateescape")
-
-
-def _split_lines(data: bytes) -> list[str]:
-    """Decode output into lines, including a final line that has no newline."""
-    lines = data.split(b"\n")
-    if not lines[-1]:
-        lines.pop()
-    return [_decode(line) for line in lines]

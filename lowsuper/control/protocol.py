@@ -93,6 +93,7 @@ class ControlRequest(Record):
     rolling: bool = False  # restart one daemon at a time
     reset_delay: bool = False  # an exit after the signal must not lengthen the restart delay
     stderr: bool = False  # read the `log_stderr` file
+    unique: bool = False  # follow a file that several daemons share only once
     raw: bool = False  # send output as it arrives, instead of as whole lines
     input: str = ""  # for a daemon's standard input
     stored: bool = False  # the process outside the jail has updated the disabled daemons
@@ -140,6 +141,7 @@ def parse_request(line: bytes) -> ControlRequest:
         rolling=_parse_bool(fields, "rolling"),
         reset_delay=_parse_bool(fields, "reset_delay"),
         stderr=_parse_bool(fields, "stderr"),
+        unique=_parse_bool(fields, "unique"),
         raw=_parse_bool(fields, "raw"),
         input=_parse_string(fields, "input"),
         stored=_parse_bool(fields, "stored"),

@@ -23,6 +23,7 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.control.server import timestamp_fields
 from lowsuper.core.base.jsonline import encode
+from lowsuper.core.base.output_text import MAX_BYTES, bound
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Down, Up
 from lowsuper.core.master import find_pending, find_waiting, is_ready
@@ -128,6 +129,8 @@ class QueryHandler:
         lines, no_lines = yield from read(spec, connection, WHY_LOG_TIMEOUT, since)
         if (errors := with_stderr_log(spec)) is not spec:
             more, _ = yield from read(errors, connection, WHY_LOG_TIMEOUT, since)
+            if lines and more:
+                lines, more = bound(lines, MAX_BYTES // 2), bound(more, MAX_BYTES // 2)
             lines, no_lines = [*lines, *more], None if more else no_lines
         if self._supervisor.specs.get(name) is not spec:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
@@ -196,6 +199,11 @@ class QueryHandler:
 
     def logs(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with a daemon's recent output, and optionally follow it."""
+        if request.follow and request.names and not request.raw:
+            names = yield from self._context.resolve(request.names)
+            specs = {name: self._supervisor.specs[name] for name in names}
+            yield from self._output.follow_many(specs, request, connection)
+            return
         spec = yield from self._context.resolve_one(request)
         yield from self._output.respond(spec, request, connection)
 

@@ -8,6 +8,8 @@ _CSI = "\x1b["  # see console_codes(4)
 
 SEARCHED_LINES = 2000  # the input of `excerpt`; a stack overflow in Java prints 1024 frames
 USUAL_LINES, MAX_LINES = 20, 50  # its result
+MAX_BYTES = 8192  # of any excerpt
+MAX_LINE_BYTES = 500  # in an excerpt that would be too large otherwise
 MESSAGE_LINES = 10  # before a trace
 FIRST_FRAMES, LAST_FRAMES = 5, 4  # the lines that remain of a long trace
 
@@ -29,12 +31,48 @@ def drop_before(lines: list[str], stamp: str) -> list[str]:
     return lines[max(older, default=-1) + 1 :] or lines
 
 
+def last_state(line: str) -> str:
+    """Return the last version of a line that was redrawn, such as a progress bar."""
+    stamp, text = split_stamp(line)
+    for column in ("G", "0G", "1G"):  # these also return to the left margin
+        text = text.replace(_CSI + column, "\r")
+    states = text.split("\r")
+    text = next(
+        (each for each in reversed(states) if each.replace(f"{_CSI}K", "").strip()), states[0]
+    )
+    return f"{stamp} {text}" if stamp else text
+
+
+def bound(lines: list[str], limit: int = MAX_BYTES) -> list[str]:
+    """Return the last states of the last lines, in at most `limit` bytes with their newlines."""
+    encoded = [last_state(each).encode("utf-8", "surrogateescape") for each in lines]
+    is_too_large = sum(map(len, encoded)) + len(encoded) > limit
+    kept = []
+    for data in reversed(encoded):
+        if is_too_large and len(data) > MAX_LINE_BYTES:
+            ends = data[: MAX_LINE_BYTES // 2], data[-MAX_LINE_BYTES // 2 :]
+            line = " [...] ".join(each.decode("utf-8", "ignore") for each in ends)
+        else:
+            line = data.decode("utf-8", "surrogateescape")
+        limit -= len(line.encode("utf-8", "surrogateescape")) + 1
+        if limit < 0:
+            break
+        kept.append(line)
+    return kept[::-1]
+
+
+def split_lines(data: bytes) -> list[str]:
+    """Decode output into lines, including a final line that has no newline."""
+    return data.decode("utf-8", "surrogateescape").removesuffix("\n").split("\n") if data else []
+
+
 def excerpt(lines: list[str]) -> list[str]:
     """Return the end of a daemon's output, including the error message of a final stack trace.
 
     The message precedes the trace in Node, Java and Go, and follows it in Python. Long traces
     therefore lose their middle.
     """
+    lines = [last_state(each) for each in lines]
     texts = ["".join(text for _, text in split_colors(split_stamp(x)[1])) for x in lines]
     kept: list[tuple[str, bool]] = []  # each line, and whether it belongs to a long trace
     start = 0
@@ -49,7 +87,8 @@ def excerpt(lines: list[str]) -> list[str]:
         start = index + 1
     kept = kept[-MAX_LINES:]
     first = next((index for index, (_, is_trace) in enumerate(kept) if is_trace), len(kept))
-    return [line for line, _ in kept[max(0, min(first - MESSAGE_LINES, len(kept) - USUAL_LINES)) :]]
+    start = max(0, min(first - MESSAGE_LINES, len(kept) - USUAL_LINES))
+    return bound([line for line, _ in kept[start:]])
 
 
 def _is_frame(text: str, following: str) -> bool:

@@ -24,3 +24,14 @@ def test_follower_moves_to_the_new_log(masters, old, new):
         masters.write(DAEMON.replace("echo one", "echo two") + LOGS[new])
         client.done("apply")
         read_until(follower, "two")
+
+
+@pytest.mark.parametrize("old", ["buffer", "first"])
+def test_follower_of_several_daemons_gains_the_new_log(masters, old):
+    other = "[daemon:e]\ncommand = sleep 1000\n"
+    masters.start(other + DAEMON + LOGS[old])
+    follower = masters.launch("logs", "-f")
+    follower.wait_output("d . one")
+    masters.write(other + DAEMON.replace("echo one", "echo two") + LOGS["second"])
+    assert masters.launch("apply").wait() == 0
+    follower.wait_output("d . two")

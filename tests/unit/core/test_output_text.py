@@ -2,7 +2,7 @@
 
 import pytest
 
-from lowsuper.core.base.output_text import MAX_LINES, USUAL_LINES, drop_before, excerpt
+from lowsuper.core.base.output_text import MAX_BYTES, MAX_LINES, USUAL_LINES, drop_before, excerpt
 
 NOISE = [f"GET /{number}" for number in range(100)]
 JAVA_FRAMES = ["\tat App.run(App.java:1)"] * 300
@@ -34,3 +34,17 @@ def test_only_lines_known_to_be_older_are_dropped():
 def test_other_output_is_only_cut():
     assert excerpt(NOISE) == NOISE[-USUAL_LINES:]
     assert excerpt([]) == []
+
+
+@pytest.mark.parametrize("stamp", ["", "2026-01-31T14:30:00.000Z "])
+@pytest.mark.parametrize("back", ["\r", "\x1b[1G"])
+def test_progress_bar_shows_its_last_state(stamp, back):
+    bar = "".join(f"row {number}{back}" for number in range(1000))
+    assert excerpt([stamp + bar, "done\r"]) == [f"{stamp}row 999", "done"]
+
+
+@pytest.mark.parametrize("char", ["x", "€", "\udcff"])
+def test_excerpt_is_bounded_in_bytes(char):
+    shown = excerpt([*[char * 400] * 30, "ERROR", f"begin{char * 10**6}end"])
+    assert len("\n".join(shown).encode("utf-8", "surrogateescape")) < MAX_BYTES
+    assert (shown[-2], shown[-1][:5], shown[-1][-3:]) == ("ERROR", "begin", "end")

@@ -1,0 +1,82 @@
+"""Interleave the responses for several logs on one connection."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from lowsuper.control.protocol import RequestError, error_response
+from lowsuper.control.server import PARK
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+    from lowsuper.control.server import ResponseJob
+
+    JobFactory = Callable[[Callable[[], None]], ResponseJob]
+    """Returns a job, given the function that resumes it."""
+
+SWEEP_INTERVAL = 1000  # turns; a flood must not starve the jobs that need an event to be resumed
+
+
+class MergedJobs:
+    """Runs jobs in turn, one whole line at a time."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._jobs: list[ResponseJob] = []
+        self._due, self._polled = set[int](), set[int]()  # by index
+
+    def add(self, names: list[str], create: JobFactory, *, is_polled: bool = False) -> None:
+        """Add the job of some daemons. A polled job is resumed whenever the connection is."""
+        index = len(self._jobs)
+        self._jobs.append(_align(names, create(partial(self._resume, index))))
+        self._due.add(index)
+        if is_polled:
+            self._polled.add(index)
+
+    def _resume(self, index: int) -> None:
+        self._due.add(index)
+        self._wake()
+
+    def run(self) -> Generator[bytes | int, None, None]:
+        """Yield the output of all jobs until the generator is closed, which finalizes them."""
+        count = 0
+        try:
+            while True:
+                due, self._due = self._due | self._polled, set()
+                if (count := count + len(due)) >= SWEEP_INTERVAL:
+                    due, count = set(range(len(self._jobs))), 0
+                for index in sorted(due):
+                    yield from self._send_line(index)
+                if not self._due:
+                    yield PARK
+        finally:
+            self._jobs.clear()
+
+    def _send_line(self, index: int) -> ResponseJob:
+        """Advance a job until its output ends with a newline, or it has none."""
+        is_partial = False
+        for chunk in self._jobs[index]:
+            if isinstance(chunk, int) and not is_partial:
+                yield b""  # lets the server enforce its time budget
+                return
+            yield chunk
+            is_partial = True
+            if isinstance(chunk, bytes) and chunk.endswith(b"\n"):
+                self._due.add(index)
+                return
+
+
+def _align(names: list[str], job: ResponseJob) -> ResponseJob:
+    """Yield a job's chunks, split after their last newline, and an error for each daemon."""
+    try:
+        for chunk in job:
+            if isinstance(chunk, int):
+                yield chunk
+            else:
+                end = chunk.rfind(b"\n") + 1
+                yield from filter(None, (chunk[:end], chunk[end:]))
+    except RequestError as error:
+        for name in names:
+            yield error_response(error, name=name)
