@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import warnings
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -265,7 +265,7 @@ def pytest_runtest_teardown() -> Generator[None, Any, None]:
 
 @pytest.hookimpl(hookwrapper=True)  # wrapper=True would require pluggy 1.2
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Report crashes, and add the last output of each daemon to the report of a failed test."""
+    """Report crashes, and add the daemons' output to the report of a failed test."""
     outcome = yield
     if outcome.excinfo is not None:
         return
@@ -289,17 +289,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 def _describe_daemons() -> Iterator[tuple[str, str]]:
-    """Yield report sections with the output, history and restart decision of each daemon."""
+    """Yield report sections with each daemon's output and events during the current test."""
     for master in _list_masters():
-        from lowsuper.core.base.errors import escape_output
-
-        for name, text in master.describe(LINES).items():
-            yield f"Daemon {name}", text
-        with suppress(lowsuper.ClientError, OSError), master.open_another() as connection:
-            for name in connection.status():
-                why = connection.why(name)
-                lines = [*(each["line"] for each in why.history), why.failure, why.decision]
-                yield f"lowsuper why {name}", escape_output("\n".join(filter(None, lines)))
+        yield from master.describe_changes(LINES)
 
 
 def _keep_directories(config: pytest.Config) -> Iterator[tuple[str, str]]:
@@ -317,13 +309,13 @@ def _list_masters() -> list[Launched]:
 
 def _collect_crashes() -> None:
     """Add new crashes to `_crashes`."""
-    _update_monitors()
+    _update_monitors(marks=False)  # a master that is new now was launched by the test itself
     for monitor in _monitors.values():
         _crashes.extend(monitor.poll())
 
 
-def _update_monitors() -> None:
-    """Keep one monitor for each running master."""
+def _update_monitors(*, marks: bool = True) -> None:
+    """Keep one monitor for each running master. `marks` hides its startup output from reports."""
     masters = _list_masters()
     for master in _monitors.keys() - masters:
         with closing(_monitors.pop(master)) as monitor:
@@ -333,7 +325,8 @@ def _update_monitors() -> None:
             from lowsuper.client.crashes import CrashMonitor
 
             _monitors[master] = CrashMonitor(master)
-            master.mark_output()
+            if marks:
+                master.mark_output()
 
 
 def _crash_action(item: pytest.Item) -> object:

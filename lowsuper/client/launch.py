@@ -12,14 +12,14 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import sys
 import tempfile
 from contextlib import contextmanager, suppress
 from shlex import join
 
 from lowsuper.client.connection import ClientError
-from lowsuper.client.master import Client
+from lowsuper.client.master import Client, build_command
 from lowsuper.core.base.errors import escape_output
+from lowsuper.core.base.output_text import bound, split_lines
 from lowsuper.linux import unix
 
 TYPE_CHECKING = False
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from typing import TypeAlias
 
-    from lowsuper.client.daemon import Fields
+    from lowsuper.client.daemon import Daemon, Fields
     from lowsuper.client.master import Names
 
     Value: TypeAlias = str | int | float | Sequence[str] | Mapping[str, str]
@@ -46,12 +46,11 @@ if TYPE_CHECKING:
 MAX_PACKET_SIZE = 8192
 COMMAND_KEYS = ("command", "cmd")
 MASTER_SECTIONS = ("lowsuper", "uwsgi", "machine")  # sections that do not define a daemon
-PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
-"""Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
 LOG_BYTES = 6000  # amount of the master's log to include in an error
 KEEP_FAILED = "--keep-failed"
 MARK = "--- the test begins here ---"
 MARK_CONTEXT = 200  # lines that are compared to find the position of the mark
+FAILED_STATES = ("failed", "backoff")
 EXCLUDED_VARIABLES = (
     *("LOWSUPER_RUNTIME_DIR", "LOWSUPER_INSTANCE", "LOWSUPER_SOCKET", "LOWSUPER_STATE_DIR"),
     *("LOWSUPER_CONTROL_SOCKET", "NOTIFY_SOCKET"),
@@ -88,6 +87,7 @@ class Launched(Client):
     keep_directory: bool = False
     """Set this to keep `directory` after the exit."""
     _marks: Mapping[str, list[str]] = {}  # each daemon's last lines at the time of `mark_output`
+    _marked_at = 0.0  # on the master's monotonic clock
 
     def _send(
         self, do: str, fields: Fields, timeout: float | None, *, is_last: bool = False
@@ -107,6 +107,7 @@ class Launched(Client):
         """Make `describe` show where the output from now on begins."""
         self._marks = marks = {}
         with suppress(ClientError, OSError), self.open_another() as connection:
+            self._marked_at = connection.request("hello")["monotonic"]
             for name in connection.status():
                 with suppress(ClientError):
                     marks[name] = connection.logs(name, MARK_CONTEXT)
@@ -131,16 +132,46 @@ class Launched(Client):
             with self.open_another() as connection:
                 for name, daemon in connection.status().items():
                     reports[name] = daemon.words
-                    status = daemon.exit.status if daemon.exit else ""
-                    last = "" if status in daemon.words else f"; last exit: {status}"
                     try:
-                        texts = self._read_output(connection, name, lines)
+                        texts = bound(self._read_output(connection, name, lines))
                     except ClientError as error:
                         texts = [f"({error.message})"]
-                    reports[name] = "\n".join([daemon.words + last, *texts])
+                    reports[name] = "\n".join([_summarize(daemon), *texts])
         except (ClientError, OSError) as error:
             reports.setdefault("master", str(error))
         return {name: escape_output(text) for name, text in reports.items()}
+
+    def describe_changes(self, lines: int = 20) -> Iterator[tuple[str, str]]:
+        """Yield titled reports on the output and events since `mark_output`; see `describe`."""
+        try:
+            with self.open_another() as connection:
+                for name in connection.status():
+                    why, texts = connection.why(name), []
+                    with suppress(ClientError):  # the output is not stored
+                        texts = self._select_new(why, connection.logs(name, MARK_CONTEXT))
+                    if texts or why.state in FAILED_STATES or (why.state == "stopped" and why.run):
+                        shown = ["..."] * (len(texts) > lines) + bound(texts[-lines:])
+                        yield f"Daemon {name}", escape_output("\n".join([_summarize(why), *shown]))
+                    events = [x["line"] for x in why.history if x["monotonic"] > self._marked_at]
+                    if events:
+                        text = "\n".join([*events, why.decision])
+                        yield f"lowsuper why {name}", escape_output(text)
+        except (ClientError, OSError) as error:
+            yield "Daemon master", escape_output(str(error))
+
+    def _select_new(self, daemon: Daemon, texts: list[str]) -> list[str]:
+        """Return the lines since the mark, or all lines after a failed start."""
+        before, last = self._marks.get(daemon.name, []), daemon.exit
+        if daemon.state in FAILED_STATES and last and last.code and (last.after or 0) < 1:
+            return texts  # without a `ready` key, the launch has not noticed it
+        if texts == before and count_old_lines(before[1:], texts) >= MARK_CONTEXT // 2:
+            return texts if len(texts) == MARK_CONTEXT else []  # repeated lines hide the mark
+        return texts[count_old_lines(before, texts) :]
+
+
+def _summarize(daemon: Daemon) -> str:
+    status = daemon.exit.status if daemon.exit else ""
+    return daemon.words if status in daemon.words else f"{daemon.words}; last exit: {status}"
 
 
 def count_old_lines(before: list[str], after: list[str]) -> int:
@@ -216,13 +247,13 @@ class _LauncherProcess:
         self._pid = os.getpid()
         self._log = tempfile.TemporaryFile(prefix="lowsuper-")  # noqa: SIM115  # see close()
         self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        argv = [sys.executable, "-P", "-c", PROGRAM, "run", f"--attached={child_socket.fileno()}"]
+        argv = ["run", f"--attached={child_socket.fileno()}"]
         argv += [] if timeout is None else [f"--timeout={max(1, round(timeout * 1000))}ms"]
-        argv += [*options, "-" if text is not None else path, "--", find_package()]
+        argv += [*options, "-" if text is not None else path, "--"]
         try:
             with child_socket:
                 self._process = subprocess.Popen(
-                    argv,
+                    build_command(*argv),
                     stdin=subprocess.DEVNULL if text is None else subprocess.PIPE,
                     stdout=self._log,
                     stderr=self._log,
@@ -288,7 +319,7 @@ class _LauncherProcess:
         """Return the tail of the master's log."""
         size = os.fstat(self._log.fileno()).st_size
         data = os.pread(self._log.fileno(), LOG_BYTES, max(0, size - LOG_BYTES))
-        return escape_output(data.decode("utf-8", "surrogateescape").strip())
+        return escape_output("\n".join(bound(split_lines(data))).strip())
 
     def stop(self) -> str:
         """Stop all processes and wait for them; return an error message, or "" on success."""
@@ -313,11 +344,6 @@ class _LauncherProcess:
 
 
 _launchers: list[_LauncherProcess] = []
-
-
-def find_package() -> str:
-    """Return the directory that contains the lowsuper package."""
-    return os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
 def _close_after_fork() -> None:

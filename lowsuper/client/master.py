@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from select import POLLIN, poll
 from time import monotonic, sleep
 
@@ -11,7 +12,8 @@ from lowsuper.client.daemon import Daemon, Reasons
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from subprocess import CompletedProcess
     from types import TracebackType
     from typing import Any, Literal, Self, TypeVar
 
@@ -30,6 +32,18 @@ TIMEOUT = 10.0
 JAIL_RETRY_DELAY = 0.05  # seconds
 INPUT_BYTES = 4096  # per request; PIPE_BUF, so that lines from several clients do not mix
 INPUT_RETRY_DELAY = 0.05  # seconds, while a daemon's input pipe is full
+PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
+"""Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
+
+
+def find_package() -> str:
+    """Return the directory that contains the lowsuper package."""
+    return os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+
+
+def build_command(*arguments: str) -> list[str]:
+    """Return the command line that runs this copy of lowsuper."""
+    return [sys.executable, "-P", "-c", PROGRAM, *arguments, find_package()]
 
 
 class Client:
@@ -440,6 +454,60 @@ class Client:
         size = data.rfind(b"\n", 0, INPUT_BYTES) + 1 or INPUT_BYTES
         text = data[:size].decode("utf-8", "surrogateescape")
         return int(self.request("attach", name=name, input=text)["written"])
+
+    def exec(
+        self,
+        name: str,
+        command: str | Sequence[str | os.PathLike[str]],
+        *,
+        user: str | None = None,
+        input: str | bytes | None = None,  # noqa: A002  # as in subprocess.run
+        text: bool | None = None,
+        capture_output: bool = True,
+        timeout: float | None = None,
+        check: bool = False,
+    ) -> CompletedProcess[Any]:
+        """Run a command in a daemon's context, with the exit status of `lowsuper exec`.
+
+        Args:
+            command: A list of arguments, or a string for /bin/sh.
+            user: USER[:GROUP] to use instead of the daemon's. Only root can set it.
+            text: Default: true, unless `input` is bytes. This and the other arguments are those
+                of `subprocess.run`, and cause the same exceptions.
+
+        Raises:
+            UnknownNameError: No daemon has this name.
+        """
+        import subprocess
+
+        argv = (
+            ["/bin/sh", "-c", command]
+            if isinstance(command, str)
+            else [os.fspath(x) for x in command]
+        )
+        if not argv:
+            raise ValueError("the command must not be empty")
+        self.status(name)
+        words = [*([f"--user={user}"] if user else []), name, "--", *argv]
+        is_text = not isinstance(input, bytes) if text is None else text
+        try:
+            done = subprocess.run(
+                self._build_exec(words, timeout),
+                input=input or ("" if is_text else b""),
+                errors="surrogateescape" if is_text else None,
+                capture_output=capture_output,
+                timeout=timeout,
+                check=check,
+            )
+        except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+            error.cmd = command
+            raise
+        done.args = command
+        return done
+
+    def _build_exec(self, words: list[str], _timeout: float | None) -> list[str]:
+        """Return the command line that runs `lowsuper exec` with further arguments."""
+        return build_command("exec", f"--instance={os.path.abspath(self.path)}", *words)
 
     def reload(self, names: Names = (), *, wait: bool = False) -> None:
         """Reload the master's configuration, or send the named daemons their reload signal.

@@ -42,6 +42,7 @@ class RemoteRun(NamedTuple):
     guard: PidGuard
     update_files: Callable[[], None]
     update_forwards: Callable[[], None]
+    build_command: Callable[..., list[str]]  # see `Machine`
 
 
 class RemoteClient(Launched):
@@ -80,6 +81,13 @@ class RemoteClient(Launched):
             return super().request(do, **fields)
         finally:
             self._run.update_forwards()
+
+    def _build_exec(self, words: list[str], timeout: float | None) -> list[str]:
+        self._run.update_files()
+        # The guest does not notice that ssh is killed at the timeout.
+        limit = [] if timeout is None else [f"--timeout={timeout + 1:.3f}"]
+        instance = f"--instance={self._run.attributes['path']}"
+        return self._run.build_command(arguments=["exec", instance, *limit, *words])
 
     def parse(self, line: str) -> Fields:
         """Decode a response line, with the host's paths in place of those of the copy."""

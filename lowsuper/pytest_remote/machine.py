@@ -114,6 +114,11 @@ class Machine:
         if self._forwards is not None:
             self._forwards.update()
 
+    def build_command(self, arguments: list[str]) -> list[str]:
+        """Return the host's command line that runs lowsuper in the guest."""
+        assert self._connection is not None
+        return self._connection.build_command(arguments)
+
     def check(self) -> None:
         """Raise LaunchError if the launched daemons are not reachable from the host."""
         if self._forwards is not None:

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from lowsuper.client.connection import ClientError
-from lowsuper.client.launch import LaunchError, find_package, list_launched
+from lowsuper.client.launch import LaunchError, list_launched
+from lowsuper.client.master import find_package
 from lowsuper.pytest_remote.channel import Channel, MachineError
 from lowsuper.pytest_remote.client import PidGuard, RemoteClient, RemoteRun
 
@@ -147,11 +148,13 @@ class MachinePlugin:
         attributes = self._call(
             "start", file=os.path.abspath(file), cwd=os.getcwd(), environ=environ, options=options
         )
-        updates = partial(self._call, "update_files"), partial(self._call, "update_forwards")
+        calls = [
+            partial(self._call, x) for x in ("update_files", "update_forwards", "build_command")
+        ]
         master = None
         try:
             master = self._connect(
-                RemoteRun(attributes["socket"], attributes, attributes["root"], guard, *updates)
+                RemoteRun(attributes["socket"], attributes, attributes["root"], guard, *calls)
             )
             self._masters.append(master)
             with master:

@@ -90,11 +90,19 @@ class Connection:
         """Add or remove a forwarding in the syntax of `ssh -L`; return an error message or ""."""
         return self._run("-O", operation, "-L", forwarding, "--", self.host)
 
-    def _run(self, *arguments: str, stdin: IO[bytes] | int = subprocess.DEVNULL) -> str:
+    def build_command(self, arguments: list[str]) -> list[str]:
+        """Return the command line that runs lowsuper in the guest, as the agent's user."""
+        script = 'exec $sudo env PATH="$PATH" lowsuper "$@"'
+        return self._share("--", self.host, _shell(script, *arguments))
+
+    def _share(self, *arguments: str) -> list[str]:
         # Without ProxyCommand, ssh would open a new connection if the shared one is closed.
-        command = [self._program, "-F/dev/null", "-oProxyCommand=false", "-S", self._control_path]
+        options = "-F/dev/null", "-oProxyCommand=false", "-S", self._control_path
+        return [self._program, *options, *arguments]
+
+    def _run(self, *arguments: str, stdin: IO[bytes] | int = subprocess.DEVNULL) -> str:
         result = subprocess.run(
-            [*command, *arguments],
+            self._share(*arguments),
             stdin=stdin,
             capture_output=True,
             check=False,

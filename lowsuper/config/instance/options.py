@@ -448,6 +448,8 @@ READER_OPTIONS = {
     "ifenv": True,
     "if-reload": False,
     "if-not-reload": False,
+    "if-uid": True,
+    "if-not-uid": True,
     "if-hostname": True,
     "if-not-hostname": True,
     "if-hostname-match": True,

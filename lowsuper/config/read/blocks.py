@@ -116,13 +116,15 @@ def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) 
 
 
 def _evaluate(kind: str, value: str) -> RequestGenerator[bool | RequestFailure]:
-    """Evaluate a path, reload, plugin or hostname condition."""
+    """Evaluate a path, reload, user, plugin or hostname condition."""
     if kind in _PATH_KINDS:
         response = yield CheckPath(value, _PATH_KINDS[kind])
         assert isinstance(response, bool)
         return response
     if kind == "reload":
         return (yield GetHostInfo("reload")) == "1"
+    if kind == "uid":
+        return value == (yield GetHostInfo("uid" if value.isdecimal() else "user"))
     if kind == "plugin":
         return False  # lowsuper has no plugins
     hostname = yield GetHostInfo("hostname")

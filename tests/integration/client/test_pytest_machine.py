@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.client.launch import MARK
 from tests.support.jails import BUSYBOX
 from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
 from tests.support.networks import Host
@@ -29,7 +28,7 @@ ready = tcp:%(run-address):8080
 """
 FIXED = WEB.replace("%(run-address)", "127.0.0.1")
 HEADER = """\
-import os, signal, socket, time
+import os, signal, socket, subprocess, time
 from pathlib import Path
 from urllib.request import urlopen
 import lowsuper, pytest
@@ -119,6 +118,19 @@ def test_api_is_the_same_in_both_places(project, user):
             assert services.environ["SETTINGS"] == f"green {os.getcwd()}/"
             assert services.environ["LOWSUPER_SOCKET"] == services.path
             assert services.pid == services.hello()["pid"]
+
+        def test_exec(services):
+            done = services.exec("web", "cat; echo $COLOR >&2; exit 3", input="in")
+            assert (done.returncode, done.stdout, done.stderr) == (3, "in", "green\\n")
+            assert services.exec("web", ["printf", "%s|", "'$a b", "", "--"]).stdout == "'$a b||--|"
+            data = bytes(range(256)) * 4000
+            assert services.exec("late", ["cat"], input=data, timeout=60).stdout == data
+            with pytest.raises(subprocess.CalledProcessError):
+                services.exec("web", ["no-such-program"], check=True)
+            with pytest.raises(subprocess.TimeoutExpired):
+                services.exec("web", ["sleep", "1000"], timeout=0.5)
+            with pytest.raises(lowsuper.UnknownNameError):
+                services.exec("other", ["true"])
 
         def test_unix_socket(services):
             services.restart("redis")
@@ -280,7 +292,7 @@ def test_failure_report_and_guest_pid(project):
             os.kill(services.status()["web"].pid, 0)
         """
     output = project.run(tests, status=1)
-    for text in ("RuntimeError", "services.signal", "url:/page", "why web"):
+    for text in ("RuntimeError", "services.signal", "url:/page"):
         assert text in output
 
 
@@ -351,7 +363,8 @@ def test_faults_are_isolated(project, where):
     run = project.guest.run if where is None else lambda text: project.network.run("sh", "-c", text)
     assert "booted" in run(f"cat {kept[0]}/.logs/web.log && rm -r {kept[0]}")
     assert "1 failed, 4 passed in" in output
-    assert output.index("\nbooted\n") < output.index(MARK) < output.index("response:200")
+    assert "\nbooted\n" not in output
+    assert "response:200" in output
 
 
 def test_envfile_that_was_created_with_umask_002(project):

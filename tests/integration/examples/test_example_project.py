@@ -43,6 +43,7 @@ def test_example_runs_for_an_ordinary_user_too(open_masters):
     file = str(project / "services.ini")
     front = open_masters.launch("run", file, "--", "true", prefix=become)
     assert front.wait() == 0, front.lines
+    assert open_masters.launch("check", "--strict", file, prefix=become).wait() == 0
 
 
 @needs_root
