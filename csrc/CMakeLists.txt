@@ -47,7 +47,7 @@ add_executable(lowsuper-helper
   helper/output/logger.c helper/output/pipes.c helper/output/rotate.c helper/output/stream.c
   helper/output/screen.c
   helper/output/text.c helper/output/tee.c helper/output/tee_lines.c helper/output/tee_output.c
-  helper/output/tee_source.c helper/output/writer.c
+  helper/output/fifo.c helper/output/tee_source.c helper/output/writer.c
   helper/output/relay.c helper/output/receiver.c helper/output/stamp.c helper/output/syslog.c)
 
 # PID 1 for a host or a container.

@@ -11,19 +11,27 @@
  * READY, sends ADD for each of its streams, and then sends SETTLED. See logger.c.
  */
 enum lowsuper_log_op {
-	/* add or update; carries the FIFO and a directory or ring */
+	/* add or update; carries the FIFO and a directory, file or ring; `value` has options */
 	LOWSUPER_LOG_ADD = 1,
 	LOWSUPER_LOG_SETTLED,
 	LOWSUPER_LOG_DROP,		/* remove the stream once it has no writers */
 	LOWSUPER_LOG_ROTATE,		/* like REOPEN, waits for the next line boundary */
 	LOWSUPER_LOG_REOPEN,
 	LOWSUPER_LOG_FOLLOW,		/* notify once when the ring's total differs from `value` */
-	LOWSUPER_LOG_READY,
+	LOWSUPER_LOG_READY,		/* `value` is the limit of streams; 0: no options, no RELEASE */
 	/* `value` lines were dropped; `err` is 0 once writes succeed */
 	LOWSUPER_LOG_LOST,
 	LOWSUPER_LOG_FAILED,		/* rotation failed with `err` */
 	LOWSUPER_LOG_FULL,		/* there are too many streams */
-	LOWSUPER_LOG_NEW_DATA		/* the ring has new data; `value` is its total */
+	LOWSUPER_LOG_NEW_DATA,		/* the ring has new data; `value` is its total */
+	LOWSUPER_LOG_DELETED,		/* the file was deleted; output waits briefly for ADD */
+	LOWSUPER_LOG_RELEASE		/* close the stream now, because another logger takes it */
+};
+
+enum lowsuper_log_option {
+	/* While the log's last line is unfinished, the FIFO has the mode bit S_IXUSR. */
+	LOWSUPER_LOG_STAMPS = 1,
+	LOWSUPER_LOG_UNROTATED = 2	/* ADD carries the open file instead of its directory */
 };
 
 enum lowsuper_log_naming {

@@ -1,7 +1,7 @@
 /*
- * The logger process copies daemon output from FIFOs to rotated files or ring buffers (stream.c).
- * It outlives the master, and the next master reconnects to it. It receives every directory as a
- * descriptor and resolves no paths.
+ * The logger process copies daemon output from FIFOs to log files or ring buffers (stream.c).
+ * It outlives the master, and the next master reconnects to it. It receives every file and
+ * directory as a descriptor and resolves no paths.
  *
  * The logger holds a flock on its directory; see log/logger.py. It removes that directory and
  * exits when no master is connected and no FIFO has a writer.
@@ -17,13 +17,17 @@
 #include <string.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 #include <sys/prctl.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/timerfd.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "helper/helper.h"
+#include "helper/output/stamp.h"
 #include "helper/output/stream.h"
 #include "helper/output/text.h"
 #include "protocol/constants.h"
@@ -31,52 +35,33 @@
 #include "protocol/plan.h"
 #include "protocol/ring.h"
 
-#define STREAMS_MAX 1024
+#define STREAMS_MAX 4096
+#define FDS_PER_STREAM 3
+#define OTHER_FDS 16
 #define PIPE_SIZE_MIN (1 << 14)
-#define PIPE_SIZE_MAX (1 << 20)
-#define RETRY_MS 1000
+#define FLUSH_PASSES 8			/* enough to empty the largest FIFO */
 
 enum source { SOURCE_CONTROL = STREAMS_MAX, SOURCE_LISTEN, SOURCE_TIMER };
 
 static struct stream streams[STREAMS_MAX] LARGE_VARIABLE;
-static uint8_t ready[STREAMS_MAX] LARGE_VARIABLE;
+static int64_t drain_at[STREAMS_MAX] LARGE_VARIABLE;	/* see stream_drain() */
 
 /* Streams. */
 
 /* Make every stream that writes to a rotated file reopen it at its next line end. */
-static void reopen_all(const struct stat *moved)
+static void reopen_all(const struct logger *logger, const struct stream *rotated)
 {
-	for (int i = 0; i < STREAMS_MAX; i++) {
-		struct stat status;
-
-		if (!streams[i].config.op || streams[i].file.fd < 0 ||
-		    fstat(streams[i].file.fd, &status) || status.st_ino != moved->st_ino ||
-		    status.st_dev != moved->st_dev)
-			continue;
-		streams[i].due = DUE_REOPEN;
-		ready[i] = 1;
-	}
+	for (int i = 0; i < logger->count; i++)
+		if (streams[i].dir_fd >= 0 && stream_shares_file(rotated, &streams[i])) {
+			streams[i].due = DUE_REOPEN;
+			drain_at[i] = NOW;
+		}
 }
 
-/*
- * Resize a stream's FIFO to `bytes`, or less if the budget requires it. Once a user exceeds
- * pipe-user-pages-soft, all of that user's new pipes are small, so the logger uses at most half of
- * that quota. See pipe(7).
- */
-static void resize_pipe(const struct logger *logger, struct stream *stream, int bytes)
+static void flush_stream(const struct logger *logger, struct stream *stream)
 {
-	int64_t available = logger->pipe_budget;
-	int size;
-
-	for (int i = 0; i < logger->count; i++)
-		if (streams[i].config.op && &streams[i] != stream)
-			available -= streams[i].pipe_bytes;
-	while (bytes > available && bytes > PIPE_SIZE_MIN)
-		bytes /= 4;
-	/* On failure the old size remains. EBUSY: the pipe holds more data than the new size. */
-	size = fcntl(stream->fifo_fd, F_SETPIPE_SZ, bytes);
-	stream->pipe_bytes = size > 0 ? size : fcntl(stream->fifo_fd, F_GETPIPE_SZ);
-	stream->busy = 0;
+	for (int i = 0; i < FLUSH_PASSES && stream_drain(logger, stream) == NOW; i++)
+		;
 }
 
 static void unlink_files(const struct logger *logger, struct stream *stream)
@@ -90,17 +75,26 @@ static void unlink_files(const struct logger *logger, struct stream *stream)
 	unlinkat(logger->dir_fd, name, 0);
 }
 
-static void close_stream(struct stream *stream)
+/* Close the directory, file or ring that the last ADD message carried, unless it is the open log. */
+static void close_destination(struct stream *stream)
 {
-	if (stream->fifo_fd >= 0)
-		close(stream->fifo_fd);
 	if (stream->dir_fd >= 0)
 		close(stream->dir_fd);
-	if (stream->file.fd >= 0)
-		close(stream->file.fd);
+	if (stream->next_fd >= 0)
+		close(stream->next_fd);
 	if (stream->ring)
 		munmap(stream->ring, LOWSUPER_RING_HEAD + stream->config.ring_bytes);
-	*stream = (struct stream){ .fifo_fd = -1, .dir_fd = -1, .file.fd = -1 };
+	stream->dir_fd = stream->next_fd = -1;
+	stream->ring = NULL;
+}
+
+static void close_stream(struct stream *stream)
+{
+	close_destination(stream);
+	fifo_open(&stream->fifo, -1);
+	stream_set_mid_line(stream, 0);
+	writer_open(&stream->file, -1);
+	stream->config.op = 0;
 }
 
 /* Record dropped lines in the file or, if it still cannot be written, report them to the master. */
@@ -135,8 +129,8 @@ static struct stream *alloc_stream(struct logger *logger)
 		if (!streams[i].config.op) {
 			if (i >= logger->count)
 				logger->count = i + 1;
-			streams[i] =
-				(struct stream){ .fifo_fd = -1, .dir_fd = -1, .file.fd = -1 };
+			streams[i] = (struct stream){ .fifo.fd = -1, .dir_fd = -1, .next_fd = -1,
+						      .file.fd = -1 };
 			return &streams[i];
 		}
 	return NULL;
@@ -178,19 +172,36 @@ static void on_age_timer(struct logger *logger)
 		if (stream->config.op && stream->config.max_age_ns && stream->size &&
 		    now - stream->created_ns >= stream->config.max_age_ns) {
 			stream->due = DUE_ROTATE;
-			ready[i] = 1;
+			drain_at[i] = NOW;
 		}
 	}
+	update_timer(logger);
 }
 
-/* Add or update a stream. fds[0] is the FIFO; fds[1] is the log directory or the ring's file. */
+/* Use the log file `fd`, or the file in the directory `fd`. */
+static void set_file(const struct logger *logger, struct stream *stream, int fd)
+{
+	const enum due due = stream->due;
+
+	if (stream->config.value & LOWSUPER_LOG_UNROTATED) {
+		stream->next_fd = fd;
+		stream->due = DUE_REOPEN;
+	} else {
+		stream->dir_fd = fd;
+		stream_reopen(logger, stream);
+		stream->due = due == DUE_ROTATE ? DUE_ROTATE : DUE_NOTHING;
+	}
+	if (stream->file.err) /* a new master does not know that yet */
+		stream_notify(logger, LOWSUPER_LOG_LOST, stream, stream->file.err, 0);
+}
+
+/* Add or update a stream. fds[0] is the FIFO; fds[1] is the log, its directory or a ring's file. */
 static void add_stream(struct logger *logger, const struct lowsuper_log_msg *message,
 		       const int *fds)
 {
 	struct stream *stream = find_stream(logger, message->name);
 	struct epoll_event event = { .events = EPOLLIN | EPOLLET };
-	struct stream before = { .wanted = 0 };
-	int err = 0, passes = 0;
+	struct stat status;
 
 	if (!stream)
 		stream = alloc_stream(logger);
@@ -201,19 +212,19 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 				close(fds[i]);
 		return;
 	}
-	if (stream->config.op) {
-		/* Write the pending output to the old destination first. */
-		while (passes++ < 4 && stream_drain(logger, stream))
-			;
-		before = *stream;
-		close_stream(stream);
-	}
-	stream->config = *message;
 	stream->wanted = 1;
-	stream->fifo_fd = fds[0];
+	/* Pending output belongs to the old destination, if that can take it. */
+	if (stream->config.op && !stream->file.err && !stream->paused_until)
+		flush_stream(logger, stream);
+	close_destination(stream);
+	stream->config = *message;
+	fifo_open(&stream->fifo, fds[0]);
 	if (logger->is_detached)
-		continue_on_input(stream->fifo_fd);
-	resize_pipe(logger, stream, PIPE_SIZE_MAX / 4);
+		continue_on_input(fds[0]);
+	if (!message->value)
+		fifo_resize(&stream->fifo, FIFO_SIZE_MAX / 4, PIPE_SIZE_MIN);
+	else if (!fstat(fds[0], &status))
+		stream_set_mid_line(stream, !!(status.st_mode & S_IXUSR));
 	if (message->ring_bytes) {
 		void *mapping = mmap(NULL, LOWSUPER_RING_HEAD + message->ring_bytes,
 				     PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
@@ -224,23 +235,17 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 			close_stream(stream);
 			return;
 		}
+		writer_open(&stream->file, -1);
+		stream->fifo.held_until = 0;
 		stream->ring = mapping;
 		if (stream->ring->size != message->ring_bytes)
 			*stream->ring = (struct lowsuper_ring){ .size = message->ring_bytes };
 	} else {
-		stream->dir_fd = fds[1];
-		err = stream_open(stream);
-		if (err)
-			stream_fail(logger, stream, err);
-		else if (before.file.lost || before.file.torn)
-			stream->file.err = before.file.err;
-		stream->due = before.due == DUE_ROTATE ? DUE_ROTATE : DUE_NOTHING;
-		stream->file.lost = before.file.lost;
-		stream->file.torn = before.file.torn;
+		set_file(logger, stream, fds[1]);
 	}
 	event.data.u64 = (uint64_t)(stream - streams);
-	epoll_ctl(logger->epoll_fd, EPOLL_CTL_ADD, stream->fifo_fd, &event);
-	ready[stream - streams] = 1;
+	epoll_ctl(logger->epoll_fd, EPOLL_CTL_ADD, fds[0], &event);
+	drain_at[stream - streams] = NOW;
 }
 
 static void handle_message(struct logger *logger, const struct lowsuper_log_msg *message,
@@ -257,7 +262,11 @@ static void handle_message(struct logger *logger, const struct lowsuper_log_msg 
 		/* Streams that this master has not added are left over from the previous one. */
 		logger->keep_streams = 0;
 		for (int i = 0; i < logger->count; i++)
-			ready[i] = streams[i].config.op != 0;
+			drain_at[i] = NOW;
+		break;
+	case LOWSUPER_LOG_RELEASE:
+		if (stream)
+			close_stream(stream);
 		break;
 	case LOWSUPER_LOG_DROP:
 		if (stream)
@@ -265,7 +274,7 @@ static void handle_message(struct logger *logger, const struct lowsuper_log_msg 
 		break;
 	case LOWSUPER_LOG_ROTATE:
 	case LOWSUPER_LOG_REOPEN:
-		if (stream && !stream->ring)
+		if (stream && stream->dir_fd >= 0)
 			stream->due = message->op == LOWSUPER_LOG_ROTATE ? DUE_ROTATE : DUE_REOPEN;
 		break;
 	case LOWSUPER_LOG_FOLLOW:
@@ -278,7 +287,7 @@ static void handle_message(struct logger *logger, const struct lowsuper_log_msg 
 		break;
 	}
 	if (stream)
-		ready[stream - streams] = 1;
+		drain_at[stream - streams] = NOW;
 	for (int i = 0; i < 2; i++)
 		if (fds[i] >= 0)
 			close(fds[i]);
@@ -294,17 +303,16 @@ static void on_master_exit(struct logger *logger)
 	continue_on_input(logger->listen_fd);
 	for (int i = 0; i < logger->count; i++)
 		if (streams[i].config.op) {
-			continue_on_input(streams[i].fifo_fd);
-			stream_drain(logger, &streams[i]);
+			streams[i].wanted = streams[i].is_followed = 0;
+			flush_stream(logger, &streams[i]);
+			if (!streams[i].at_eof)
+				continue_on_input(streams[i].fifo.fd);
 			report_loss(logger, &streams[i]);
+			drain_at[i] = NOW;
 		}
 	close(logger->control_fd);
 	logger->control_fd = -1;
 	logger->keep_streams = 0;
-	for (int i = 0; i < logger->count; i++) {
-		streams[i].wanted = streams[i].is_followed = 0;
-		ready[i] = streams[i].config.op != 0;
-	}
 }
 
 /* Receive a message and up to two descriptors. Returns its size, 0 at end of file, or -EAGAIN. */
@@ -351,11 +359,14 @@ static void read_control(struct logger *logger)
 static void attach_master(struct logger *logger, int fd)
 {
 	struct epoll_event event = { .events = EPOLLIN, .data.u64 = SOURCE_CONTROL };
+	struct rlimit fds;
 
+	getrlimit(RLIMIT_NOFILE, &fds);
 	logger->control_fd = fd;
 	logger->keep_streams = 1;
 	epoll_ctl(logger->epoll_fd, EPOLL_CTL_ADD, fd, &event);
-	stream_notify(logger, LOWSUPER_LOG_READY, NULL, 0, 0);
+	stream_notify(logger, LOWSUPER_LOG_READY, NULL, 0,
+		      MIN(STREAMS_MAX, (fds.rlim_cur - OTHER_FDS) / FDS_PER_STREAM));
 }
 
 /* Accept a new master. The directory is private, but check SO_PEERCRED as a second defence. */
@@ -396,12 +407,14 @@ static void set_up(struct task *task, struct logger *logger)
 		errno = 0; /* best effort; requires CAP_SYS_RESOURCE */
 	/* Close standard error too, so that its reader gets end of file when the master exits. */
 	close_fds_except(fds, sizeof fds / sizeof *fds);
+	/* Without capabilities, any process of this user could otherwise open our descriptors. */
+	prctl(PR_SET_DUMPABLE, 0, 0, 0, 0);
 	/* These are needed to create, rename, chmod and chown files in other users' directories. */
 	drop_capabilities(1u << CAP_DAC_OVERRIDE | 1u << CAP_FOWNER | 1u << CAP_CHOWN);
 	logger->timer_fd = timerfd_create(CLOCK_REALTIME, TFD_CLOEXEC | TFD_NONBLOCK);
 	logger->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
-	logger->pipe_budget = pipe_budget();
-	if (logger->epoll_fd < 0 || logger->timer_fd < 0)
+	logger->stamped = map_buffer(FIFO_SIZE_MAX + STAMP_MARGIN);
+	if (logger->epoll_fd < 0 || logger->timer_fd < 0 || !logger->stamped || fifo_init())
 		_exit(127);
 	event.data.u64 = SOURCE_LISTEN;
 	epoll_ctl(logger->epoll_fd, EPOLL_CTL_ADD, logger->listen_fd, &event);
@@ -420,32 +433,24 @@ static int has_streams(const struct logger *logger)
 /* Drain the ready streams. Returns the next epoll timeout in milliseconds, or -1. */
 static int drain_ready(struct logger *logger)
 {
-	int timeout = -1;
+	const int64_t now = boot_ns();
+	int64_t first = INT64_MAX;
+	int has_aged = 0;
 
 	for (int i = 0; i < logger->count; i++) {
-		struct stream *stream = &streams[i];
-
-		if (ready[i]) {
-			ready[i] = stream->config.op && stream_drain(logger, stream);
-			if (stream->busy && stream->pipe_bytes < PIPE_SIZE_MAX)
-				resize_pipe(logger, stream, stream->pipe_bytes * 4);
-			if (!logger->keep_streams)
-				free_if_done(logger, stream);
-		}
-		if (ready[i])
-			timeout = 0;
-		else if (stream->file.err && !stream->file.torn && timeout < 0)
-			timeout = RETRY_MS;
+		if (drain_at[i] == NEVER || drain_at[i] > now)
+			continue;
+		drain_at[i] = streams[i].config.op ? stream_drain(logger, &streams[i]) : NEVER;
+		has_aged |= streams[i].config.max_age_ns != 0;
+		if (!logger->keep_streams)
+			free_if_done(logger, &streams[i]);
 	}
-	update_timer(logger);
-	return timeout;
-}
-
-static void retry_failed(const struct logger *logger)
-{
-	for (int i = 0; i < logger->count; i++)
-		if (streams[i].config.op && streams[i].file.err && !streams[i].file.torn)
-			stream_resume(logger, &streams[i]);
+	if (has_aged)
+		update_timer(logger);
+	for (int i = 0; i < logger->count; i++) /* a rotation also affects earlier streams */
+		if (drain_at[i] != NEVER)
+			first = MIN(first, drain_at[i]);
+	return first == INT64_MAX ? -1 : first <= now ? 0 : (int)((first - now) / 1000000) + 1;
 }
 
 void logger_run(struct task *task)
@@ -477,10 +482,8 @@ void logger_run(struct task *task)
 			else if (source == SOURCE_TIMER)
 				on_age_timer(&logger);
 			else if (source < STREAMS_MAX)
-				ready[source] = 1;
+				drain_at[source] = NOW;
 		}
-		if (!count)
-			retry_failed(&logger);
 		timeout = drain_ready(&logger);
 	}
 	/* A master that connects from now on can take the lock as soon as this process exits. */

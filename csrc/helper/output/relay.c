@@ -247,13 +247,14 @@ static void write_log(struct relay *relay, const char *bytes, size_t size)
 }
 
 /* The log comes first: during a slow send, the relay of the other stream would overtake this one. */
-static void deliver(struct relay *relay, const char *bytes, size_t size)
+static void deliver(struct relay *relay, char *bytes, size_t size)
 {
 	write_log(relay, bytes, size);
 	if (relay->syslog.queue) {
 		syslog_add(&relay->syslog, bytes, size);
 		serve_syslog(relay);
 	}
+	send_copy(relay, bytes, size);
 }
 
 static void deliver_stamped(struct relay *relay, const char *bytes, const char *end)
@@ -276,7 +277,6 @@ static void write_next(struct relay *relay, size_t size)
 		deliver_stamped(relay, bytes, bytes + size);
 	else
 		deliver(relay, bytes, size);
-	send_copy(relay, bytes, size);
 	backlog->size -= size;
 	memmove(bytes, bytes + size, backlog->size);
 	if (size > BLOCK && backlog->size <= BLOCK)

@@ -1,6 +1,6 @@
 /*
- * Copy one logger stream from its FIFO to a log file, which is rotated at line boundaries, or to a
- * ring buffer.
+ * Copy one logger stream from its FIFO to a ring buffer or to a log file, which can get timestamps
+ * and is rotated at line boundaries.
  *
  * Other processes may write to the same file, so it is opened with O_APPEND, which rules out
  * splice(2). Lines that cannot be written are dropped and counted, so that a full disk never blocks
@@ -20,6 +20,7 @@
 #include "common/syscalls.h"
 #include "helper/helper.h"
 #include "helper/output/rotate.h"
+#include "helper/output/stamp.h"
 #include "helper/output/stream.h"
 #include "helper/output/text.h"
 #include "protocol/constants.h"
@@ -30,10 +31,11 @@
 #endif
 
 #define READ_SIZE 65536
-#define BATCH_BYTES (1 << 20)		/* per stream and iteration, for fairness */
+#define BATCH_BYTES (1 << 18)		/* per stream and iteration, for fairness */
+#define RETRY_NS 1000000000
 #define UNLIMITED UINT64_MAX
 
-static char buffer[READ_SIZE] LARGE_VARIABLE;
+static struct stream *mid_line_streams;
 
 int64_t stream_now(void)
 {
@@ -57,13 +59,23 @@ void stream_notify(const struct logger *logger, int op, const struct stream *str
 
 /* Files. */
 
-/* Other processes may append to the file or truncate it, as logrotate's copytruncate does. */
-static void refresh_size(struct stream *stream)
+/*
+ * Other processes may append to the file or truncate it, as logrotate's copytruncate does. Returns
+ * whether they have deleted it.
+ */
+static int refresh_size(struct stream *stream)
 {
 	struct stat status;
 
-	if (stream->file.fd >= 0 && !fstat(stream->file.fd, &status))
-		stream->size = (uint64_t)status.st_size;
+	if (stream->file.fd < 0 || fstat(stream->file.fd, &status))
+		return 0;
+	stream->size = (uint64_t)status.st_size;
+	return stream->had_links && !status.st_nlink;
+}
+
+int stream_shares_file(const struct stream *stream, const struct stream *other)
+{
+	return other->file.fd >= 0 && stream->inode == other->inode && stream->device == other->device;
 }
 
 /* Append to the file and update the stream's counters. Returns the bytes written, or -1. */
@@ -87,30 +99,54 @@ static int64_t creation_time(int fd)
 	return status.stx_btime.tv_sec * (int64_t)1000000000 + status.stx_btime.tv_nsec;
 }
 
-int stream_open(struct stream *stream)
+/* Returns 0 or an errno value. */
+static int open_file(struct stream *stream)
 {
 	struct lowsuper_refusal refusal;
 	struct stat status;
-	int fd;
+	int fd = stream->next_fd < 0 ? -ENOENT : stream->next_fd;
 
-	writer_open(&stream->file, -1); /* frees a descriptor */
-	fd = lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
-			       stream->config.uid, LOWSUPER_LOG_RDWR, &refusal);
+	stream->next_fd = -1;
+	stream->paused_until = 0;
+	if (stream->dir_fd >= 0) {
+		writer_open(&stream->file, -1); /* frees a descriptor */
+		fd = lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
+				       stream->config.uid, LOWSUPER_LOG_RDWR, &refusal);
+	}
 	writer_open(&stream->file, fd);
 	if (fd < 0 || fstat(fd, &status))
 		return fd < 0 ? -fd : errno;
 	stream->size = (uint64_t)status.st_size;
 	stream->limit = stream->config.max_bytes ? stream->config.max_bytes : UNLIMITED;
+	stream->device = status.st_dev;
+	stream->inode = status.st_ino;
+	stream->had_links = status.st_nlink > 0;
+	if (stream->dir_fd < 0)
+		return 0;
 	stream->created_ns = creation_time(fd);
 	writer_adopt_line(&stream->file, status.st_size); /* the daemon may be about to end it */
 	return 0;
 }
 
-void stream_fail(const struct logger *logger, struct stream *stream, int err)
+static void stream_fail(const struct logger *logger, struct stream *stream, int err)
 {
 	writer_fail(&stream->file, err);
 	refresh_size(stream);
 	stream_notify(logger, LOWSUPER_LOG_LOST, stream, err, 0);
+}
+
+void stream_reopen(const struct logger *logger, struct stream *stream)
+{
+	const int err = open_file(stream);
+
+	stream->due = DUE_NOTHING;
+	if (err) {
+		stream_fail(logger, stream, err);
+	} else if (stream->dir_fd < 0 && stream->file.err) {
+		stream_notify(logger, LOWSUPER_LOG_LOST, stream, 0, stream->file.lost);
+		stream->file.err = 0;
+		stream->file.lost = 0;
+	}
 }
 
 static const char *error_text(int err)
@@ -137,7 +173,7 @@ int stream_resume(const struct logger *logger, struct stream *stream)
 	ssize_t written;
 	size_t size;
 
-	if (stream->file.fd < 0 && stream_open(stream))
+	if (stream->dir_fd < 0 || (stream->file.fd < 0 && open_file(stream)))
 		return 0;
 	refresh_size(stream);
 	if (stream->file.lost) {
@@ -184,7 +220,6 @@ static void drop_lines(const struct logger *logger, struct stream *stream, const
 
 static void rotate(const struct logger *logger, struct stream *stream)
 {
-	struct stat before;
 	int err;
 
 	stream->due = DUE_NOTHING;
@@ -200,29 +235,19 @@ static void rotate(const struct logger *logger, struct stream *stream)
 		return;
 	}
 	lowsuper_log_create_like(stream->dir_fd, stream->config.file, stream->file.fd);
-	if (!fstat(stream->file.fd, &before))
-		logger->on_rotated(&before);
-	stream->due = DUE_NOTHING;
-	err = stream_open(stream);
-	if (err)
-		stream_fail(logger, stream, err);
+	logger->on_rotated(logger, stream);
+	stream_reopen(logger, stream);
 }
 
 static void rotate_or_reopen(const struct logger *logger, struct stream *stream)
 {
-	int err;
-
-	if (stream->due != DUE_REOPEN) {
+	if (stream->due == DUE_REOPEN)
+		stream_reopen(logger, stream);
+	else
 		rotate(logger, stream);
-		return;
-	}
-	stream->due = DUE_NOTHING;
-	err = stream_open(stream);
-	if (err)
-		stream_fail(logger, stream, err);
 }
 
-/* Copying. The readers return a byte count, 0 at end of file, or -EAGAIN. */
+/* Copying. The readers return a byte count, 0 at end of file, or a negative number. */
 
 /* Return how many of `bytes` belong in the current file; 0 means that it must be rotated. */
 static size_t bytes_that_fit(const struct stream *stream, const char *bytes, size_t size)
@@ -239,20 +264,18 @@ static size_t bytes_that_fit(const struct stream *stream, const char *bytes, siz
 	return first_line(bytes, size);
 }
 
-/* Write the buffer to the file, rotating as needed. Data that cannot be written is dropped. */
-static void write_buffer(const struct logger *logger, struct stream *stream, size_t size)
+/* Write to the file, rotating as needed. Data that cannot be written is dropped. */
+static void write_rotated(const struct logger *logger, struct stream *stream, const char *buffer,
+			  size_t size)
 {
 	size_t pos = 0;
 
-	while (pos < size) {
+	while (pos < size && !stream->file.err) {
 		size_t part = bytes_that_fit(stream, buffer + pos, size - pos);
 		ssize_t written;
 
 		if (!part) {
-			if (stream->due)
-				rotate_or_reopen(logger, stream);
-			else
-				rotate(logger, stream);
+			rotate_or_reopen(logger, stream);
 			if (stream->file.err)
 				break;
 			part = bytes_that_fit(stream, buffer + pos, size - pos);
@@ -270,31 +293,92 @@ static void write_buffer(const struct logger *logger, struct stream *stream, siz
 		drop_lines(logger, stream, buffer + pos, size - pos);
 }
 
-static ssize_t copy_to_file(const struct logger *logger, struct stream *stream)
+/* An unrotated log holds only the daemon's lines, so only the master reports a loss. */
+static void write_unrotated(const struct logger *logger, struct stream *stream, const char *bytes,
+			    size_t size)
 {
-	ssize_t nread;
+	const int previous_err = stream->file.err;
 
-	if ((stream->due || stream->size >= stream->limit) &&
-	    (!stream->file.line || stream->file.line >= LINE_MAX_BYTES)) {
-		rotate_or_reopen(logger, stream);
-		return 1;
+	while (size) {
+		const size_t part = stream->due ? first_line(bytes, size) : size;
+		const size_t consumed = writer_put(&stream->file, bytes, part);
+
+		bytes += consumed;
+		size -= consumed;
+		if (stream->due && !stream->file.line)
+			stream_reopen(logger, stream);
 	}
-	nread = read(stream->fifo_fd, buffer, sizeof buffer);
-	if (nread <= 0)
-		return nread ? -errno : 0;
-	stream->busy = nread == sizeof buffer;
-	write_buffer(logger, stream, (size_t)nread);
-	return nread;
+	if (stream->file.err != previous_err)
+		stream_notify(logger, LOWSUPER_LOG_LOST, stream, stream->file.err,
+			      stream->file.err ? 0 : writer_take_lost(&stream->file));
 }
 
-static ssize_t read_and_drop(const struct logger *logger, struct stream *stream)
+static void write_file(const struct logger *logger, struct stream *stream, const char *bytes,
+		       size_t size)
 {
-	const ssize_t nread = read(stream->fifo_fd, buffer, sizeof buffer);
+	if (stream->dir_fd >= 0)
+		write_rotated(logger, stream, bytes, size);
+	else
+		write_unrotated(logger, stream, bytes, size);
+}
 
-	if (nread <= 0)
-		return nread ? -errno : 0;
-	drop_lines(logger, stream, buffer, (size_t)nread);
-	return nread;
+void stream_set_mid_line(struct stream *stream, int is_mid_line)
+{
+	struct stream **link = &mid_line_streams;
+
+	if (is_mid_line == stream->is_mid_line)
+		return;
+	while (*link && *link != stream)
+		link = &(*link)->next_mid_line;
+	*link = is_mid_line ? stream : stream->next_mid_line;
+	stream->next_mid_line = NULL;
+	stream->is_mid_line = is_mid_line;
+	fchmod(stream->fifo.fd, 0660 | (is_mid_line ? S_IXUSR : 0)); /* for the master */
+}
+
+/* Terminate an unfinished line, so that the next timestamp is not in the middle of it. */
+static void end_line(const struct logger *logger, struct stream *stream)
+{
+	write_file(logger, stream, "\n", 1);
+	stream_set_mid_line(stream, 0);
+}
+
+static void write_stamped(const struct logger *logger, struct stream *stream, const char *bytes,
+			  const char *end)
+{
+	int is_mid_line = stream->is_mid_line;
+
+	for (struct stream *other = mid_line_streams; other; other = other->next_mid_line)
+		if (other != stream && stream_shares_file(stream, other)) {
+			end_line(logger, other);
+			break;
+		}
+	while (bytes < end)
+		write_file(logger, stream, logger->stamped,
+			   stamp_lines(logger->stamped, &bytes, end, &is_mid_line));
+	stream_set_mid_line(stream, is_mid_line);
+}
+
+static ssize_t copy_to_file(const struct logger *logger, struct stream *stream)
+{
+	const int may_switch = !stream->file.err || stream->due == DUE_REOPEN;
+	const char *bytes;
+	ssize_t size;
+
+	if (may_switch && (stream->due || stream->size >= stream->limit) &&
+	    (!stream->file.line || stream->file.line >= LINE_MAX_BYTES))
+		rotate_or_reopen(logger, stream);
+	size = fifo_peek(&stream->fifo, &bytes, !stream->file.line && !stream->file.torn);
+	if (!size && stream->is_mid_line)
+		end_line(logger, stream);
+	if (size <= 0)
+		return size;
+	if (stream->config.value & LOWSUPER_LOG_STAMPS)
+		write_stamped(logger, stream, bytes, bytes + size);
+	else
+		write_file(logger, stream, bytes, (size_t)size);
+	fifo_consume(&stream->fifo, (size_t)size);
+	return size;
 }
 
 /* Read directly into the ring. `reserved` tells concurrent readers what is being overwritten. */
@@ -306,7 +390,7 @@ static ssize_t copy_to_ring(const struct logger *logger, struct stream *stream)
 	ssize_t nread;
 
 	__atomic_store_n(&ring->reserved, total + space, __ATOMIC_SEQ_CST);
-	nread = read(stream->fifo_fd, (char *)ring + LOWSUPER_RING_HEAD + pos, space);
+	nread = read(stream->fifo.fd, (char *)ring + LOWSUPER_RING_HEAD + pos, space);
 	if (nread > 0)
 		__atomic_store_n(&ring->total, total + (uint64_t)nread, __ATOMIC_SEQ_CST);
 	__atomic_store_n(&ring->reserved, ring->total, __ATOMIC_SEQ_CST);
@@ -318,28 +402,34 @@ static ssize_t copy_to_ring(const struct logger *logger, struct stream *stream)
 	return nread;
 }
 
-int stream_drain(const struct logger *logger, struct stream *stream)
+/* Only the master can find a new directory. Returns whether the output should wait for that. */
+static int handle_deletion(const struct logger *logger, struct stream *stream)
+{
+	if (!stream->paused_until) {
+		stream->paused_until = boot_ns() + RETRY_NS;
+		stream_notify(logger, LOWSUPER_LOG_DELETED, stream, 0, 0);
+	}
+	if (stream->wanted && stream->due != DUE_REOPEN && boot_ns() < stream->paused_until)
+		return 1;
+	stream_reopen(logger, stream);
+	return 0;
+}
+
+int64_t stream_drain(const struct logger *logger, struct stream *stream)
 {
 	size_t done = 0;
+	ssize_t moved;
 
-	refresh_size(stream);
+	if (refresh_size(stream) && handle_deletion(logger, stream))
+		return stream->paused_until;
 	if (!stream->size)
 		stream->created_ns = stream_now(); /* an empty file does not age */
-	/* Finish the current line, so that another stream to the same file cannot split it. */
-	while (done < BATCH_BYTES || (stream->file.line && stream->file.line < LINE_MAX_BYTES)) {
-		ssize_t moved;
-
-		if (stream->ring)
-			moved = copy_to_ring(logger, stream);
-		else if (stream->file.err)
-			moved = read_and_drop(logger, stream);
-		else
-			moved = copy_to_file(logger, stream);
-		if (moved <= 0) {
-			stream->at_eof = moved == 0;
-			return 0;
-		}
-		done += (size_t)moved;
-	}
-	return 1;
+	stream->at_eof = 0;
+	while ((moved = stream->ring ? copy_to_ring(logger, stream) : copy_to_file(logger, stream)) > 0)
+		if ((done += (size_t)moved) >= BATCH_BYTES)
+			return NOW;
+	stream->at_eof = moved == 0;
+	if (stream->fifo.held_until || !stream->file.err || stream->file.torn || stream->dir_fd < 0)
+		return stream->fifo.held_until;
+	return !done && stream_resume(logger, stream) ? NEVER : boot_ns() + RETRY_NS;
 }

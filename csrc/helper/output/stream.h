@@ -4,37 +4,44 @@
 
 #include <stddef.h>
 #include <stdint.h>
-#include <sys/stat.h>
 
+#include "helper/output/fifo.h"
 #include "helper/output/writer.h"
 #include "protocol/logger_messages.h"
 #include "protocol/ring.h"
 
+enum { NEVER, NOW };
 enum due { DUE_NOTHING, DUE_ROTATE, DUE_REOPEN };
 struct stream {
 	struct lowsuper_log_msg config;	/* the ADD message; op is 0 if this entry is free */
 	int wanted;			/* the connected master uses this stream */
 	int at_eof;			/* the FIFO has no writers */
-	int fifo_fd, dir_fd;
+	struct fifo fifo;
+	int dir_fd;			/* -1 unless the log is rotated */
+	int next_fd;			/* replaces an unrotated log at DUE_REOPEN, or -1 */
 	struct writer file;
+	dev_t device;
+	ino_t inode;
+	int had_links;			/* some FUSE file systems never count links */
+	int64_t paused_until;		/* boot_ns() until which the master may replace a deleted file */
+	int is_mid_line;		/* the current line has its timestamp */
+	struct stream *next_mid_line;
 	enum due due;			/* action to take at the next line boundary */
 	uint64_t size, limit;		/* current file size, and size that triggers rotation */
 	int64_t created_ns;		/* creation time of the file, CLOCK_REALTIME */
 	struct lowsuper_ring *ring;
 	int is_followed;
-	int pipe_bytes;			/* capacity of the FIFO */
-	int busy;			/* the last read filled the buffer, so grow the FIFO */
 };
 
 struct logger {
 	int dir_fd, parent_fd, listen_fd, control_fd, timer_fd, epoll_fd;
-	int pipe_budget;		/* limit for the total capacity of all FIFOs, in bytes */
 	const char *name, *socket;
 	int64_t armed;			/* expiry time of the timer, or 0 */
 	int keep_streams;		/* keep all streams until the master sends SETTLED */
 	int is_detached;		/* the first master has disconnected */
 	int count;			/* highest stream index ever used, plus one */
-	void (*on_rotated)(const struct stat *moved);
+	void (*on_rotated)(const struct logger *logger, const struct stream *rotated);
+	char *stamped;			/* buffer for lines with timestamps */
 };
 
 /* Return CLOCK_REALTIME in nanoseconds. */
@@ -44,11 +51,13 @@ int64_t stream_now(void);
 void stream_notify(const struct logger *logger, int op, const struct stream *stream, int err,
 		   uint64_t value);
 
-/* Open or reopen the stream's log file. Returns 0 or an errno value. */
-int stream_open(struct stream *stream);
+/* Open the log file, or change to `next_fd`. After a failure, lines are dropped. */
+void stream_reopen(const struct logger *logger, struct stream *stream);
 
-/* Start dropping lines after the error `err`, and notify the master. */
-void stream_fail(const struct logger *logger, struct stream *stream, int err);
+int stream_shares_file(const struct stream *stream, const struct stream *other);
+
+/* Record whether the current line has its timestamp. It must be 0 before a stream is freed. */
+void stream_set_mid_line(struct stream *stream, int is_mid_line);
 
 /*
  * Try to resume writing, starting with the number of dropped lines. Call this only at a line
@@ -56,7 +65,7 @@ void stream_fail(const struct logger *logger, struct stream *stream, int err);
  */
 int stream_resume(const struct logger *logger, struct stream *stream);
 
-/* Copy a limited amount of the stream's pending output. Returns whether more may remain. */
-int stream_drain(const struct logger *logger, struct stream *stream);
+/* Copy a limited amount of output. Returns when to call again: NOW, NEVER or a boot_ns() time. */
+int64_t stream_drain(const struct logger *logger, struct stream *stream);
 
 #endif
