@@ -57,7 +57,7 @@ DEFERRED = {
         *("capabilities", "files", "inotify", "listener"),
         *("pathpolicy", "statedir", "systemd"),
     ),
-    "lowsuper.log": ("relay", "reopen", "streams"),
+    "lowsuper.log": ("relay", "reopen", "smart_fifos", "streams"),
     "lowsuper.master": (
         "poweroff",
         "shutdown",

@@ -11,6 +11,10 @@ TIMEOUT = 30.0
 """Seconds without progress after which the remaining output is dropped."""
 GRACE = 1.0
 """Seconds that remain after the second stop request."""
+EXIT_TIMEOUT_MS = 250
+"""How long a running master waits for the last output of a daemon that has exited."""
+STALL_SECONDS = 5.0
+"""The minimum time between two such waits that expire."""
 MIN_SLEEP, MAX_SLEEP = 0.001, 0.05
 STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
 

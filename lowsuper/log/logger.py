@@ -1,12 +1,10 @@
-"""Control the logger process, which rotates log files and fills ring buffers (`logger.c`).
+"""Control the logger process, which writes log files and ring buffers (`logger.c`).
 
-Each daemon with such a log has a FIFO, `log-INSTANCE/NAME.fifo` in the state directory, which only
-root or the master's user can reach. The daemon opens it read-write, so it never gets a broken pipe.
-If the logger dies, output stays in the FIFO until the next logger reads it.
+Each stream has a FIFO, `log-INSTANCE/NAME.fifo` in the state directory, which only root or the
+master's user can reach. The daemon opens it read-write, so it never gets a broken pipe. If the
+logger dies, output stays in the FIFO until the next logger reads it.
 
-The logger holds a flock on the directory. A master that acquires the lock starts a logger and
-passes the lock to it. Otherwise, the master connects to the running logger through a socket in that
-directory. Each side checks the other's credentials.
+The configuration determines the daemon FIFOs. `log.run_fifos` adds and drops the run FIFOs.
 """
 
 from __future__ import annotations
@@ -15,58 +13,58 @@ import os
 import stat
 import time
 from contextlib import suppress
-from errno import EACCES, EAGAIN, ECONNREFUSED, ECONNRESET, EINVAL, ENOENT, ETIMEDOUT
-from fcntl import LOCK_EX, LOCK_NB, flock
+from errno import EAGAIN, ECONNRESET, EINVAL, ENOENT, ENOSPC, EREMOTE
 from resource import RLIMIT_NOFILE, getrlimit
+from select import POLLOUT, poll
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import is_rotated
-from lowsuper.linux import safepath, statedir, unix
-from lowsuper.linux.files import unlink_if_exists
-from lowsuper.linux.inotify import file_signature
+from lowsuper.linux import inotify, statedir, unix
+from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.linux.primitives import _socket
-from lowsuper.log.drain import count_unread
+from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS, count_unread
+from lowsuper.log.logger_process import MESSAGE_SIZE, SHORT_TIMEOUT_MS, TIMEOUT_MS, connect
+from lowsuper.log.losses import OutputLosses
 from lowsuper.log.streams import (
+    FIFO_FLAGS,
     MASTER,
     RING_HEADER_BYTES,
+    RUN_SEPARATOR,
+    WRITER_FLAGS,
     LogStream,
     backup_name,
+    logger_directory,
     logger_specs,
     open_log_directory,
+    open_unrotated,
+    run_stream_of,
+    stderr_spec,
     stream_of,
     stream_of_master,
 )
-from lowsuper.pidfile import records
-from lowsuper.process.killdomain import instance_id
-from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
-from lowsuper.process.spawn import pack, wait_readable
+from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
 
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.master import MasterLog
     from lowsuper.process.plan import UserIdentity
     from lowsuper.process.spawn import Spawner
 
 
-SOCKET = "socket"
-TIMER = "logger"
-BACKLOG = 8
+TIMER, RECOVERY_TIMER = "logger", "deleted logs"
 FDS_PER_DAEMON = 10  # an upper bound
 MAX_ATTEMPTS = 100  # 10 ms apart, which gives an exiting logger time to finish
-RETRY_DELAY = 0.01
-TIMEOUT_MS = 2000  # for a new logger to report that it is ready
-SHORT_TIMEOUT_MS = 100  # for a running logger, which may be blocked on disk I/O
+OPTIONAL_ATTEMPTS = 10  # likewise, if relays can do the work
+RUN_SHARE = 7 / 8  # of the logger's capacity; the rest is for logs that no relay can write
 SECOND = 1_000_000_000
-DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-FIFO_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+RECOVERY_DELAY = SECOND // 5  # a new file would make a running `rm -r` fail
 RING_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_MESSAGE_SIZE = ffi.sizeof("struct lowsuper_log_msg")
 _passed_fd = ffi.new("int32_t *")
 
 
@@ -88,7 +86,14 @@ class LoggerClient:
         self._parents: dict[str, object] = {}  # likewise, of its directory
         self._dropping: set[str] = set()
         self._fifos: dict[str, int] = {}  # read ends: see `_hold_fifo`
-        self._started = 0.0
+        self._started = self._stalled_until = self._unavailable_until = 0.0
+        self._identities: Mapping[str, UserIdentity] = {}
+        self._capacity = 0  # 0 for the logger of an earlier release, which has no run FIFOs
+        self._may_hang = False  # a rotated log is on a file system that can hang
+        self._local = LocalFiles()
+        self._watcher: inotify.FileWatcher | None = None  # awaits deleted log directories
+        self.runs: dict[str, list[str]] = {}  # the run FIFOs of each log, oldest first
+        self.losses = OutputLosses(log_line)
         self._subscribers: dict[str, list[Callable[[], None]]] = {}
         self._message = ffi.new("struct lowsuper_log_msg *")
 
@@ -99,42 +104,104 @@ class LoggerClient:
 
         An error in a daemon's log makes its next start fail. Other errors are logged.
         """
-        self._spec = spec
+        self._spec, self._identities = spec, identities
         previous = self._streams
+        self.replace_if_deleted()
         if self._channel is None and self._fifos:
             self._sync_streams()  # the logger died, and an obsolete FIFO may still hold lines
-        euid = os.geteuid()
         streams = [
-            stream_of(each, identities[daemon.name].uid if daemon.name in identities else euid)
+            stream_of(each, self._uid_of(daemon))
             for daemon in spec.daemons
             for each in logger_specs(daemon)
         ]
         if is_rotated(spec) and self._log.path is not None:
             streams.append(stream_of_master(spec, self._log.path))
+        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
+        logs = self._list_log_files() if self.runs else {}
+        for log, names in self.runs.items():
+            streams += (_with_rotation(previous[name], logs.get(log)) for name in names)
         self._streams = {stream.name: stream for stream in streams}
         for name in previous.keys() - self._streams.keys():
-            self._drop(name)
+            self.drop(name)
         for name, stream in self._streams.items():
             if previous.get(name) != stream:
                 self._added.discard(name)
             self.reopen_if_moved(name)
         # A smart daemon may already be running, so no failed start would report its log error.
         smart = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
-        if self._streams:
+        if self._streams or (self._channel is None and os.path.isdir(logger_directory(spec))):
             self._sync_streams(report_for=smart)
-        else:
+        if not self._streams:
             self._hang_up(SHORT_TIMEOUT_MS)
 
+    def _uid_of(self, daemon: DaemonSpec) -> int:
+        identity = self._identities.get(daemon.name)
+        return os.geteuid() if identity is None else identity.uid
+
+    def _list_log_files(self) -> dict[str, LogStream]:
+        """Return the settings that the configuration gives to new run FIFOs."""
+        assert self._spec is not None
+        return {
+            each.name: run_stream_of(each, self._uid_of(daemon))
+            for daemon in self._spec.daemons
+            for each in (daemon, stderr_spec(daemon))
+            if each.log is not None and each.log.kind == "file"
+        }
+
+    def _is_remote(self, path: str) -> bool:
+        try:
+            self._local.stat(path)
+        except OSError as error:
+            return error.errno == EREMOTE
+        return False
+
+    def has_moved(self, name: str) -> bool:
+        """Return whether a registered log file was moved, deleted or rotated."""
+        path = self._streams[name].path if name in self._added else ""
+        return bool(path) and _identify(path) != self._files.get(name, ())
+
     def reopen_if_moved(self, name: str) -> None:
-        """Register a log again if it was moved, deleted or rotated. On failure, keep its file."""
-        if name not in self._added:
-            return
-        stream = self._streams[name]
-        if stream.path and _identify(stream.path) != self._files.get(name):
+        """Register a log again if it has moved. On failure, keep its file."""
+        if self.has_moved(name):
             try:
-                self._register(stream)
+                self._register(self._streams[name])
             except OSError as error:
-                self._log_line(f"{name.lstrip('.')}: {error}; continuing with the previous file")
+                problem = f"cannot reopen {error}; continuing with the previous file"
+                self._log_line(f"{_label(name)}: {problem}")
+
+    def _schedule_recovery(self) -> None:
+        if not self._loop.timer_deadline(RECOVERY_TIMER):
+            self._loop.set_timer(RECOVERY_TIMER, self._loop.now() + RECOVERY_DELAY, self._recover)
+
+    def _recover(self) -> None:
+        """Create the deleted log files again, and watch for the directories that are missing."""
+        watcher = self._watcher = self._watcher or inotify.FileWatcher(self._loop)
+        watcher.close()
+        missing = set()
+        for name in [*filter(self.has_moved, self._streams)]:
+            self._files.pop(name, None)  # a new file may get the same inode number
+            if not os.access(directory := os.path.dirname(self._streams[name].path), os.W_OK):
+                missing.add(directory)
+            else:
+                self.reopen_if_moved(name)
+        for directory in missing:
+            with suppress(OSError):  # a restart or a reload also recovers
+                watcher.expect(directory, self._recover)
+            if os.access(directory, os.W_OK):
+                self._schedule_recovery()
+
+    def replace_if_deleted(self) -> None:
+        """Change to a new logger if the directory is gone. The old one exits after its writers."""
+        if self._channel is None or os.access(self._directory, os.F_OK):
+            return
+        for name in [each for each in self._streams if RUN_SEPARATOR in each]:
+            if name in self._fifos:
+                self._send(lib.LOWSUPER_LOG_RELEASE, name)
+            else:
+                self.drop(name)
+        self._hang_up(TIMEOUT_MS)
+        self._log.uses_logger = False
+        self._retry()
 
     def _sync_streams(self, report_for: Container[str] = ()) -> bool:
         """Connect to the logger and register every log; return False if a log was not added.
@@ -145,31 +212,100 @@ class LoggerClient:
         try:
             is_new = self._connect()
         except OSError as error:
-            self._log_line(f"cannot connect to the logger: {error}; retrying in 1 s")
-            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
+            if self._streams:
+                self._log_line(f"cannot connect to the logger: {error}; retrying in 1 s")
+                self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
             return True
         has_all = True
-        for stream in self._streams.values():
+        existing = {x[: -len(".fifo")] for x in os.listdir(self._dir_fd) if x.endswith(".fifo")}
+        if is_new:
+            self._adopt_runs(existing)
+        for stream in [
+            x for x in self._streams.values() if not x.is_fallback or x.name in existing
+        ]:
             try:
                 self._add(stream)
                 if stream.name == MASTER and not self._log.uses_logger:
                     # This FIFO also carries the output of daemons without a `log` setting.
-                    flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
-                    self._log.redirect_to_logger(os.open(self.fifo_of(MASTER), flags))
+                    self._log.redirect_to_logger(os.open(self.fifo_of(MASTER), WRITER_FLAGS))
             except OSError as error:
                 has_all = False
-                if stream.name == MASTER or stream.name in report_for:
-                    self._log_line(f"{stream.name.lstrip('.')}: {error}")
+                if stream.name == MASTER or _label(stream.name) in report_for:
+                    self._log_line(f"{_label(stream.name)}: {error}")
+                if RUN_SEPARATOR in stream.name:  # no failed start will cause another attempt
+                    self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
         if is_new:
             self._send(lib.LOWSUPER_LOG_SETTLED)
         return has_all
+
+    def _adopt_runs(self, names: set[str]) -> None:
+        """Direct the run FIFOs of an earlier master to the logs that their daemons have now."""
+        unknown = [each for each in names - self._streams.keys() if RUN_SEPARATOR in each]
+        logs = self._list_log_files() if unknown else {}
+        for name in unknown:
+            if (log := logs.get(_label(name))) is not None:
+                self._streams[name] = log.replace(name=name)
+                self.runs.setdefault(log.name, []).append(name)
 
     def _retry(self) -> None:
         """Register the logs again, and schedule another attempt on failure."""
         if not self._sync_streams():
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
 
-    def _drop(self, name: str) -> None:
+    def add_run(self, stream: LogStream) -> None:
+        """Create a run FIFO, or raise OSError if a relay must write the log instead."""
+        status = self._local.stat(stream.path)
+        is_special = status is not None and not stat.S_ISREG(status.st_mode)
+        if is_special or (self._may_hang and not stream.is_rotated):
+            raise KernelError("logger", EREMOTE, stream.path)
+        if self._channel is None and time.monotonic() >= self._unavailable_until:
+            self._retry()
+            if self._channel is None:
+                self._unavailable_until = time.monotonic() + STALL_SECONDS
+        if self._channel is None or self._is_full():
+            raise KernelError("logger", ENOSPC, stream.path)
+        self._streams[stream.name] = stream
+        self.runs.setdefault(_label(stream.name), []).append(stream.name)
+        try:
+            self._register(stream)
+        except OSError:
+            self.drop(stream.name)
+            os.unlink(self.fifo_of(stream.name))
+            raise
+
+    def _is_full(self) -> bool:
+        excess = len(self._streams) - self._capacity * RUN_SHARE
+        # A run FIFO takes the place that is reserved for its fallback.
+        return excess >= 0 and excess >= len(self.runs.keys() & self._streams.keys() - self._added)
+
+    def serves(self, stream: LogStream) -> bool:
+        """Return whether a stream is registered with these settings, and its FIFO has a name."""
+        is_same = stream.name in self._added and self._streams[stream.name] == stream
+        return is_same and os.access(self.fifo_of(stream.name), os.F_OK)
+
+    def inspect_fifo(self, name: str, inspect: Callable[[int], bool]) -> bool:
+        """Call `inspect` with a read end that reports POLLHUP if the FIFO has no writer."""
+        if name in self._fifos:
+            return inspect(self._fifos[name])
+        fd = self._open_reader(name)
+        try:
+            return inspect(fd)
+        finally:
+            os.close(fd)
+
+    def expect_writer(self, name: str) -> None:
+        """Suppress POLLHUP for a FIFO until another writer has opened and closed it."""
+        fd = move_high(os.open(self.fifo_of(name), FIFO_FLAGS))
+        if name in self._fifos:
+            os.close(self._fifos[name])
+        self._fifos[name] = fd
+
+    def drop(self, name: str) -> None:
+        """Let the logger remove a stream after its last writer."""
+        if self._streams.pop(name, None) is not None and RUN_SEPARATOR in name:
+            self.runs[log := _label(name)].remove(name)
+            if not self.runs[log]:
+                del self.runs[log]
         self._added.discard(name)
         self._dropping.discard(name)
         self._files.pop(name, None)
@@ -203,7 +339,9 @@ class LoggerClient:
         Raises:
             KernelError: The log cannot be opened.
         """
-        if name not in self._added:
+        self.reopen_if_moved(name)
+        if not self.serves(self._streams[name]):
+            self._added.discard(name)
             self._connect()
             try:
                 self._add(self._streams[name])
@@ -214,18 +352,28 @@ class LoggerClient:
                 self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
         return self.fifo_of(name)
 
-    def reopen(self, *, rotate: bool, name: str | None = None) -> bool:
-        """Rotate or reopen the named log file, or all; return whether any file matched."""
+    def reopen(self, *, rotate: bool) -> bool:
+        """Rotate or reopen the rotated logs; return whether there are any."""
         op = lib.LOWSUPER_LOG_ROTATE if rotate else lib.LOWSUPER_LOG_REOPEN
-        names = [
-            each for each in self._streams if name in (None, each) and not self._streams[each].ring
-        ]
-        for each in names:
-            self._send(op, each)
+        streams = [each for each in self._streams.values() if each.path and each.is_rotated]
+        rotated = set()
+        for each in streams:
+            if rotate and each.is_fallback and each.name not in self.runs:
+                with suppress(OSError):
+                    self._add(each)
+            if each.name in self._added and not (rotate and each.path in rotated):
+                self._send(op, each.name)
+                rotated.add(each.path)  # the other streams of this file follow
             # The logger opens the file in the directory that it was given.
-            if _identify(os.path.dirname(self._streams[each].path)) != self._parents.get(each):
-                self.reopen_if_moved(each)
-        return bool(names)
+            if _identify(os.path.dirname(each.path)) != self._parents.get(each.name):
+                self.reopen_if_moved(each.name)
+        return bool(streams)
+
+    def reopen_unrotated(self) -> None:
+        """Reopen the other log files if they have moved."""
+        for each in self._streams.values():
+            if not each.is_rotated:
+                self.reopen_if_moved(each.name)
 
     def subscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Register a callback for new output; `request_notification` arms it."""
@@ -249,6 +397,10 @@ class LoggerClient:
                 self._report_unread()
             self._hang_up(SHORT_TIMEOUT_MS)
         self._loop.cancel_timer(TIMER)
+        self._loop.cancel_timer(RECOVERY_TIMER)
+        self._local.close()
+        if self._watcher is not None:
+            self._watcher.close()
         while self._fifos:
             os.close(self._fifos.popitem()[1])
 
@@ -265,7 +417,7 @@ class LoggerClient:
         for name, fd in self._fifos.items():
             if size := count_unread(fd):
                 self._log_line(
-                    f"{name.lstrip('.')}: {size} bytes were not logged: no logger is running"
+                    f"{_label(name)}: {size} bytes were not logged: no logger is running"
                 )
 
     # Connection to the logger.
@@ -279,95 +431,17 @@ class LoggerClient:
         if self._channel is not None:
             return False
         assert self._spec is not None
-        base = self._spec.state_dir or statedir.default_directory(os.geteuid())
-        records.open_store(base).close()
-        name = f"log-{instance_id(self._spec)}"
-        try:
-            parent_fd = safepath.open_trusted(base, sticky=True)
-        except safepath.UntrustedPathError as error:
-            raise KernelError("logger", EACCES, base, str(error)) from error
-        try:
-            self._started = time.monotonic()
-            channel = self._find_or_start(name, parent_fd)
-        finally:
-            os.close(parent_fd)
-        self._directory = f"{base.rstrip('/')}/{name}"
+        self._started, self._directory = time.monotonic(), logger_directory(self._spec)
+        is_needed = self._streams or any(each.pidfile for each in self._spec.daemons)
+        attempts = MAX_ATTEMPTS if is_needed else OPTIONAL_ATTEMPTS
+        self._dir_fd, channel, self._capacity = connect(self._spawner, self._directory, attempts)
+        if self._capacity < 0:
+            self._log_line(
+                "the logger is not responding, possibly due to disk I/O; logs may be delayed"
+            )
         self._channel = channel
         self._loop.watch(channel.fileno(), READ, self._on_message)
         return True
-
-    def _find_or_start(self, name: str, parent_fd: int) -> _socket.socket:
-        for _ in range(MAX_ATTEMPTS):
-            dir_fd = _open_directory(name, parent_fd)
-            # Use a separate open file description for the lock, which the logger inherits.
-            lock_fd = _open_directory(name, parent_fd)
-            try:
-                channel = self._try_connect(name, (dir_fd, lock_fd, parent_fd))
-            except OSError:
-                os.close(dir_fd)
-                raise
-            finally:
-                os.close(lock_fd)
-            if channel is not None:
-                self._dir_fd = move_high(dir_fd)
-                return channel
-            os.close(dir_fd)
-            time.sleep(RETRY_DELAY)  # the previous logger is exiting
-        raise KernelError("logger", ETIMEDOUT, name)
-
-    def _try_connect(self, name: str, fds: tuple[int, int, int]) -> _socket.socket | None:
-        """Start or connect to the logger; return None if the previous one is still exiting."""
-        dir_fd, lock_fd, _ = fds
-        timeout = TIMEOUT_MS
-        try:
-            flock(lock_fd, LOCK_EX | LOCK_NB)
-        except BlockingIOError:
-            timeout = SHORT_TIMEOUT_MS
-            channel = _connect_existing(dir_fd)
-        else:
-            dir_stat, lock_stat = os.fstat(dir_fd), os.fstat(lock_fd)
-            if not dir_stat.st_nlink or not os.path.samestat(dir_stat, lock_stat):
-                return None  # the previous logger removed the directory as it exited
-            channel = self._start(name, fds)
-        if channel is None:
-            return None
-        if not wait_readable(channel.fileno(), timeout):
-            if timeout == SHORT_TIMEOUT_MS:
-                self._log_line(
-                    "the logger is not responding, possibly due to disk I/O; logs may be delayed"
-                )
-                return channel  # commands stay queued until the logger recovers
-            channel.close()
-            raise KernelError("logger", ETIMEDOUT, name, "the logger may be blocked on disk I/O")
-        message = self._message
-        size = lib.lowsuper_receive(channel.fileno(), message, _MESSAGE_SIZE, _passed_fd)
-        if size != _MESSAGE_SIZE or message.op != lib.LOWSUPER_LOG_READY:
-            channel.close()
-            return None
-        return channel
-
-    def _start(self, name: str, fds: tuple[int, int, int]) -> _socket.socket:
-        dir_fd, lock_fd, parent_fd = fds
-        unlink_if_exists(SOCKET, dir_fd)  # left behind by a killed logger
-        listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
-        try:
-            # Bind through /proc, because the real path may exceed the sun_path limit.
-            listener.bind(f"/proc/self/fd/{dir_fd}/{SOCKET}")
-            listener.listen(BACKLOG)
-            plan = SpawnPlan(
-                name="logger",
-                role=EXEC,
-                programs=(os.fsencode(name), SOCKET.encode()),
-                argv=(),
-                envp=(),
-                fds=tuple(FdSource(0, fd) for fd in (lock_fd, parent_fd, listener.fileno())),
-            )
-            child = self._spawner.start_role(lib.LOWSUPER_ROLE_LOGGER, pack(plan), name)
-        finally:
-            listener.close()
-        os.close(child.error_fd)
-        os.close(child.pidfd)  # end of file on the channel reports the logger's exit
-        return _socket.socket(fileno=child.channel_fd)
 
     def _disconnect(self) -> None:
         if self._channel is not None:
@@ -390,7 +464,7 @@ class LoggerClient:
 
     def _register(self, stream: LogStream) -> None:
         fds: list[int] = []
-        identity = None
+        identity: object = None
         try:
             fds.append(self._open_fifo(stream))
             message = ffi.new("struct lowsuper_log_msg *")
@@ -398,9 +472,17 @@ class LoggerClient:
             message.name, message.uid = stream.name.encode(), stream.writer
             message.max_bytes, message.max_age_ns = stream.max_bytes, stream.max_age
             message.naming, message.backups = stream.naming, stream.backups
+            message.value = lib.LOWSUPER_LOG_STAMPS * stream.has_stamps
             if stream.ring:
                 message.ring_bytes = stream.ring
                 fds.append(self._open_ring(stream))
+            elif not stream.is_rotated:
+                message.value |= lib.LOWSUPER_LOG_UNROTATED
+                fds.append(open_unrotated(stream))
+                status = os.fstat(fds[1])
+                if not stat.S_ISREG(status.st_mode):
+                    raise KernelError("log", EINVAL, stream.path, "restart the daemon")
+                identity = status.st_dev, status.st_ino
             else:
                 directory_fd, file, shared = open_log_directory(stream)
                 fds.append(directory_fd)
@@ -414,7 +496,8 @@ class LoggerClient:
                 os.close(fd)
         self._added.add(stream.name)
         self._files[stream.name] = identity
-        self._parents[stream.name] = identity and _identify(os.path.dirname(stream.path))
+        if stream.path and stream.is_rotated:
+            self._parents[stream.name] = _identify(os.path.dirname(stream.path))
 
     def _hold_fifo(self, stream: LogStream) -> None:
         """Keep a FIFO open, so that its contents survive when both daemon and logger are gone.
@@ -423,26 +506,41 @@ class LoggerClient:
         """
         assert self._spec is not None
         if stream.name in self._fifos:
+            if RUN_SEPARATOR in stream.name:
+                return
             os.close(self._fifos.pop(stream.name))  # the FIFO may have been created again
         if FDS_PER_DAEMON * len(self._spec.daemons) <= getrlimit(RLIMIT_NOFILE)[0]:
-            self._fifos[stream.name] = move_high(self._open_fifo(stream))
+            self._fifos[stream.name] = move_high(self._open_reader(stream.name))
+
+    def _open_reader(self, name: str) -> int:
+        """Open a FIFO. Linux reports POLLHUP only to a reader that has seen a writer."""
+        write_fd = os.open(self.fifo_of(name), WRITER_FLAGS)
+        try:
+            return os.open(self.fifo_of(name), FIFO_FLAGS)
+        finally:
+            os.close(write_fd)
 
     def _open_fifo(self, stream: LogStream) -> int:
+        if RUN_SEPARATOR in stream.name and stream.name in self._fifos:  # its name may be gone
+            path = f"/proc/self/fd/{self._fifos[stream.name]}"
+            return os.open(path, FIFO_FLAGS & ~os.O_NOFOLLOW)
         name = f"{stream.name}.fifo"
         try:
-            if not os.path.lexists(f"/proc/self/fd/{self._dir_fd}/{name}"):
+            with suppress(FileExistsError):
                 os.mkfifo(name, 0o600, dir_fd=self._dir_fd)
             fd = os.open(name, FIFO_FLAGS, dir_fd=self._dir_fd)
         except OSError as error:
             raise KernelError("log", error.errno or 0, f"{self._directory}/{name}") from error
-        if not stat.S_ISFIFO(os.fstat(fd).st_mode):
+        status = os.fstat(fd)
+        if not stat.S_ISFIFO(status.st_mode):
             os.close(fd)
             raise KernelError(
                 "log", EINVAL, f"{self._directory}/{name}", "the file is not a FIFO; remove it"
             )
-        if os.geteuid() == 0:
+        if status.st_uid != stream.uid:
             with suppress(PermissionError):  # the master may lack CAP_CHOWN
-                os.fchmod(fd, 0o660)  # or CAP_DAC_OVERRIDE later; the directory is private
+                # It may also lack CAP_DAC_OVERRIDE later. The directory is private.
+                os.fchmod(fd, stat.S_IMODE(status.st_mode) | 0o660)
                 os.fchown(fd, stream.uid, -1)  # allow the daemon's user to open /dev/stdout
         return fd
 
@@ -489,6 +587,13 @@ class LoggerClient:
         try:
             self._channel.sendmsg([data], ancillary, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
         except OSError as error:
+            if error.errno == EAGAIN and time.monotonic() >= self._stalled_until:
+                poller = poll()
+                poller.register(self._channel, POLLOUT)
+                if not poller.poll(EXIT_TIMEOUT_MS):
+                    self._stalled_until = time.monotonic() + STALL_SECONDS
+                self._send_packet(data, fds)
+                return
             advice = "the logger may be blocked on disk I/O" if error.errno == EAGAIN else ""
             raise KernelError("logger", error.errno or 0, "", advice) from error
 
@@ -500,12 +605,12 @@ class LoggerClient:
         """Handle the queued messages; return False if the logger has closed the connection."""
         while self._channel is not None:
             message = self._message
-            size = lib.lowsuper_receive(self._channel.fileno(), message, _MESSAGE_SIZE, _passed_fd)
+            size = lib.lowsuper_receive(self._channel.fileno(), message, MESSAGE_SIZE, _passed_fd)
             if size == -EAGAIN:
                 break
             if size in (0, -ECONNRESET):
                 return False
-            if size != _MESSAGE_SIZE:
+            if size != MESSAGE_SIZE:
                 raise KernelError("recvmsg", -size if size < 0 else EINVAL, "logger")
             self._handle_message(
                 message.op, ffi.string(message.name).decode(), message.err, message.value
@@ -513,46 +618,54 @@ class LoggerClient:
         return True
 
     def _handle_message(self, op: int, name: str, err: int, value: int) -> None:
-        subject = "log file" if name == MASTER else f"{name}: log"
-        stream = self._streams.get(name)
-        path = stream.path if stream is not None else ""
+        subject = "log file" if name == MASTER else f"{_label(name)}: log"
+        if name in self._streams:
+            subject += f" {self._streams[name].path}"
+        if op == lib.LOWSUPER_LOG_DELETED or err == ENOENT:
+            self._schedule_recovery()
         match op:
-            case lib.LOWSUPER_LOG_LOST if err and value:
-                self._log_line(f"{subject} {path}: {value} lines were lost: {os.strerror(err)}")
-            case lib.LOWSUPER_LOG_LOST if err:
-                if name not in self._dropping:  # report repeated failures only once
-                    self._dropping.add(name)
-                    self._log_line(f"{subject} {path}: {os.strerror(err)}; dropping lines")
+            case lib.LOWSUPER_LOG_READY:
+                self._capacity = value
             case lib.LOWSUPER_LOG_LOST:
-                if value or name in self._dropping:
-                    self._log_line(f"{subject} {path}: writing resumed; lines dropped: {value}")
-                self._dropping.discard(name)
+                self._report_loss(name, subject, err, value)
             case lib.LOWSUPER_LOG_FAILED:
-                self._log_line(f"{subject} {path}: rotation failed: {os.strerror(err)}")
+                self._log_line(f"{subject}: rotation failed: {os.strerror(err)}")
             case lib.LOWSUPER_LOG_FULL:
                 self._log_line("cannot add a log: the logger has reached its capacity")
             case lib.LOWSUPER_LOG_NEW_DATA:
                 for callback in tuple(self._subscribers.get(name, ())):
                     callback()
 
+    def _report_loss(self, name: str, subject: str, err: int, lines: int) -> None:
+        log, reason = _label(name), os.strerror(err)
+        if err and lines:
+            self.losses.report(log, f"{subject}: {lines} lines were lost: {reason}")
+        elif err and name in self._streams:
+            if name not in self._dropping:  # report repeated failures only once
+                self._dropping.add(name)
+                self.losses.report(log, f"{subject}: {reason}; dropping lines", is_ongoing=True)
+        else:
+            if lines or name in self._dropping:
+                self.losses.report(log, f"{subject}: writing resumed; lines dropped: {lines}")
+            if not lines:
+                self.losses.forget(log)
+            self._dropping.discard(name)
+
     def _on_logger_exit(self) -> None:
         self._disconnect()
         self._added.clear()
-        self._log_line(
-            "up to 64 KiB of daemon output may be lost if the logger died while writing it"
-        )
-        for name in sorted(self._dropping):
-            self._log_line(
-                f"{name.lstrip('.')}: the logger died before reporting "
-                "how many lines it had dropped"
-            )
+        effect = "repeated" if self._capacity else "lost"
+        self._log_line(f"daemon output may be {effect} if the logger died while writing it")
+        for log in sorted(map(_label, self._dropping)):
+            problem = "the logger died before reporting how many lines it had dropped"
+            self.losses.report(log, f"{log}: {problem}")
         self._dropping.clear()
         if time.monotonic() < self._started + 1:
             self._log_line("the logger exited; restarting it in 1 s")
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
             return
         self._log_line("the logger exited; restarting it")
-        if not self._sync_streams(self._streams):
+        if not self._sync_streams({*self._streams, *self.runs}):
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
 
 
@@ -566,45 +679,21 @@ def prepare_state_directory(spec: MasterSpec, identity: UserIdentity) -> None:
     statedir.prepare_for(base, identity.uid, identity.gid)
 
 
+def _label(name: str) -> str:
+    """Return the name of the log to which a stream belongs."""
+    return name.partition(RUN_SEPARATOR)[0].lstrip(".")
+
+
+def _with_rotation(stream: LogStream, log: LogStream | None) -> LogStream:
+    """Apply the rotation settings of a new configuration to a run FIFO of the same file."""
+    if log is None or log.path != stream.path:
+        return stream
+    return log.replace(name=stream.name, uid=stream.uid, has_stamps=stream.has_stamps)
+
+
 def _identify(path: str) -> object:
-    signature = file_signature(path)
-    return signature and signature[:2]
-
-
-def _open_directory(name: str, parent_fd: int) -> int:
-    """Open the FIFO directory, creating it if necessary. The caller closes it.
-
-    Raises:
-        KernelError: The directory cannot be opened or is accessible to other users.
-    """
     try:
-        try:
-            return safepath.make_directory(name, parent_fd, 0o700)
-        except FileExistsError:
-            fd = os.open(name, DIRECTORY_FLAGS, dir_fd=parent_fd)
-    except OSError as error:
-        raise KernelError("logger", error.errno or 0, name) from error
-    status = os.fstat(fd)
-    if status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        os.close(fd)
-        raise KernelError(
-            "logger", EACCES, name, "other users can access this directory; remove it"
-        )
-    return fd
-
-
-def _connect_existing(dir_fd: int) -> _socket.socket | None:
-    """Connect to the running logger; return None if it is exiting."""
-    channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
-    try:
-        channel.connect(f"/proc/self/fd/{dir_fd}/{SOCKET}")
-        _, peer_uid, _ = unix.peer_credentials(channel)
-    except OSError as error:
-        channel.close()
-        if error.errno in (ECONNREFUSED, ENOENT):
-            return None
-        raise
-    if peer_uid not in (0, os.geteuid()):
-        channel.close()
-        raise KernelError("logger", EACCES, SOCKET, "the logger is running as another user")
-    return channel
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino

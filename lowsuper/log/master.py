@@ -334,6 +334,11 @@ class MasterLog:
             line = _format_text(line)
         return f"<{priority}>{line}" if self._is_journal and priority != INFO else line
 
+    def describe_loss(self) -> str:
+        """Return a message about dropped lines that the log itself could not report, or ""."""
+        lines, reason = self._writer.dropped, self._writer.error or "the reader is too slow"
+        return f"master log: {lines} lines were lost: {reason}" if lines else ""
+
     def hold(self, *, is_held: bool) -> None:
         """Pause or resume logging. The most recent lines are written after resuming."""
         self._writer.is_held = is_held

@@ -11,9 +11,10 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import ENOBUFS, ETIMEDOUT
-from fcntl import F_SETPIPE_SZ, fcntl
+from fcntl import F_GETFL, F_SETPIPE_SZ, fcntl
 from select import poll
 from stat import S_ISREG
+from time import monotonic
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
@@ -21,13 +22,16 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import lib, move_high
 from lowsuper.linux.primitives import _socket
+from lowsuper.log import smart_fifos
+from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS
+from lowsuper.log.losses import OutputLosses
 from lowsuper.log.terminal import open_terminal
 from lowsuper.process.plan import EXEC, LOG_FD, OPEN_AS_LOG, FdSource, SpawnPlan
 from lowsuper.process.spawn import pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Container, Mapping
 
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.saved_state import SavedRelays
@@ -36,6 +40,8 @@ if TYPE_CHECKING:
 
     RelayArguments = tuple[str, ...]
     """The settings for timestamps and syslog, or () for neither; see `relay_messages.h`."""
+    OpenPipe = Callable[[int, int], tuple[int, int]]
+    """A replacement for `open_source`."""
 
 RESTART_DELAY: Ns = SECOND
 MAX_LINE = 16 * 1024  # bytes of a line that are kept for matching
@@ -106,12 +112,16 @@ class OutputRelay:
         if capture is not None:
             capture.relays.append(self)
 
+    @property
+    def _options(self) -> int:
+        return int(self.arguments[0]) if self.arguments else 0
+
     def start(self) -> None:
         """Start the relay process, or raise OSError."""
         self._started_at = self._owner.loop.now()
         arguments = self.arguments
         if self.capture is not None and self.file is not None:
-            arguments = only_option(lib.LOWSUPER_RELAY_CAPTURES)
+            arguments = only_option(self._options | lib.LOWSUPER_RELAY_CAPTURES)
         self.channel = self._spawn(self.source, arguments)
         if self.capture is None and self.file is None:
             self.stop_capture()
@@ -203,7 +213,7 @@ class OutputRelay:
         match packet[0] if packet else None:
             case None:
                 self._disconnect()
-                self._log("the output relay died; restarting it; output may be lost")
+                self._report("the output relay died; restarting it; output may be lost")
             case lib.LOWSUPER_RELAY_OUTPUT if self.capture is not None:
                 self.partial_line = self.capture.add(self.partial_line + payload)
             case lib.LOWSUPER_RELAY_REOPEN:
@@ -220,11 +230,12 @@ class OutputRelay:
     def _log_loss(self, kind: int, payload: bytes) -> None:
         match kind:
             case lib.LOWSUPER_RELAY_FAILED:
-                self._log(f"cannot write log: {os.strerror(int(payload))}; dropping output")
+                reason = os.strerror(int(payload))
+                self._report(f"cannot write log: {reason}; dropping output", is_ongoing=True)
             case lib.LOWSUPER_RELAY_LOST:
-                self._log(f"output lost: {int(payload)} bytes")
+                self._report(f"output lost: {int(payload)} bytes")
             case lib.LOWSUPER_RELAY_LOST_LINES:
-                self._log(f"output lost: {int(payload)} lines were dropped")
+                self._report(f"output lost: {int(payload)} lines were dropped")
             case lib.LOWSUPER_RELAY_UNSENT:
                 err = int(payload)
                 self._log_unsent("the receiver is too slow" if err in _SLOW else os.strerror(err))
@@ -233,11 +244,14 @@ class OutputRelay:
 
     def _log_unsent(self, reason: str) -> None:
         address = ":".join(filter(None, self.arguments[2:]))
-        self._log(f"cannot send output to {address}: {reason}; dropping lines")
+        self._report(f"cannot send output to {address}: {reason}; dropping lines", is_ongoing=True)
 
     def _log_not_reopened(self, reason: str) -> None:
         assert self.file is not None
         self._log(f"cannot reopen log {self.file[0]}: {reason}; continuing with the previous file")
+
+    def _report(self, text: str, *, is_ongoing: bool = False) -> None:
+        self._owner.losses.report(self.name, f"{self.name}: {text}", is_ongoing=is_ongoing)
 
     def _log(self, text: str) -> None:
         self._owner.log(f"{self.name}: {text}")
@@ -280,6 +294,8 @@ class OutputRelay:
         """Close the master's descriptors."""
         self._owner.loop.cancel_timer(self._timer)
         self._disconnect()
+        if self._is_done and self._options & lib.LOWSUPER_RELAY_SURVIVES:
+            smart_fifos.remove(self.source)
         os.close(self.source)
         if self.destination >= 0:
             os.close(self.destination)
@@ -299,13 +315,17 @@ class OutputRelays:
         self.active: dict[OutputRelay, None] = {}  # an ordered set
         self.by_name: dict[str, list[OutputRelay]] = {}
         self.captures: dict[str, LineCapture] = {}
+        self.losses, self._stalled_until = OutputLosses(log), 0.0
 
-    def insert(self, plan: SpawnPlan, run: RunId, opened: list[int]) -> SpawnPlan:
+    def insert(
+        self, plan: SpawnPlan, run: RunId, stamped: Container[int], opened: list[int]
+    ) -> SpawnPlan:
         """Return a plan whose standard output and error go through new relays.
 
         Args:
             plan: the daemon's plan.
             run: the run that is about to start.
+            stamped: the descriptors that get timestamps.
             opened: receives the descriptors that the caller closes after the start.
 
         Raises:
@@ -314,7 +334,10 @@ class OutputRelays:
         self.stop_capture(plan.name)
         capture = LineCapture(run)
         fds = [source for source in plan.fds if source.target not in (1, 2)]
-        fds += self.open_pipes(plan, {1: (), 2: ()}, capture, opened)
+        targets = {
+            x: only_option(lib.LOWSUPER_RELAY_STAMPS) if x in stamped else () for x in (1, 2)
+        }
+        fds += self.open_pipes(plan, targets, capture, opened)
         self.captures[plan.name] = capture
         return plan.replace(fds=tuple(fds), log=None)
 
@@ -324,6 +347,7 @@ class OutputRelays:
         targets: Mapping[int, RelayArguments],
         capture: LineCapture | None,
         opened: list[int],
+        open_pipe: OpenPipe | None = None,
     ) -> list[FdSource]:
         """Start relays for the descriptors `targets`, and return their pipes; see `insert`."""
         pipes: dict[object, int] = {}
@@ -338,7 +362,8 @@ class OutputRelays:
                 arguments = targets[source.target]
                 key = key, arguments
                 if key not in pipes:
-                    pipes[key] = self._open(plan, source, capture, arguments, opened)
+                    pipes[key] = self._open(plan, source, capture, arguments, open_pipe)
+                    opened.append(pipes[key])
                 fds.append(FdSource(source.target, pipes[key]))
         return fds
 
@@ -348,7 +373,7 @@ class OutputRelays:
         source: FdSource,
         capture: LineCapture | None,
         arguments: RelayArguments,
-        opened: list[int],
+        open_pipe: OpenPipe | None,
     ) -> int:
         uid = os.geteuid() if plan.uid is None else plan.uid
         path = None
@@ -363,12 +388,11 @@ class OutputRelays:
             else:
                 path = None
         try:
-            read_fd, write_fd = _open_source(destination)
+            read_fd, write_fd = (open_pipe or open_source)(source.target, destination)
         except OSError:
             if destination >= 0:
                 os.close(destination)
             raise
-        opened.append(write_fd)
         relay = OutputRelay(self, plan.name, (read_fd, destination), capture)
         relay.file = None if path is None else (os.fsdecode(path), uid)
         relay.arguments = arguments
@@ -376,6 +400,7 @@ class OutputRelays:
             relay.start()
         except OSError:
             relay.close()
+            os.close(write_fd)
             raise
         # Not earlier, because a spawn copies all descriptors up to the highest one in its plan.
         relay.source = move_high(read_fd)
@@ -385,6 +410,17 @@ class OutputRelays:
             with suppress(PermissionError):  # the master may lack CAP_CHOWN
                 os.fchown(write_fd, uid, -1)  # lets the daemon open /dev/stdout
         return write_fd
+
+    def flush(self, name: str) -> None:
+        """Wait briefly until the output of a daemon's exited processes is in the log."""
+        for relay in self.by_name.get(name, ()):
+            if (
+                relay.channel >= 0
+                and monotonic() >= self._stalled_until
+                and not relay.has_writer()
+                and not wait_for_hangup(relay.channel, EXIT_TIMEOUT_MS)
+            ):
+                self._stalled_until = monotonic() + STALL_SECONDS
 
     def stop_capture(self, name: str) -> None:
         """Stop capturing a daemon's lines, if they are being captured."""
@@ -457,7 +493,7 @@ def only_option(option: int) -> RelayArguments:
     return str(option), "", "", ""
 
 
-def _open_source(destination: int) -> tuple[int, int]:
+def open_source(_target: int, destination: int) -> tuple[int, int]:
     """Return the read and write ends of the pipe or terminal through which a daemon writes."""
     if os.isatty(destination):  # programs buffer their output unless it is a terminal
         with suppress(OSError):  # a jail may lack /dev/pts
@@ -483,6 +519,7 @@ def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
         return os.dup(source.fd)
     # A duplicate would share O_NONBLOCK with other processes.
     try:
-        return os.open(f"/proc/self/fd/{source.fd}", os.O_WRONLY | _REOPEN)
+        access = fcntl(source.fd, F_GETFL) & os.O_ACCMODE  # the logger's FIFO must not break
+        return os.open(f"/proc/self/fd/{source.fd}", access | _REOPEN)
     except OSError:  # a socket, or another user's file
         return os.dup(source.fd)

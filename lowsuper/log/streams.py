@@ -9,9 +9,11 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_rotated
-from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux import pathpolicy, safepath, statedir
 from lowsuper.linux.native import lib
 from lowsuper.linux.safepath import locate_file
+from lowsuper.log.route import has_stamps
+from lowsuper.process.killdomain import instance_id
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,6 +29,25 @@ def uses_logger(spec: DaemonSpec) -> bool:
 
 
 STDERR_SUFFIX = "~stderr"
+RUN_SEPARATOR = "="
+"""Separates the log's name from the random part in the name of a run FIFO."""
+FIFO_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+WRITER_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC  # such a pipe cannot break
+
+
+def daemon_of(name: str) -> str:
+    """Return the configured daemon for the name of an old instance or of a standard error log."""
+    return name.partition("~")[0]
+
+
+def state_directory(spec: MasterSpec) -> str:
+    """Return the path of this master's state directory."""
+    return (spec.state_dir or statedir.default_directory(os.geteuid())).rstrip("/")
+
+
+def logger_directory(spec: MasterSpec) -> str:
+    """Return the path of the directory with the logger's FIFOs."""
+    return f"{state_directory(spec)}/log-{instance_id(spec)}"
 
 
 def stderr_spec(spec: DaemonSpec) -> DaemonSpec:
@@ -71,6 +92,9 @@ class LogStream(Record):
     naming: int = lib.LOWSUPER_LOG_NUMBERED
     backups: int = DEFAULT_BACKUPS
     backup: str = ""  # name of the rotated file
+    is_rotated: bool = True
+    has_stamps: bool = False
+    is_fallback: bool = False  # a daemon FIFO that is needed only if a relay adds the timestamps
 
     @property
     def writer(self) -> int:
@@ -91,7 +115,16 @@ def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
         max_bytes=spec.log_maxsize or 0,
         max_age=spec.log_max_age or 0,
         backups=DEFAULT_BACKUPS if spec.log_backups is None else spec.log_backups,
+        is_rotated=is_rotated(spec),
+        is_fallback=has_stamps(spec, output) and not spec.log_max_age,
     )
+
+
+def run_stream_of(spec: DaemonSpec, uid: int) -> LogStream:
+    """Return the settings of a run FIFO for the file `spec.log`."""
+    name = daemon_of(spec.name) + STDERR_SUFFIX * spec.name.endswith(STDERR_SUFFIX)
+    stamps = has_stamps(spec, spec.log)
+    return stream_of(spec, uid).replace(name=name, has_stamps=stamps, is_fallback=False)
 
 
 def stream_of_master(spec: MasterSpec, path: str) -> LogStream:
@@ -137,6 +170,14 @@ def open_log_directory(stream: LogStream) -> tuple[int, bytes, int]:
         with pathpolicy.ResolvedPath(stream.path, "rotated-log") as file:
             os.close(file.open_log(stream.writer))
             return os.dup(file.dir_fd), os.fsencode(file.name), file.trust
+    except OSError as error:
+        raise pathpolicy.wrap("log", stream.path, error) from None
+
+
+def open_unrotated(stream: LogStream) -> int:
+    """Open a log only for appending, so that the logger needs no access to its directory."""
+    try:
+        return pathpolicy.open_log(stream.path, "log", stream.uid)
     except OSError as error:
         raise pathpolicy.wrap("log", stream.path, error) from None
 

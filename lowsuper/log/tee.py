@@ -29,6 +29,7 @@ from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
+from lowsuper.log.losses import OutputLosses
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
 
@@ -161,6 +162,7 @@ class TeeClient:
         """
         self._loop, self._spawner = context.loop, context.spawner
         self._log_line, self._null_fd = context.log_line, context.null_fd
+        self.losses = OutputLosses(context.log_line)
         self._message = ffi.new("struct lowsuper_tee_msg *")
         self._captured: dict[str, int] = {}  # each daemon's index, which selects its colour
         self._muted: Collection[str] = ()
@@ -506,14 +508,15 @@ class TeeClient:
                 self._finish_sync()
             case lib.LOWSUPER_TEE_FAILING:
                 name, reason = OUTPUT_NAMES[slot], os.strerror(value)
-                self._log_line(f"cannot write to {name}: {reason}; dropping daemon output")
+                text = f"cannot write to {name}: {reason}; dropping daemon output"
+                self.losses.report(name, text, is_ongoing=True)
             case lib.LOWSUPER_TEE_RECOVERED:
                 name = OUTPUT_NAMES[slot]
-                self._report_loss(value, f"{name} was not writable")
+                self._report_loss(value, f"{name} was not writable", name)
 
-    def _report_loss(self, lines: int, reason: str) -> None:
+    def _report_loss(self, lines: int, reason: str, output: str = "") -> None:
         if lines:
-            self._log_line(f"{lines} lines of daemon output were lost: {reason}")
+            self.losses.report(output, f"{lines} lines of daemon output were lost: {reason}")
 
     def _list_pipes(self) -> dict[int, Sequence[int]]:
         """Return the read ends of the pipes for each ring that is in use."""

@@ -1,18 +1,16 @@
-"""Routes the output of the master and its daemons, and gives clients access to it."""
+"""Owns the tee, the logger and the relays, and gives clients access to the daemons' output."""
 
 from __future__ import annotations
 
 import os
 from contextlib import suppress
 from resource import RLIMIT_NOFILE, getrlimit
-from stat import S_ISREG
 
-from lowsuper.core.spec.model import has_processed_output, is_rotated
+from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import inotify
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
-from lowsuper.process.plan import LOG_FD
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,11 +21,13 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.logger import LoggerClient
     from lowsuper.log.relay import OutputRelays
+    from lowsuper.log.run_fifos import RunFifos
     from lowsuper.log.tail import LogFollower, RingBufferSource
     from lowsuper.master.relays import LogRelays
     from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.master.users import DaemonUsers
-    from lowsuper.process.plan import SpawnPlan
+
+MAX_LOSS_REPORTS = 10
 
 
 class LogManager:
@@ -36,8 +36,9 @@ class LogManager:
     # Created on first use.
     logger: LoggerClient | None = None  # writes the logs that daemons cannot write directly
     tee: TeeClient | None = None  # forwards and buffers the output of daemons without `log`
+    _run_fifos: RunFifos | None = None
     relays: LogRelays | None = None
-    _is_jailed = False  # in a jail with a separate root
+    is_jailed = False  # in a jail with a separate root
     _spec: MasterSpec | None = None
     _late_stop_requests = 0  # received during `wait_for_syslog`
 
@@ -58,27 +59,41 @@ class LogManager:
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
-        self._is_jailed = spec.jail is not None and spec.jail.has_separate_root
+        self.is_jailed = spec.jail is not None and spec.jail.has_separate_root
         self._spec = spec
         self._configure_tee(spec)
         self._reopen_relayed()
         if self.logger is None:
-            options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
-            if options == (None,) * 4 and all(
-                daemon.log is None and daemon.log_stderr is None for daemon in spec.daemons
-            ):
+            if not (is_rotated(spec) or any(x.log or x.log_stderr for x in spec.daemons)):
                 return  # fast path: there may be thousands of daemons
-            if not streams.needs_logger(spec):
+            has_earlier = spec.jail is None and os.path.isdir(streams.logger_directory(spec))
+            if not (has_earlier or streams.needs_logger(spec)):
                 return
+        self._configure_logger(spec)
+
+    def get_run_fifos(self) -> RunFifos:
+        """Return the logger's run FIFOs, creating its client on first use, or raise OSError."""
+        if self._spec is None or self._spec.jail is not None:
+            raise OSError("no logger is available")
+        return self._run_fifos or self._configure_logger(self._spec)
+
+    def _configure_logger(self, spec: MasterSpec) -> RunFifos:
+        if self._run_fifos is None:
             from lowsuper.log.logger import LoggerClient
+            from lowsuper.log.run_fifos import RunFifos
 
             runtime = self._runtime
             self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)
+            self._run_fifos = RunFifos(self.logger)
         for daemon in spec.daemons:
-            if daemon.pidfile is not None and is_rotated(daemon):  # it may be running already
+            if daemon.pidfile is not None:  # it may be running already
                 with suppress(OSError):  # the logger reports the missing directory
                     self.make_directories(daemon)
-        self.logger.configure(spec, self._users.identities)
+        fifos = self._run_fifos
+        fifos.logger.configure(spec, self._users.identities)
+        for log in fifos.logger.runs:  # finds the unused FIFOs of removed logs and earlier masters
+            fifos.flush(log)
+        return fifos
 
     def _configure_tee(self, spec: MasterSpec) -> None:
         fd_limit = getrlimit(RLIMIT_NOFILE)[0]
@@ -95,6 +110,8 @@ class LogManager:
     def flush(self) -> None:
         """Flush the master's log, placing exit messages after the daemon's last output."""
         exited, self._log.exited_daemons = self._log.exited_daemons, []
+        if self._run_fifos is not None:
+            self._run_fifos.release_idle()
         if self.tee is not None:
             self.tee.send_pending()
             if exited or (self._log.has_new and self.tee.needs_sync):
@@ -112,43 +129,6 @@ class LogManager:
             self.relays = LogRelays(self._runtime.loop, self._runtime.spawner, self._log.put)
         return self.relays
 
-    def select_relayed(self, spec: DaemonSpec, plan: SpawnPlan) -> list[int]:
-        """Return the descriptors that need a relay, to be processed or to be reopened."""
-        if plan.has_tty:
-            return []
-        targets = []
-        if has_processed_output(spec):
-            targets = [*self.get_relays().select_processed(spec)]
-        elif not (spec.log or spec.log_stderr or [x for x in plan.fds if x.fd in (1, 2)]):
-            return []  # the pipes of the tee
-        if targets == [1, 2]:
-            return targets
-        targets += self._select_master_file(plan)
-        is_restricted = plan.uid or os.geteuid() or self._is_jailed or spec.root is not None
-        if not (is_restricted or has_processed_output(spec) or (spec.log and spec.log.piped)):
-            return targets
-        from lowsuper.log.reopen import select_streams
-
-        return [*{*targets, *select_streams(spec, plan, is_jailed=self._is_jailed)}]
-
-    def _select_master_file(self, plan: SpawnPlan) -> list[int]:
-        """Return the streams that lead to the master's log file, which `>/dev/stderr` truncates."""
-        targets = []
-        for source in plan.fds:
-            if source.fd in (1, 2):
-                is_same = S_ISREG(os.fstat(source.fd).st_mode)
-            else:
-                path = plan.log if source.fd == LOG_FD else source.path
-                is_same = bool(path) and os.fsdecode(path or b"") == self._log.path
-            if is_same and source.target in (1, 2):
-                targets.append(source.target)
-        return targets
-
-    def add_relays(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
-        """Return a plan with the necessary relays. The caller closes the additions to `opened`."""
-        targets = self.select_relayed(spec, plan)
-        return self.get_relays().add(spec, plan, targets, opened) if targets else plan
-
     def make_directories(self, spec: DaemonSpec) -> None:
         """Apply `log-mkdir` to a daemon's log files, or raise KernelError."""
         if self._spec is not None and self._spec.log_mkdir and (spec.log or spec.log_stderr):
@@ -156,17 +136,24 @@ class LogManager:
 
             create_for_daemon(self._spec, spec, self._users.find)
 
-    def reopen_moved(self, spec: DaemonSpec) -> None:
-        """Before a start, reopen the daemon's rotated logs if they were moved or deleted."""
-        self.make_directories(spec)
-        if self.logger is not None:
-            for each in streams.logger_specs(spec):
-                self.logger.reopen_if_moved(each.name)
+    def _list_relays(self) -> list[OutputRelays]:
+        """Return the groups of relays. The first can write to the second."""
+        return [each for each in (self.relays, self._find_probe_relays()) if each is not None]
 
-    def flush_relays(self, name: str) -> None:
-        """Wait briefly for the relayed output of a daemon that has exited."""
-        if self.relays is not None:
-            self.relays.flush(name)
+    def flush_output(self, name: str) -> None:
+        """Wait briefly until the output of a daemon's exited processes is in its logs."""
+        for relays in self._list_relays():
+            relays.flush(name)
+        if self._run_fifos is not None:
+            self._run_fifos.flush(name)
+
+    def describe_losses(self) -> list[str]:
+        """Return a message for each destination that drops output or has done so recently."""
+        writers = (self.tee, self.logger, *self._list_relays())
+        texts = [text for each in writers if each is not None for text in each.losses.describe()]
+        if len(texts) > MAX_LOSS_REPORTS:
+            texts[MAX_LOSS_REPORTS:] = [f"logs that have dropped output: {len(texts)} in total"]
+        return [*filter(None, (self._log.describe_loss(), *texts))]
 
     def find_rings(self, spec: DaemonSpec) -> RingBufferSource | None:
         """Return the process that buffers a daemon's recent output: tee, logger or None."""
@@ -174,17 +161,17 @@ class LogManager:
 
     def reopen(self, *, rotate: bool) -> None:
         """Reopen or rotate the master's log file and the files of the logger and the relays."""
-        has_relayed = self._reopen_relayed()
+        has_unrotated = self._reopen_relayed() or bool(self.logger and self.logger.runs)
         has_rotated = self.logger is not None and self.logger.reopen(rotate=rotate)
-        if has_rotated and (self._log.uses_logger or self._log.path is None):
-            return
-        if self._log.path is not None or rotate or not has_relayed:
+        is_done = has_rotated and (self._log.uses_logger or self._log.path is None)
+        if not is_done and (self._log.path is not None or rotate or not has_unrotated):
             self._log.reopen(rotate)
+        if self.logger is not None:
+            self.logger.reopen_unrotated()  # one of them may be the master's file
 
     def _reopen_relayed(self) -> bool:
         """Reopen the moved files of all relays, and return whether any relay has a file."""
-        groups = (self.relays, self._find_probe_relays())
-        results = [each.reopen() for each in groups if each is not None]
+        results = [each.reopen() for each in self._list_relays()]
         return any(results)
 
     def tail(self, spec: DaemonSpec, lines: int) -> bytes:

@@ -266,8 +266,9 @@ class MasterProcess:
 
     @property
     def notices(self) -> list[str]:
-        """The recoveries from failures during this boot, as text."""
-        return [] if self.context.init_channel is None else self.context.init_channel.notices
+        """The recoveries from failures during this boot, and the losses of output, as text."""
+        init = self.context.init_channel
+        return [*(() if init is None else init.notices), *self.logs.describe_losses()]
 
     # The configuration.
 

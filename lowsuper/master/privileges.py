@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.control import disabled_record
 from lowsuper.core.spec.model import is_rotated
@@ -32,6 +33,9 @@ def switch_user(context: MasterContext, runs: DaemonRunner, spec: MasterSpec) ->
     runs.prepare_privilege_drop(spec, identity)
     if needs_logger(spec):
         prepare_state_directory(spec, identity)
+    elif spec.jail is None and any(x.log and x.log_timestamps for x in spec.daemons):
+        with suppress(OSError):  # relays can replace the logger
+            prepare_state_directory(spec, identity)
     if is_rotated(spec) and not spec.logto2:
         context.log.give_to(identity.uid, identity.gid)
     if keeps_record(context):

@@ -1,85 +1,65 @@
 """Put relay processes between daemons and their logs.
 
-A relay adds timestamps, and sends lines to syslog or the journal. It is started for each run, so
-these features do not depend on the tee or the logger, which may be from an earlier release.
-
-A relay also gives a daemon a pipe that it can open as /dev/stdout and /dev/stderr.
-Opening those paths checks the permissions of the log again, may truncate it, and fails for a
-socket. With a pipe and a relay process in between, the daemon needs no access to the log at all.
-`log.reopen` selects the streams.
+A relay sends lines to syslog or the journal, and replaces the logger where `log.route` says so.
+Each run has its own, so a stalled log affects no other daemon.
 """
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EAGAIN
+from functools import partial
 from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.units import SECOND
-from lowsuper.core.spec.model import FILES_ONLY
 from lowsuper.linux.native import lib
+from lowsuper.log import smart_fifos
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.relay import OutputRelays, only_option, wait_for_hangup
-from lowsuper.log.reopen import is_confined
+from lowsuper.log.relay import OutputRelays, only_option, open_source
+from lowsuper.log.route import REQUIRED, log_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Mapping
 
-    from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.log.relay import RelayArguments
+    from lowsuper.log.route import Route
     from lowsuper.process.plan import SpawnPlan
 
 MAX_PER_DAEMON = 8  # relays of earlier runs accumulate while a log is stalled
 MAX_REQUIRED_PER_DAEMON = 64  # likewise, for relays without which a daemon cannot start
 FD_LIMIT_PER_RELAY = 12  # a relay takes three descriptors, and all relays a quarter of the limit
-EXIT_TIMEOUT_MS = 250
 SYSLOG_TIMEOUT = 32.0  # seconds; a relay gives up earlier, see `syslog_finish`
-STALL_INTERVAL: Ns = 5 * SECOND  # the minimum time between two expired waits
 
 
 class LogRelays(OutputRelays):
     """Relays that do not capture output for a probe."""
 
-    _stalled_until: Ns = 0
-
-    def select_processed(self, spec: DaemonSpec) -> dict[int, RelayArguments]:
-        """Return the relay's arguments for each descriptor that needs timestamps or syslog."""
-        survives = lib.LOWSUPER_RELAY_SURVIVES if spec.pidfile is not None else 0
-        selected: dict[int, RelayArguments] = {}
-        for target, log in ((1, spec.log), (2, spec.log_stderr or spec.log)):
-            is_file = log is not None and log.kind == "file"
-            has_stamps = is_file if spec.log_timestamps == FILES_ONLY else spec.log_timestamps
-            options = survives | (lib.LOWSUPER_RELAY_STAMPS if has_stamps else 0)
-            if log is not None and log.is_syslog:
-                journal = lib.LOWSUPER_RELAY_JOURNAL if log.kind == "journal" else 0
-                stderr = lib.LOWSUPER_RELAY_STDERR if target == 2 else 0
-                address, port = log.host or os.path.abspath(log.path), str(log.port or "")
-                selected[target] = str(options | journal | stderr), spec.name, address, port
-            elif has_stamps and (log is None or log.kind != "null"):
-                selected[target] = only_option(options)
-        return selected
-
     def add(
-        self, spec: DaemonSpec, plan: SpawnPlan, targets: Collection[int], opened: list[int]
+        self,
+        spec: DaemonSpec,
+        plan: SpawnPlan,
+        routes: Mapping[int, Route],
+        opened: list[int],
+        fifo_directory: str,
     ) -> SpawnPlan:
-        """Return a plan with pipes for `targets`. Optional ones are omitted if resources are low.
+        """Return a plan with pipes for `routes`. Optional ones are omitted if resources are low.
+
+        `fifo_directory` is "" for a plain daemon; see `log.smart_fifos`.
 
         Raises:
             OSError: A relay for timestamps, syslog or a separate root cannot be started.
         """
-        self.flush(plan.name)  # keeps the output of a preceding command first
-        processed = self.select_processed(spec)
-        plain = () if spec.pidfile is None else only_option(lib.LOWSUPER_RELAY_SURVIVES)
-        arguments = dict.fromkeys(targets, plain) | processed
+        arguments = {target: _arguments(spec, target, each) for target, each in routes.items()}
+        open_pipe = partial(_open_named, fifo_directory) if fifo_directory else None
         count = len(self.by_name.get(plan.name, ()))
-        if processed or is_confined(spec):
+        if any(each.relay == REQUIRED for each in routes.values()):
             if count >= MAX_REQUIRED_PER_DAEMON:
                 advice = "the output of earlier runs is still waiting for the log"
                 raise KernelError("log", EAGAIN, plan.name, advice)
-            pipes = self.open_pipes(plan, arguments, None, opened)
+            pipes = self.open_pipes(plan, arguments, None, opened, open_pipe)
         elif (
             count >= MAX_PER_DAEMON
             or len(self.active) * FD_LIMIT_PER_RELAY >= getrlimit(RLIMIT_NOFILE)[0]
@@ -87,22 +67,19 @@ class LogRelays(OutputRelays):
             return plan
         else:
             try:
-                pipes = self.open_pipes(plan, arguments, None, opened)
+                pipes = self.open_pipes(plan, arguments, None, opened, open_pipe)
             except OSError:
                 return plan
         # Later entries take precedence. The earlier ones make an unusable log fail the start.
         return plan.replace(fds=(*plan.fds, *pipes))
 
-    def flush(self, name: str) -> None:
-        """Wait briefly until the output of a daemon's exited processes is in the log."""
-        for relay in self.by_name.get(name, ()):
-            if (
-                relay.channel >= 0
-                and self.loop.now() >= self._stalled_until
-                and not relay.has_writer()
-                and not wait_for_hangup(relay.channel, EXIT_TIMEOUT_MS)
-            ):
-                self._stalled_until = self.loop.now() + STALL_INTERVAL
+    def attach(self, spec: DaemonSpec, plan: SpawnPlan, route: Route, read_fd: int) -> None:
+        """Start a relay from an existing FIFO to the only output of `plan`, or raise OSError."""
+        (source,) = plan.fds
+        arguments = _arguments(spec, source.target, route)
+        os.close(
+            self._open(plan, source, None, arguments, lambda *_: (os.dup(read_fd), os.dup(read_fd)))
+        )
 
     def wait_for_syslog(self, stop_requests: int) -> int:
         """Wait while the relays of exited daemons send to a receiver; they may die with the master.
@@ -120,3 +97,21 @@ class LogRelays(OutputRelays):
         """Deliver the remaining output. A relay that still has a writer keeps running."""
         self.release_used()
         super().close()
+
+
+def _arguments(spec: DaemonSpec, target: int, route: Route) -> RelayArguments:
+    options = lib.LOWSUPER_RELAY_STAMPS if route.has_stamps else 0
+    options |= lib.LOWSUPER_RELAY_SURVIVES if spec.pidfile is not None else 0
+    log = log_of(spec, target)
+    if log is None or not log.is_syslog:
+        return only_option(options) if options else ()
+    options |= lib.LOWSUPER_RELAY_JOURNAL if log.kind == "journal" else 0
+    options |= lib.LOWSUPER_RELAY_STDERR if target == 2 else 0
+    return str(options), spec.name, log.host or os.path.abspath(log.path), str(log.port or "")
+
+
+def _open_named(directory: str, target: int, destination: int) -> tuple[int, int]:
+    if not os.isatty(destination):
+        with suppress(OSError):  # the state directory may be full
+            return smart_fifos.create(directory, target)
+    return open_source(target, destination)

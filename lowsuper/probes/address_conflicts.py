@@ -71,7 +71,7 @@ class AddressConflicts:
     def on_started(self, view: NamespaceView, plan: SpawnPlan) -> None:
         """Record the running daemon's namespaces and the sockets that were passed to it."""
         self.view = view
-        given = (os.fstat(source.fd) for source in plan.fds if source.fd >= 0)
+        given = (os.fstat(source.fd) for source in plan.fds if source.target > 2)
         self._passed = frozenset(each.st_ino for each in given if stat.S_ISSOCK(each.st_mode))
 
     # TCP.

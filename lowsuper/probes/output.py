@@ -11,7 +11,6 @@ import os
 from functools import partial
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.model import captures_output
 from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature
 from lowsuper.linux.primitives import _socket
@@ -23,17 +22,14 @@ from lowsuper.process.worker import Worker, fork
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
     from typing import Any
 
-    from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.inotify import FileSignature
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.tail import RingBufferSource
     from lowsuper.probes.runner import FindOutput, ProbeRunner
     from lowsuper.process.context import ProcessContext
-    from lowsuper.process.plan import SpawnPlan
 
 NAME = "lowsuper-match"
 CHUNK = 48 * 1024  # bytes of lines in one request
@@ -46,22 +42,6 @@ class LogProbes:
         self.find_output = find_output
         self.relays = OutputRelays(context.loop, context.spawner, context.log_line)
         self.matchers = {each: LogMatcher(context.loop, opens_files=each) for each in (False, True)}
-
-    def add_relay(
-        self,
-        spec: DaemonSpec,
-        run: RunId,
-        plan: SpawnPlan,
-        daemons: Iterable[DaemonSpec],
-        opened: list[int],
-    ) -> SpawnPlan:
-        """Return the plan for a run with `ready = log:`; see `OutputRelays.insert`."""
-        if not captures_output(spec, daemons):
-            return plan
-        try:
-            return self.relays.insert(plan, run, opened)
-        except OSError:
-            return plan  # the probe reads the log instead; the start reports an unusable log
 
     def find_mark(self, spec: DaemonSpec) -> FileSignature:
         """Return the current end of a daemon's log, for the `mark` of a later probe."""

@@ -114,6 +114,10 @@ class SpareProcessPool:
         spare = self._waiting[spec.name] = SpareProcess(spec, run, start, files, child, leaf)
         self._children[child.pid] = lambda: self._on_exit(spare)
 
+    def has(self, name: str) -> bool:
+        """Return whether a spare is waiting to become this daemon."""
+        return name in self._waiting
+
     def take(self, start: PreparedStart) -> tuple[ChildProcess, LeafCgroup] | None:
         """Wake the daemon's spare and return its process and cgroup, which the caller owns.
 

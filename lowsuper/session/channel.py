@@ -393,7 +393,7 @@ class RunnerChannel:
         if conflict not in report[0]:
             report.append(f"earlier: {conflict}")
         report.append(f"command: {spec.command.text}")
-        self._master.logs.flush_relays(name)
+        self._master.logs.flush_output(name)
         try:
             output = self._master.tail(spec, SEARCHED_LINES).splitlines()
         except (LowsuperError, OSError):

@@ -18,6 +18,7 @@ from lowsuper.core.spec.lifecycle import (
 from lowsuper.core.spec.model import DaemonSpec, without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
+from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan, OutputPlanner
 from lowsuper.process.namespaces import (
     DAEMON_ONLY_VARIABLES,
     NamespaceView,
@@ -68,13 +69,20 @@ class CommandPlanner:
         spec = _select_settings(batch, master, self._preparer, privileged=privileged).replace(
             command=line.command
         )
-        self._logs.make_directories(spec)
+        opened: list[int] = []
+        stack.callback(_close_all, opened)
+        writer = spec.replace(pidfile=batch.spec.pidfile, tty=None)
+        if batch.key == ON_FAILURE:  # the log files may be the cause of the failure
+            writer = writer.replace(log=OutputTarget("stdout"), log_stderr=OutputTarget("stderr"))
+        uid = os.geteuid() if privileged else None
+        planner = OutputPlanner(self._context, writer, uid, is_command=True)
+        output = planner.open(opened)
         if privileged:
-            plan = self.build_plan(spec).replace(uid=None, gid=None, groups=None)
+            plan = self.build_plan(spec, output).replace(uid=None, gid=None, groups=None)
         elif batch.environment is None:
-            plan = self.build_plan(spec)
+            plan = self.build_plan(spec, output)
         else:
-            plan = self.build_plan(without_templates(spec))
+            plan = self.build_plan(without_templates(spec), output)
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
         directories, is_in_run = (
             self._preparer.directories,
@@ -91,19 +99,17 @@ class CommandPlanner:
             plan = expand_command(plan, "systemd", line.command.text, {})
         if batch.key == ON_FAILURE:
             input_fd = self._open_last_output(batch.spec, plan.uid, stack)
-            plan = plan.replace(fds=(FdSource(0, input_fd), FdSource(1, 1), FdSource(2, 2)))
-        opened: list[int] = []
-        stack.callback(_close_all, opened)
+            plan = plan.replace(fds=(FdSource(0, input_fd), *output.sources))
         if batch.key != ON_FAILURE:
             plan = self.shared_tmp.add(spec, plan, opened)
-        return self._logs.add_relays(spec.replace(pidfile=batch.spec.pidfile), plan, opened)
+        return planner.add_relays(plan, output, opened)
 
-    def build_plan(self, spec: DaemonSpec) -> SpawnPlan:
+    def build_plan(self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT) -> SpawnPlan:
         """Return the plan of a daemon without what only its main process gets, or raise OSError."""
         spec = spec.replace(listen=(), tty=None, pidfile=None, expand_command="")
         spec = spec.replace(ns_pid=uses_pid_namespace(spec))
         spec = spec.replace(ready=None, health=None, watchdog=None, notify_access="")
-        plan = self._preparer.prepare(spec, refresh=True).plan
+        plan = self._preparer.prepare(spec, output, refresh=True).plan
         return plan.replace(fds=(FdSource(0, self._context.null_fd), *plan.fds[1:]))
 
     def _open_last_output(self, spec: DaemonSpec, uid: int | None, stack: ExitStack) -> int:
@@ -166,9 +172,6 @@ def _select_settings(
 ) -> DaemonSpec:
     """Return a specification with only those settings that apply to the command."""
     spec = batch.spec
-    if batch.key == ON_FAILURE:
-        # The log files may be the cause of the failure.
-        spec = spec.replace(log=OutputTarget("stdout"), log_stderr=None)
     if batch.is_fallback:
         spec = without_templates(spec).replace(chdir="/", credentials=())
     if not privileged:

@@ -398,6 +398,7 @@ class LifecycleCommands:
             job.cancel_fill()
 
     def _finish(self, job: CommandJob, error: str) -> None:
+        self._context.logs.flush_output(job.batch.spec.name)
         batch = job.batch
         self._loop.cancel_timer(job.timer)
         job.error = error and _describe(batch, error)

@@ -18,11 +18,11 @@ from lowsuper.core.spec.model import (
     without_templates,
 )
 from lowsuper.core.spec.values import EnvChange
+from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     EXEC,
     Environment,
-    FdSource,
     add_credentials,
     add_sockets,
     add_terminal,
@@ -46,9 +46,6 @@ if TYPE_CHECKING:
     from lowsuper.process.listen import ListenSockets
     from lowsuper.process.plan import SpawnLimit, SpawnPlan
     from lowsuper.process.shared_tmp import SharedTmp
-
-
-_INHERITED_OUTPUT = FdSource(1, 1), FdSource(2, 2)
 
 
 class StartPreparer:
@@ -180,7 +177,9 @@ class StartPreparer:
         if self._sockets is not None:
             self._sockets.close()
 
-    def prepare(self, spec: DaemonSpec, *, refresh: bool = False) -> PreparedStart:
+    def prepare(
+        self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT, *, refresh: bool = False
+    ) -> PreparedStart:
         """Return the prepared start of a daemon, from the cache unless `refresh` is set.
 
         Raises:
@@ -190,16 +189,23 @@ class StartPreparer:
             from lowsuper.process.release import require_permitted
 
             require_permitted(spec.chdir)
-        start = self._prepare(spec, refresh=refresh)
+        start = self._prepare(spec, output, refresh=refresh)
         if self._logs.tee is not None:
             self._logs.tee.select_pipes(spec.name)
         return start
 
-    def _prepare(self, spec: DaemonSpec, *, refresh: bool) -> PreparedStart:
+    def _prepare(
+        self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT, *, refresh: bool
+    ) -> PreparedStart:
         if spec.image is not None and spec.root is not None:
             spec = spec.replace(root=self.get_overlays().mount(spec))
         cached = self._cache.get(spec.name)
-        if cached is not None and cached[0] is spec and not refresh:
+        if (
+            cached
+            and cached[0] is spec
+            and cached[1].plan.fds[1:3] == output.sources
+            and not refresh
+        ):
             return cached[1]
         master, is_smart = self._context.spec, spec.pidfile is not None
         if spec.generation is not None:
@@ -207,7 +213,6 @@ class StartPreparer:
             spec = self._exec_context.complete(spec, spec.generation)
         domain_type, role = self._context.domains.choose_type(spec, master)
         stdin = 0 if spec.stdin is True or master.daemons_honour_stdin else self._context.null_fd
-        output, log_path = self._find_output(spec)
         plan = build_plan(
             spec.name,
             spec.command,
@@ -216,10 +221,10 @@ class StartPreparer:
             new_pid_ns=spec.ns_pid,
             identity=self._users.find(spec),
             chdir=spec.chdir,
-            fds=(shared_fd_source(0, stdin), *output),
+            fds=(shared_fd_source(0, stdin), *output.sources),
             limits=self._find_limits(spec),
             settings=find_settings(spec, SETTINGS),
-            log=log_path,
+            log=output.log_path,
             env_overrides=(*self._name_credentials(spec), *self.find_env_changes(spec)),
         )
         if spec.listen:
@@ -292,23 +297,6 @@ class StartPreparer:
         return read_env_changes(
             spec, inherited, uid, f"{self._context.runtime_directory}/credentials"
         )
-
-    def _find_output(self, spec: DaemonSpec) -> tuple[tuple[FdSource, FdSource], str | None]:
-        """Return standard output and error, and the path of a log that the helper opens."""
-        output, log_path, tee = _INHERITED_OUTPUT, None, self._logs.tee
-        null_fd, logger = self._context.null_fd, self._logs.logger
-        is_muted = spec.log and spec.log.is_syslog and tee is not None and tee.has(spec.name)
-        if spec.log is not None and not is_muted:
-            from lowsuper.log.output import plan_output
-
-            output, log_path = plan_output(spec, spec.log, null_fd, logger)
-        elif tee is not None:
-            output = tee.plan(spec.name, self._users.uid_of(spec))
-        if spec.log_stderr is not None and not (is_muted and spec.log_stderr == spec.log):
-            from lowsuper.log.output import plan_stderr
-
-            output = output[0], plan_stderr(spec, null_fd, logger)
-        return output, log_path
 
     def _find_limits(self, spec: DaemonSpec) -> tuple[SpawnLimit, ...]:
         if not spec.limits:

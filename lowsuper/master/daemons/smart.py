@@ -12,6 +12,7 @@ from lowsuper.core.daemon_table import LAUNCH_FIELDS
 from lowsuper.core.events import LookupFailed, ProcessFound, ProcessNotFound
 from lowsuper.core.spec.model import generation_of, needs_monitoring
 from lowsuper.master.daemons.successors import Successors
+from lowsuper.master.output import OutputPlanner
 from lowsuper.pidfile.manager import SmartDaemonManager
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.spawn import ChildProcess
@@ -56,6 +57,11 @@ class SmartDaemons:
             except KernelError as error:
                 return LookupFailed(run, f"cannot check whether {spec.name} is running: {error}")
         result = self.manager.find_running(spec, run)
+        if self.manager.lock_of(spec.name) is not None:
+            try:
+                OutputPlanner(self._context, spec).resume_relays()
+            except OSError as error:
+                self._context.log_line(f"{spec.name}: cannot resume reading its output: {error}")
         state = self._context.supervisor.states.get(spec.name)
         is_lost = isinstance(state, AwaitingPidfile) and state.main_lost
         if is_lost and isinstance(result, ProcessNotFound):

@@ -14,8 +14,9 @@ from lowsuper.core.events import (
     KillDomainEmpty,
     SpawnFailed,
 )
-from lowsuper.core.spec.model import STDIN_PIPE, has_processed_output
+from lowsuper.core.spec.model import EARLY, STDIN_PIPE
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.master.output import OutputPlanner
 from lowsuper.process import input_pipes
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.launch import DaemonLauncher
@@ -56,8 +57,8 @@ class _EventPoster:
         if isinstance(event, Exited) and self._context.follow_copy(self.run.name, event):
             return
         is_exit = isinstance(event, (Exited, KillDomainEmpty))
-        if is_exit:
-            self._context.logs.flush_relays(self.run.name)
+        if is_exit or isinstance(event, SpawnFailed):
+            self._context.logs.flush_output(self.run.name)
         if isinstance(event, Exited):
             self._signaller.on_exit(self.run, event.status)
         self._context.post_daemon(self.run.name, event)
@@ -137,11 +138,12 @@ class DaemonStarter:
             self._preparer.overlays.retire(spec.name)
         if spec.listen:
             self.repair_sockets(spec)
-        self._context.logs.reopen_moved(spec)
+        planner = OutputPlanner(self._context, spec)
+        output = planner.open(opened, by_path=bool(self.spares and self.spares.has(spec.name)))
         self.envfiles.pop(spec.name, None)
         if spec.envfile or spec.expand_file:
             self.envfiles[spec.name] = self._find_checksums(spec)
-        start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
+        start = self._preparer.prepare(spec, output, refresh=bool(spec.envfile or spec.expand_file))
         plan = self._preparer.started[spec.name] = start.plan
         if spec.stdin == STDIN_PIPE:
             plan = self.inputs.add(plan, opened, survives=start.survives)
@@ -152,13 +154,9 @@ class DaemonStarter:
             plan, mount_fd = mount_credentials(plan)
             opened.append(mount_fd)
         if spec.ready is not None:
-            probes = self._context.get_monitor().probes
-            probes.record_baseline(spec)
-            if spec.ready.kind == "log":
-                daemons = self._context.spec.daemons
-                plan = probes.get_log_probes().add_relay(spec, run, plan, daemons, opened)
-        if self.early is None or not self.early.has(spec.name) or has_processed_output(spec):
-            plan = self._context.logs.add_relays(spec, plan, opened)
+            self._context.get_monitor().probes.record_baseline(spec)
+        if spec.start != EARLY or self.early is None or not self.early.has(spec.name):
+            plan = planner.add_relays(plan, output, opened, run)
         if spec.ready is not None and spec.ready.kind == "fd":
             write_fd, packed = self._context.get_monitor().open_pipe(spec, run, plan)
             opened.append(write_fd)
@@ -238,8 +236,10 @@ class DaemonStarter:
         """Prepare the start of a spare process, or return None if a spare cannot be used."""
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
-        start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
-        return None if self._context.logs.select_relayed(spec, start.plan) else start
+        output = OutputPlanner(self._context, spec).predict()
+        if any(each.relay for each in output.routes):
+            return None
+        return self._preparer.prepare(spec, output, refresh=bool(spec.envfile or spec.expand_file))
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
         """Track a plain daemon that was running before a re-exec."""

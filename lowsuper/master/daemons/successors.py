@@ -58,7 +58,7 @@ class Successors:
             if isinstance(event, Exited) and context.follow_copy(name, event):
                 return
             if is_exit and spec.pidfile is None:
-                context.logs.flush_relays(name)
+                context.logs.flush_output(name)
             context.post_daemon(name, event)
             if isinstance(event, Reaped):
                 context.log_event(DaemonReaped(name, daemon_run.reaped_pid, event.status))

@@ -33,6 +33,7 @@ from lowsuper.master import background
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.master import MasterProcess
+from lowsuper.master.output import OutputPlanner
 from lowsuper.master.reexec.saved_history import load_histories
 from lowsuper.master.runtime import finish_startup
 from lowsuper.process.daemon_run import DaemonRun
@@ -215,6 +216,7 @@ class MasterRestorer:
         runs.starter.recover_sockets(spec)  # an earlier release may have closed its copy
         daemon_run = runs.table.current.get(spec.name)
         if isinstance(state, Starting) and isinstance(daemon_run, DaemonRun):
-            daemon_run.use_plan(runs.preparer.prepare(spec).plan)
+            output = OutputPlanner(self.master.context, spec).predict()
+            daemon_run.use_plan(runs.preparer.prepare(spec, output).plan)
         if reexec.needs_probe(spec, state):
             runs.await_ready(spec, state.run)

@@ -84,15 +84,18 @@ def test_smart_daemon_may_write_but_not_read_its_new_log(masters):
     assert log.stat().st_uid == 0
 
 
-def test_relay_is_replaced_after_reexec_and_delivers_the_last_line(masters):
+@pytest.mark.parametrize(("role", "state"), [("logger", "{T}/state"), ("relay", "/dev/null/state")])
+def test_writer_is_replaced_after_reexec_and_delivers_the_last_line(masters, role, state):
     log = masters.directory / "log"
     script = 'trap "echo last >/dev/stderr; exit" TERM; echo first; sleep 1000 & wait'
-    master = masters.start(f"[daemon:web]\ncommand = sh -c '{script}'\n{USER}log = {log}\n")
+    master = masters.start(
+        f"state-dir = {state}\n[daemon:web]\ncommand = sh -c '{script}'\n{USER}log = {log}\n"
+    )
     wait_text(log, "first")
     with Client(socket_of(masters)) as client:
         client.done("reexec")
     with open(f"/proc/{master.pid}/task/{master.pid}/children") as file:
-        (relay,) = (pid for pid in map(int, file.read().split()) if "relay" in name_of(pid))
+        (relay,) = (pid for pid in map(int, file.read().split()) if role in name_of(pid))
     os.kill(relay, signal.SIGKILL)
     wait_gone(relay)
     assert master.stop() == 0

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from datetime import datetime
+from zlib import crc32
 
 import pytest
 
@@ -22,6 +23,7 @@ from tests.support.polling import wait_until
 pytestmark = needs_root
 
 STAMP = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z "
+STATE = "[lowsuper]\nstate-dir = {T}/state\n"
 TICKS = "while :; do echo tick; sleep 0.02; done"
 
 
@@ -31,6 +33,19 @@ def daemon(command, keys="", name="web"):
 
 def stamped(text):
     return f"[lowsuper]\nlog-timestamps = true\nstate-dir = {{T}}/state\n{text}"
+
+
+def without_logger(masters):
+    """Occupy the name of the logger's directory in {T}/state, so that relays write the logs."""
+    path, state = masters.write(""), masters.directory / "state"
+    state.mkdir(0o700)
+    (state / f"log-{path.stem}-{crc32(bytes(path)):08x}").touch()
+
+
+@pytest.fixture(params=["logger", "relay"])
+def writer(request, open_masters):
+    if request.param == "relay":
+        without_logger(open_masters)
 
 
 def logs(masters, *arguments):
@@ -83,6 +98,7 @@ def test_timestamps_in_a_jail(masters, tmp_path):
 
 def test_smart_daemon_survives_its_master_and_its_relay(masters, tmp_path):
     masters.allow_survivors()
+    without_logger(masters)
     keys = "pidfile = {T}/pid\ndaemonize = true\nlog = {T}/log\nready = log:^tick"
     master, log = masters.start(stamped(daemon(TICKS, keys))), tmp_path / "log"
     with Client(socket_of(masters)) as client:
@@ -97,6 +113,7 @@ def test_smart_daemon_survives_its_master_and_its_relay(masters, tmp_path):
 
 
 def test_restarted_relay_keeps_its_settings_after_a_reexec(masters, tmp_path):
+    without_logger(masters)
     master, log = masters.start(stamped(daemon(TICKS, "log = {T}/log"))), tmp_path / "log"
     wait_text(log, "tick")
     with Client(socket_of(masters)) as client:
@@ -172,7 +189,7 @@ def test_deleted_log_is_reopened(open_masters, keys, verb):
     wait_text(log, f"tick {web['pid']}\n")
 
 
-def test_relay_keeps_its_file_if_the_directory_has_moved(masters, tmp_path):
+def test_log_keeps_its_file_if_the_directory_has_moved(masters, tmp_path):
     (tmp_path / "logs").mkdir()
     text = stamped(daemon(TICKS, "log = {T}/logs/log"))
     masters.start(text)
@@ -198,9 +215,10 @@ def make_private_log(masters):
     return directory / "log"
 
 
-def test_relay_keeps_its_file_until_the_new_one_can_be_opened(open_masters):
+@pytest.mark.usefixtures("writer")
+def test_log_keeps_its_file_until_the_new_one_can_be_opened(open_masters):
     log = make_private_log(open_masters)
-    master = open_masters.start(daemon(TICKS, f"log = {log}\nuid = nobody"))
+    master = open_masters.start(STATE + daemon(TICKS, f"log = {log}\nuid = nobody"))
     wait_text(log, "tick")
     old = log.rename(log.with_name("old"))
     log.touch()
@@ -235,6 +253,7 @@ def test_since_reads_every_backup(masters, tmp_path):
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.usefixtures("writer")
 def test_reopening_does_not_split_a_line(open_masters, is_moved):
     log = old = make_private_log(open_masters)
     command = f"printf a; until [ -e {{T}}/go ]; do sleep 0.02; done; echo z; {TICKS}"
@@ -251,6 +270,7 @@ def test_reopening_does_not_split_a_line(open_masters, is_moved):
 
 def test_smart_daemon_keeps_its_relay_and_the_reopened_log(masters, tmp_path):
     masters.allow_survivors()
+    without_logger(masters)
     keys = "pidfile = {T}/pid\ndaemonize = true\nlog = {T}/log"
     master, log = masters.start(stamped(daemon(TICKS, keys))), tmp_path / "log"
     wait_text(log, "tick")
@@ -276,13 +296,14 @@ def test_timestamps_with_little_address_space(masters, tmp_path):
 
 
 @pytest.mark.parametrize("keys", ["uid = nobody", "log_timestamps = true"])
-def test_relay_leaves_no_half_line_on_a_full_disk(open_masters, keys):
+@pytest.mark.usefixtures("writer")
+def test_log_has_no_half_line_on_a_full_disk(open_masters, keys):
     disk = open_masters.directory / "disk"
     disk.mkdir()
     mount = f'mount -t tmpfs -o size=16k,mode=755 x {disk} && touch {disk}/log && exec "$@"'
     command = f"while :; do echo L{'x' * 150}E; sleep 0.005; done"
     master = open_masters.start(
-        daemon(command, f"log = {disk}/log\n{keys}"),
+        STATE + daemon(command, f"log = {disk}/log\n{keys}"),
         prefix=("unshare", "--mount", "sh", "-c", mount, "sh"),
     )
     master.wait_line("No space")
@@ -290,12 +311,13 @@ def test_relay_leaves_no_half_line_on_a_full_disk(open_masters, keys):
     subprocess.run(
         [*enter, "mount", "--options-mode=ignore", "-o", "remount,size=1m", disk], check=True
     )
-    master.wait_line(r"output lost: \d+ lines")
+    master.wait_line(r"output lost: \d+ lines|lines dropped: [1-9]")
     text = subprocess.run([*enter, "cat", disk / "log"], capture_output=True, text=True, check=True)
     assert re.fullmatch(f"(({STAMP})?Lx{{150}}E\n)+", text.stdout)
 
 
-def test_line_that_is_longer_than_the_relays_buffer_stays_whole(masters, tmp_path):
+def test_line_that_is_longer_than_the_relays_buffer_stays_whole(open_masters, writer):
+    masters, tmp_path = open_masters, open_masters.directory
     command = "printf '%%0300000d\\n' 1 2"
     masters.start(stamped(daemon(command, "type = oneshot\nlog = {T}/log")))
     wait_text(tmp_path / "log", "02$")
@@ -321,7 +343,8 @@ with open("count", "w") as file:
 """
 
 
-def test_pipe_grows_only_in_a_flood(masters, tmp_path):
+def test_pipe_grows_only_in_a_flood(open_masters, writer):
+    masters, tmp_path = open_masters, open_masters.directory
     (tmp_path / "flood.py").write_text(FLOOD)
     keys = "type = oneshot\nchdir = {T}\nlog = {T}/log"
     master = masters.start(stamped(daemon(f"{sys.executable} flood.py", keys)))

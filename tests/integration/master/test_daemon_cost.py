@@ -81,7 +81,9 @@ def test_start_of_a_daemon_with_a_log_is_within_budget(measure):
 def test_memory_of_an_idle_relay_is_within_budget(masters):
     need(platform.machine() == "x86_64", "x86-64")
     need(b"GLIBC" not in Path(HELPER).read_bytes(), "a helper that is linked with musl")
-    master = masters.start(EDITION_2 + "".join(map(LOGGED.format, range(MANY))))
+    master = masters.start(
+        EDITION_2.replace("{T}", "/dev/null") + "".join(map(LOGGED.format, range(MANY)))
+    )
     master.wait_idle()
     relays = [pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-relay"]
     assert len(relays) == MANY

@@ -1,0 +1,67 @@
+"""Look up paths without entering a file system that can hang, such as NFS, FUSE or autofs."""
+
+from __future__ import annotations
+
+import os
+from errno import ELOOP, EREMOTE
+from select import POLLPRI, poll
+from stat import S_ISLNK
+
+from lowsuper.linux import proc
+from lowsuper.linux.native import move_high
+
+LOCAL_TYPES = (
+    *("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "bcachefs", "f2fs", "vfat", "exfat"),
+    *("ubifs", "jffs2", "squashfs", "erofs", "overlay", "tmpfs", "devtmpfs", "ramfs", "rootfs"),
+)
+MAX_LINKS = 40  # see path_resolution(7)
+
+
+class LocalFiles:
+    """Keeps a copy of the mount table, which is read again only after a change."""
+
+    def __init__(self) -> None:
+        self._fd, self._changes = -1, poll()
+        self._other_mounts: set[str] | None = None
+
+    def stat(self, path: str) -> os.stat_result | None:
+        """Return the status of an absolute path, or None if it does not exist.
+
+        Raises:
+            OSError: The lookup failed; EREMOTE if the path leaves the local file systems.
+        """
+        other_mounts = self._find_other_mounts()
+        parts, directory, links, status = path.split("/")[::-1], "/", 0, None
+        while parts:
+            current = os.path.normpath(f"{directory.rstrip('/')}/{parts.pop()}")
+            if current in other_mounts:
+                raise OSError(EREMOTE, os.strerror(EREMOTE), path)
+            try:
+                status = os.lstat(current)
+            except FileNotFoundError:
+                return None
+            if S_ISLNK(status.st_mode):
+                if (links := links + 1) > MAX_LINKS:
+                    raise OSError(ELOOP, os.strerror(ELOOP), path)
+                target = os.readlink(current)
+                parts += target.split("/")[::-1]
+                current = "/" if target.startswith("/") else directory
+            directory = current
+        return status
+
+    def _find_other_mounts(self) -> set[str]:
+        if self._fd < 0:
+            self._fd = move_high(os.open(proc.MOUNTINFO, os.O_RDONLY | os.O_CLOEXEC))
+            self._changes.register(self._fd, POLLPRI)
+        if self._changes.poll(0) or self._other_mounts is None:
+            self._other_mounts = None  # in case the read fails
+            types = {each.mount_point: each.fstype for each in proc.mounts()}
+            self._other_mounts = {path for path, kind in types.items() if kind not in LOCAL_TYPES}
+        return self._other_mounts
+
+    def close(self) -> None:
+        """Close the mount table."""
+        if self._fd >= 0:
+            self._changes.unregister(self._fd)
+            os.close(self._fd)
+            self._fd, self._other_mounts = -1, None

@@ -1,0 +1,87 @@
+"""Decide how a daemon's output reaches its log. This module makes no system calls.
+
+The tee serves the master's output, the logger serves files, and a relay serves only what the
+logger cannot. `master.output` collects the facts and carries out the decision.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.model import FILES_ONLY
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import OutputTarget
+
+TEE = "tee"
+RUN_FIFO = "run"  # a FIFO of the logger that serves one run or command at a time
+DAEMON_FIFO = "daemon"  # the logger's FIFO for all processes of a daemon; it adds no timestamps
+DIRECT = "direct"  # the log itself, or the master's descriptor
+OPTIONAL, REQUIRED = "optional", "required"
+
+
+class OutputFacts(Record):
+    """What the route of one stream depends on, apart from the daemon's settings."""
+
+    has_tee: bool = False  # the tee has a pipe for this stream
+    has_daemon_fifo: bool = False  # the logger rotates this log or keeps it in memory
+    offers_run_fifo: bool = False  # false if the logger has declined the log, or there is none
+    is_captured: bool = False  # a `log:` probe needs the lines of this run
+    outlives_master: bool = False
+    is_master_file: bool = False  # the destination is the master's log file
+    is_master_pipe: bool = False  # or a pipe that another process of lowsuper copies to that file
+    is_own_terminal: bool = False  # or a terminal, and the daemon also reads from one
+    can_reopen: bool = True  # the daemon could open the destination as /dev/stdout
+
+
+class Route(Record):
+    """The way of one output stream: through a relay, if any, and then to `sink`."""
+
+    sink: str
+    relay: str = ""  # an OPTIONAL relay is omitted if resources are low
+    has_stamps: bool = False  # added by the relay, or else by the logger
+    is_captured: bool = False  # the relay of a probe also does the work of `relay`, except syslog
+
+
+def log_of(spec: DaemonSpec, target: int) -> OutputTarget | None:
+    """Return the destination of the daemon's descriptor 1 or 2."""
+    return (spec.log_stderr if target == 2 else None) or spec.log
+
+
+def has_stamps(spec: DaemonSpec, log: OutputTarget | None) -> bool:
+    """Return whether the lines for one of a daemon's destinations get timestamps."""
+    kind = log and log.kind
+    if spec.log_timestamps == FILES_ONLY:
+        return kind == "file"
+    return bool(spec.log_timestamps) and kind != "null"
+
+
+def choose_route(spec: DaemonSpec, log: OutputTarget | None, facts: OutputFacts) -> Route:
+    """Return the route to one of a daemon's destinations."""
+    sink = TEE if facts.has_tee else DAEMON_FIFO if facts.has_daemon_fifo else DIRECT
+    if spec.tty is not None:
+        return Route(sink, is_captured=facts.is_captured)
+    stamps = has_stamps(spec, log)
+    if stamps or (log and log.is_syslog):
+        pipe = REQUIRED
+    else:
+        pipe = _choose_pipe(spec, log, facts) if sink == DIRECT else ""
+    if pipe and log and log.kind == "file" and facts.offers_run_fifo and not facts.is_captured:
+        return Route(RUN_FIFO, "", stamps)
+    return Route(sink, pipe, stamps, facts.is_captured)
+
+
+def _choose_pipe(spec: DaemonSpec, log: OutputTarget | None, facts: OutputFacts) -> str:
+    """Return how much a daemon needs a pipe in place of the destination's descriptor."""
+    is_piped = log is not None and log.piped
+    is_declined = spec.log_direct and log is not None and log.kind == "file" and not is_piped
+    prefers_direct = is_declined or facts.outlives_master or spec.quick_restart
+    if spec.root is not None and not prefers_direct:
+        # With a descriptor, root could read or truncate the host's file, or change its owner.
+        return "" if facts.is_own_terminal else REQUIRED
+    if facts.is_master_file or is_piped:
+        return OPTIONAL  # `>/dev/stderr` would truncate the file
+    if facts.outlives_master and facts.is_master_pipe:
+        return OPTIONAL  # that pipe can break, or reveal the output of other daemons
+    return "" if prefers_direct or facts.can_reopen else OPTIONAL

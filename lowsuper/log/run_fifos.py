@@ -1,0 +1,87 @@
+"""Lend the logger's FIFOs to runs and commands.
+
+Each gets a FIFO that has no other writer, so that concurrent runs cannot mix their lines and each
+keeps the log with which it started. An immediate restart reuses the FIFO of the previous run.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from select import POLLHUP, POLLIN, poll
+from stat import S_IXUSR
+
+from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS
+from lowsuper.log.streams import RUN_SEPARATOR, STDERR_SUFFIX, daemon_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.log.logger import LoggerClient
+    from lowsuper.log.streams import LogStream
+
+POLL_SECONDS = 0.0001
+
+
+class RunFifos:
+    """Decides when a run FIFO is created, reused and removed."""
+
+    def __init__(self, logger: LoggerClient) -> None:
+        self.logger = logger
+        self._idle: set[str] = set()  # streams that were found idle in this loop iteration
+        self._stalled_until = 0.0
+
+    def acquire(self, log: LogStream) -> str:
+        """Return the name of an unused stream for a log. Call `flush` first.
+
+        Raises:
+            OSError: The logger cannot take the log.
+        """
+        logger, kept = self.logger, None
+        for name in logger.runs.get(log.name, ()):
+            if name in self._idle and logger.serves(log.replace(name=name)):
+                kept = name
+        if kept is None or logger.has_moved(kept):
+            # The name must be new, because the logger removes a dropped FIFO at some later time.
+            name = f"{log.name}{RUN_SEPARATOR}{os.urandom(3).hex()}"
+            try:
+                logger.add_run(log.replace(name=name))
+            except OSError:
+                if kept is None or not log.is_rotated:  # a rotated log keeps its previous file
+                    raise
+            else:
+                return name
+        self._idle.remove(kept)
+        return kept
+
+    def flush(self, name: str) -> None:
+        """Wait briefly until the output of a daemon's exited processes is in the log."""
+        daemon, runs = daemon_of(name), self.logger.runs
+        for each in (*runs.get(daemon, ()), *runs.get(daemon + STDERR_SUFFIX, ())):
+            with suppress(OSError):  # the FIFO was deleted
+                if each not in self._idle and self.logger.inspect_fifo(each, self._wait_idle):
+                    self._idle.add(each)
+
+    def _wait_idle(self, fd: int) -> bool:
+        """Return whether a FIFO has no writer and its lines are in the log; see `fifo.c`."""
+        poller, began = poll(), time.monotonic()
+        poller.register(fd, POLLIN)
+        while (events := poller.poll(0)) and events[0][1] & POLLHUP:
+            if not (events[0][1] & POLLIN or os.fstat(fd).st_mode & S_IXUSR):
+                return True
+            now = time.monotonic()
+            if now - began > EXIT_TIMEOUT_MS / 1000:
+                self._stalled_until = now + STALL_SECONDS
+            if now < self._stalled_until:
+                break
+            time.sleep(max(POLL_SECONDS, (now - began) / 4))
+        return False
+
+    def release_idle(self) -> None:
+        """Close the logs that no restart has taken, which would keep their file systems busy."""
+        logger = self.logger
+        while self._idle:
+            name = self._idle.pop()
+            log = name.partition(RUN_SEPARATOR)[0]
+            if not (logger.has(log) and logger.runs.get(log) == [name]):  # rotation continues
+                logger.drop(name)

@@ -1,0 +1,73 @@
+"""Named pipes between smart daemons and their relays, which a later master can find again.
+
+As with the logger, the daemon opens its FIFO for reading too, so the pipe cannot break. The FIFOs
+are `relay-KEY/DESCRIPTOR.RANDOM` in the state directory, where KEY identifies the pidfile. The read
+end carries a flock(2), so a FIFO without one has lost its relay.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, suppress
+from fcntl import LOCK_EX, LOCK_NB, flock
+
+from lowsuper.linux import statedir
+from lowsuper.linux.safepath import locate_file
+from lowsuper.log.streams import FIFO_FLAGS, WRITER_FLAGS, state_directory
+from lowsuper.pidfile.records import make_key
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.model import MasterSpec
+
+
+def directory_of(master: MasterSpec, pidfile: str) -> str:
+    """Return the directory for the FIFOs of one smart daemon."""
+    return f"{state_directory(master)}/relay-{make_key(locate_file(pidfile))}"
+
+
+def create(directory: str, target: int) -> tuple[int, int]:
+    """Return the relay's and the daemon's end of a new FIFO, or raise OSError."""
+    name = f"{target}.{os.urandom(4).hex()}"
+    with ExitStack() as stack, ExitStack() as on_error:
+        stack.callback(os.close, dir_fd := statedir.open_directory(directory)[1])
+        os.mkfifo(name, 0o600, dir_fd=dir_fd)
+        on_error.callback(os.close, read_fd := _open_locked(name, dir_fd))
+        os.fchmod(read_fd, 0o660)  # the daemon's user becomes the owner
+        write_fd = os.open(name, WRITER_FLAGS, dir_fd=dir_fd)
+        on_error.pop_all()
+    return read_fd, write_fd
+
+
+def open_abandoned(directory: str) -> Iterator[tuple[int, int]]:
+    """Yield the daemon's descriptor number and a borrowed read end of each FIFO without a relay."""
+    if not os.path.isdir(directory):
+        return
+    dir_fd = statedir.open_directory(directory)[1]
+    try:
+        for name in os.listdir(dir_fd):
+            with suppress(BlockingIOError), open(_open_locked(name, dir_fd), "rb", 0) as fifo:
+                yield 2 if name.startswith("2.") else 1, fifo.fileno()
+    finally:
+        os.close(dir_fd)
+
+
+def _open_locked(name: str, dir_fd: int) -> int:
+    fd = os.open(name, FIFO_FLAGS, dir_fd=dir_fd)
+    try:
+        flock(fd, LOCK_EX | LOCK_NB)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def remove(read_fd: int) -> None:
+    """Remove the FIFO of a relay that has finished, unless it is a pipe or a terminal."""
+    with suppress(OSError):
+        path = os.readlink(f"/proc/self/fd/{read_fd}")
+        if os.path.basename(directory := os.path.dirname(path)).startswith("relay-"):
+            os.unlink(path)
+            os.rmdir(directory)

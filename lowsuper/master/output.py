@@ -1,0 +1,211 @@
+"""Connects the output of a starting process to its logs, as `log.route` decides."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import partial
+from stat import S_ISFIFO, S_ISREG
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.model import captures_output, has_processed_output
+from lowsuper.linux.safepath import locate_file
+from lowsuper.log import reopen, smart_fifos, streams
+from lowsuper.log.route import DAEMON_FIFO, RUN_FIFO, TEE, OutputFacts, Route, choose_route, log_of
+from lowsuper.process.plan import EXEC, LOG_FD, OPEN_AS_LOG, FdSource, SpawnPlan, shared_fd_source
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import OutputTarget
+    from lowsuper.log.streams import LogStream
+    from lowsuper.master.context import MasterContext
+
+    GetFifo = Callable[[LogStream], FdSource]
+    """Returns a run FIFO, or raises OSError."""
+
+DEVICE_DIRECTORIES = ("/dev", "/dev/pts")
+_TEE_ROUTES = Route(TEE), Route(TEE)
+
+
+class OutputPlan(Record):
+    """The standard output and error of a process, before any relay is inserted."""
+
+    sources: tuple[FdSource, FdSource]
+    log_path: str | None = None  # the file that the helper opens as LOG_FD
+    routes: tuple[Route, Route] = _TEE_ROUTES
+
+
+INHERITED_OUTPUT = OutputPlan((FdSource(1, 1), FdSource(2, 2)))
+
+
+class OutputPlanner:
+    """Collects the facts for one process, and opens the FIFOs of its routes."""
+
+    def __init__(
+        self,
+        context: MasterContext,
+        spec: DaemonSpec,
+        uid: int | None = None,
+        *,
+        is_command: bool = False,
+    ) -> None:
+        """Plan for the user `uid`, by default the daemon's. Every method can raise OSError."""
+        self._context, self._logs, self._spec = context, context.logs, spec
+        self._uid, self._is_command = context.users.uid_of(spec) if uid is None else uid, is_command
+        self._tee: tuple[FdSource, FdSource] | None = None
+
+    def open(self, opened: list[int], *, by_path: bool = False) -> OutputPlan:
+        """Return the output for a start. The caller closes the descriptors added to `opened`.
+
+        With `by_path`, the helper opens the FIFOs, because a spare process exists already.
+        """
+        self._logs.make_directories(self._spec)
+        if self._logs.logger is not None:
+            self._logs.logger.replace_if_deleted()
+        self._logs.flush_output(self._spec.name)  # keeps the output of a preceding command first
+        return self._plan(partial(self._acquire_fifo, None if by_path else opened))
+
+    def _acquire_fifo(self, opened: list[int] | None, log: LogStream) -> FdSource:
+        fifos = self._logs.get_run_fifos()
+        logger, name = fifos.logger, fifos.acquire(log)
+        if opened is None:
+            logger.expect_writer(name)
+            return _fifo_source(1, logger.fifo_of(name))
+        opened.append(os.open(logger.fifo_of(name), streams.WRITER_FLAGS))
+        return shared_fd_source(1, opened[-1])
+
+    def predict(self) -> OutputPlan:
+        """Return what `open` with `by_path` will probably return for the next run."""
+        return self._plan(self._find_current_fifo)
+
+    def _find_current_fifo(self, log: LogStream) -> FdSource:
+        logger = self._logs.logger
+        if logger is None or log.name not in logger.runs:
+            raise FileNotFoundError(log.name)
+        return _fifo_source(1, logger.fifo_of(logger.runs[log.name][-1]))
+
+    def add_relays(
+        self, plan: SpawnPlan, output: OutputPlan, opened: list[int], run: RunId = 0
+    ) -> SpawnPlan:
+        """Return a plan whose output passes through the relays of its routes; see `open`."""
+        routes = {target: each for target, each in enumerate(output.routes, 1) if each.relay}
+        if output.routes[0].is_captured:
+            sent = {
+                x: routes[x] for x in routes if (log := log_of(self._spec, x)) and log.is_syslog
+            }
+            stamped = [x for x in routes.keys() - sent.keys() if routes[x].has_stamps]
+            relays = self._context.get_monitor().probes.get_log_probes().relays
+            with suppress(OSError):  # the probe reads the log; the start reports an unusable log
+                plan, routes = relays.insert(plan, run, stamped, opened), sent
+        if not routes:
+            return plan
+        return self._logs.get_relays().add(self._spec, plan, routes, opened, self._locate_fifos())
+
+    def _locate_fifos(self) -> str:
+        pidfile = self._spec.pidfile
+        return "" if pidfile is None else smart_fifos.directory_of(self._context.spec, pidfile)
+
+    def resume_relays(self) -> None:
+        """Replace the relays of a smart daemon that were killed while no master supervised them."""
+        for target, fd in smart_fifos.open_abandoned(self._locate_fifos()):
+            route, source = self._connect(target, None)
+            plan = SpawnPlan(
+                name=self._spec.name,
+                role=EXEC,
+                programs=(),
+                argv=(),
+                envp=(),
+                fds=(source,),
+                uid=self._uid,
+            )
+            self._logs.get_relays().attach(self._spec, plan, route, fd)
+
+    def _plan(self, get_fifo: GetFifo) -> OutputPlan:
+        spec, tee = self._spec, self._logs.tee
+        if tee is not None and (spec.log is None or spec.log.is_syslog):
+            self._tee = first, second = tee.plan(spec.name, self._uid)
+            is_plain = not (spec.log or spec.log_stderr or spec.log_timestamps or spec.ready)
+            if is_plain and min(first.fd, second.fd) > 2:
+                return OutputPlan(self._tee)  # fast path: there may be thousands of daemons
+        route, first = self._connect(1, get_fifo)
+        path = None
+        if first.flags == OPEN_AS_LOG:
+            path, first = os.fsdecode(first.path), shared_fd_source(1, LOG_FD)
+        if spec.log is not None and log_of(spec, 2) == spec.log and route.sink != TEE:
+            return OutputPlan((first, _retarget(first, 2)), path, (route, route))
+        error_route, second = self._connect(2, get_fifo)
+        return OutputPlan((first, second), path, (route, error_route))
+
+    def _connect(self, target: int, get_fifo: GetFifo | None) -> tuple[Route, FdSource]:
+        spec, logger = self._spec, self._logs.logger
+        if target == 2 and spec.log_stderr is not None:
+            spec = streams.stderr_spec(spec)
+        source = _direct_source(target, spec.log, self._context.null_fd)
+        if self._tee is not None and spec is self._spec and self._tee[target - 1].fd > 2:
+            source = self._tee[target - 1]
+        facts = self._find_facts(spec, source, offers_run_fifo=get_fifo is not None)
+        route = choose_route(spec, spec.log, facts)
+        if route.sink == RUN_FIFO and get_fifo is not None:
+            try:
+                return route, _retarget(get_fifo(streams.run_stream_of(spec, self._uid)), target)
+            except OSError:  # with a relay, the start reports an unusable log
+                route = choose_route(spec, spec.log, facts.replace(offers_run_fifo=False))
+        if route.sink == DAEMON_FIFO and logger is not None:
+            source = _fifo_source(target, logger.ensure_fifo(spec.name))
+        return route, source
+
+    def _find_facts(
+        self, spec: DaemonSpec, source: FdSource, *, offers_run_fifo: bool
+    ) -> OutputFacts:
+        logs, path = self._logs, os.fsdecode(source.path)
+        has_probe = spec.ready is not None and spec.ready.kind == "log" and not self._is_command
+        is_foreign = logs.is_jailed or self._uid != os.geteuid()
+        facts = OutputFacts(
+            has_tee=source.fd > 2 and source in (self._tee or ()),
+            # A daemon may still restart after a reload has removed its log from the logger.
+            has_daemon_fifo=bool(
+                logs.logger and logs.logger.has(spec.name) and streams.uses_logger(spec)
+            ),
+            offers_run_fifo=offers_run_fifo,
+            is_captured=has_probe and captures_output(self._spec, self._context.spec.daemons),
+            outlives_master=spec.pidfile is not None and os.getpid() != 1,
+            is_master_file=path == self._context.log.path,
+            can_reopen=not (path and is_foreign) or os.path.dirname(path) in DEVICE_DIRECTORIES,
+        )
+        return self._inspect_master_output(source.fd, facts) if source.fd in (1, 2) else facts
+
+    def _inspect_master_output(self, fd: int, facts: OutputFacts) -> OutputFacts:
+        """Add the facts about the master's descriptor `fd`."""
+        logs, spec, mode = self._logs, self._spec, os.fstat(fd).st_mode
+        has_stdin = spec.stdin is True or self._context.spec.daemons_honour_stdin
+        reads_terminal = has_stdin and not self._is_command and os.isatty(0)
+        is_restricted = self._uid or os.geteuid() or logs.is_jailed or has_processed_output(spec)
+        return facts.replace(
+            is_master_file=S_ISREG(mode),
+            is_master_pipe=S_ISFIFO(mode) and (self._context.log.uses_logger or logs.is_jailed),
+            is_own_terminal=reads_terminal and os.isatty(fd),
+            can_reopen=not is_restricted or reopen.allow(fd, self._uid) or reads_terminal,
+        )
+
+
+def _retarget(source: FdSource, target: int) -> FdSource:
+    return source.replace(target=target) if source.path else shared_fd_source(target, source.fd)
+
+
+def _fifo_source(target: int, path: str) -> FdSource:
+    """Return a FIFO that the helper opens. With O_RDWR, the pipe cannot break."""
+    return FdSource(target, path=os.fsencode(path), flags=os.O_RDWR)
+
+
+def _direct_source(target: int, log: OutputTarget | None, null_fd: int) -> FdSource:
+    """Return the destination itself. The helper opens a file, with the checks of `logfile.c`."""
+    if log is None:
+        return shared_fd_source(target, target)
+    if log.kind == "file":
+        return FdSource(target, path=os.fsencode(locate_file(log.path)), flags=OPEN_AS_LOG)
+    fds = {"stdout": 1, "ring": 1, "stderr": 2, "open": log.fd}
+    return FdSource(target, fds.get(log.kind, null_fd))  # for syslog, a relay sends the records

@@ -1,0 +1,201 @@
+"""Which process writes a log, and how output survives kills and deleted directories."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+from contextlib import closing
+from errno import EREMOTE
+
+import pytest
+
+from lowsuper.linux.local_files import LocalFiles
+from lowsuper.process.signals import list_descendants
+from tests.integration.log.test_timestamps import STAMP, TICKS, daemon, logs
+from tests.support.control import Client, socket_of
+from tests.support.masters import has_cgroups, name_of, need, needs_root, send, wait_gone, wait_text
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+
+HEAD = "[lowsuper]\nedition = 2\nstate-dir = {T}/state\n"
+LOG, ROTATED = "log = {T}/logs/log\n", "log = {T}/logs/log\nlog_maxsize = 100M\n"
+SMART = "pidfile = {T}/pid\ndaemonize = true\n"
+COUNT = 'i=0; while i=$((i + 1)); do echo "line $i"; echo $i >>count; sleep 0.02; done'
+LOGS = pytest.mark.parametrize("keys", [LOG, ROTATED], ids=["plain", "rotated"])
+
+
+def helpers(master, role=""):
+    return [x for x in list_descendants(master.pid) if name_of(x).startswith(f"lowsuper-{role}")]
+
+
+def request(masters, *arguments):
+    with Client(socket_of(masters)) as client:
+        return client.done(*arguments)
+
+
+def notices(masters):
+    return request(masters, "status")["instance"].get("notices", [])
+
+
+def counter(masters, keys):
+    (masters.directory / "script").write_text(COUNT)
+    return daemon("sh script", keys)
+
+
+def wait_for_more_lines(directory):
+    """Wait until the counting daemon has written further lines, and return their total."""
+    count = len((directory / "count").read_text().split()) + 3
+    wait_text(directory / "count", f"^{count}$")
+    return count
+
+
+def assert_complete(log, count):
+    wait_text(log, f"line {count}$")
+    assert {*map(int, re.findall(r"line (\d+)\n", log.read_text()))} >= {*range(1, count)}
+
+
+@LOGS
+@pytest.mark.parametrize("more", ["", "uid = nobody", "uid = nobody\nlog_timestamps = false"])
+def test_logger_serves_files(open_masters, keys, more):
+    command = "sh -c 'echo one >/dev/stdout; exec sleep 1000'"
+    master = open_masters.start(HEAD + daemon(command, f"{keys}replicas = 2\n{more}"))
+    stamp = "" if "false" in more else STAMP
+    wait_text(open_masters.directory / "logs/log", rf"\A({stamp}one\n){{2}}\Z")
+    assert not helpers(master, "relay")
+    sleeping = wait_until(
+        lambda: (
+            len(x := [p for p in list_descendants(master.pid) if name_of(p) == "sleep"]) > 1 and x
+        )
+    )
+    assert not os.path.samefile(*(f"/proc/{pid}/fd/1" for pid in sleeping))
+
+
+def test_relay_replaces_a_logger_without_state_directory(masters, tmp_path):
+    (tmp_path / "state").touch()
+    master = masters.start(HEAD + daemon(TICKS, LOG))
+    wait_text(tmp_path / "logs/log", rf"\A{STAMP}tick")
+    assert helpers(master, "relay")
+
+
+def test_stalled_fifo_and_flood_do_not_delay_another_log(masters, tmp_path):
+    os.mkfifo(tmp_path / "fifo")
+    with open(tmp_path / "fifo", "r+b", 0):
+        text = daemon("yes", "log = {T}/fifo", "stalled")
+        text += daemon("yes", "log = {T}/flood\nlog_maxsize = 1M\nlog_backups = 0", "flood")
+        master = masters.start(HEAD + text + daemon(TICKS, LOG))
+        wait_text(tmp_path / "logs/log", r"(.*tick\n){20}")
+        assert len(helpers(master, "relay")) == 1
+    assert master.stop() == 0
+
+
+def test_lookup_stops_before_a_file_system_that_is_not_local(tmp_path):
+    (tmp_path / "link").symlink_to("/proc/self")
+    (tmp_path / "here").symlink_to(f"../{tmp_path.name}")
+    with closing(LocalFiles()) as files:
+        assert os.path.samestat(files.stat(f"{tmp_path}/here"), tmp_path.stat())
+        assert files.stat(f"{tmp_path}/here/missing") is None
+        with pytest.raises(OSError, match=os.strerror(EREMOTE)):
+            files.stat(f"{tmp_path}/here/link/log")
+
+
+def test_partial_lines_are_not_joined_across_runs_or_daemons(masters, tmp_path):
+    text = daemon("printf part; exec sleep 1000", f"{LOG}replicas = 2")
+    masters.start(HEAD + text)
+    wait_text(tmp_path / "logs/log", r"(?s)part.*part")
+    request(masters, "restart", "web")
+    wait_text(tmp_path / "logs/log", r"(?s)(part.*){4}")
+    request(masters, "stop", "web")
+    wait_text(tmp_path / "logs/log", rf"\A({STAMP}part\n){{4}}\Z")
+
+
+def test_stopped_daemon_does_not_keep_its_log_open(masters, tmp_path):
+    masters.start(HEAD + daemon(TICKS, f"{LOG}post_stop = echo last"))
+    assert list(tmp_path.glob("state/log-*/*.fifo"))
+    request(masters, "stop", "web")
+    wait_text(tmp_path / "logs/log", "last")
+    wait_until(lambda: not list(tmp_path.glob("state/log-*/*.fifo")))
+
+
+def test_spare_process_uses_the_logger(masters, tmp_path):
+    need(has_cgroups(), "cgroup v2")
+    keys = f"{LOG}quick_restart = true\nlog_timestamps = true\nexponential_backoff = false"
+    (tmp_path / "script").write_text("echo pid $$; exec sleep 1000")
+    master = masters.start(HEAD + daemon("sh script", keys))
+    (spare,) = wait_until(lambda: helpers(master, "spare"))
+    send(master.pid_of("web"), signal.SIGKILL)
+    wait_text(tmp_path / "logs/log", f"{STAMP}pid {spare}$")
+
+
+@LOGS
+def test_killed_logger_loses_no_line_of_a_flood(masters, tmp_path, keys):
+    master = masters.begin(HEAD + daemon("seq 500000; exec sleep 1000", keys))
+    log = tmp_path / "logs/log"
+    wait_until(lambda: log.exists() and log.stat().st_size)
+    send(helpers(master, "logger")[0], signal.SIGKILL)
+    wait_text(log, " 500000$")
+    assert len({*re.findall(r"Z (\d+)\n", log.read_text())}) == 500000
+
+
+@pytest.mark.parametrize(
+    ("options", "keys"),
+    [
+        ("", LOG),
+        ("", ROTATED),
+        ("logto = {T}/logs/log\n", ""),
+        ("logto = {T}/logs/log\nlog-maxsize = 1M\n", "log_timestamps = false\n"),
+    ],
+    ids=["log", "rotated", "logto", "rotated-logto"],
+)
+def test_smart_daemon_survives_the_master_and_all_helpers(masters, tmp_path, options, keys):
+    masters.allow_survivors()
+    text = HEAD + options + counter(masters, keys + SMART)
+    master = masters.begin(text)
+    wait_text(tmp_path / "count", "^2$")
+    pid = int(wait_text(tmp_path / "pid", r"\d+")[0])
+    request(masters, "wait", "web")
+    assert not os.path.samefile(f"/proc/{pid}/fd/1", f"/proc/{master.pid}/fd/2")
+    send(pid, signal.SIGSTOP)  # a killed relay loses the line that it holds
+    wait_text(tmp_path / "logs/log", f"line {(tmp_path / 'count').read_text().split()[-1]}$")
+    victims = helpers(master)
+    master.kill()
+    for each in victims:
+        send(each, signal.SIGKILL)
+    for each in victims:
+        wait_gone(each)
+    send(pid, signal.SIGCONT)
+    count = wait_for_more_lines(tmp_path)
+    master = masters.begin(text)
+    assert_complete(tmp_path / "logs/log", count)
+    wait_until(lambda: logs(masters).returncode == 0, "no new control socket")
+    assert request(masters, "wait", "web")["daemons"][0]["pid"] == pid
+    request(masters, "stop", "web")
+    assert master.stop() == 0
+    wait_until(lambda: not list(tmp_path.glob("state/*/*")), "a FIFO is left")
+
+
+@LOGS
+def test_log_returns_with_its_directory(masters, tmp_path, keys):
+    master = masters.start(HEAD + daemon(TICKS, keys))
+    wait_text(tmp_path / "logs/log", "tick")
+    assert not notices(masters)
+    shutil.rmtree(tmp_path / "logs")
+    (dropping,) = wait_until(lambda: notices(masters))
+    assert dropping.startswith("web:")
+    master.wait_idle()
+    (tmp_path / "logs").mkdir()
+    wait_text(tmp_path / "logs/log", f"^{STAMP}tick")
+    wait_until(lambda: notices(masters) not in ([], [dropping]), "the loss is not counted")
+
+
+@pytest.mark.parametrize("keys", [LOG, ROTATED, f"{ROTATED}log_timestamps = false"])
+def test_daemons_start_after_the_state_directory_is_deleted(masters, tmp_path, keys):
+    other = daemon("echo started; exec sleep 1000", keys.replace("/log\n", "/other\n"), "other")
+    masters.start(HEAD + counter(masters, keys) + other)
+    wait_text(tmp_path / "count", "^2$")
+    shutil.rmtree(tmp_path / "state")
+    request(masters, "restart", "other")
+    wait_text(tmp_path / "logs/other", "(?s)started.*started")
+    assert_complete(tmp_path / "logs/log", wait_for_more_lines(tmp_path))

@@ -1,0 +1,42 @@
+"""The choice of the process that writes a daemon's output."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.model import FILES_ONLY, DaemonSpec
+from lowsuper.core.spec.values import ConfigOrigin, OutputTarget
+from lowsuper.log.route import OutputFacts, choose_route
+
+FILE, SYSLOG = OutputTarget("file", "/log"), OutputTarget("syslog", "/dev/log", 4096)
+STAMPS, ROOT = {"log_timestamps": True}, {"root": "/root"}
+
+
+@pytest.mark.parametrize(
+    ("log", "keys", "facts", "expected"),
+    [
+        (None, {}, "has_tee", "tee"),
+        (None, STAMPS, "has_tee", "tee required"),
+        (None, {"log_timestamps": FILES_ONLY}, "has_tee", "tee"),
+        (None, {}, "can_reopen is_master_file", "direct optional"),
+        (None, {}, "outlives_master is_master_pipe", "direct optional"),
+        (None, ROOT, "is_own_terminal", "direct"),
+        (FILE, {}, "offers_run_fifo can_reopen", "direct"),
+        (FILE, {}, "offers_run_fifo", "run"),
+        (FILE, {}, "offers_run_fifo outlives_master", "direct"),
+        (FILE, {"log_direct": True}, "offers_run_fifo", "direct"),
+        (FILE, {}, "offers_run_fifo has_daemon_fifo", "daemon"),
+        (FILE, STAMPS, "offers_run_fifo has_daemon_fifo", "run"),
+        (FILE, STAMPS, "has_daemon_fifo", "daemon required"),
+        (FILE, STAMPS, "offers_run_fifo is_captured", "direct required"),
+        (FILE, ROOT, "offers_run_fifo can_reopen", "run"),
+        (FILE, ROOT, "can_reopen", "direct required"),
+        (SYSLOG, {}, "offers_run_fifo has_daemon_fifo", "daemon required"),
+    ],
+)
+def test_route(log, keys, facts, expected):
+    spec = DaemonSpec("web", parse_command("true"), ConfigOrigin("a", 1, "", ""), log=log, **keys)
+    known = OutputFacts(can_reopen=False).replace(**dict.fromkeys(facts.split(), True))
+    route = choose_route(spec, log, known)
+    assert f"{route.sink} {route.relay}".strip() == expected
