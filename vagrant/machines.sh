@@ -2,6 +2,8 @@
 # Test lowsuper in temporary Debian 12 virtual machines. Run as root:
 #
 #   sh vagrant/machines.sh test [PYTEST-ARGUMENT...]   Test in QEMU with Linux 6.12 and 6.1.
+#   sh vagrant/machines.sh server [SUITE...]           Test the systemd unit and docs/server.rst.
+#                                                      Default: bookworm and trixie.
 #   sh vagrant/machines.sh vagrant [MACHINE...]        Test the machines of the Vagrantfile.
 #                                                      Default: all, a few at a time, and "project".
 #   sh vagrant/machines.sh vagrant project             Test the template in vagrant/project.
@@ -140,7 +142,7 @@ test_with_vagrant() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
-test | vagrant | box) ;;
+test | server | vagrant | box) ;;
 *)
   sed -n '2,/^[^#]*$/s/^# \{0,1\}//p' "$0" >&2
   exit 2
@@ -167,6 +169,13 @@ test)
   [ $# -gt 0 ] || set -- "$root/tests/vm"
   run_tests kernel-6.12 "$@"
   LOWSUPER_VM_KERNEL=$old_kernel run_tests kernel-6.1 "$@"
+  ;;
+server)
+  [ $# -gt 0 ] || set -- bookworm trixie
+  for suite; do
+    DEBIAN_SUITE=$suite run_tests "server-$suite" "$root/tests/vm/test_server_guide.py" \
+      "$root/tests/vm/test_service.py"
+  done
   ;;
 box)
   build_box

@@ -15,6 +15,7 @@ from tests.support.masters import IS_ROOT, need, needs_root
 
 os.environ.setdefault("ZSTD_CLEVEL", "1")  # the size of an appliance does not matter here
 
+DISK_PACKAGES = ("busybox-static", "dropbear-bin", "dbus", "dbus-user-session", "redis-server")
 SHARED_SCENARIOS = ("initramfs_jail.py", "limits.py", "timers.py")
 """These run in one guest, in this order, since a boot takes longer than most scenarios."""
 
@@ -51,7 +52,7 @@ def disk(tmp_path_factory):
     """
     place = os.environ.get("LOWSUPER_VM_DISK") or tmp_path_factory.mktemp("disk")
     try:
-        return Disk(Path(place), "busybox-static", "dropbear-bin")
+        return Disk(Path(place), *DISK_PACKAGES)
     except MissingError as missing:
         give_up(missing)
 

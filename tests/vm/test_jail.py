@@ -11,3 +11,8 @@ def test_jail_on_an_initramfs_has_its_own_root_and_changes_no_mount(results):
     assert results["host"] == "cell"
     assert results["cell_code"] == 0
     assert set(results["points"]) <= {"/", "/proc", "/dev", "/dev/null", "/dev/pts"}
+
+
+def test_doctor_accepts_a_jail_on_an_initramfs_but_not_the_root_key(results):
+    assert not any(results["lacking"].values()), results["lacking"]
+    assert "root of a daemon" in results["lacking"]

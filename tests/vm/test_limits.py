@@ -117,3 +117,12 @@ def test_master_of_a_jail_enters_its_cgroup_outside(results):
 def test_why_reports_an_oom_kill_in_a_jail(results):
     assert "OOM" in results["jailed_why"]
     assert (results["jailed_code"], results["jailed_left"]) == (0, [[], "", ""])
+
+
+def test_why_reports_the_oom_kill_of_a_worker(results):
+    assert results["worker_why"].startswith("web: running")
+    assert "memory.max 24M" in results["worker_why"]
+
+
+def test_smart_daemon_without_limits_leaves_the_cgroup_of_a_service_usable(results):
+    assert (results["service_left"], results["service_db"]) == ([""], True)

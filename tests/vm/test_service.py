@@ -13,10 +13,7 @@ UNIT = "lowsuper@test"
 FILE = "/etc/lowsuper/test.ini"
 DROP_IN = f"/run/systemd/system/{UNIT}.service.d"
 LEAVES = f"/sys/fs/cgroup/system.slice/system-lowsuper.slice/{UNIT}.service/*"
-SCOPE = (
-    "/usr/bin/systemd-run --scope --quiet --property=Delegate=yes "
-    "/usr/local/bin/lowsuper /etc/lowsuper/%i.ini"
-)
+SCOPE = "systemd-run --scope --quiet -p Delegate=yes -p Before=%n lowsuper /etc/lowsuper/%i.ini"
 PLAIN = """[daemon:plain]
 command = sleep 1000
 [daemon:kept]
@@ -194,6 +191,34 @@ def test_smart_daemon_with_limits_survives_in_a_scope(service):
     service.run(f"systemctl restart {UNIT}")
     assert service.run(f"{find}; echo $pid") == before
     service.run(f"systemctl stop {UNIT}; kill $(cat /run/kept.pid)")
+
+
+@pytest.mark.usefixtures("memory")
+@pytest.mark.parametrize("settings", [(), ("DelegateSubgroup=",)], ids=["supplied", "no-subgroup"])
+def test_unit_restarts_with_a_limit_beside_a_smart_daemon(service, settings):
+    service.start(f"{PLAIN}log = /run/kept.log\nlog_timestamps = true\n", *settings)
+    kept = service.find("kept")
+    service.run(f"sed -i '/sleep 1000/a cgroup_memory_max = 32M' {FILE}")
+    service.run(f"for verb in restart reload restart; do systemctl $verb {UNIT}; done")
+    service.run(f"systemctl kill --kill-who=main --signal=KILL {UNIT}")
+    service.wait_restarted()
+    assert service.find("kept") == kept
+    assert service.show("StatusText") == ["ready: 2 daemons"]
+    service.run(f"lowsuper -n {FILE} stop kept; systemctl stop {UNIT}")
+
+
+@pytest.mark.usefixtures("memory")
+def test_check_warns_of_a_smart_daemon_with_limits_in_a_unit_without_a_subgroup(service):
+    service.start(PLAIN, "DelegateSubgroup=")
+    service.machine.write(FILE, f"{PLAIN}cgroup_memory_max = 32M\n")
+    assert "DelegateSubgroup" in service.run(f"lowsuper check {FILE}")
+
+
+def test_unit_stops_a_master_that_daemonizes(service):
+    service.start(f"[uwsgi]\ndaemonize = /run/test.log\n{PLAIN}")
+    assert service.find("plain") != [0]
+    service.run(f"systemctl stop {UNIT}")
+    assert service.find("plain") == [0]
 
 
 def test_doctor_finds_no_problem_in_the_unit(service):

@@ -7,13 +7,14 @@
 # and DIRECTORY/key, the SSH key for the users root and vagrant.
 #
 # Environment:
+#   DEBIAN_SUITE         trixie selects Debian 13.
 #   LOWSUPER_VM_KERNEL   The unpacked kernel package. Default: .venv/vm.
 #   LOWSUPER_CACHE       The cache of bootstrapped base systems. Default: /var/cache/lowsuper.
 #   LOWSUPER_WHEELS      The output of "provision.sh wheels". Default: build the wheels.
 
 set -eu
 
-suite=bookworm
+suite=${DEBIAN_SUITE:-bookworm}
 packages='systemd-sysv udev kmod iproute2 openssh-server sudo python3-venv'
 options='--quiet --mode=root --variant=minbase --format=tar --dpkgopt=force-unsafe-io
   --dpkgopt=path-exclude=/usr/share/man/* --dpkgopt=path-exclude=/usr/share/locale/*
@@ -72,6 +73,16 @@ find_system() {
   printf '%s\n' "$archive"
 }
 
+# Build $wheels for the Python of the suite.
+build_wheels() {
+  if [ "$suite" = bookworm ]; then
+    sh "$root/vagrant/provision.sh" wheels "$wheels"
+  else
+    sh "$root/vagrant/fresh-root.sh" --keep "$work/builder" sh vagrant/provision.sh wheels /wheels
+    mv "$work/builder/wheels" "$wheels"
+  fi
+}
+
 # install_system ROOT: add lowsuper, the kernel modules and the SSH key.
 install_system() {
   mkdir -p "$1/usr/lib/modules"
@@ -80,7 +91,7 @@ install_system() {
   done
   chroot "$1" depmod "$(ls "$1/usr/lib/modules")"
   wheels=${LOWSUPER_WHEELS:-$work/wheels}
-  [ -n "${LOWSUPER_WHEELS:-}" ] || sh "$root/vagrant/provision.sh" wheels "$wheels"
+  [ -n "${LOWSUPER_WHEELS:-}" ] || build_wheels
   mkdir "$1/mnt/checkout" "$1/mnt/wheels"
   # shellcheck disable=SC2016
   unshare --mount sh -euc '

@@ -40,7 +40,12 @@ class Manager:
                 return fields
 
     def is_empty(self):
-        return not select.select([self._socket], [], [], 0)[0]
+        """Return whether nothing but updates of the status line, which are dropped, has arrived."""
+        while select.select([self._socket], [], [], 0)[0]:
+            if not self._socket.recv(4096, socket.MSG_PEEK).startswith(b"STATUS="):
+                return False
+            self._socket.recv(4096)
+        return True
 
     def close(self):
         self._socket.close()
@@ -73,6 +78,16 @@ def test_ready_is_sent_when_all_daemons_are_ready(masters, manager, puppet):
     master.stop()
     assert manager.get("STOPPING")["STATUS"] == "stopping: 1 daemon"
     assert manager.is_empty()
+
+
+def test_status_names_the_daemons_that_are_awaited_or_have_failed(masters, manager):
+    text = "[daemon:db]\ncommand = sleep 1000\nready = file:up\nrestart = never\n"
+    master = masters.begin(text, env=manager.env)
+    assert "not ready: db" in manager.get("STATUS")["STATUS"]
+    (masters.directory / "up").touch()
+    assert "db" not in manager.get("READY")["STATUS"]
+    os.kill(master.pid_of("db"), signal.SIGKILL)
+    assert manager.get("STATUS") == {"STATUS": "ready: 0 of 1 daemons up; failed: db"}
 
 
 def test_reload_start_time_and_completion_are_reported(masters, manager):

@@ -1,7 +1,9 @@
 """Run a jail on an initramfs, where pivot_root fails and the root is overmounted."""
 
+import json
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import inside
@@ -33,7 +35,10 @@ seen = Path(f"{ROOT}/mounts")
 inside.wait_until(lambda: seen.exists() and seen.read_text(), "what the daemon sees")
 during = read_mounts()
 code = master.stop()
+doctor = ["/usr/bin/lowsuper", "doctor", "--json", str(master.path)]
+rows = json.loads(subprocess.run(doctor, check=False, stdout=subprocess.PIPE).stdout)["rows"]
 inside.report(
+    lacking={row["name"]: row["needed"] for row in rows if row["state"] != "ok"},
     root=next(line.split()[8] for line in before.splitlines() if line.split()[4] == "/"),
     same_mounts=before == during == read_mounts(),
     seen=Path(f"{ROOT}/seen").read_text().split(),

@@ -283,6 +283,26 @@ def systemd():
     )
 
 
+def service():
+    """Without a subgroup, the next master can start in the unit beside a smart daemon."""
+    unit = made("shop.service", "memory")
+    os.setxattr(unit, "user.delegate", b"1")
+    (unit / ".control").mkdir()
+    text = (
+        "[daemon:db]\ncommand = sleep 3600\npidfile = /run/shop.pid\ndaemonize\n"
+        "[daemon:web]\ncommand = dd if=/dev/zero of=/dev/null bs=64M; exec sleep 3600\n"
+        "cgroup_memory_max = 24M\n"
+    )
+    master = Master(text, prefix=within(unit), name="shop")
+    db = master.pid_of("db")
+    master.wait_logged(r"web: out of memory \(memory\.max 24M\)")
+    why = ["/usr/bin/lowsuper", "why", "-n", str(master.path)]
+    inside.report(worker_why=subprocess.check_output(why, text=True))
+    master.stop()
+    inside.report(service_left=read(unit, "cgroup.subtree_control"), service_db=is_alive(db))
+    os.kill(db, signal.SIGKILL)
+
+
 def jail():
     """A chrooted master stays in the cgroup that it entered before the chroot."""
     root = Path("/srv/jail")
@@ -336,3 +356,4 @@ Path("/srv/hog.py").write_text(HOG_SOURCE)
 Path("/srv/bomb.py").write_text(BOMB_SOURCE)
 for part in (in_the_root, in_a_cgroup, jail, jailed_hog, refused, smart, option, dropped, systemd):
     part()
+service()
