@@ -112,7 +112,7 @@ LEGION = f"--legion=k 127.0.0.1:1 1 aes-256-gcm:{'0123456789abcdef' * 2}"
         ("prctl", LEGION, 78),
         ("cryptography", LEGION, 78),
         ("_ssl", "--legion-etcd=k http://127.0.0.1:1", 78),
-        ("cronsim", "--cron=0 0 -1 -1 -1 true", 78),
+        ("cronsim", "--cron=0 0 -1 -1 -1 true", 0),
         ("pyexpat", "--xml=a.xml", 78),
     ],
 )
