@@ -39,6 +39,7 @@ class LogManager:
     _run_fifos: RunFifos | None = None
     relays: LogRelays | None = None
     is_jailed = False  # in a jail with a separate root
+    _worker_watcher: inotify.FileWatcher | None = None  # only in a worker, for all of its logs
     _spec: MasterSpec | None = None
     _late_stop_requests = 0  # received during `wait_for_syslog`
 
@@ -200,7 +201,8 @@ class LogManager:
 
         loop, watcher = self._runtime.loop, self._runtime.watcher
         if worker_loop is not None:
-            loop, watcher = worker_loop, inotify.FileWatcher(worker_loop)
+            self._worker_watcher = self._worker_watcher or inotify.FileWatcher(worker_loop)
+            loop, watcher = worker_loop, self._worker_watcher
         uid, rings = self._users.uid_of(spec), self.find_rings(spec)
         return LogFollower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 

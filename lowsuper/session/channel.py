@@ -19,7 +19,7 @@ from lowsuper.control import describe
 from lowsuper.control.discovery import NO_SOCKET, RUN_MASTER_VARIABLE, SOCKET_VARIABLE
 from lowsuper.control.instance_lock import find_socket_path
 from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_output
-from lowsuper.core.base.output_text import SEARCHED_LINES, excerpt
+from lowsuper.core.base.output_text import SEARCHED_LINES, bound, excerpt, split_lines
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
@@ -48,7 +48,6 @@ REQUESTER = "run"
 READY_TIMER, PROGRESS_TIMER = "front", "front tells"
 MAX_LISTED = 5  # daemons listed in a progress report
 MAX_TEXT = 6000  # bytes; a text of this size fits in one packet
-MAX_LINE = 500  # bytes; long lines must not displace the last line from a report
 MAX_PACKET = 8192
 RING_BYTES = 64 * 1024  # recent output kept per daemon with --quiet
 PROGRESS_INTERVAL: Ns = 3 * SECOND  # between reports of the daemons that are not ready yet
@@ -298,7 +297,7 @@ class RunnerChannel:
             # Report the failed daemons and their dependents, but not daemons that are still
             # starting.
             unready = [each for each in unready if each in failed or is_inactive(states[each])]
-        for name in unready:
+        for name in sorted(unready, key=lambda each: each not in failed):  # the causes first
             self._send("not-ready", name, self._failure_report(name))
         waited = format_duration(Ns(self._master.loop.now() - self._started_at))
         self._startup_failed = True
@@ -381,30 +380,32 @@ class RunnerChannel:
             report = [describe.explain_next_action(spec, state, now, waiting=True, held=False)]
         history = self._master.histories.get(name)
         if history is not None:
-            last = history.exit
+            last, cause = history.exit, ""
             if last is not None and last.status is not None:
                 after = "" if last.age is None else f" after {format_duration(last.age)}"
                 report.append(f"last exit: {messages.format_status(last.status)}{after}")
+                if after and not isinstance(state, Finished):
+                    cause = messages.format_status(last.status)
             failure = describe.failure_text(history.failure)
             if failure is not None:
-                report.append(f"failure: {failure}")
+                cause = failure.removeprefix(f"{name}: ")
+            if cause:  # the first line serves as a summary, so it must not describe the retry
+                report[:1] = cause, f"state: {report[0]}"
         monitor = self._master.context.monitor
         conflict = "" if monitor is None else monitor.probes.last_conflict(name)
-        if conflict not in report[0]:
+        if conflict not in "".join(report):
             report.append(f"earlier: {conflict}")
         report.append(f"command: {spec.command.text}")
         self._master.logs.flush_output(name)
         try:
-            output = self._master.tail(spec, SEARCHED_LINES).splitlines()
+            output = split_lines(self._master.tail(spec, SEARCHED_LINES))
         except (LowsuperError, OSError):
             output = []  # it already went to our standard error
-        texts = excerpt([x[: MAX_LINE + 1].decode("utf-8", "surrogateescape") for x in output])
-        lines = [f"  {_truncate(escape_output(text), MAX_LINE)}" for text in texts]
-        while lines and len("\n  ".join((*report, *lines)).encode()) > MAX_TEXT - MAX_LINE:
-            del lines[0]
-        if lines:
-            report += ["recent output:", *lines]
-        return "\n  ".join(report)
+        text = "\n  ".join(report)
+        heading = escape_output(f"{text}\n  recent output:")
+        lines = [f"    {escape_output(each)}" for each in excerpt(output)]
+        lines = bound(lines, MAX_TEXT - len(heading.encode()))
+        return "\n".join((heading, *lines)) if lines else text
 
     def _send(self, *fields: str) -> None:
         if fields[2:]:

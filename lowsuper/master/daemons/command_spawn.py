@@ -9,6 +9,7 @@ import os
 from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.output_text import MAX_BYTES, MAX_LINES, bound, split_lines
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
     PRE_START,
@@ -36,8 +37,6 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.prepare import StartPreparer
     from lowsuper.process.plan import SpawnPlan
-
-MAX_OUTPUT_LINES, MAX_OUTPUT_BYTES = 50, 8192  # the standard input of an alert
 
 
 class CommandPlanner:
@@ -123,8 +122,9 @@ class CommandPlanner:
             with suppress(LowsuperError, OSError):
                 if uid and self._has_foreign_output(stream, uid):
                     continue
-                output = self._logs.tail(stream, MAX_OUTPUT_LINES // len(streams))
-                os.write(write_fd, output[-MAX_OUTPUT_BYTES // len(streams) :])
+                output = split_lines(self._logs.tail(stream, MAX_LINES // len(streams)))
+                text = "".join(f"{line}\n" for line in bound(output, MAX_BYTES // len(streams)))
+                os.write(write_fd, text.encode("utf-8", "surrogateescape"))
         with suppress(OSError):
             if uid is not None:
                 os.fchown(read_fd, uid, -1)  # allows the command to open /dev/stdin

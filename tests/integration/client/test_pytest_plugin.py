@@ -103,14 +103,14 @@ def read_seen(directory):
     return seen
 
 
-def test_session_daemons_and_output_in_failure_report(project, tmp_path):
+def test_session_daemons_are_shared_and_omitted_from_a_report_if_silent(project, tmp_path):
     test = "from seen import note\ndef test_one(services):\n    note(services)\n"
     failing = test + "def test_two(services):\n    note(services)\n    assert 0\n"
     files = {"services.ini": SERVICES.format("all"), "test_a.py": test, "test_b.py": failing}
     output = project(files, code=1)
     assert "1 failed, 2 passed" in output
-    assert "- Daemon web -" in output
-    assert "\nup\nserving all\n" in output
+    assert "Daemon web" not in output
+    assert "serving all" not in output
     assert len({pid for pid, *_ in read_seen(tmp_path)}) == 1
 
 
@@ -278,10 +278,11 @@ def test_later(services): pass
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")])
 def test_junit_report_has_output_and_history(project, tmp_path, options):
-    files = {"services.ini": SERVICES.format("all"), "test_a.py": "def test_a(services): assert 0"}
+    test = "def test_a(services): services.restart('web'); assert 0"
+    files = {"services.ini": SERVICES.format("all") + "ready = log:serving\n", "test_a.py": test}
     project(files, "--junitxml=junit.xml", *options, code=1)
     failure = ElementTree.parse(tmp_path / "junit.xml").find(".//failure").text
-    assert "serving all" in failure
+    assert failure.count("serving all") == 1
     assert "why web" in failure
 
 
@@ -317,6 +318,7 @@ def test_arbitrary_bytes_reach_xdist_and_junit_reports(project, tmp_path):
     test = """
 import lowsuper
 def test_fails(services):
+    services.restart("a")
     assert 0
 def test_launch():
     with lowsuper.launch({"web": {"command": "sh -c 'cat bytes; exit 1'", "type": "oneshot"}}):
@@ -537,3 +539,13 @@ def test_next(services): assert services.status()["lazy"].state == "listening"
 def test_isolation_restores_the_state_before_the_test(project, case):
     files = {**AFTERMATH, "test_a.py": AFTERMATH_HEADER + ISOLATED[case]}
     project(files, "-olowsuper_isolate=true", "--lowsuper-on-crash=ignore")
+
+
+@pytest.mark.parametrize("edition", ["", "[lowsuper]\nedition = 2\n"])
+def test_summary_names_the_crash_that_failed_the_start(project, edition):
+    text = "[daemon:b]\ncommand = true\nrequires = a\n[daemon:a]\nready = file:never\n"
+    text += "command = echo reason | tr a-z A-Z; exit 9\n"
+    files = {"services.ini": edition + text, "test_a.py": "def test_a(services): pass"}
+    output = project(files, code=1)
+    assert "exited with 9" in output.rpartition("\nERROR ")[2].partition("\n")[0]
+    assert "REASON" in output

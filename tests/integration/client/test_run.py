@@ -237,8 +237,9 @@ def parent_of(pid: str) -> str:
 def test_daemon_that_cannot_start_keeps_the_command_from_running(run):
     result = run(ONE + "attach-daemon = no-such-program\n", "echo", "hi")
     assert (result.returncode, result.stdout) == (125, "")
-    assert "run: no-such-program is not ready: waiting" in result.stderr
-    assert "failure: no-such-program: execve no-such-program: No such file" in result.stderr
+    assert (
+        "run: no-such-program is not ready: execve no-such-program: No such file" in result.stderr
+    )
     assert "run: sleep is not ready" not in result.stderr
 
 
@@ -306,7 +307,7 @@ def test_start_timeout_of_a_daemon_counts(run):
     text = "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\nstart_timeout = 100ms\n"
     result = run(text, "echo", "hi")
     assert (result.returncode, result.stdout) == (125, "")
-    assert re.search(r"failure: web: not ready after ([1-9]\d\d ms|[\d.]+ s)", result.stderr)
+    assert re.search(r"web is not ready: not ready after ([1-9]\d\d ms|[\d.]+ s)", result.stderr)
 
 
 def test_signal_during_startup_lists_unready_daemons(begin):
@@ -421,7 +422,7 @@ def test_master_drops_its_privileges_and_the_command_does_not(open_masters):
     path = open_masters.write("[uwsgi]\n" + text)
     front = open_masters.launch("run", str(path), "--", "id", "-u")
     front.wait_output("^65534")
-    front.wait_line("run: web is not ready: waiting")
+    front.wait_line("run: web is not ready: exited with 0")
     assert front.wait() == 125
     path = open_masters.write("[uwsgi]\n" + text.partition("[")[0])
     front = open_masters.launch("run", str(path), "--", "id", "-u")
@@ -639,7 +640,7 @@ def test_unready_jailed_daemon_is_reported(run, tmp_path):
     keep = tmp_path / "kept"
     result = run(text, "echo", "hi", options=["--keep-logs", str(keep)])
     assert (result.returncode, result.stdout) == (125, "")
-    assert "run: no-such is not ready: waiting" in result.stderr
+    assert "run: no-such is not ready: execve" in result.stderr
     assert "No such file or directory" in (keep / "no-such.why").read_text()
 
 
