@@ -7,7 +7,7 @@
 #   guides      The previous release's guides and examples, with the new code.
 #   upgrades    Live upgrades from every release, and the random campaigns under load.
 #   packages    Debian packages for 12 and 13, and the wheels, which are kept in DIRECTORY/dist.
-#   machines    Debian virtual machines.
+#   machines    Virtual machines with Debian 12 and 13.
 #   appliance   The appliance on ARM, RAUC, and ten power cuts.
 #   vagrant     The Vagrantfile and the project template, with real Vagrant.
 #
@@ -32,14 +32,16 @@ check_guides() {
   sh vagrant/provision.sh setup
   unset LOWSUPER_VENV
   previous=$("$python" -c 'from tests.support.releases import RELEASES; print(RELEASES[-1])')
-  set -- tests/integration/examples tests/integration/image/test_containers_guide.py \
-    tests/integration/config/test_uwsgi_migration.py tests/integration/jail/test_jail_dropbear.py
+  # shellcheck disable=SC2046
+  set -- $(git grep -lE 'run_guide|parse_guide|read_example|"examples?"|examples?/|vagrant/project' \
+    "$previous" tests/integration/config tests/integration/examples tests/integration/image \
+    tests/integration/jail | cut -d: -f2)
   work=$(mktemp -d /var/tmp/lowsuper-guides.XXXXXX) # the tests mount over /tmp
   trap 'rm -rf "$work"' EXIT
   trap 'exit 1' HUP INT TERM
   chmod 755 "$work"
-  tar -c --exclude=examples --exclude=vagrant/logs csrc docs lowsuper pyproject.toml tests vagrant |
-    tar -xC "$work"
+  tar -c --exclude=vagrant/logs csrc docs lowsuper pyproject.toml tests vagrant | tar -xC "$work"
+  rm -r "$work/lowsuper/examples" "$work/tests/example"
   git archive "$previous" '*.rst' lowsuper/examples tests/example vagrant/project "$@" |
     tar -xC "$work"
   cd "$work"
@@ -57,17 +59,20 @@ check_guides() {
 # shellcheck disable=SC2046,SC2086
 run_stage() {
   case $1 in
-  suite) env -u PYTHON -u LOWSUPER_VENV LOWSUPER_EFFORT="${LOWSUPER_EFFORT:-1}" sh .ci/run ;;
+  suite) env -u PYTHON -u LOWSUPER_VENV sh .ci/run ;;
   guides) check_guides ;;
   upgrades)
-    LOWSUPER_EFFORT=1 LOWSUPER_TIER=root sh vagrant/provision.sh test tests/integration/reexec
+    LOWSUPER_TIER=root sh vagrant/provision.sh test tests/integration/reexec
     env -u LOWSUPER_VENV "$python" tests/integration/life.py --for 5m
     ;;
   packages)
     sh vagrant/provision.sh dist "$results/dist"
     TEST_WHEELS=$results/dist sh vagrant/provision.sh test tests/root/test_distributions.py
     ;;
-  machines) sh vagrant/machines.sh test tests/vm $(printf -- '--ignore=%s ' $appliance_tests) ;;
+  machines)
+    sh vagrant/machines.sh server
+    sh vagrant/machines.sh test tests/vm $(printf -- '--ignore=%s ' $appliance_tests)
+    ;;
   appliance) LOWSUPER_CUTS=10 sh vagrant/machines.sh test $appliance_tests ;;
   vagrant) sh vagrant/machines.sh vagrant ;;
   esac

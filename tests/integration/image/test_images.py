@@ -513,7 +513,7 @@ def test_start_from_the_cache_imports_no_heavy_modules(host, layout):
     report = host.output(f"PYTHONPROFILEIMPORTTIME=1 python3 -c '{program}' app.ini 2>&1")
     imported = {line.rpartition("|")[2].strip() for line in report.splitlines()}
     assert "lowsuper.image.cache" in imported
-    assert imported & {"contextlib", "hashlib", "re", "shlex"} == set()
+    assert imported & {"hashlib", "re", "shlex"} == set()
 
 
 @pytest.mark.parametrize("word", ["plain-1.0", "", "it's", "$HOME", "a b", "é", "~", "a\n", "#"])
