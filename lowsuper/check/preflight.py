@@ -17,6 +17,7 @@ from lowsuper.check.file_tree import FileTree
 from lowsuper.check.path_refusals import (
     find_exposed_envfiles,
 )
+from lowsuper.check.start import check_start
 from lowsuper.config.paths import find_origin
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
@@ -24,8 +25,9 @@ from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import find_hooks, starts_with_master
+from lowsuper.core.spec.model import find_hooks, master_of, starts_with_master
 from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.hooks.file_actions import list_new_directories
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
@@ -70,14 +72,21 @@ class Preflight:
         self._exec_context, self._applies = exec_context, applies
         self._master_pid, self._own_sockets = master
 
-    def check(self, active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
-        """Return the errors that forbid a change, and the warnings that it would add."""
+    def check(
+        self, active: MasterSpec, spec: MasterSpec, *, is_preview: bool = False
+    ) -> list[ConfigProblem]:
+        """Return the errors that forbid a change, and the warnings that it would add.
+
+        With `is_preview`, the directories that `apply` creates do not exist yet.
+        """
         is_jailed = spec.jail is not None
         if is_jailed:  # this process is inside it
             active, spec = active.replace(jail=None), spec.replace(jail=None)
         differences = compare(active, self._started, spec)
         changed = frozenset(differences.restarted)
         old, new = self._look_ahead(active, changed), self._look_ahead(spec, changed)
+        for hook in list_new_directories(active, spec) if is_preview else ():
+            new.expect(hook)
         # The links and files of a container remain when its mount is removed or becomes read-only.
         union = spec.replace(daemons=(*spec.daemons, *active.daemons, *self._started.values()))
         new.untrusted = exposure.pack_untrusted(union)
@@ -85,7 +94,7 @@ class Preflight:
         serving = {each.name for each in stopped}
         vital = serving | self._find_awaited(spec, stopped, differences)
         renewed = [] if is_jailed else index_of(spec).select(changed.union(differences.added))
-        return [
+        found = [
             *judge_change(
                 old, new, vital=vital, serving=serving, restarts_master=not self._applies
             ),
@@ -98,6 +107,29 @@ class Preflight:
             *exposure.check_daemons(union, stopped),
             *self._check_new_mounts(active, spec, new.directory),
         ]
+        refused = {each.daemon for each in found if each.is_error}
+        for daemon in {x.release: x for x in differences.switched if x.name in refused}.values():
+            origin = daemon.origin.of_key("release", "").replace(key="")
+            reason = (
+                f"{daemon.release} still names the rejected release, which a reboot would start"
+            )
+            found.append(ConfigProblem(origin, reason))
+        return found
+
+    def check_restart(
+        self, spec: MasterSpec, restarted: Collection[str], daemons: list[DaemonSpec]
+    ) -> list[ConfigProblem]:
+        """Return the errors with which the next start of some daemons is certain to fail."""
+        spec, names = spec.replace(jail=None), frozenset(restarted)
+        by_generation = {}
+        for generation, daemon in {each.generation: each for each in daemons}.items():
+            conditions = by_generation[generation] = self._look_ahead(
+                master_of(daemon, spec), names
+            )
+            if generation is None and not os.path.isdir(conditions.directory):
+                conditions.directory = os.getcwd()  # the master stays where it is
+        found = (x for each in daemons for x in check_start(by_generation[each.generation], each))
+        return [each for each in found if each.is_error]
 
     def _look_ahead(self, spec: MasterSpec, changed: frozenset[str]) -> StartConditions:
         hooks = find_hooks(spec, *reload_phases(spec))

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from time import monotonic
 
-from lowsuper.client.connection import ClientError
-from lowsuper.client.startup import EventWaiter, abridge, await_up, name_set
+from lowsuper.client.connection import ClientError, UnknownNameError, WaitTimeoutError
+from lowsuper.client.startup import (
+    INACTIVE_STATES,
+    EventWaiter,
+    abridge,
+    await_rejected,
+    await_up,
+    name_set,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
     from typing import Any
 
     from lowsuper.client.daemon import Daemon
@@ -17,14 +25,27 @@ if TYPE_CHECKING:
 
     Plan = dict[str, dict[str, Any]]  # by daemon name; see `diff` in lowsuper-control(7)
 
+RECOVERY_TIMEOUT = 30.0  # seconds after a failure, if the caller has set no deadline
+_GROUPS = {
+    "new": "on the new version",
+    "old": "on the old version",
+    "down": "down or failing",
+    "pending": "still being deployed",
+}
+
 
 def await_deployment(
     master: MasterClient,
     response: dict[str, Any],
     end: float | None,
     on_progress: ProgressCallback | None,
+    on_failure: Callable[[str], None] | None = None,
 ) -> None:
-    """Wait until the daemons of an `apply` are up; see `startup.await_up`."""
+    """Wait until the daemons of an `apply` are up; see `startup.await_up`.
+
+    `on_failure` gets the message of the first failure. The error is raised when the deployment has
+    come to rest, and its `answer` lists the daemons of each group in `result`.
+    """
     changes, runs = response.get("changes", {}), response.get("runs", {})
     rejoins = any(key.startswith("legion") for key in changes.get("master", ()))
     try:
@@ -32,14 +53,23 @@ def await_deployment(
     except ClientError as error:
         if error.code not in ("failed", "timeout"):
             raise
-        plan, answer = changes.get("plan", {}).get("daemons", {}), error.answer
-        advice = ""
+        if "changes" not in response:  # a rolling restart
+            await_rejected(master, error, end)
+            raise
+        plan, answer, message = (
+            changes.get("plan", {}).get("daemons", {}),
+            error.answer,
+            error.message,
+        )
         with suppress(ClientError):  # the failure itself matters more
-            if "changes" in response:  # the key has no effect on `start` and `restart`
-                advice = _suggest_stop_first(master.status().values(), plan, runs)
-            if returning := _find_returning(plan, answer.get("failed", "")):
-                answer["outlook"] = _await_return(master, returning, end, on_progress)
-        raise type(error)(error.code, error.message + advice, answer) from None
+            message += _suggest_stop_first(master.status().values(), plan, runs)
+        if on_failure is not None:
+            on_failure(message)
+        with suppress(ClientError):
+            result = _Aftermath(plan, runs, answer.get("failed", "")).wait(master, end, on_progress)
+            texts = (f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names)
+            answer = {"lines": [], **answer, "result": result, "outlook": "; ".join(texts)}
+        raise type(error)(error.code, message, answer) from None
 
 
 def _suggest_stop_first(daemons: Collection[Daemon], plan: Plan, runs: Collection[str]) -> str:
@@ -65,42 +95,60 @@ def _suggest_stop_first(daemons: Collection[Daemon], plan: Plan, runs: Collectio
     return f"; if it needs a lock or port that {names} still holds, set stop_first = true there"
 
 
-def _find_returning(plan: Plan, failed: str) -> dict[str, bool]:
-    """Map the daemons that come back because of a failure to whether they were removed."""
-    return {
-        name: "substitutes" in fields
-        for name, fields in plan.items()
-        if failed in fields.get("substitutes", ())
-        or (fields.get("reverts") and name_set(name) == name_set(failed))
-    }
+class _Aftermath:
+    """Follows the daemons of a failed `apply`, and sorts them into `_GROUPS`."""
+
+    def __init__(self, plan: Plan, runs: dict[str, int], failed: str) -> None:
+        self._plan, self._runs, self._failed = plan, runs, failed
+        self._broken = set[str]()  # seen to fail; their retries are not awaited
+
+    def wait(
+        self, master: MasterClient, end: float | None, on_progress: ProgressCallback | None
+    ) -> dict[str, list[str]]:
+        """Return the groups once no daemon is pending, or at the deadline."""
+        end = monotonic() + RECOVERY_TIMEOUT if end is None else end
+        with EventWaiter(master, end, on_progress, "in time") as waiter:
+            while (result := self._sort(master.status()))["pending"] and monotonic() < end:
+                with suppress(WaitTimeoutError, UnknownNameError):  # query the status again
+                    waiter.wait(result["pending"])
+        return result
+
+    def _sort(self, daemons: dict[str, Daemon]) -> dict[str, list[str]]:
+        covered = {name.partition("~")[0] for name, x in daemons.items() if "~" in name and x.ready}
+        result: dict[str, list[str]] = {key: [] for key in _GROUPS}
+        for name, daemon in daemons.items():
+            if "~" not in name and (name in self._plan or name in self._runs or daemon.rollout):
+                group = self._classify(daemon)
+                result["old" if group == "down" and name in covered else group].append(name)
+        return result
+
+    def _classify(self, daemon: Daemon) -> str:
+        name, fields = daemon.name, self._plan.get(daemon.name, {})
+        if daemon.state in ("backoff", "failed") and not _is_between_runs(daemon):
+            self._broken.add(name)
+        group = daemon.deployed or self._infer(daemon, fields)
+        is_returning = daemon.state == "stopped" and self._failed in fields.get("substitutes", ())
+        if daemon.state == "stopping" or is_returning:
+            return "pending"
+        if group in ("failed", "rejected") or (daemon.state == "waiting" and daemon.blocked_by):
+            return "down"
+        is_up = daemon.ready and not daemon.min_uptime_until
+        if group == "pending" or is_up or fields.get("deferred") or _is_between_runs(daemon):
+            return group
+        return "down" if name in self._broken or daemon.state in INACTIVE_STATES else "pending"
+
+    def _infer(self, daemon: Daemon, fields: dict[str, Any]) -> str:
+        """Stand in for `deployed`, which is absent without a trial and in older masters."""
+        is_reverted = daemon.rollout == "failed" and fields.get("reverts")
+        if is_reverted or daemon.rollout == "skipped" or fields.get("method") == "remove":
+            return "old"
+        if (daemon.name == self._failed or daemon.name in self._broken) and daemon.state != "done":
+            return "failed"
+        is_due = daemon.is_active and daemon.run <= self._runs.get(daemon.name, -1)
+        return "pending" if is_due or daemon.rollout in ("queued", "active") else "new"
 
 
-def _await_return(
-    master: MasterClient,
-    returning: dict[str, bool],
-    end: float | None,
-    on_progress: ProgressCallback | None,
-) -> str:
-    """Wait until the previous release has been started again, and say whether it is serving."""
-
-    def is_pending(daemon: Daemon) -> bool:
-        if daemon.state == "waiting":
-            return not vars(daemon).get("blocked_by")
-        is_due = daemon.state == "stopped" and returning[daemon.name]
-        is_moving = daemon.state in ("starting", "stopping") or daemon.rollout in (
-            "queued",
-            "active",
-        )
-        return is_due or is_moving or (daemon.state == "running" and not daemon.ready)
-
-    with EventWaiter(master, end, on_progress, "in time") as waiter:
-        while True:
-            daemons = master.status().values()
-            pending = [x.name for x in daemons if x.name in returning and is_pending(x)]
-            if not pending:
-                break
-            waiter.wait(pending)
-    old = (x for x in daemons if x.name.partition("~")[0] in returning)
-    if serving := [each.name for each in old if each.is_active and each.ready]:
-        return f"serving with the previous settings: {abridge(serving)}"
-    return f"not serving with the previous settings either: {abridge(list(returning))}"
+def _is_between_runs(daemon: Daemon) -> bool:
+    """Return whether a daemon is a job, or needs no process at present."""
+    is_recycled = daemon.state == "backoff" and daemon.exit is not None and daemon.exit.code == 0
+    return is_recycled or daemon.state == "listening" or daemon.next_run is not None

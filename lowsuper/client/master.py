@@ -64,6 +64,8 @@ class Client:
         """
         self.path, self.name = path, name or os.path.basename(path).removesuffix(".sock")
         self._connection, self._deadline = ControlConnection(path, self.name, end), end
+        self.restart_warnings: list[str] = []
+        """The warnings in the response to the latest restart."""
         self.pauses: list[Pause] = []
         """The pauses of this client that have not ended."""
         self.pid = self._connection.pid
@@ -142,7 +144,10 @@ class Client:
             ClientError: The master rejected the request, exited or did not respond.
         """
         self._send(do, fields, patience)
-        return self.parse(self._connection.read_response(meanwhile))
+        response = self.parse(self._connection.read_response(meanwhile))
+        if do in ("restart", "try-restart"):
+            self.restart_warnings = response.get("warnings", [])
+        return response
 
     def request_line(self, do: str, *, patience: float | None = TIMEOUT, **fields: object) -> str:
         """Send a request and return the raw response line, without checking it for errors."""

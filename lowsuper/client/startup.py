@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from select import POLLIN, poll
 from time import monotonic
 
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
             """Send a request and return the response."""
 
 
-_INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
+INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
 _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
@@ -86,7 +87,7 @@ def start_and_wait(
     if do == "try-restart":
         before = master.status(names).values()
         skipped = {
-            x.name for x in before if x.state in _INACTIVE_STATES or vars(x).get("blocked_by")
+            x.name for x in before if x.state in INACTIVE_STATES or vars(x).get("blocked_by")
         }
     # Subscribe first, so that no event after the request is missed.
     with EventWaiter(master, end, on_progress, f"after {timeout or 0:g} s") as waiter:
@@ -99,8 +100,21 @@ def start_and_wait(
         tracker = _StartTracker(
             master, response.get("runs", {}), response.get("on_trial"), needs_new_run=do != "start"
         )
-        while pending := tracker.find_pending(pending):
-            waiter.wait(pending)
+        try:
+            while pending := tracker.find_pending(pending):
+                waiter.wait(pending)
+        except ClientError as error:
+            await_rejected(master, error, end)
+            raise
+
+
+def await_rejected(master: MasterClient, error: ClientError, end: float | None) -> None:
+    """If a start was rejected, wait for the exit of its process, which may still get requests."""
+    if error.answer.get("deployed") == "rejected":
+        name = error.answer["name"]
+        with suppress(ClientError), EventWaiter(master, end, None, "") as waiter:
+            while master.status([name])[name].state == "stopping":
+                waiter.wait([])
 
 
 def await_up(
@@ -156,7 +170,7 @@ def report_pending(
 
 def _has_reached(daemon: Daemon, target_state: str) -> bool:
     if target_state == "stopped":
-        return daemon.state in _INACTIVE_STATES
+        return daemon.state in INACTIVE_STATES
     if target_state == "settled":
         return daemon.state not in _TRANSIENT_STATES
     return daemon.is_active and (
@@ -306,6 +320,7 @@ class _StartTracker:
         if (
             daemon.run > self._watched.get(daemon.name, daemon.run)
             or daemon.state == "failed"
+            or (daemon.state, daemon.rollout) == ("stopped", "failed")
             or (has_run and daemon.state in ("backoff", "stopped", "stopping", "listening"))
         ):
             raise _start_error(self._master, daemon)
@@ -426,6 +441,10 @@ def _start_error(
         cause = f"{status}; {daemon.words.replace(f', {status}', '')}".removesuffix("; failed")
     else:
         cause = daemon.words
+    last = reasons.exit
+    is_early = daemon.rollout == "failed" and last and last.after is not None and last.code == 0
+    if is_early and daemon.type != "oneshot":
+        cause += "; any exit before min_uptime fails a trial, so lower that key if this is normal"
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
     service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)
     outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
@@ -455,11 +474,13 @@ def name_set(name: str) -> str:
 
 def _describe_retry(reasons: Reasons) -> str:
     """Say whether the master will start a daemon again."""
+    if reasons.deployed == "rejected":
+        return "lowsuper will not retry while another process serves its socket"
     if reasons.next_try is not None:
         return f"lowsuper will retry in {max(1, round(reasons.next_try - monotonic()))} s"
     if reasons.state in ("scheduled", "listening"):
         return "lowsuper will not retry before the next scheduled run or connection"
-    if reasons.state in _INACTIVE_STATES:
+    if reasons.state in INACTIVE_STATES:
         return "lowsuper will not retry"
     # Only the master knows what follows a stop.
     return reasons.decision if reasons.state == "stopping" else "lowsuper is retrying"

@@ -38,6 +38,8 @@ def change_state(call: Invocation) -> int:
                 tell = progress.show_daemons
                 method(call.names, wait=wait, timeout=call.timeout, tell=tell, **options)
         finally:
+            for line in master.restart_warnings:
+                print_error(f"warning: {line}")
             if dependents is not None:
                 dependents.report_stopped()
         if not call.has("quiet"):

@@ -50,6 +50,8 @@ def _describe(fields: dict[str, Any], exits: list[str], *, is_awaited: bool) -> 
         return "not started; its next start uses the new settings"
     method = "stop-first" if is_awaited and fields["method"] == "remove" else fields["method"]
     text = _OVERLAPPING[method] if fields.get("overlaps") else _METHODS[method][0]
+    if fields.get("survives"):
+        text = "removed, but its process is left running; to end it, stop the daemon first"
     if awaits := fields.get("awaits"):
         text += f", once {abridge(awaits)} {'are' if awaits[1:] else 'is'} ready"
     if exits:

@@ -9,6 +9,7 @@ from time import monotonic
 
 from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
+from lowsuper.commands.subcommands import print_error
 from lowsuper.commands.table import format_seconds
 from lowsuper.commands.tree import STATES, read_process
 from lowsuper.core.base import jsonline
@@ -53,6 +54,11 @@ class ProgressLine:
         if self.is_terminal and self._last_text:
             screen.write("\r\x1b[K", 2)
             self._last_text = ""
+
+    def print_error(self, text: str) -> None:
+        """Print an error while the wait continues."""
+        self.clear()
+        print_error(text)
 
     def show_daemons(self, daemons: Sequence[Daemon]) -> None:
         """Show the daemons that are still pending. Called about once per second."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from lowsuper.client import ClientError
+from lowsuper.client.deployment import await_deployment
 from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
@@ -13,7 +14,7 @@ from lowsuper.commands.losses import reporting_kills
 from lowsuper.commands.output import print_json
 from lowsuper.commands.plan import count_changes, format_plan
 from lowsuper.commands.progress import ProgressLine
-from lowsuper.commands.subcommands import print_error
+from lowsuper.commands.subcommands import exit_code, print_error
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
 from lowsuper.core.base.units import format_duration
@@ -89,7 +90,11 @@ def diff(call: Invocation) -> int:
         print_json({"changes": changes})
     elif not call.has("quiet"):
         color = screen.wants_color(call.options.get("color", "auto"))
-        screen.write(format_changes(changes, color=color) + format_plan(changes))
+        plan = format_plan(changes)
+        unchanged_text = "" if plan else "no changes\n"
+        screen.write(format_changes(changes, color=color, unchanged_text=unchanged_text) + plan)
+    if "problems" in changes and not call.has("json"):
+        print_error("\n".join((*changes["problems"], "apply would refuse this configuration")))
     return 0
 
 
@@ -117,7 +122,8 @@ def _deploy(call: Invocation, master: Client) -> int:
     if not call.has("no-block"):
         try:
             with ProgressLine(call) as progress:
-                master.await_up(response, deadline, tell=progress.show_daemons)
+                on_failure = None if call.has("json") else progress.print_error
+                await_deployment(master, response, deadline, progress.show_daemons, on_failure)
         except ClientError as error:
             if error.code not in ("failed", "timeout") or call.has("json"):
                 raise
@@ -125,18 +131,29 @@ def _deploy(call: Invocation, master: Client) -> int:
     if is_verbose:
         verb = "applying" if call.has("no-block") else "applied"
         result = f"{verb}: {count_changes(changes.get('plan', {})) or 'no daemon has changed'}"
-        screen.write(f"{result if lines else 'no changes'}\n")
+        screen.write(f"{result if lines or 'plan' in changes else 'no changes'}\n")
     return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
 
 
 def _report_failure(
     call: Invocation, master: Client, error: ClientError, changes: dict[str, Any]
 ) -> int:
-    """Print the error of an `apply`, and then its result, with the removed daemons that remain."""
-    code = report_error(call, error)
+    """Print the output of the run that has failed, and what the deployment has left behind."""
+    print_last_lines(error.answer.get("lines", []))
+    if outlook := error.answer.get("outlook"):
+        print_error(outlook)
     result = "apply timed out; the deployment continues"
     removed, plan = changes.get("removed", ()), changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
+        accepted = {*error.answer.get("result", {}).get("new", ())}
+        links = {
+            x["link"]: x["release"] for n, x in plan.items() if "link" in x and n not in accepted
+        }
+        for link, release in links.items():
+            print_error(
+                f"{link} still names the rejected release {release}, which a reload or reboot "
+                "would start; switch it back and apply again"
+            )
         name = error.answer.get("failed") or error.answer.get("name")
         result = f"apply failed at {name}" if name else "apply failed"
         # The master stops an exchanged dependency itself if that can help.
@@ -151,7 +168,7 @@ def _report_failure(
                 f" need, use lowsuper stop {abridge(kept, ' ')}"
             )
     print_error(result)
-    return code
+    return exit_code(call, error)
 
 
 def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> str:
@@ -192,9 +209,11 @@ def format_changes(
     for image in changes.get("uncached", ()):
         text = f"{image} is not cached yet; fetching it may change and restart its daemons"
         rows.append(("?", "(image)", text, screen.YELLOW))
+    text = "has changed since the daemon started; it takes effect at the next restart"
     for name, paths in (changes.get("envfiles") or {}).items():
-        text = "has changed since the daemon started; it takes effect at the next restart"
         rows += [("!", name, f"envfile {path} {text}", screen.YELLOW) for path in paths]
+    for name, path in changes.get("directories", {}).items():
+        rows.append(("!", name, f"the target of chdir {path} {text}", screen.YELLOW))
     if not rows:
         return unchanged_text
     width = max(len(name) for _, name, _, _ in rows)

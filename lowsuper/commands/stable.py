@@ -9,6 +9,7 @@ from time import monotonic
 from lowsuper.client.connection import WaitTimeoutError
 from lowsuper.client.startup import EventWaiter
 from lowsuper.commands.devices import find_unavailable, format_devices
+from lowsuper.commands.output import prefer_old_instances
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def wait_stable(
     while True:
         wait_available(master, devices, deadline)
         before = master.wait(names, timeout=time_left(deadline), tell=on_progress) if names else {}
+        before = {each.name: each for each in prefer_old_instances([*before.values()]).values()}
         stable_at = monotonic() + period
         changed = _watch(master, before, devices, min(stable_at, limit))
         if not changed and stable_at <= limit:

@@ -21,10 +21,11 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
 from lowsuper.core.master.conditions import has_failed, is_serving
-from lowsuper.core.master.dependencies import find_unmet
+from lowsuper.core.master.dependencies import find_non_propagating, find_unmet, with_dependents
 from lowsuper.core.master.disabled import find_blocked
+from lowsuper.core.master.pending import find_previous
 from lowsuper.core.master.start_order import find_stopped_smart
-from lowsuper.core.master.states import START
+from lowsuper.core.master.states import RUNNING, START
 from lowsuper.core.report.log_events import DaemonSignalled
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import STDIN_PIPE
@@ -32,11 +33,12 @@ from lowsuper.linux.procfs import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator
 
     from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.control.waiting import WaitingClients
+    from lowsuper.control.worker import WorkerPool
     from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import DaemonSpec
 
@@ -46,9 +48,11 @@ BATCH_SIZE = 100  # daemons checked before yielding to the event loop
 class CommandHandler:
     """Handles requests that start, stop or signal daemons or the master."""
 
-    def __init__(self, context: RequestContext, waiters: WaitingClients) -> None:
+    def __init__(
+        self, context: RequestContext, waiters: WaitingClients, workers: WorkerPool
+    ) -> None:
         self._context, self._supervisor, self._master = context, context.supervisor, context.master
-        self._waiters = waiters
+        self._waiters, self._workers = waiters, workers
 
     def change_state(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Pass a command such as start or stop to the state machine of the master."""
@@ -65,6 +69,14 @@ class CommandHandler:
                 self._context.post(
                     connection, "allow", *(each for each in eligible if each not in names)
                 )
+        command, warnings = request.command, []
+        if command == "restart" and request.rolling:
+            command = "rolling-restart"
+        if request.command in ("restart", "try-restart"):
+            self._require_sockets(names, in_turn=request.rolling)
+            self._require_oneshots([] if request.rolling else names)
+            warnings = yield from self._check_restart(command, names, connection)
+            names = [name for name in names if name in self._supervisor.table.configured]
         states = self._supervisor.states
         runs = {name: describe.run_of(states[name]) for name in names if name in states}
         targets = names
@@ -74,21 +86,52 @@ class CommandHandler:
                 for n in names
                 if self._context.is_named(n, request) or not has_finished(states.get(n))
             ]
-        command = request.command
-        if command == "restart" and request.rolling:
-            command = "rolling-restart"
-        if request.command in ("restart", "try-restart"):
-            self._require_sockets(names, in_turn=request.rolling)
-            self._require_oneshots([] if request.rolling else names)
         if command == "restart":  # the lookup of a process that was started by hand counts as a run
             spec, master = self._supervisor.spec, self._supervisor.master
             for each in find_stopped_smart(spec, master, names, states):
                 runs[each.name] += 1
         self._context.post(connection, command, *targets)
         yield LATER
-        yield success_response(
-            names=names, runs=runs, **self._describe_outlook(command, connection)
-        )
+        fields = self._describe_outlook(command, connection)
+        fields |= {"warnings": warnings} if warnings else {}
+        yield success_response(names=names, runs=runs, **fields)
+
+    def _check_restart(
+        self, command: str, names: list[str], connection: ClientConnection
+    ) -> Generator[bytes | int, None, list[str]]:
+        """Return the warnings, or raise RequestError if a serving daemon could not start again."""
+        if self._supervisor.master.phase != RUNNING:
+            return []  # hooks may be changing the files
+        stopped = self._find_interrupted(names, in_turn=command == "rolling-restart")
+        check = self._master.previews.check_restart([*names, *(x.name for x in stopped)], stopped)
+        try:
+            found = yield from self._workers.inspect(connection, check)
+        except GeneratorExit:  # a client need not wait for the response
+            configured = self._supervisor.table.configured
+            self._context.post(connection, command, *(n for n in names if n in configured))
+            raise
+        warnings: list[str] = found.get("warnings", [])
+        if errors := found.get("problems"):
+            lines = [*errors, *warnings, "the start would fail; nothing was restarted"]
+            raise RequestError(FAILED, "; ".join(lines))
+        if not self._supervisor.is_drained:
+            yield LATER
+        self._context.require_running()
+        return warnings
+
+    def _find_interrupted(self, names: list[str], *, in_turn: bool) -> list[DaemonSpec]:
+        """Return the settings for the next start of each serving daemon that a restart stops."""
+        spec, master, table = self._supervisor.spec, self._supervisor.master, self._supervisor.table
+        stopped = {each.name for each in index_of(spec).select(names) if not each.overlap}
+        if not in_turn:
+            needed = stopped - find_non_propagating(spec, master, table.states)
+            stopped.update(with_dependents(spec, master, needed, table.states))
+        pinned = () if in_turn else master.deployment.pinned
+        return [
+            (find_previous(master, x.name) or table.specs[x.name]) if x.name in pinned else x
+            for x in index_of(spec).select(stopped)
+            if is_serving(table.states[x.name])
+        ]
 
     def _require_sockets(self, names: list[str], *, in_turn: bool) -> None:
         """Raise RequestError if a daemon could not listen again once it has been stopped."""
@@ -126,7 +169,7 @@ class CommandHandler:
 
     def signal(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Send a signal to the main process of each selected daemon."""
-        names = yield from self._context.resolve(request.names)
+        names = yield from self._resolve_serving(request)
         for name in names if request.reset_delay else ():
             if isinstance(self._supervisor.states[name], Up):
                 self._master.runs.signaller.reset_delay(name)
@@ -136,7 +179,7 @@ class CommandHandler:
     def reload_daemons(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Run each selected daemon's `reload_command`, or else send its `reload_signal`."""
         self._context.require_running()
-        names = yield from self._context.resolve(request.names)
+        names = yield from self._resolve_serving(request)
         specs = self._supervisor.specs
         by_command = dict.fromkeys(n for n in names if n in specs and specs[n].reload_command)
         for name in by_command:
@@ -146,6 +189,12 @@ class CommandHandler:
         for name in by_command:
             yield from self._run_reload_command(name, connection)
         yield success_response(names=names)
+
+    def _resolve_serving(self, request: ControlRequest) -> Generator[bytes, None, list[str]]:
+        """Resolve names to the processes that serve for them after a failed deployment."""
+        names = yield from self._context.resolve(request.names)
+        names = self._context.exclude_set_aside(names, request)
+        return list(dict.fromkeys(map(self._context.find_stand_in, names)))
 
     def _require_up(self, name: str) -> Up:
         state = self._supervisor.states.get(name)

@@ -14,6 +14,7 @@ from lowsuper.control.protocol import (
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import ENDED, STOPPING, is_inactive
+from lowsuper.core.master.pending import find_stand_in, is_set_aside
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL, is_alias, is_scheduled, starts_with_master
 from lowsuper.core.spec.replicas import replica_set_of
@@ -90,13 +91,6 @@ if TYPE_CHECKING:
         def signaller(self) -> FaultInjector:
             """The component that suspends daemons."""
 
-        @property
-        def has_envfiles(self) -> bool:
-            """Whether any daemon was started with an environment file."""
-
-        def find_changed_envfiles(self) -> dict[str, list[str]]:
-            """Return the environment files that have changed, by running daemon. For a worker."""
-
         def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
             """Verify and record a user's claim that `pid` is a smart daemon's process."""
 
@@ -112,12 +106,30 @@ if TYPE_CHECKING:
         def signal(self, name: str, run: RunId, signal: int, *, group: bool = True) -> None:
             """Send a signal to a daemon and, with `group`, to its process group."""
 
+    class Previews(Protocol):
+        """Returns checks for a worker; see `master.previews`."""
+
+        def check_change(self) -> Callable[[MasterSpec], list[str]]:
+            """For the errors in a new configuration."""
+
+        def check_restart(
+            self, names: list[str], stopped: list[DaemonSpec]
+        ) -> Callable[[], dict[str, list[str]]]:
+            """For the `problems` and `warnings` of a restart."""
+
+        def check_files(self) -> Callable[[], dict[str, object]] | None:
+            """For the changed `envfiles` and `directories` of running daemons."""
+
     class MasterControl(follow.OutputSource, Protocol):
         """The parts of the master that request handlers use; see `master.master`."""
 
         @property
         def runs(self) -> DaemonControl:
             """The daemon runner."""
+
+        @property
+        def previews(self) -> Previews:
+            """The checks that precede a change."""
 
         @property
         def histories(self) -> Mapping[str, DaemonHistory]:
@@ -236,6 +248,20 @@ class RequestContext:
             text = f"{names[0]} is the previous instance of {name}; specify {name} instead"
             raise RequestError(NOT_POSSIBLE, text)
         return remaining
+
+    def exclude_set_aside(self, names: list[str], request: ControlRequest) -> list[str]:
+        """Drop the replicas that a failed deployment keeps down, unless the request needs them."""
+        master, states = self.supervisor.master, self.supervisor.states
+
+        def is_covered(name: str) -> bool:
+            is_vacant = is_set_aside(master, name, states) and self.find_stand_in(name) == name
+            return is_vacant and name not in request.names
+
+        return [name for name in names if not is_covered(name)] or names
+
+    def find_stand_in(self, name: str) -> str:
+        """Return the name of the process that serves for a daemon."""
+        return find_stand_in(self.supervisor.master, name, self.supervisor.states)
 
     def exclude_triggered(self, names: list[str], request: ControlRequest) -> list[str]:
         """Drop the daemons that wait for a trigger, unless the request names them exactly.

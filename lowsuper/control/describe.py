@@ -18,6 +18,7 @@ from lowsuper.core.daemon import (
     Up,
 )
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
+from lowsuper.core.master.conditions import is_going_down
 from lowsuper.core.report import messages
 from lowsuper.core.report.history import Failure
 from lowsuper.core.report.log_events import (
@@ -27,7 +28,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopped,
     WatchLoopDetected,
 )
-from lowsuper.core.spec.model import outlives_master, starts_with_master
+from lowsuper.core.spec.model import is_alias, outlives_master, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -152,7 +153,7 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
 def _describe_up(state: Up) -> str:
     if not state.ready:
         return f"up, not ready: {state.detail}" if state.detail else "up, not ready"
-    if state.failed_checks:
+    if state.failed_checks and state.detail:
         return f"up, health check failing ({state.failed_checks}x): {state.detail}"
     if state.confirm_at:
         return "up, waiting for min_uptime"
@@ -368,12 +369,26 @@ def _explain_state(  # noqa: PLR0911  # one case per state
             return f"stopping; {progress}{_explain_after_stop(spec, state, now)}"
         case _:
             on_exit = "the master shuts down" if spec.control else f"restart = {spec.restart}"
+            on_exit = "this previous instance is discarded" if is_alias(spec) else on_exit
             return f"running or starting; on exit: {on_exit}"
 
 
 def name_stage(stage: str | None) -> str | None:
     """Return the `rollout` field for a stage. A trial that a sibling has ended has failed too."""
     return "failed" if stage in ("unconfirmed", "reverted") else stage
+
+
+def name_deployed(name: str, stage: str, master: MasterState, *, is_current: bool) -> str:
+    """Return the `deployed` field. `is_current`: the daemon has the settings of the file."""
+    deployment = master.deployment
+    if name in deployment.rejected:
+        return "rejected"
+    if stage == "failed":
+        return stage
+    is_returning = stage == "reverted" and any(each.name == name for each in deployment.trials)
+    if is_returning or stage in ("queued", "active"):
+        return "pending"
+    return "old" if name in deployment.pinned and not is_current else "new"
 
 
 def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | None:
@@ -387,6 +402,8 @@ def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | 
     advice = f"; fix or revert the release, then run lowsuper {command}"
     if stage == "failed" and old and any(each.name == name for each in deployment.trials):
         advice = "; a retry that succeeds will replace it"
+    if name in deployment.rejected:
+        stage, serves = "failed", f", and stays down while its socket is served{serves}"
     texts = {
         "queued": "waiting for its turn in a rolling restart",
         "active": f"the new process is on trial{serves}",
@@ -487,10 +504,12 @@ def failure_text(event: LogEvent | None) -> str | None:
 
 def find_failure(history: DaemonHistory, stage: str | None, state: State) -> LogEvent | None:
     """Return the event of a failed start. Later starts do not hide that of a failed deployment."""
-    faults = [x for _, x in history.events if isinstance(x, Failure | DaemonDied)]
+    faults = [x for _, x in history.events if isinstance(x, Failure | DaemonDied | DaemonCompleted)]
     if not faults or stage not in ("failed", "reverted"):
         return history.failure
-    is_undone = stage == "reverted" or type(state) is Down
+    is_undone = stage == "reverted" or type(state) is Down or is_going_down(state)
+    if is_undone and hasattr(faults[-1], "retry_delay"):
+        return faults[-1].replace(retry_delay=None)
     # Otherwise the last exit already describes a crash.
     return faults[-1] if is_undone or isinstance(faults[-1], Failure) else history.failure
 

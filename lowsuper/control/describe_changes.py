@@ -27,7 +27,7 @@ from lowsuper.core.spec.values import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Mapping
+    from collections.abc import Collection, Container, Iterator
 
     from lowsuper.core.reload.changes import ConfigDiff, FieldChange
 
@@ -47,12 +47,8 @@ _DAEMON_TYPES["idle_stop"] = values.INTEGER
 _DAEMON_TYPES["default_uptime"] = values.TIME  # it has no key
 
 
-def describe_changes(
-    changes: ConfigDiff,
-    envfiles: Mapping[str, list[str]] | None = None,
-    started: Container[str] = (),
-) -> dict[str, object]:
-    """Return the differences between two configurations, and changed envfiles, as a JSON object.
+def describe_changes(changes: ConfigDiff, started: Collection[str] = ()) -> dict[str, object]:
+    """Return the differences between two configurations as a JSON object.
 
     `started` holds the daemons for which the plan starts a process on this node.
     """
@@ -64,8 +60,7 @@ def describe_changes(
         "master": [_key(field) for field in changes.master],
         "values": [row for value in changes.values for row in _describe_value(value)],
         **({"uncached": list(changes.uncached)} if changes.uncached else {}),
-        **({"envfiles": envfiles} if envfiles else {}),
-        **({"plan": _describe_plan(changes, started)} if has_plan else {}),
+        **({"plan": _describe_plan(changes, {*started, *changes.due})} if has_plan else {}),
     }
 
 
@@ -83,11 +78,14 @@ def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, ob
             "awaits": list(new.awaited),
             "reverts": new.previous is not None,
         }
+    for each in changes.switched:
+        daemons[each.name] |= {"link": each.release, "release": each.chdir}
     for old in changes.removals:
         daemons[old.name] = {
             "method": "remove",
             "overlaps": old.name not in leaving and bool(old.successors or old.dependents),
             "substitutes": list(old.substitutes),
+            "survives": old.name in changes.surviving,
         }
     return {
         "daemons": {name: {k: v for k, v in each.items() if v} for name, each in daemons.items()},

@@ -26,7 +26,14 @@ from lowsuper.control.server import PARK, timestamp_fields
 from lowsuper.control.worker import timeout_message
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.jsonline import encode
-from lowsuper.core.base.output_text import SEARCHED_LINES, drop_before, excerpt, split_lines
+from lowsuper.core.base.output_text import (
+    SEARCHED_LINES,
+    drop_before,
+    excerpt,
+    split_lines,
+    split_stamp,
+)
+from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
@@ -62,6 +69,7 @@ if TYPE_CHECKING:
             """Return a reader for the daemon's future output."""
 
 
+MARK_BYTES, LATE_LINES = 256, 10  # see `FailureMark`
 MAX_BUFFERED_EVENTS = 2000
 CHUNK_SIZE = 16 * 1024
 MAX_LINE_SIZE = 1024 * 1024  # a longer line is split, as in a rotated log
@@ -162,6 +170,22 @@ def serialize_event(note: LogEvent, at: Ns) -> bytes:
 # Output.
 
 
+class FailureMark(Record):
+    """Where the output of a failed run ends, after which a revert may print much more."""
+
+    stamp: str
+    buffered: bytes  # the contents of a ring buffer, whose lines have no timestamps
+
+    def cut(self, data: bytes) -> list[str]:
+        """Return the lines up to the mark, and a few more, which may still have been in a pipe."""
+        if self.buffered:
+            _, found, rest = data.rpartition(self.buffered[-MARK_BYTES:])
+            return split_lines(self.buffered) + split_lines(rest if found else b"")[:LATE_LINES]
+        lines = split_lines(data)
+        later = (n for n, line in enumerate(lines) if split_stamp(line)[0] > self.stamp)
+        return lines[: next(later, len(lines)) + LATE_LINES]
+
+
 class OutputReader:
     """Reads daemon output for clients. Log files may block, so a worker reads them."""
 
@@ -180,14 +204,27 @@ class OutputReader:
         for callback in self._start_callbacks.values():
             callback(spec)
 
+    def mark_failure(self, spec: DaemonSpec, stamp: str) -> FailureMark:
+        """Return the present end of a daemon's output."""
+        if not _logs_to_file(spec):
+            with suppress(LowsuperError):
+                return FailureMark(stamp, self._master.tail(spec, SEARCHED_LINES))
+        return FailureMark(stamp, b"")
+
     def read_last(
-        self, spec: DaemonSpec, connection: ClientConnection, timeout: Ns, since: str
+        self,
+        spec: DaemonSpec,
+        connection: ClientConnection,
+        timeout: Ns,
+        since: str,
+        until: FailureMark | None = None,
     ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
         """Return an excerpt of the output since a timestamp and None, or no lines and an error."""
 
         def read() -> bytes:
             try:
-                lines = split_lines(self._master.tail(spec, SEARCHED_LINES))
+                data = self._master.tail(spec, SEARCHED_LINES)
+                lines = split_lines(data) if until is None else until.cut(data)
                 lines = excerpt(drop_before(lines, since))
                 return b"+" + "".join(f"{x}\n" for x in lines).encode("utf-8", "surrogateescape")
             except LowsuperError as error:

@@ -51,7 +51,7 @@ class RequestHandler:
         context, workers = RequestContext(supervisor, master, front_pid), WorkerPool(loop)
         self._events, self._waiters = EventStream(), WaitingClients(loop, supervisor)
         self._queries = QueryHandler(context, name, workers, self._events, self._waiters)
-        commands = CommandHandler(context, self._waiters)
+        commands = CommandHandler(context, self._waiters, workers)
         self._reloads = ReloadHandler(context, workers, commands)
         objects = {"queries": self._queries, "commands": commands, "reloads": self._reloads}
         objects["disabled"] = DisableHandler(context, workers)
@@ -96,7 +96,7 @@ class RequestHandler:
     def on_log_event(self, name: str | None, event: LogEvent) -> None:
         """Publish a log event to subscribers. `name` is None for master events."""
         if name is not None:
-            self._queries.invalidate(name)
+            self._queries.on_log_event(name, event)
         else:
             self._reloads.on_log_event(event)
         if self._events.has_subscribers:

@@ -32,21 +32,24 @@ from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.pending import replacements_of
 from lowsuper.core.report import messages
+from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 from lowsuper.log.master import format_rfc3339
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Generator, Iterable, Sequence
 
     from lowsuper.control.context import RequestContext
+    from lowsuper.control.follow import FailureMark
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.control.waiting import WaitingClients
     from lowsuper.control.worker import WorkerPool
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.master.dependencies import Unmet
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec
 
 BATCH_SIZE = 8  # uncached daemons per response chunk
@@ -69,12 +72,20 @@ class QueryHandler:
         self._name, self._events, self._waiters = name, events, waiters
         self._output = OutputReader(context.master, workers)
         self._status_cache: dict[str, tuple[object, str]] = {}  # see `_render`
+        self._failed_runs: dict[str, tuple[DaemonSpec, FailureMark]] = {}
 
     def on_state_change(self, name: str, state: State) -> None:
         """Discard a daemon's cached status, and let followers move to the log of a new run."""
         self.invalidate(name)
         if isinstance(state, Up | AwaitingPidfile):
             self._output.on_started(self._supervisor.specs[name])
+
+    def on_log_event(self, name: str, event: LogEvent) -> None:
+        """Discard a daemon's cached status, and remember the log of a run that is reverted."""
+        self.invalidate(name)
+        if type(event) is RecoveryStarted:
+            spec, now = self._supervisor.specs[name], format_rfc3339(time_ns())
+            self._failed_runs[name] = spec, self._output.mark_failure(spec, now)
 
     def invalidate(self, name: str) -> None:
         """Discard the cached status of a daemon."""
@@ -122,16 +133,8 @@ class QueryHandler:
         """Respond to `why` with a daemon's status, history, recent output and next action."""
         spec = yield from self._context.resolve_one(request)
         name = spec.name
-        history, since = self._master.histories.get(name), ""
-        if history is not None and (exited_at := describe.find_exit_before_failure(history)):
-            since = format_rfc3339(time_ns() - monotonic_ns() + exited_at)
-        read = self._output.read_last
-        lines, no_lines = yield from read(spec, connection, WHY_LOG_TIMEOUT, since)
-        if (errors := with_stderr_log(spec)) is not spec:
-            more, _ = yield from read(errors, connection, WHY_LOG_TIMEOUT, since)
-            if lines and more:
-                lines, more = bound(lines, MAX_BYTES // 2), bound(more, MAX_BYTES // 2)
-            lines, no_lines = [*lines, *more], None if more else no_lines
+        history = self._master.histories.get(name)
+        lines, no_lines = yield from self._read_output(spec, connection)
         if self._supervisor.specs.get(name) is not spec:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
@@ -171,11 +174,31 @@ class QueryHandler:
             **timestamp_fields(now),
         )
 
+    def _read_output(
+        self, spec: DaemonSpec, connection: ClientConnection
+    ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
+        """Return the lines for `why`: after a revert, those of the run that has failed."""
+        history, since, until = self._master.histories.get(spec.name), "", None
+        if history is not None and (exited_at := describe.find_exit_before_failure(history)):
+            since = format_rfc3339(time_ns() - monotonic_ns() + exited_at)
+        if self._find_rollout_stage(spec.name) == "reverted" and spec.name in self._failed_runs:
+            spec, until = self._failed_runs[spec.name]
+        read = self._output.read_last
+        lines, no_lines = yield from read(spec, connection, WHY_LOG_TIMEOUT, since, until)
+        if (errors := with_stderr_log(spec)) is spec:
+            return lines, no_lines
+        until = until and until.replace(buffered=b"")
+        more, _ = yield from read(errors, connection, WHY_LOG_TIMEOUT, since, until)
+        if lines and more:
+            lines, more = bound(lines, MAX_BYTES // 2), bound(more, MAX_BYTES // 2)
+        return [*lines, *more], None if more else no_lines
+
     def wait(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond when the selected daemons reach the requested state or the timeout expires."""
         names = yield from self._context.resolve(request.names)
         if request.goal in (RUNNING, READY):
             names = self._context.exclude_triggered(names, request)
+            names = self._context.exclude_set_aside(names, request)
         old_instances: list[str] = []  # old instances must stop too; see `overlap`
         if request.goal == STOPPED:
             overlaps = self._supervisor.master.deployment.old_instances
@@ -184,6 +207,7 @@ class QueryHandler:
             ]
         timed_out = yield from self._waiters.wait(request, connection, [*names, *old_instances])
         if timed_out is None:
+            names = list(dict.fromkeys((*names, *map(self._context.find_stand_in, names))))
             yield b'{"schema":1,"ok":true,"daemons":['
         else:
             yield error_response(timed_out.reason)[:-2] + b',"daemons":['
@@ -267,7 +291,7 @@ class QueryHandler:
         """Return a daemon's status as JSON, and whether it came from the cache."""
         # The key holds the facts that can change without a state change.
         trigger = None if starts_with_master(spec) else self._trigger_info(name, spec)
-        stage = self._find_rollout_stage(name)
+        stage = self._find_rollout_stage(name), self._describe_deployed(name)
         key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec), stage
         cached = self._status_cache.get(name)
         if cached is not None and cached[0] == key:
@@ -289,9 +313,20 @@ class QueryHandler:
             disabled=self._is_disabled(spec),
         )
         state = self._supervisor.states[name]
-        return describe.describe_daemon(
+        fields = describe.describe_daemon(
             self._expand(spec), state, self._master.histories.get(name), info
         )
+        return fields | self._describe_deployed(name)
+
+    def _describe_deployed(self, name: str) -> dict[str, object]:
+        """Return the fields that say which version of a daemon runs during a deployment."""
+        if (stage := self._find_rollout_stage(name)) is None:
+            return {}
+        master, table = self._supervisor.master, self._supervisor.table
+        spec = table.specs[self._context.find_stand_in(name)]
+        is_current = spec == table.configured[name]
+        deployed = describe.name_deployed(name, stage, master, is_current=is_current)
+        return {"deployed": deployed} | ({"release": spec.chdir} if spec.release else {})
 
     def _find_rollout_stage(self, name: str) -> str | None:
         master = self._supervisor.master

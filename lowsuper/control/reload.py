@@ -15,8 +15,6 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import LATER
 from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
-from lowsuper.core.base.jsonline import decode, encode
-from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
 from lowsuper.core.master.disabled import find_blocked
@@ -40,8 +38,6 @@ if TYPE_CHECKING:
     from lowsuper.core.master.states import Daemons
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-ENVFILE_TIMEOUT = 3 * SECOND
 
 
 class ReloadHandler:
@@ -94,10 +90,11 @@ class ReloadHandler:
         # A client in a daemon could be waiting for itself.
         if is_repeated and not is_descendant(connection.peer.pid, getpid()):
             runs = dict.fromkeys(sorted(earlier), 0) | runs
-        envfiles = yield from self._find_changed_envfiles(connection)
-        description = describe_changes(
-            differences, {x: envfiles[x] for x in envfiles if x not in moved}, dict(result.runs)
-        )
+        description = describe_changes(differences, dict(result.runs))
+        if check_files := self._master.previews.check_files():
+            for key, found in (yield from self._workers.inspect(connection, check_files)).items():
+                if remaining := {name: x for name, x in found.items() if name not in moved}:
+                    description[key] = remaining
         yield success_response(changes=description, names=names, runs=runs, **result.warnings)
 
     def on_state_change(self, name: str, state: State) -> None:
@@ -119,15 +116,17 @@ class ReloadHandler:
         read = self._master.take_preview(self._supervisor.spec)
         if read is None:
             self._reject_in_jail(request)
+        previews = self._master.previews
+        check_change, check_files = previews.check_change(), previews.check_files() or dict
 
         def compare() -> bytes:
             active, started = self._supervisor.spec, self._supervisor.specs
             result = preview(lambda: changes.reject_emptied_files(active, read()))
             new = names.keep_names(active, started, result)
             differences = self._supervisor.add_plan(changes.compare(active, started, new), new)
-            envfiles = self._master.runs.find_changed_envfiles()
-            runs = dict(self._list_runs(new, differences))
-            return success_response(changes=describe_changes(differences, envfiles, runs))
+            description = describe_changes(differences, dict(self._list_runs(new, differences)))
+            found = {**check_files(), "problems": check_change(new)}
+            return success_response(changes=description | {k: v for k, v in found.items() if v})
 
         yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 
@@ -219,23 +218,6 @@ class ReloadHandler:
                 connection, lambda: self._context.post(connection, command), is_over
             )
         )
-
-    def _find_changed_envfiles(
-        self, connection: ClientConnection
-    ) -> Generator[bytes | int, None, dict[str, list[str]]]:
-        """Return the changed environment files by daemon, or nothing if no worker can read them."""
-        runs = self._master.runs
-        if not runs.has_envfiles:
-            return {}
-        try:
-            data = yield from self._workers.gather(
-                connection,
-                lambda _: iter((encode(runs.find_changed_envfiles()).encode(),)),
-                ENVFILE_TIMEOUT,
-            )
-            return dict(decode((data or b"{}").decode()))
-        except (RequestError, OSError, ValueError):
-            return {}  # the configuration has been applied regardless
 
     def _reject_in_jail(self, request: ControlRequest) -> NoReturn:
         """Reject a request that must be handled outside the jail, where the files are."""

@@ -9,11 +9,20 @@ from time import monotonic_ns
 
 from lowsuper.control import describe
 from lowsuper.control.describe import seconds
-from lowsuper.control.protocol import FAILED, STOPPED, TIMEOUT, RequestError, success_response
+from lowsuper.control.protocol import (
+    FAILED,
+    READY,
+    RUNNING,
+    STOPPED,
+    TIMEOUT,
+    RequestError,
+    success_response,
+)
 from lowsuper.control.server import PARK
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Stopping
+from lowsuper.core.master.pending import find_stand_in
 from lowsuper.linux import pidfd
 
 TYPE_CHECKING = False
@@ -104,7 +113,10 @@ class WaitingClients:
         """Remove a daemon from `pending` if it has reached the requested state."""
         if name not in pending:
             return
-        state = self._supervisor.states.get(name)
+        states, process = self._supervisor.states, name
+        if request.goal in (RUNNING, READY) and name not in past:
+            process = find_stand_in(self._supervisor.master, name, states)
+        state = states.get(process)
         if state is None:
             if request.goal != STOPPED:
                 raise RequestError(FAILED, f"{name} was removed from the configuration")

@@ -11,6 +11,7 @@ import os
 from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, error_response
 from lowsuper.control.server import LATER, PARK
 from lowsuper.core.base.errors import ConfigError, LowsuperError, SpawnPlanError
+from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux.fork import CHANNEL_FD
@@ -19,7 +20,8 @@ from lowsuper.process.worker import Worker, fork
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Callable, Generator, Iterator, Mapping
+    from typing import Any
 
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.base.units import Ns, RunId
@@ -33,6 +35,7 @@ MAX_WORKERS = 8  # short-lived workers; further requests wait for a free slot
 MAX_STREAMS = 32  # workers that run until their client disconnects
 MAX_OUTPUT_BYTES = 16 << 20  # limits the result of `gather`
 TIMEOUT: Ns = 9 * SECOND  # shorter than the lowsuper client's timeout
+CHECK_TIMEOUT: Ns = 3 * SECOND
 
 
 def start_task(
@@ -126,6 +129,19 @@ class WorkerPool:
             self._loop.cancel_timer(key)
             worker.close()
         return b"".join(parts)
+
+    def inspect(
+        self, connection: ClientConnection, check: Callable[[], Mapping[str, object]]
+    ) -> Generator[bytes | int, None, dict[str, Any]]:
+        """Return the result of an optional check of files, or {} if no worker completes it."""
+        try:
+            data = yield from self.gather(
+                connection, lambda _: iter((encode(check()).encode(),)), CHECK_TIMEOUT
+            )
+            result = dict(decode((data or b"{}").decode()))
+        except (RequestError, OSError, ValueError):
+            return {}
+        return {} if "error" in result else result
 
     def _wait_for_slot(self, connection: ClientConnection) -> ResponseJob:
         key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT

@@ -16,7 +16,6 @@ from lowsuper.core.spec.model import (
     generation_of,
     is_scheduled,
 )
-from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import Command, EnvChange
 
 TYPE_CHECKING = False
@@ -175,12 +174,6 @@ class DaemonTable:
         del self.states[name]
         self._set_restored(name, is_restored=False)
         self.has_moved |= bool(spec.listen or spec.image)
-
-    def is_surplus(self, name: str) -> bool:
-        """Return whether a daemon is a replica that was removed by scaling its set down."""
-        group = replica_set_of(self.specs[name])
-        is_kept = group in self.configured or f"{group}-1" in self.configured
-        return bool(group) and is_kept and name not in self.configured
 
     def _replace_spec(self, name: str, spec: DaemonSpec) -> None:
         old, self.specs[name] = self.specs[name], spec

@@ -89,6 +89,7 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ScheduledRunBlocked
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
+from lowsuper.core.spec.replicas import is_surplus
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -531,7 +532,7 @@ class Supervisor:
         """Do not leave a smart daemon running if the new configuration cannot adopt it."""
         pidfile, configured = self.table.specs[name].pidfile, self.table.configured.get(name)
         if configured is None:
-            if pidfile is None or not self.table.is_surplus(name):
+            if pidfile is None or not is_surplus(self.specs[name], self.table.configured):
                 return event
             if isinstance(event, Reload):
                 return Reload(pidfile_changed=True)

@@ -38,7 +38,7 @@ from lowsuper.process.user import reload_phases, resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.spec.hook import FileAction
+    from lowsuper.core.spec.hook import FileAction, Hook
     from lowsuper.core.spec.model import MasterSpec
 
 RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
@@ -142,16 +142,22 @@ def make_directories(action: MakeDirectories) -> None:
         os.chmod(file.path, action.mode)
 
 
+def list_new_directories(active: MasterSpec, spec: MasterSpec) -> list[Hook]:
+    """Return the `mkdirs` hooks that a reload would run and the active configuration lacks."""
+    known = {hook.action for hook in active.hooks}
+    hooks = find_hooks(spec, *reload_phases(spec))
+    return [x for x in hooks if isinstance(x.action, MakeDirectories) and x.action not in known]
+
+
 def make_new_directories(active: MasterSpec, spec: MasterSpec) -> None:
-    """Run the `mkdirs` hooks that a reload would run and the active configuration lacks.
+    """Run the hooks of `list_new_directories`.
 
     Raises:
         LowsuperError: A directory cannot be created.
     """
-    known = {hook.action for hook in active.hooks}
-    for hook in find_hooks(spec, *reload_phases(spec)):
-        if isinstance(hook.action, MakeDirectories) and hook.action not in known:
-            perform_action(hook.action)
+    for hook in list_new_directories(active, spec):
+        assert isinstance(hook.action, MakeDirectories)
+        perform_action(hook.action)
 
 
 def _find_owner(user: str, group: str) -> tuple[int, int]:

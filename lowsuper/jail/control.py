@@ -159,6 +159,18 @@ def _find_switched_links(outer: OuterProcessView) -> list[changes.FieldChange]:
     ]
 
 
+def _explain_refusal(before: MasterSpec, new: MasterSpec, diff: changes.ConfigDiff) -> str:
+    """Return why the running jail cannot take a configuration, or ""."""
+    if options := ", ".join(diff.master):
+        return f"cannot apply changes to {options}; use reload, which recreates the jail"
+    if _needs_new_jail(before, new):
+        return (
+            "the new daemons need a cgroup controller, privileged port, state directory or kept "
+            "log that the running jail was created without; use reload"
+        )
+    return ""
+
+
 def _prepare_apply(outer: OuterProcessView) -> Iterator[bytes]:
     """Yield the encoded daemons for the jailed master, then the new configuration.
 
@@ -167,16 +179,7 @@ def _prepare_apply(outer: OuterProcessView) -> Iterator[bytes]:
     """
     before = outer.spec
     new, diff = _compare(outer)
-    if diff.master:
-        options = ", ".join(diff.master)
-        raise RequestError(
-            NOT_POSSIBLE, f"cannot apply changes to {options}; use reload, which recreates the jail"
-        )
-    if _needs_new_jail(before, new):
-        reason = (
-            "the new daemons need a cgroup controller, privileged port, state directory or kept "
-            "log that the running jail was created without; use reload"
-        )
+    if reason := _explain_refusal(before, new, diff):
         raise RequestError(NOT_POSSIBLE, reason)
     yield spec_transfer.dump(encode_daemons(new))
     yield from spec_transfer.pack(new, {daemon.name: daemon for daemon in before.daemons})
@@ -353,7 +356,9 @@ class OuterRequestHandler:
 
         def compare() -> bytes:
             new, diff = _compare(self._outer)
-            return spec_transfer.dump((describe_changes(diff), encode_daemons(new)))
+            reason = _explain_refusal(self._outer.spec, new, diff)
+            description = describe_changes(diff) | ({"problems": [reason]} if reason else {})
+            return spec_transfer.dump((description, encode_daemons(new)))
 
         data = yield from self._workers.gather(connection, lambda _: iter((compare(),)))
         if not data:
@@ -363,7 +368,8 @@ class OuterRequestHandler:
             return
         description, daemons = spec_transfer.load(BytesIO(data))
         inner = (yield from self._ask_for_diff(connection, daemons)) if self._outer.is_open else {}
-        keys = ("envfiles",) if description["master"] else ("changed", "values", "envfiles", "plan")
+        keys = ["envfiles", "directories"]
+        keys += () if description["master"] else ("changed", "values", "plan", "problems")
         yield success_response(changes=description | {x: inner[x] for x in keys if x in inner})
 
     def _ask_for_diff(

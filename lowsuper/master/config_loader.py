@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ENOENT
 
-from lowsuper.config.read.files import load_config
+from lowsuper.config.read.files import MAX_BYTES, load_config
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ERROR, WARNING, ConfigError, LowsuperError
 from lowsuper.core.reload import succession
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Protocol
 
+    from lowsuper.check.preflight import Preflight
     from lowsuper.config.read.requests import InputFile
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
@@ -43,6 +45,9 @@ if TYPE_CHECKING:
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
             """Return the configuration with the controlling process's overrides applied."""
+
+
+_CHECKSUM_PRIME = 2**53 - 111
 
 
 def find_start_directory() -> str:
@@ -68,6 +73,20 @@ def _is_trusted(directory: str) -> bool:
     except (OSError, safepath.UntrustedPathError):
         return False
     return True
+
+
+def find_checksum(path: str) -> int:
+    """Return a checksum of a regular file, or -1. Importing zlib would slow down every startup."""
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, "rb") as file:
+            return int.from_bytes(file.read(MAX_BYTES)) % _CHECKSUM_PRIME
+    return -1
+
+
+def require_same_jail(spec: MasterSpec, *, is_jailed: bool) -> None:
+    """Raise LowsuperError if a new configuration adds or removes the jail."""
+    if (spec.jail is not None) != is_jailed:
+        raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
 
 
 class ConfigLoader:
@@ -138,8 +157,7 @@ class ConfigLoader:
             LowsuperError: The running master cannot switch to this configuration.
         """
         spec = self._adapt(spec)
-        if (spec.jail is not None) != self._is_jailed:
-            raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
+        require_same_jail(spec, is_jailed=self._is_jailed)
         return spec
 
     def configure_log(self, spec: MasterSpec) -> None:
@@ -183,6 +201,8 @@ class ConfigLoader:
         spec = load_config(
             self.arguments, self.environ, is_reload=is_reload, inputs=inputs, directory=directory
         )
+        # A jailed master never learns of later versions of the files.
+        spec = spec.replace(checksums=() if spec.jail else tuple(map(find_checksum, spec.files)))
         if uses_images(spec):
             from lowsuper.image.resolve import resolve_images
 
@@ -327,34 +347,41 @@ class ConfigReloader:
             self._on_loaded(None, False)
 
     def _read(self, started: Mapping[str, DaemonSpec], states: Mapping[str, State] | Judge) -> None:
-        from lowsuper.check import preflight
         from lowsuper.master.config_reader import ConfigReader, reread
 
         source, current, applies = self._source, self._current, self.applies
         if isinstance(source, ConfigLoader):
-            source.active_daemons, directory = current.daemons, source.start_directory
+            source.active_daemons = current.daemons
 
             def read() -> MasterSpec:
                 return reread(source.read, current, started, applies=applies)
         else:
             from lowsuper.jail.handover import decode_daemons
 
-            data, directory = source.take_daemons(), self._exec_context.directory.base
+            data = source.take_daemons()
 
             def read() -> MasterSpec:
                 return decode_daemons(current, data)
 
-        master = os.getpid(), listener.list_inodes()  # the worker may not inspect this process
-
-        def judge(active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
-            if callable(states):
-                return states(active, spec)
-            return preflight.Preflight(
-                started, states, directory, self._exec_context, master, applies=applies
-            ).check(active, spec)
-
         self._reader = self._reader or ConfigReader(self._loop, self._on_read)
-        self._reader.start(current, read, judge)
+        if callable(states):
+            self._reader.start(current, read, states)
+        else:
+            create = self.prepare_check(started, states, applies=applies)
+            self._reader.start(current, read, lambda old, new: create().check(old, new))
+
+    def prepare_check(
+        self, started: Mapping[str, DaemonSpec], states: Mapping[str, State], *, applies: bool
+    ) -> Callable[[], Preflight]:
+        """Return a function with which a worker loads the checker. See `start` for arguments."""
+        from lowsuper.check import preflight
+
+        source, context = self._source, self._exec_context
+        start = (
+            source.start_directory if isinstance(source, ConfigLoader) else context.directory.base
+        )
+        master = os.getpid(), listener.list_inodes()  # the worker may not inspect this process
+        return lambda: preflight.Preflight(started, states, start, context, master, applies=applies)
 
     def prepare_undo(self) -> MasterSpec | None:
         """Make the next `apply` undo the latest change; return the configuration before it.

@@ -87,7 +87,7 @@ class ConfigReader:
         except KernelError:
             # The new configuration may fix the cause of the fork failure, so read it in this
             # process even though that blocks the event loop. Only a worker may act as another user.
-            self._finish(*_read_config(read, lambda _old, _new: [], active))
+            self._finish(*read_and_judge(read, lambda _old, _new: [], active))
             return
         self._worker_count += 1
         self._loop.set_timer(TIMER_KEY, self._loop.now() + TIMEOUT, self._on_timeout)
@@ -150,7 +150,7 @@ class ConfigReader:
             self._finish(spec, lines)
 
 
-def _read_config(
+def read_and_judge(
     read: ReadConfig, judge: Judge, active: MasterSpec
 ) -> tuple[MasterSpec | None, list[str]]:
     """Return the configuration and its new warnings, or None and the errors."""
@@ -174,7 +174,7 @@ def _run_worker(
     """Read and serialize the configuration. This runs in the worker process."""
     old_ports, users, master = ports.list_ports(), passwd.start_caching(), os.getppid()
     try:
-        spec, lines = _read_config(read, judge, active)
+        spec, lines = read_and_judge(read, judge, active)
         die_with(master)
     except Exception as error:  # the worker has no log, so send the traceback to the master
         yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None))

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.legion.messages import LegionStatus
     from lowsuper.log.master import MasterLog
     from lowsuper.master.daemons.early import EarlyBootDaemons
+    from lowsuper.master.previews import Previews
     from lowsuper.master.reexec.execute import ReexecCoordinator
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
@@ -290,6 +291,13 @@ class MasterProcess:
             self.log_event(ReloadFailed(reason))
             self.runs.alert_failed_reload(previous)
             self.supervisor.post(ControlCommand("apply"))
+
+    @property
+    def previews(self) -> Previews:
+        """The checks for `diff` and `restart`, imported on first use."""
+        from lowsuper.master.previews import Previews
+
+        return Previews(self.context, self.reloader, self.runs)
 
     @property
     def has_pending_daemons(self) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.control import reload
-from lowsuper.core.master import requests, rollout, survivors, trials
+from lowsuper.core.master import rejected, requests, rollout, survivors, trials
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.reload import changes
 from lowsuper.core.supervisor import Supervisor
-from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, RESULT
+from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, REJECTION, RESULT
 from tests.sim.exploration.search import Bound, Counterexample, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS
 from tests.support.effort import slow_except
@@ -32,6 +32,8 @@ BOUNDS = {  # commands, faults, races; the regular suite uses the last bound of 
     "shared-port": [(2, 1, 0)],
     "volume": [(2, 1, 0)],
     "stop-first": [(3, 1, 0)],
+    "rejected-replicas": [(2, 2, 0)],
+    "rejected-overlap": [(3, 2, 1), (2, 2, 0)],
     "revert": [(2, 1, 0)],
     "revert-replicas": [(2, 1, 0)],
     "revert-overlap": [(2, 1, 0)],
@@ -122,6 +124,14 @@ FAULTS = {  # a decision and its faulty replacement; the property, the system an
     "reload does not wait for its hooks": (
         (reload, "may_revert", lambda _: False),
         (RESULT, "hook", "v2: reload"),
+    ),
+    "a rejected release is retried": (
+        (rejected, "hold", lambda _spec, state, *_: (state, ())),
+        (REJECTION, "rejected-replicas", "v2: apply"),
+    ),
+    "a rejected release stays down although nothing serves": (
+        (rejected, "_covers", lambda *_: True),
+        (CONVERGENCE, "rejected-replicas", "v2: apply", "stop web-2"),
     ),
     "diff overlooks an old instance": (
         (changes, "compare", ignore_old_instances),

@@ -30,7 +30,14 @@ from lowsuper.core.reload.succession import (
     section_of,
 )
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import HEALTH_FIELDS, generation_of, is_alias, is_scheduled
+from lowsuper.core.spec.model import (
+    HEALTH_FIELDS,
+    generation_of,
+    is_alias,
+    is_scheduled,
+    outlives_master,
+)
+from lowsuper.core.spec.replicas import is_surplus
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -59,11 +66,15 @@ def make_plan(  # noqa: PLR0917
     planner.order_resources(resolve)
     planner.order_stop_first()
     replacements = planner.list_replacements(diff)
+    jobs = {each.name for each in before.daemons if is_scheduled(each)}
+    due = select_enabled(state, (x for x in after.daemons if x.every and x.name not in jobs))
     return diff.replace(
         replacements=tuple(replacements.values()),
         removals=tuple(planner.removals.values()),
         waits=tuple(planner.waits),
         untouched=tuple(each.name for each in after.daemons if each.name not in replacements),
+        due=tuple(each.name for each in due),
+        surviving=tuple(filter(planner.survives, planner.removals)),
     )
 
 
@@ -255,6 +266,14 @@ class _Planner:
         known = (*old.wants, *old.after, *old.requires)
         soft = (node for node in (*new.wants, *new.after) if node not in known)
         return (*(node for node in new.requires if node not in old.requires), *soft)
+
+    def survives(self, name: str) -> bool:
+        """Return whether a removed daemon is left running, as when the master exits (7)."""
+        old = self._started[name]
+        if not outlives_master(old) or old.notify_pid or is_inactive(self._daemons.get(name)):
+            return False
+        makes_room = self.removals[name].substitutes and any(name in x.exits for x in self.waits)
+        return not (makes_room or is_surplus(old, self._index.by_name))
 
     def list_replacements(self, diff: ConfigDiff) -> dict[str, Replacement]:
         """Return the plan for the configured daemons, once the other steps have run."""

@@ -188,6 +188,8 @@ def on_run_failed(
     rollout = next((each for each in state.deployment.rollouts if name in each.updated), None)
     if name not in on_trial and (rollout is None or event.is_recycled):
         return state, ()
+    if event.is_recycled and name in state.deployment.undone:
+        return trials.end(state, (name,)), ()  # the previous release has always done that
     tried = on_trial.intersection(index.siblings(name) if rollout is None else rollout.updated)
     # Only an overlapping restart goes on by itself, since its old instance covers the retries.
     covered = tried.intersection(find_serving_old_instances(state, daemons))

@@ -115,11 +115,14 @@ class ConfigDiff(Record):
     values: tuple[FieldChange, ...] = ()  # one entry per changed field
     updated_in_place: tuple[str, ...] = ()  # need no restart; includes added ones that still run
     uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
+    switched: tuple[DaemonSpec, ...] = ()  # their `release` has a new directory
     # Filled in by `core.master.plan`.
     replacements: tuple[Replacement, ...] = ()
     removals: tuple[Removal, ...] = ()
     waits: tuple[Wait, ...] = ()
     untouched: tuple[str, ...] = ()
+    due: tuple[str, ...] = ()  # new `every` jobs, which their schedule starts immediately
+    surviving: tuple[str, ...] = ()  # removed smart daemons whose processes keep running
 
     @property
     def started(self) -> set[str]:
@@ -167,6 +170,7 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         tuple(values),
         tuple(in_place),
         uncached,
+        tuple(configured[n] for n, keys in changed if "release" in keys and configured[n].release),
     )
 
 

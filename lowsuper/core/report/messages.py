@@ -181,6 +181,8 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  
         case log_events.DaemonCompleted(pid=pid, status=status, age=age, oneshot=oneshot):
             summary = f"{_pid_prefix(pid)}{format_status(status)} after {format_duration(age)}"
             return f"{summary}; done" if oneshot else f"{summary}; not restarting, as configured"
+        case log_events.DaemonFailed() if "~" in event.name:
+            return "the previous instance has failed, and is discarded"
         case log_events.DaemonFailed(reason=reason):
             return f"marked as failed: {reason}; run `lowsuper start {event.name}` to retry"
         case log_events.DaemonCommandFailed(key=key, detail=detail):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Container, Iterable
 
     from lowsuper.core.spec.model import DaemonSpec
 
@@ -25,3 +25,9 @@ def find_members(daemons: Iterable[DaemonSpec]) -> dict[str, list[str]]:
         if daemon.replica:
             members.setdefault(replica_set_of(daemon), []).append(daemon.name)
     return members
+
+
+def is_surplus(daemon: DaemonSpec, configured: Container[str]) -> bool:
+    """Return whether a removed daemon is a replica of a set that was only scaled down."""
+    group = replica_set_of(daemon)
+    return bool(group) and (group in configured or f"{group}-1" in configured)

@@ -268,15 +268,6 @@ class DaemonRunner:
         monitor = self._context.monitor
         return None if monitor is None else monitor.notifications.status_of(name)
 
-    @property
-    def has_envfiles(self) -> bool:
-        """Whether any daemon was started with an environment file."""
-        return bool(self.starter.envfiles)
-
-    def find_changed_envfiles(self) -> dict[str, list[str]]:
-        """Return the environment files that have changed, by running daemon. For a worker."""
-        return self.starter.find_changed_envfiles()
-
     def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Register a PID as a smart daemon's process, for `lowsuper adopt`."""
         return self.get_smart().manager.request_adoption(spec, pid, uid)

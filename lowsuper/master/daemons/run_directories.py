@@ -114,6 +114,17 @@ class RunDirectories:
             return path if _names(root + path, fd) else None
         return None
 
+    def list_paths(self) -> dict[str, str]:
+        """Return the directory of each running daemon whose next start resolves its path again."""
+        table, paths = self._supervisor.table, {}
+        for name, fd in self._fds.items():
+            if name in table.configured and isinstance(table.states[name], Up):
+                spec = table.specs[name]
+                if not (spec.release or spec.generation or spec.root):
+                    with suppress(OSError):
+                        paths[name] = os.readlink(f"/proc/self/fd/{fd}")
+        return paths
+
     def apply(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
         """Return a plan that starts in the directory of a daemon's run."""
         fd, is_inherited = self._fds.get(spec.name, -1), spec.generation is None

@@ -39,13 +39,18 @@ def _ignore(*_arguments, **_options) -> None:
     pass
 
 
+def _find_nothing(*_arguments):
+    yield b""
+    return {}
+
+
 CONNECTION = type(
     "Connection",
     (),
     {"peer": SimpleNamespace(uid=0, pid=1), "fd": 0, "pending": None, "wake": _ignore},
 )
 LOOP = SimpleNamespace(set_timer=_ignore, cancel_timer=_ignore)
-WORKERS = SimpleNamespace(respond=lambda _connection, work: work(None))
+WORKERS = SimpleNamespace(respond=lambda _connection, work: work(None), inspect=_find_nothing)
 
 
 class Snapshot(NamedTuple):
@@ -111,9 +116,10 @@ class Master:
     runs = SimpleNamespace(
         leaf_of=_ignore,
         status_of=_ignore,
-        find_changed_envfiles=dict,
-        has_envfiles=False,
         starter=SimpleNamespace(require_sockets=_ignore),
+    )
+    previews = SimpleNamespace(
+        check_change=lambda: _ignore, check_restart=_ignore, check_files=_ignore
     )
     next_run = _ignore
 
@@ -218,7 +224,7 @@ class Master:
     def change_state(self, verb: str, name: str, *, rolling: bool) -> Wait:
         request = ControlRequest(verb, (name,), rolling=rolling)
         response = self._respond(
-            CommandHandler(self._context, None).change_state(request, CONNECTION())
+            CommandHandler(self._context, None, WORKERS).change_state(request, CONNECTION())
         )
         on_trial = tuple(response["on_trial"]) if "on_trial" in response else None
         runs = tuple(response["runs"].items())

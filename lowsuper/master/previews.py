@@ -1,0 +1,93 @@
+"""Tell `diff` and `restart` what a start would find, without changing anything.
+
+The methods run in the master, and return the functions that a worker calls.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.check import problems
+from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.core.spec.index import index_of
+from lowsuper.linux.safepath import canonical_path
+from lowsuper.master.config_loader import find_checksum, require_same_jail
+from lowsuper.master.config_reader import read_and_judge
+from lowsuper.process.release import find_target
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigProblem
+    from lowsuper.master.config_loader import ConfigReloader
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.daemons.manager import DaemonRunner
+
+
+class Previews:
+    """Applies the checker to the present state of a master."""
+
+    def __init__(
+        self, context: MasterContext, reloader: ConfigReloader, runs: DaemonRunner
+    ) -> None:
+        self._supervisor, self._directory = context.supervisor, context.exec_context.directory
+        self._reloader, self._runs = reloader, runs
+
+    def check_change(self) -> Callable[[MasterSpec], list[str]]:
+        """Return a function that lists the errors for which `apply` would refuse a file."""
+        supervisor = self._supervisor
+        create = self._reloader.prepare_check(supervisor.specs, supervisor.states, applies=True)
+
+        def judge(active: MasterSpec, spec: MasterSpec) -> list[ConfigProblem]:
+            require_same_jail(spec, is_jailed=active.jail is not None)
+            return create().check(active, spec, is_preview=True)
+
+        def check(spec: MasterSpec) -> list[str]:
+            accepted, lines = read_and_judge(lambda: spec, judge, supervisor.spec)
+            return lines if accepted is None else []
+
+        return check
+
+    def check_restart(
+        self, names: Collection[str], stopped: list[DaemonSpec]
+    ) -> Callable[[], dict[str, list[str]]]:
+        """Return a function that finds the `problems` of `stopped`, and `warnings` for `names`."""
+        supervisor = self._supervisor
+        create = self._reloader.prepare_check(supervisor.specs, supervisor.states, applies=True)
+
+        def check() -> dict[str, list[str]]:
+            warnings = _list_unapplied(supervisor.spec, names)
+            errors = create().check_restart(supervisor.spec, names, stopped) if stopped else []
+            errors = errors and problems.deduplicate(errors, stopped)
+            return {"problems": list(map(format_problem, errors)), "warnings": warnings}
+
+        return check
+
+    def check_files(self) -> Callable[[], dict[str, object]] | None:
+        """Return a function that finds the changed `envfiles` and `directories`, if any can be."""
+        directories, specs = self._runs.preparer.directories, self._supervisor.specs
+        running = {} if directories is None else directories.list_paths()
+
+        def check() -> dict[str, object]:
+            moved = {}
+            for name, before in running.items():
+                path = os.path.join(self._directory.path, specs[name].chdir or "")
+                if canonical_path(path) != before:
+                    moved[name] = specs[name].chdir or self._directory.path
+            return {"envfiles": self._runs.starter.find_changed_envfiles(), "directories": moved}
+
+        return check if running or self._runs.starter.envfiles else None
+
+
+def _list_unapplied(spec: MasterSpec, names: Collection[str]) -> list[str]:
+    """Report the files, and the release links of some daemons, that the master has yet to read."""
+    pairs = zip(spec.files, spec.checksums, strict=False)
+    paths = [path for path, checksum in pairs if find_checksum(path) not in (checksum, -1)]
+    links = {x.release: x.chdir for x in index_of(spec).select(names) if x.release}
+    paths += (link for link, target in links.items() if find_target(link) != target)
+    advice = "a restart ignores that; use lowsuper apply"
+    return [
+        f"{path} has changed since it was loaded, but {advice}" for path in dict.fromkeys(paths)
+    ]
