@@ -32,7 +32,7 @@ _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
     "lowsuper.cgroup": ("leaf", "limits", "paths", "tree"),
-    "lowsuper.check": ("changes", "jail", "preflight", "problems", "users"),
+    "lowsuper.check": ("changes", "expansion", "jail", "preflight", "problems", "users"),
     "lowsuper.config": ("paths",),
     "lowsuper.config.advice": (
         "diagnostics",
@@ -43,7 +43,7 @@ DEFERRED = {
     ),
     "lowsuper.config.daemon": ("images",),
     "lowsuper.config.read": ("keyval", "shared"),
-    "lowsuper.control": ("permissions", "socket"),
+    "lowsuper.control": ("default_file", "permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
         *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),

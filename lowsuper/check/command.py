@@ -16,7 +16,7 @@ from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import EXEC_ADVICE
 from lowsuper.config.read.files import load_config
-from lowsuper.control.default_file import add_default_file
+from lowsuper.control import default_file
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
@@ -62,7 +62,8 @@ def main(argv: Sequence[str]) -> int:
         stdio.write(USAGE)
         return 0
     try:
-        config_args = add_default_file(config_args)
+        if not config_args or config_args[0].startswith("-"):
+            config_args = default_file.add_default_file(config_args)
     except LowsuperError as error:
         stdio.write(f"{USAGE}\nlowsuper: {error}\n", 2)
         return EXIT_INTERNAL_ERROR

@@ -11,6 +11,7 @@ import stat
 from contextlib import suppress
 from errno import EACCES, EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
 
+from lowsuper.check import expansion
 from lowsuper.check.conditions import (
     Findings,
     ShellSyntaxError,
@@ -22,7 +23,6 @@ from lowsuper.check.conditions import (
 from lowsuper.check.file_tree import EMPTY, UNKNOWN, UnusableError, acting_as
 from lowsuper.check.path_refusals import find_exposed_envfiles, has_root_access
 from lowsuper.check.programs import Launcher
-from lowsuper.check.variables import variable_warnings
 from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_ROOT
 from lowsuper.config.paths import list_daemon_paths
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
@@ -148,9 +148,16 @@ class _Start:
             self._check_lifecycle(launcher, plan)
             self._check_probes(launcher)
             if changes is not None:
-                inherited = conditions.environment.variables
-                self._found.problems += variable_warnings(daemon, self._inputs, inherited, values)
+                self._check_expansion(values)
         return self._found.problems
+
+    def _check_expansion(self, own: dict[str, str]) -> None:
+        daemon, inherited = self._daemon, self._conditions.environment.variables
+        has_templates = daemon.expand_command or not has_plain_environment(daemon)
+        if has_templates or any(b"$" in data for _, _, data in self._inputs):
+            self._found.problems += expansion.variable_warnings(
+                daemon, self._inputs, inherited, own
+            )
 
     def _build_plan(self, changes: tuple[EnvChange, ...]) -> SpawnPlan:
         daemon = self._daemon

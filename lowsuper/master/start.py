@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.config.advice import diagnostics
 from lowsuper.control.discovery import NO_SOCKET, PARENT_VARIABLE
 from lowsuper.control.instance_lock import (
     AlreadyRunningError,
@@ -215,11 +216,8 @@ def _open_log(spec: MasterSpec, background: str | None) -> MasterLog:
     log = MasterLog(spec.log_date, spec.log_format)
     log.set_access(spec)
     path = background or _initial_log_path(spec)
-    if spec.notices:
-        from lowsuper.config.advice.diagnostics import format_problem
-
-        for notice in spec.notices:
-            log.put(format_problem(notice))
+    for notice in spec.notices:
+        log.put(diagnostics.format_problem(notice))
     if path:
         log.flush()
         log.open(path)

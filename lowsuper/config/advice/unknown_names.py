@@ -18,7 +18,8 @@ def explain_key(name: str, advice: str, spellings: dict[str, str]) -> tuple[str,
         suggestion = "this is an option for the whole master; put it in [lowsuper]"
     if not suggestion and (key := _respell(keys.normalize(name), spellings, is_option=False)):
         suggestion = f"did you mean {key}?"
-    return "unknown daemon key", " Or, ".join(text for text in (suggestion, advice) if text)
+    advice = " Or, ".join(text for text in (suggestion, advice) if text)
+    return "unknown daemon key", advice or "to search for a key, run lowsuper help WORD"
 
 
 def suggest_option(name: str, spellings: dict[str, str]) -> str:

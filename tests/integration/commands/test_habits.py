@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.image_host import Host
+from tests.support.image_host import Host, in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -67,6 +67,14 @@ def test_two_projects_are_not_confused(host):
     host.wait("lowsuper logs --tail 1 web", f"...{host.directory}/b")
     assert host.output("lowsuper exec -it web ls -d $PWD") == f"{host.directory}/b\n"
     host.output("lowsuper shutdown; cd ..; lowsuper is-active web && lowsuper shutdown")
+
+
+@in_both_layouts
+def test_background_start_of_a_good_container_is_silent(host, layout):
+    host.build_cached(Cmd=["sleep", "1000"])
+    host.write(layout + "uid = 1000:1000")
+    assert host.output("lowsuper app.ini --daemonize2 log") == ""
+    host.output("lowsuper wait app && lowsuper shutdown")
 
 
 def test_installed_file_is_reachable_from_a_project(host):
