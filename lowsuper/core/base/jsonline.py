@@ -16,7 +16,7 @@ class _ScannerSettings:
     """Settings for the `_json` scanner, based on the defaults of `json.loads`."""
 
     strict = True
-    object_hook = object_pairs_hook = None
+    array_hook = object_hook = object_pairs_hook = None
     parse_float = float
     parse_int = int
 
@@ -53,7 +53,8 @@ def _build_codec() -> tuple[Callable[[str, int], tuple[Any, int]], Callable[[Any
     import json
 
     encoder = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
-    return json.JSONDecoder().raw_decode, lambda value, _: [encoder.encode(value)]
+    decoder = json.JSONDecoder(parse_constant=_ScannerSettings.parse_constant)
+    return decoder.raw_decode, lambda value, _: [encoder.encode(value)]
 
 
 _scan, _encode = _build_codec()

@@ -79,7 +79,7 @@ def test_later_release_with_more_fields_reads_older_records():
         ({"run": 1}, "unknown record type None"),
         ({"class": "Down", "more": 2}, "unknown field more in Down"),
         ([[{"class": "Nobody"}]], "unknown record type Nobody"),
-        ({"class": "Up", "run": 1}, "Up takes exactly the fields"),
+        ({"class": "Up", "run": 1}, "Up requires the field"),
     ],
 )
 def test_unknown_data_is_refused(plain, reason):
