@@ -17,6 +17,9 @@ option(LOWSUPER_WERROR "Treat compiler warnings as errors" OFF)
 option(LOWSUPER_SANITIZE "Build the programs with ASan and UBSan" OFF)
 option(LOWSUPER_MUSL "Link the programs with musl if musl-gcc is installed" ON)
 option(LOWSUPER_PROGRAM_ONLY "Build only the programs, which do not require Python" OFF)
+option(LOWSUPER_DOCS "Build the manual pages and completions, which requires docutils" ON)
+set(LOWSUPER_SITE_DIR "" CACHE STRING "A directory in sys.path for the package (default: the prefix)")
+set(LOWSUPER_PYTHON "" CACHE STRING "The interpreter in the first line of the command")
 
 if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
@@ -87,7 +90,7 @@ endforeach()
 if(SKBUILD_STATE STREQUAL "editable")
   set(package_dir "${CMAKE_CURRENT_SOURCE_DIR}/../lowsuper")
 else()
-  set(package_dir lowsuper)
+  cmake_path(APPEND package_dir "${LOWSUPER_SITE_DIR}" lowsuper)
 endif()
 install(PROGRAMS $<TARGET_FILE:lowsuper-helper> $<TARGET_FILE:lowsuper-init>
   DESTINATION ${package_dir})
@@ -146,18 +149,8 @@ target_compile_options(_native PRIVATE ${warnings} -O2 -fvisibility=hidden)
 target_link_options(_native PRIVATE -s)
 install(TARGETS _native LIBRARY DESTINATION ${package_dir})
 
-# The installer of a wheel generates the command from the entry point in pyproject.toml.
-if(NOT SKBUILD)
-  file(CONFIGURE OUTPUT bin/lowsuper @ONLY CONTENT [[
-#!python
-import sys
-
-from lowsuper.cli import main_and_exit
-
-if __name__ == "__main__":
-    main_and_exit(sys.argv[1:])
-]])
-  install(PROGRAMS "${CMAKE_CURRENT_BINARY_DIR}/bin/lowsuper" DESTINATION bin)
+if(NOT SKBUILD_STATE)
+  include(install.cmake)
 endif()
 
 if(SKBUILD_STATE STREQUAL "editable")
@@ -176,6 +169,6 @@ import sys; sys.modules.pop("_editable_skbc_lowsuper", None); sys.modules.pop("_
 ]] @ONLY)
   install(FILES "${CMAKE_CURRENT_BINARY_DIR}/__lowsuper.pth"
     "${CMAKE_CURRENT_BINARY_DIR}/lowsuper.pth" DESTINATION .)
-else()
+elseif(LOWSUPER_DOCS)
   add_subdirectory(../docs docs)
 endif()

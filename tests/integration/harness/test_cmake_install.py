@@ -1,0 +1,47 @@
+"""`cmake --install` needs no further steps, and the Buildroot package selects what it needs."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.masters import DEADLINE, ROOT, need
+
+
+@pytest.mark.slow
+def test_installation_runs_a_daemon(tmp_path):
+    need(shutil.which("cmake") is not None, "cmake")
+    import _cffi_backend
+
+    def run(*argv, timeout=600, **variables):
+        subprocess.run(argv, cwd=tmp_path, env=os.environ | variables, check=True, timeout=timeout)
+
+    venv, site = tmp_path / "bare python", f"lib/python3.{sys.version_info.minor}/site-packages"
+    run(sys.executable, "-m", "venv", "--without-pip", venv)
+    (venv / site / "_cffi_backend.so").symlink_to(_cffi_backend.__file__)
+    settings = (f"-DPython_EXECUTABLE={sys.executable}", f"-DLOWSUPER_PYTHON={venv}/bin/python")
+    run("cmake", "-S", ROOT / "csrc", "-Bbuild", "-DLOWSUPER_DOCS=OFF", *settings)
+    for prefix, site_dir in ((tmp_path / "staging", ""), (venv, site)):
+        run("cmake", "build", f"-DLOWSUPER_SITE_DIR={site_dir}")
+        run("cmake", "--build", "build")
+        run("cmake", "--install", "build", "--prefix", prefix.name)
+        package = prefix / site_dir / "lowsuper"
+        assert (prefix / "sbin/lowsuper-init").samefile(package / "lowsuper-init")
+        assert list(package.glob("__pycache__/cli.*.pyc"))
+        daemon = "--attach-daemon2=cmd=touch started,control=true"
+        variables = {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run", "PYTHONPATH": ""}
+        run(prefix / "bin/lowsuper", daemon, timeout=DEADLINE, **variables)
+        (tmp_path / "started").unlink()
+
+
+def test_buildroot_package_enables_the_applets_of_the_guide():
+    guide = (ROOT / "docs/appliance.rst").read_text()
+    block = guide.partition("generated: applets")[2].partition("end of generated")[0]
+    applets = " ".join(re.findall("``(.*?)``", block, re.DOTALL)).replace("[", "test1").upper()
+    recipe = (ROOT / "vagrant/buildroot/package/lowsuper/lowsuper.mk").read_text()
+    assert set(applets.split()) - set(recipe.split()) == {"SH"}  # Buildroot's choice
