@@ -66,7 +66,7 @@ DEFERRED = {
     "lowsuper.master.daemons": ("exec_commands",),
     "lowsuper.process": (
         *("secret_files", "entry_point", "envfile"),
-        *("input_pipes", "listen", "variables"),
+        *("input_pipes", "listen", "release", "variables"),
     ),
 }
 """The modules of each package that a master does not need to start a plain daemon.

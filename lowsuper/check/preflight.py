@@ -132,11 +132,13 @@ class Preflight:
         return [each for each in found if each.is_error]
 
     def _look_ahead(self, spec: MasterSpec, changed: frozenset[str]) -> StartConditions:
-        hooks = find_hooks(spec, *reload_phases(spec))
-        if self._applies:  # it runs no hooks, but the daemons inherit this effect
-            hooks = tuple(each for each in hooks if isinstance(each.action, ChangeDirectory))
+        hooks = () if self._applies else find_hooks(spec, *reload_phases(spec))
         environment = self._exec_context.environment_with(spec.env)
         conditions = StartConditions(spec, FileTree(), self._start_directory, environment, hooks)
+        if self._applies:  # it runs no hooks, but the daemons inherit this effect
+            conditions.directory = os.path.join(
+                conditions.base, *self._exec_context.directory.changes
+            )
         conditions.is_master = True
         conditions.settled = {
             x.name for x in spec.daemons if x.name not in changed and self._has_had_its_effect(x)

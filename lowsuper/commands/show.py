@@ -262,7 +262,7 @@ def wait(call: Invocation) -> int:
             wait_available(master, devices, deadline)
             left = time_left(deadline) if devices else call.timeout
             daemons = master.wait(names, target_state, timeout=left, tell=tell) if names else {}
-    print_daemons(call, daemons.values())
+    print_daemons(call, prefer_old_instances([*daemons.values()]).values())
     return 0
 
 

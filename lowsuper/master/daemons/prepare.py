@@ -19,6 +19,7 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
+from lowsuper.process import release
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     EXEC,
@@ -186,9 +187,7 @@ class StartPreparer:
             OSError: A required file, socket or user is unavailable.
         """
         if spec.release and spec.chdir:
-            from lowsuper.process.release import require_permitted
-
-            require_permitted(spec.chdir)
+            release.require_permitted(spec.chdir)
         start = self._prepare(spec, output, refresh=refresh)
         if self._logs.tee is not None:
             self._logs.tee.select_pipes(spec.name)
