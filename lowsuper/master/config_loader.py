@@ -6,6 +6,7 @@ import os
 from contextlib import suppress
 from errno import ENOENT
 
+from lowsuper.config.advice import diagnostics
 from lowsuper.config.read.files import MAX_BYTES, load_config
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ERROR, WARNING, ConfigError, LowsuperError
@@ -409,10 +410,8 @@ class ConfigReloader:
         try:
             spec = spec and self._finalize(spec)
         except (LowsuperError, OSError) as error:
-            from lowsuper.config.advice.diagnostics import format_error_lines
-
             spec = None
-            for line in format_error_lines(error):
+            for line in diagnostics.format_error_lines(error):
                 self._log.put(line, ERROR)
         if spec is None:
             self._log.put("invalid configuration; keeping the current one", ERROR)

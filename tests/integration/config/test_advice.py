@@ -17,7 +17,7 @@ from lowsuper.config.advice.unknown_names import suggest_option
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from tests.support.image_host import IMAGE, Host
-from tests.support.masters import PROGRAM, needs_root
+from tests.support.masters import PROGRAM, needs_root, quote, wait_file
 from tests.support.polling import wait_until
 
 OLD, NEW = "[lowsuper]\n", "[lowsuper]\nedition = 2\n"
@@ -46,6 +46,7 @@ class Case(NamedTuple):
     advice: str  # a pattern for the message, whose groups the fix can use
     proof: str  # a shell command that eventually succeeds
     fix: str = r"\1"
+    command: str = ""  # gives the advice while a master runs; default: check does
 
 
 SETTING = r"(?:add|use|set) ([\w-]+ = [^\s,;]+)"
@@ -134,6 +135,26 @@ CASES = {
         SETTING,
         "lowsuper list a && ! lowsuper is-active a",
     ),
+    "placeholder": Case(
+        NEW + "«»word = hunter2\n" + APP + "env = A=%(word)", r"use (\S+ = )NAME", SECRET
+    ),
+    "descriptor": Case(
+        NEW + BARE + "command = sh -c 'echo >&4; exec show'\nlisten = %(here)/s\nready = «fd:3»",
+        r"use (fd:\d)",
+        READY,
+    ),
+    "since": Case(
+        OLD + APP, SETTING, "lowsuper logs --since 1h a | grep '<'", command="logs --since 1h a"
+    ),
+    "attach": Case(
+        NEW + BARE + "command = sh -c 'read line; exec show $line'",
+        SETTING,
+        f"echo hunter2 | lowsuper attach a; {ARGUMENT}",
+        command="attach a",
+    ),
+    "stored output": Case(
+        NEW + APP + "«log = stdout»", SETTING, "lowsuper logs a | grep '<'", command="logs a"
+    ),
     "mount": pytest.param(
         Case(
             NEW + APP + "pre_start = cp point/file copy\nmounts = «./data»:%(here)/point",
@@ -143,6 +164,11 @@ CASES = {
         marks=needs_root,
     ),
 }
+
+
+def run_shell(script):
+    argv = ["sh", "-c", f'lowsuper() {{ {quote(*PROGRAM)} "$@"; }}; {script}']
+    return subprocess.run(argv, input="", capture_output=True, text=True, check=False)
 
 
 @pytest.fixture
@@ -172,6 +198,11 @@ def test_advice_works(masters, check, case):
     text = case.text if "«" in case.text else f"{case.text}\n«»"
     before, mistake, after = re.split("[«»]", text)
     said = check(before + mistake + after)
+    if case.command:
+        master = masters.start(before + mistake + after)
+        wait_file(masters.directory / "out")
+        said = run_shell(f"lowsuper {case.command}").stderr
+        master.stop()
     if "source" in mistake and not os.path.realpath("/bin/sh").endswith("dash"):
         fixed = f"{before}source ./{after}"  # it is no mistake here
     else:
@@ -180,8 +211,7 @@ def test_advice_works(masters, check, case):
         fixed = before + advice.expand(case.fix) + after
     assert check(fixed) == ""
     master = masters.start(fixed)
-    script = f'lowsuper() {{ {" ".join(PROGRAM)} "$@"; }}; {case.proof}'
-    wait_until(lambda: subprocess.call(["sh", "-c", script]) == 0)
+    wait_until(lambda: run_shell(case.proof).returncode == 0)
     assert master.stop() == 0
 
 
@@ -201,6 +231,17 @@ def test_advice_for_an_image_works(tmp_path):
         assert host.run_once(text) == "a b seed"
         host.output("test -e /run/volume/kept")
         assert json.loads(host.output("lowsuper check --json app.ini"))["problems"] == []
+
+
+@needs_root
+def test_advice_for_a_volume_of_a_jail_works(tmp_path):
+    text = f"namespace-image = {IMAGE}\n[daemon:app]"
+    with Host(tmp_path) as host:
+        command = ["sh", "-c", "id -u >/data/result"]
+        host.build_cached(Volumes={"/data": {}}, User="1000:1000", Cmd=command)
+        host.write(text)
+        (line,) = re.findall(SETTING, host.output("lowsuper check app.ini"))
+        assert host.run_once(f"{line.replace('DIRECTORY', '/run/out')}\n{text}") == "1000"
 
 
 # Values as their own supervisors take them. The other keys take a number or any word.
