@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from lowsuper.check.conditions import Findings
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
+NO_PRCTL = "cannot import python-prctl"
+
 
 def check_support(daemon: DaemonSpec, found: Findings, repair: str, *, has_host_caps: bool) -> None:
     """Report the limits and capabilities that a daemon cannot get.
@@ -42,11 +44,11 @@ def check_prctl(spec: MasterSpec, found: Findings) -> None:
         origins.append(find_origin(spec, ("cap",), ""))
     has_title = spec.procname_master or spec.auto_procname
     if (origins or has_title) and capabilities.read_securebits() is None:
-        reason, advice = "cannot import python-prctl", "install it, or remove this option"
+        advice = "install it, or remove this option"
         for origin in origins:
-            found.fail(origin, reason, advice)
+            found.fail(origin, NO_PRCTL, advice)
         for origin in (each for each in spec.origins if has_title and "procname" in each.key):
-            found.warn(origin, f"{reason}, so the process title is not set", advice)
+            found.warn(origin, f"{NO_PRCTL}, so the process title is not set", advice)
 
 
 def check_rlimits(daemon: DaemonSpec, found: Findings, repair: str) -> None:

@@ -16,6 +16,7 @@ from lowsuper.check.cgroups import require_limits
 from lowsuper.check.command import read_and_check
 from lowsuper.check.doctor import host, kernel_features
 from lowsuper.check.doctor import namespaces as spaces
+from lowsuper.check.host_support import NO_PRCTL
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.base.errors import EXIT_CONFIG, KernelError, UnsupportedError
 from lowsuper.core.base.options import HELP, OptionSpec, split_known
@@ -255,6 +256,7 @@ def main(args: Sequence[str]) -> int:
 def _check(args: Sequence[str]) -> MasterSpec | None:
     """Load a configuration and print its problems; return None if it has errors."""
     spec, problems = read_and_check(args, runs_commands=False)
+    problems = [each for each in problems if each.reason != NO_PRCTL]  # it has a row
     for problem in problems:
         sys.stderr.write(f"{format_problem(problem)}\n")
     return None if any(problem.is_error for problem in problems) else spec
