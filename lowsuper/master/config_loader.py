@@ -19,6 +19,7 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import listener, passwd, pathpolicy, safepath
+from lowsuper.process import release
 from lowsuper.process.environment import enter_working_directory
 from lowsuper.process.user import resolve, resolve_master
 
@@ -209,9 +210,7 @@ class ConfigLoader:
 
             spec = resolve_images(spec, fetch=fetch, active=self.active_daemons, inputs=inputs)
         if has_releases(spec):
-            from lowsuper.process.release import resolve_releases
-
-            spec = resolve_releases(spec, directory)
+            spec = release.resolve_releases(spec, directory)
         spec = apply_defaults(spec)
         if spec.machine is not None and not (self._controller and self._controller.is_machine):
             spec = without_machine_section(spec)

@@ -1,0 +1,186 @@
+"""Deployments of code with `release`, the report of a failure, and the checks that precede it."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+
+import pytest
+
+from lowsuper.client import ClientError
+from tests.integration.master.test_generations import serving, wait_replaced
+from tests.integration.master.test_recovery import run
+from tests.integration.master.test_replicas import SLEEP, connect
+from tests.support.control import socket_of
+from tests.support.masters import DEADLINE, needs_root, read_environ, wait_file
+from tests.support.polling import wait_until
+
+GOOD, BAD = "echo >&4; exec sleep 1000", "echo bad option; exit 1"
+APP = "command = ./app\nready = fd:4\nmin_uptime = 0.1s\n"
+WEB = f"[daemon:web]\nrelease = current\n{APP}"
+EDITION = "[lowsuper]\nedition = 2\n"
+
+
+def switch(masters, name, script=None):
+    """Point the link at a release, which `script` creates."""
+    release, link = masters.directory / name, masters.directory / "current"
+    if script is not None:
+        release.mkdir()
+        (release / "env").write_text(f"V={name}\n")
+        (release / "app").write_text(f"#!/bin/sh\n{script}\n")
+        (release / "app").chmod(0o755)
+    link.unlink(missing_ok=True)
+    link.symlink_to(name)
+    return str(release)
+
+
+def start(masters, text, script=GOOD):
+    switch(masters, "v1", script)
+    masters.start(EDITION + text)
+    client = connect(masters)
+    client.start("*", timeout=DEADLINE)
+    return client
+
+
+def apply_badly(masters, *options):
+    """Return the error object, without the empty groups of its result."""
+    code, output = run(masters, "apply", "--json", *options)
+    answer = json.loads(output)
+    assert code == 1
+    return answer | {"result": {key: names for key, names in answer["result"].items() if names}}
+
+
+def test_only_apply_follows_the_link(masters):
+    def find_release():
+        web = client.status("web")["web"]
+        assert os.readlink(f"/proc/{web.pid}/cwd") == web.release
+        assert f"V={web.release[-2:]}".encode() in read_environ(web.pid).split(b"\0")
+        return web.release
+
+    with start(masters, f"{WEB}envfile = env\n") as client:
+        old, new = find_release(), switch(masters, "v2", GOOD)
+        client.reexec()
+        pid = serving(client)["web"]
+        client.signal("web", "KILL")
+        wait_replaced(client, "web", pid)
+        assert find_release() == old
+        client.restart("web")
+        assert (find_release(), len(client.restart_warnings)) == (old, 1)
+        assert client.diff()["values"] == [
+            {"daemon": "web", "key": "release", "old": old, "new": new}
+        ]
+        client.apply(wait=True, timeout=DEADLINE)
+        client.restart("web")
+        assert (find_release(), client.restart_warnings) == (new, [])
+
+
+@pytest.mark.parametrize(
+    "keys", ["chdir = /", "root = /", "image = oci-archive:/x", "[lowsuper]\nchroot = /usr"]
+)
+def test_conflicting_settings(masters, keys):
+    check = masters.launch("check", str(masters.write(f"{EDITION}{WEB}{keys}\n")))
+    assert (check.wait(), "release=current: conflicts" in check.text) == (78, True)
+
+
+@needs_root
+def test_users_link_to_a_directory_of_root_fails_only_its_daemon(open_masters):
+    switch(open_masters, "v1", GOOD)
+    open_masters.directory.chmod(0o755)
+    os.lchown(open_masters.directory / "current", 4321, 4321)
+    open_masters.start(f"{EDITION}{WEB}restart = never\n[daemon:db]\n{SLEEP}")
+    with connect(open_masters) as client:
+        assert ([*serving(client)], "uid 4321" in client.why("web").failure) == (["db"], True)
+
+
+@pytest.mark.parametrize("log", ["ring", "web.log"])
+def test_failure_reports_the_end_and_the_output_of_the_failed_run(masters, log):
+    others = "".join(f"[daemon:{name}]\nrelease = current\n{SLEEP}" for name in ("a", "b"))
+    text = f"{WEB}log = {log}\n{others}auto_revert = false\n[daemon:a]\nmin_uptime = 1s\n"
+    with start(masters, text, f"seq 100; {GOOD}") as client:
+        switch(masters, "v2", BAD)
+        answer = apply_badly(masters)
+        assert answer["result"] == {"new": ["a", "b"], "old": ["web"]}
+        assert "retry" not in answer["message"]
+        assert "bad option" in "".join(client.why("web").lines)
+        assert f"{masters.directory}/current" in run(masters, "apply", "-q")[1]
+
+
+@pytest.mark.timing
+def test_wait_after_a_failure_ends_at_the_timeout(masters):
+    with start(masters, WEB):
+        masters.write(f"{EDITION}{WEB}[daemon:slow]\n{SLEEP}ready = fd:4\n")
+        switch(masters, "v2", "exit 0")
+        answer = apply_badly(masters, "--timeout", "5")
+        assert answer["result"] == {"old": ["web"], "pending": ["slow"]}
+        assert "min_uptime" in answer["message"]
+
+
+def test_commands_reach_the_old_process_after_a_revert(masters):
+    with start(masters, f"{WEB}overlap = true\nreload_command = touch reloaded\n") as client:
+        before = client.status("web")["web"]
+        switch(masters, "v2", BAD)
+        assert apply_badly(masters)["result"] == {"old": ["web"]}
+        assert client.why("web").release == before.release
+        assert run(masters, "wait", "web", "--stable", "0.1")[0] == 0
+        client.reload("web")
+        wait_file(masters.directory / "v1/reloaded")
+        client.signal("web", "KILL")
+        wait_replaced(client, "web", before.pid)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_restored_file_starts_what_the_deployment_left_failed(masters, is_stopped):
+    text = f"[daemon:web]\nchdir = current\n{APP}restart = never\n"
+    with start(masters, text) as client:
+        switch(masters, "v2", BAD)
+        assert client.diff()["directories"] == {"web": "current"}
+        masters.write(f"{EDITION}{text}env = V=2\n")
+        assert apply_badly(masters)["result"] == {"down": ["web"]}
+        if is_stopped:
+            client.stop("web")
+        switch(masters, "v1")
+        masters.write(EDITION + text)
+        client.apply(wait=True, timeout=DEADLINE)
+        assert bool(serving(client)) != is_stopped
+
+
+@pytest.mark.parametrize("arguments", [["web"], ["--rolling", "web"], ["db"]], ids=str)
+def test_restart_spares_a_daemon_that_cannot_start_again(masters, arguments):
+    with start(masters, f"{WEB}requires = db\n[daemon:db]\n{SLEEP}") as client:
+        before = serving(client)
+        (masters.directory / "v1/app").unlink()
+        assert (run(masters, "restart", *arguments)[0], serving(client)) == (1, before)
+
+
+def test_restart_notes_a_changed_file_and_needs_no_waiting_client(masters):
+    with start(masters, WEB) as client:
+        file = masters.write("[broken")
+        code, output = run(masters, "restart", "-q", "web")
+        assert (code, str(file) in output) == (0, True)
+        last = client.status("web")["web"].run
+        with socket.socket(socket.AF_UNIX) as hasty:
+            hasty.connect(str(socket_of(masters)))
+            hasty.sendall(b'{"do":"restart","names":["web"]}\n')
+        wait_until(lambda: client.status("web")["web"].run > last, "web is not restarted")
+
+
+def test_diff_shows_exactly_the_errors_of_apply(masters):
+    with start(masters, WEB) as client:
+        switch(masters, "missing")
+        problems = client.diff()["problems"]
+        with pytest.raises(ClientError) as error:
+            client.apply()
+        assert (error.value.answer["problems"][:-1], run(masters, "diff")[0]) == (problems, 0)
+        new = masters.directory / "new"
+        masters.write(f"{EDITION}hook-as-user = mkdirs:{new}\n[daemon:web]\n{SLEEP}chdir = {new}\n")
+        assert ("problems" in client.diff(), new.exists()) == (False, False)
+
+
+def test_plan_of_a_new_job_and_of_a_removed_smart_daemon(masters):
+    masters.allow_survivors()
+    with start(masters, f"[daemon:cache]\n{SLEEP}pidfile = pid\ndaemonize = true\n") as client:
+        masters.write(f"{EDITION}[daemon:purge]\ncommand = true\nevery = 1d\n")
+        plan = client.diff()["plan"]["daemons"]
+        client.stop("cache")
+    assert plan == {"purge": {"method": "add"}, "cache": {"method": "remove", "survives": True}}
