@@ -183,11 +183,10 @@ def _consider_parent(found: list[RunningMaster], names: Sequence[str]) -> list[R
 
 def _is_same(listed: RunningMaster, parent: RunningMaster) -> bool:
     """Compare masters by their sockets if possible, because a PID is valid in one namespace."""
-    from lowsuper.linux.safepath import canonical_path
-
-    if listed.socket:
-        return canonical_path(listed.socket) == canonical_path(parent.socket)
-    return listed.pid == parent.pid
+    try:
+        return os.path.samefile(listed.socket, parent.socket)
+    except OSError:  # it is not listening yet, or has its socket in another directory
+        return listed.pid == parent.pid
 
 
 def _find_run_master(path: str) -> RunningMaster | None:

@@ -77,7 +77,9 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
         finally:
             os.close(fd)
         if len(data) < total:
-            data = data[data.find(b"\n") + 1 :]  # the first line was partly overwritten
+            # The first line was partly overwritten. A progress bar's last state is still whole.
+            first = data.partition(b"\n")[0].rstrip(b"\r")
+            data = data[first.rfind(b"\r") + 1 or data.find(b"\n") + 1 :]
         return _last_lines(data, lines)
     if kind == "open":
         assert spec.log is not None, "an open log requires a log setting"

@@ -35,3 +35,10 @@ def test_logs_names_the_file_that_may_have_older_output(masters):
     assert path in done.stderr
     assert json.loads(shell.pipe("logs", "--json", "a").stdout)["master_file"] == path
     assert not shell.pipe("logs", "b").stderr
+
+
+def test_why_shows_the_end_of_a_progress_bar_that_overflowed_the_buffer(masters):
+    (masters.directory / "bar").write_text("".join(f"row {n}\r" for n in range(20000)) + "\nend\n")
+    masters.begin("[daemon:a]\ncommand = cat {T}/bar; exec sleep 1000\n").wait_output("^end")
+    why = Shell(masters.directory / ".run").pipe("why", "--json", "a")
+    assert json.loads(why.stdout)["lines"] == ["row 19999", "end"]
