@@ -92,7 +92,7 @@ def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[R
         return found
     named = [each for each in found if each.name == target]
     if not named:
-        problem = f"master {target} is not running{_how_to_start()}"
+        problem = f"master {target} is not running{'' if _suggest_sudo() else _how_to_start()}"
         raise NoMasterError("no-master", problem + _alternatives(target))
     return named[:1]
 
