@@ -91,10 +91,10 @@ def test_fixed_port_does_not_conflict_with_the_unit(project):
 def test_broken_file_fails_everywhere(project):
     project.configure(SERVICES + "restart = sometimes\n")
     for command in ("pytest", "pytest --lowsuper-vagrant"):
-        assert "services.ini:12" in project.run(command, 1)
-    assert "services.ini:12" in project.run(PING.format(6379), 125)
-    assert "services.ini:12" in project.run("vagrant provision", 1)
-    assert "services.ini:12" in project.run(PING.format(6379), 125)
+        assert "services.ini:14" in project.run(command, 1)
+    assert "services.ini:14" in project.run(PING.format(6379), 125)
+    assert "services.ini:14" in project.run("vagrant provision", 1)
+    assert "services.ini:14" in project.run(PING.format(6379), 125)
     project.configure(SERVICES)
     assert "PONG" in project.run(PING.format(6379))
 
