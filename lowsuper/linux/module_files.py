@@ -25,16 +25,16 @@ CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_rem
 
 LIBRARY_MODULES = """
     _ast_unparse _bisect _blake2 _collections_abc _colorize _compat_pickle _contextvars _datetime
-    _heapq _json _math_integer _md5 _opcode _opcode_metadata _pickle _posixsubprocess _prctl
-    _py_warnings _random _sha1 _sha2 _sha256 _sha3 _sha512 _socket _struct _sysconfig _typing
-    _weakrefset _zoneinfo annotationlib array ast base64 binascii bisect calendar codeop collections
-    contextlib copy copyreg cronsim dataclasses datetime difflib dis encodings encodings.ascii
-    encodings.idna encodings.latin_1 encodings.punycode encodings.unicode_escape enum fcntl fnmatch
-    functools glob grp hashlib heapq importlib importlib._abc inspect ipaddress json keyword
-    linecache locale math opcode operator pathlib prctl pyexpat random re reprlib resource select
-    selectors shlex shutil signal stringprep struct subprocess sysconfig termios textwrap threading
-    token tokenize traceback types typing unicodedata warnings weakref xml xml.parsers xml.utils
-    yaml zlib zoneinfo
+    _heapq _json _math_integer _md5 _missing_stdlib_info _opcode _opcode_metadata _pickle
+    _posixsubprocess _prctl _py_warnings _random _sha1 _sha2 _sha256 _sha3 _sha512 _socket _struct
+    _sysconfig _typing _weakrefset _zoneinfo annotationlib array ast base64 binascii bisect calendar
+    codeop collections contextlib copy copyreg cronsim dataclasses datetime difflib dis encodings
+    encodings.ascii encodings.idna encodings.latin_1 encodings.punycode encodings.unicode_escape
+    enum fcntl fnmatch functools glob grp hashlib heapq importlib importlib._abc inspect ipaddress
+    json keyword linecache locale math opcode operator pathlib prctl pyexpat random re reprlib
+    resource select selectors shlex shutil signal stringprep struct subprocess sysconfig termios
+    textwrap threading token tokenize traceback types typing unicodedata warnings weakref xml
+    xml.parsers xml.utils yaml zlib zoneinfo
 """
 """The other modules to pin, for all supported Python versions. Missing ones are skipped.
 
