@@ -15,7 +15,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
-from lowsuper.linux import proc, statedir
+from lowsuper.linux import proc
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -52,13 +52,20 @@ def list_directories(environ: Mapping[str, str], configured: str | None = None) 
     """
     if directory := configured or environ.get(RUNTIME_DIR_VARIABLE):
         return [directory]
-    return [ROOT_RUNTIME_DIR] if os.geteuid() == 0 else statedir.user_directories(environ)
+    if os.geteuid() == 0:
+        return [ROOT_RUNTIME_DIR]
+    from lowsuper.linux import statedir  # the build imports the client before the extension exists
+
+    return statedir.user_directories(environ)
 
 
 def is_last_resort(directory: str) -> bool:
     """Return whether a runtime directory has a name that any user can take."""
-    is_similar = directory.endswith(f"/lowsuper-{os.geteuid()}")  # saves most clients an import
-    return is_similar and directory == statedir.last_resort_directory()
+    if not directory.endswith(f"/lowsuper-{os.geteuid()}"):
+        return False
+    from lowsuper.linux import statedir
+
+    return directory == statedir.last_resort_directory()
 
 
 def _is_private(directory: str) -> bool:

@@ -16,6 +16,7 @@ from tests.support.masters import ROOT, need
 def test_only_pages_without_messages_are_built(tmp_path):
     need(shutil.which("cmake") is not None, "cmake")
     subprocess.run(["cp", "-a", "csrc", "docs", "lowsuper", tmp_path], cwd=ROOT, check=True)
+    (tmp_path / "lowsuper/_native.abi3.so").unlink()  # as in a new clone
     (tmp_path / "pygments.py").write_text("raise ImportError\n")
 
     def cmake(*arguments):
