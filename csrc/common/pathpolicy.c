@@ -302,7 +302,8 @@ static int enter(struct walk *walk, struct file directory)
 		*trust = is_mounted ? LOWSUPER_PATH_SHARED : LOWSUPER_PATH_TRUSTED;
 		walk->has_writer |= is_mounted;
 	}
-	close(walk->directory.fd);
+	if (walk->directory.fd >= 0)
+		close(walk->directory.fd);
 	walk->directory = directory;
 	walk->is_writable = find_writer(walk);
 	if (walk->is_writable && !is_sticky(walk)) {

@@ -29,7 +29,7 @@ enum lowsuper_log_op {
 };
 
 enum lowsuper_log_option {
-	/* While the log's last line is unfinished, the FIFO has the mode bit S_IXUSR. */
+	/* While the log's last line is unfinished, the FIFO has the mode bit S_ISVTX. */
 	LOWSUPER_LOG_STAMPS = 1,
 	LOWSUPER_LOG_UNROTATED = 2	/* ADD carries the open file instead of its directory */
 };

@@ -149,7 +149,7 @@ if TYPE_CHECKING:
 
         @property
         def notices(self) -> list[str]:
-            """The recoveries from failures during this boot, as text."""
+            """The recoveries from failures during this boot, and losses of output, as text."""
 
         @property
         def has_pending_daemons(self) -> bool:

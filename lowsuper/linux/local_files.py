@@ -6,6 +6,7 @@ import os
 from errno import ELOOP, EREMOTE
 from select import POLLPRI, poll
 from stat import S_ISLNK
+from time import monotonic
 
 from lowsuper.linux import proc
 from lowsuper.linux.native import move_high
@@ -14,6 +15,7 @@ LOCAL_TYPES = (
     *("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "bcachefs", "f2fs", "vfat", "exfat"),
     *("ubifs", "jffs2", "squashfs", "erofs", "overlay", "tmpfs", "devtmpfs", "ramfs", "rootfs"),
 )
+CACHE_SECONDS = 1.0  # many daemons start at once, with their logs in one directory
 MAX_LINKS = 40  # see path_resolution(7)
 
 
@@ -23,6 +25,7 @@ class LocalFiles:
     def __init__(self) -> None:
         self._fd, self._changes = -1, poll()
         self._other_mounts: set[str] | None = None
+        self._recent = "", "", 0.0  # a directory, its canonical path, and the time of expiry
 
     def stat(self, path: str) -> os.stat_result | None:
         """Return the status of an absolute path, or None if it does not exist.
@@ -30,9 +33,14 @@ class LocalFiles:
         Raises:
             OSError: The lookup failed; EREMOTE if the path leaves the local file systems.
         """
-        other_mounts = self._find_other_mounts()
         parts, directory, links, status = path.split("/")[::-1], "/", 0, None
+        parent, recent = path.rpartition("/")[0], self._recent
+        if is_known := (parent == recent[0] and monotonic() < recent[2]):
+            parts, directory = parts[:1], recent[1]
+        other_mounts = (is_known and self._other_mounts) or self._find_other_mounts()
         while parts:
+            if len(parts) == 1 and not is_known:
+                self._recent, is_known = (parent, directory, monotonic() + CACHE_SECONDS), True
             current = os.path.normpath(f"{directory.rstrip('/')}/{parts.pop()}")
             if current in other_mounts:
                 raise OSError(EREMOTE, os.strerror(EREMOTE), path)

@@ -24,6 +24,7 @@ from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import locate_file
 from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS, count_unread
 from lowsuper.log.logger_process import MESSAGE_SIZE, SHORT_TIMEOUT_MS, TIMEOUT_MS, connect
 from lowsuper.log.losses import OutputLosses
@@ -89,6 +90,7 @@ class LoggerClient:
         self._started = self._stalled_until = self._unavailable_until = 0.0
         self._identities: Mapping[str, UserIdentity] = {}
         self._capacity = 0  # 0 for the logger of an earlier release, which has no run FIFOs
+        self._has_spare_fds = False
         self._may_hang = False  # a rotated log is on a file system that can hang
         self._local = LocalFiles()
         self._watcher: inotify.FileWatcher | None = None  # awaits deleted log directories
@@ -105,6 +107,7 @@ class LoggerClient:
         An error in a daemon's log makes its next start fail. Other errors are logged.
         """
         self._spec, self._identities = spec, identities
+        self._has_spare_fds = FDS_PER_DAEMON * len(spec.daemons) <= getrlimit(RLIMIT_NOFILE)[0]
         previous = self._streams
         self.replace_if_deleted()
         if self._channel is None and self._fifos:
@@ -142,7 +145,7 @@ class LoggerClient:
         """Return the settings that the configuration gives to new run FIFOs."""
         assert self._spec is not None
         return {
-            each.name: run_stream_of(each, self._uid_of(daemon))
+            each.name: run_stream_of(each, self._uid_of(daemon), locate_file(each.log.path))
             for daemon in self._spec.daemons
             for each in (daemon, stderr_spec(daemon))
             if each.log is not None and each.log.kind == "file"
@@ -246,6 +249,9 @@ class LoggerClient:
             if (log := logs.get(_label(name))) is not None:
                 self._streams[name] = log.replace(name=name)
                 self.runs.setdefault(log.name, []).append(name)
+                with suppress(OSError):  # the caller tries again, and reports the error
+                    self._add(self._streams[name])
+                    self._enable_hangup(name)
 
     def _retry(self) -> None:
         """Register the logs again, and schedule another attempt on failure."""
@@ -287,11 +293,16 @@ class LoggerClient:
         """Call `inspect` with a read end that reports POLLHUP if the FIFO has no writer."""
         if name in self._fifos:
             return inspect(self._fifos[name])
-        fd = self._open_reader(name)
+        fd = os.open(self.fifo_of(name), FIFO_FLAGS)
         try:
+            self._enable_hangup(name)
             return inspect(fd)
         finally:
             os.close(fd)
+
+    def _enable_hangup(self, name: str) -> None:
+        """Linux reports POLLHUP only to those readers of a FIFO that have seen a writer."""
+        os.close(os.open(self.fifo_of(name), WRITER_FLAGS))
 
     def expect_writer(self, name: str) -> None:
         """Suppress POLLHUP for a FIFO until another writer has opened and closed it."""
@@ -466,7 +477,7 @@ class LoggerClient:
         fds: list[int] = []
         identity: object = None
         try:
-            fds.append(self._open_fifo(stream))
+            fifo_fd = self._hold_fifo(stream, fds)
             message = ffi.new("struct lowsuper_log_msg *")
             message.op = lib.LOWSUPER_LOG_ADD
             message.name, message.uid = stream.name.encode(), stream.writer
@@ -479,7 +490,7 @@ class LoggerClient:
             elif not stream.is_rotated:
                 message.value |= lib.LOWSUPER_LOG_UNROTATED
                 fds.append(open_unrotated(stream))
-                status = os.fstat(fds[1])
+                status = os.fstat(fds[-1])
                 if not stat.S_ISREG(status.st_mode):
                     raise KernelError("log", EINVAL, stream.path, "restart the daemon")
                 identity = status.st_dev, status.st_ino
@@ -489,8 +500,7 @@ class LoggerClient:
                 message.file, message.shared = file, shared
                 message.backup = backup_name(stream)
                 identity = _identify(stream.path)
-            self._hold_fifo(stream)
-            self._send_packet(bytes(ffi.buffer(message)), fds)
+            self._send_packet(bytes(ffi.buffer(message)), [fifo_fd, fds[-1]])
         finally:
             for fd in fds:
                 os.close(fd)
@@ -499,31 +509,23 @@ class LoggerClient:
         if stream.path and stream.is_rotated:
             self._parents[stream.name] = _identify(os.path.dirname(stream.path))
 
-    def _hold_fifo(self, stream: LogStream) -> None:
-        """Keep a FIFO open, so that its contents survive when both daemon and logger are gone.
+    def _hold_fifo(self, stream: LogStream, opened: list[int]) -> int:
+        """Return a read end for the logger. The caller closes the additions to `opened`.
 
-        If descriptors are scarce, they are left for the daemons.
+        Unless descriptors are scarce, the master also keeps one, so that the FIFO's contents
+        survive when both daemon and logger are gone.
         """
-        assert self._spec is not None
-        if stream.name in self._fifos:
-            if RUN_SEPARATOR in stream.name:
-                return
-            os.close(self._fifos.pop(stream.name))  # the FIFO may have been created again
-        if FDS_PER_DAEMON * len(self._spec.daemons) <= getrlimit(RLIMIT_NOFILE)[0]:
-            self._fifos[stream.name] = move_high(self._open_reader(stream.name))
-
-    def _open_reader(self, name: str) -> int:
-        """Open a FIFO. Linux reports POLLHUP only to a reader that has seen a writer."""
-        write_fd = os.open(self.fifo_of(name), WRITER_FLAGS)
-        try:
-            return os.open(self.fifo_of(name), FIFO_FLAGS)
-        finally:
-            os.close(write_fd)
+        name, is_run = stream.name, RUN_SEPARATOR in stream.name
+        if name in self._fifos and not is_run:
+            os.close(self._fifos.pop(name))  # the FIFO may have been created again
+        if name not in self._fifos and self._has_spare_fds:
+            self._fifos[name] = move_high(self._open_fifo(stream))
+        if name in self._fifos and is_run:
+            return self._fifos[name]
+        opened.append(self._open_fifo(stream))  # the logger of an earlier release cannot share it
+        return opened[-1]
 
     def _open_fifo(self, stream: LogStream) -> int:
-        if RUN_SEPARATOR in stream.name and stream.name in self._fifos:  # its name may be gone
-            path = f"/proc/self/fd/{self._fifos[stream.name]}"
-            return os.open(path, FIFO_FLAGS & ~os.O_NOFOLLOW)
         name = f"{stream.name}.fifo"
         try:
             with suppress(FileExistsError):

@@ -10,7 +10,7 @@ import os
 import time
 from contextlib import suppress
 from select import POLLHUP, POLLIN, poll
-from stat import S_IXUSR
+from stat import S_ISVTX
 
 from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS
 from lowsuper.log.streams import RUN_SEPARATOR, STDERR_SUFFIX, daemon_of
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.log.streams import LogStream
 
 POLL_SECONDS = 0.0001
+SERIAL_LIMIT = 16**7  # the longest name leaves seven digits of LOWSUPER_LOG_NAME_SIZE
 
 
 class RunFifos:
@@ -30,6 +31,7 @@ class RunFifos:
         self.logger = logger
         self._idle: set[str] = set()  # streams that were found idle in this loop iteration
         self._stalled_until = 0.0
+        self._serial = int.from_bytes(os.urandom(4))  # unlike those of earlier masters
 
     def acquire(self, log: LogStream) -> str:
         """Return the name of an unused stream for a log. Call `flush` first.
@@ -43,7 +45,8 @@ class RunFifos:
                 kept = name
         if kept is None or logger.has_moved(kept):
             # The name must be new, because the logger removes a dropped FIFO at some later time.
-            name = f"{log.name}{RUN_SEPARATOR}{os.urandom(3).hex()}"
+            self._serial = (self._serial + 1) % SERIAL_LIMIT
+            name = f"{log.name}{RUN_SEPARATOR}{self._serial:x}"
             try:
                 logger.add_run(log.replace(name=name))
             except OSError:
@@ -67,7 +70,7 @@ class RunFifos:
         poller, began = poll(), time.monotonic()
         poller.register(fd, POLLIN)
         while (events := poller.poll(0)) and events[0][1] & POLLHUP:
-            if not (events[0][1] & POLLIN or os.fstat(fd).st_mode & S_IXUSR):
+            if not (events[0][1] & POLLIN or os.fstat(fd).st_mode & S_ISVTX):
                 return True
             now = time.monotonic()
             if now - began > EXIT_TIMEOUT_MS / 1000:

@@ -30,7 +30,7 @@ def uses_logger(spec: DaemonSpec) -> bool:
 
 STDERR_SUFFIX = "~stderr"
 RUN_SEPARATOR = "="
-"""Separates the log's name from the random part in the name of a run FIFO."""
+"""Separates the log's name from the serial number in the name of a run FIFO."""
 FIFO_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
 WRITER_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC  # such a pipe cannot break
 
@@ -108,23 +108,22 @@ def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
     assert output is not None
     if output.size:
         return LogStream(spec.name, ring=output.size, uid=uid)
+    stream = run_stream_of(spec, uid, locate_file(output.path))
+    return stream.replace(has_stamps=False, is_fallback=stream.has_stamps and not stream.max_age)
+
+
+def run_stream_of(spec: DaemonSpec, uid: int, path: str) -> LogStream:
+    """Return the settings of a run FIFO for `spec.log`, whose absolute path is `path`."""
     return LogStream(
-        spec.name,
-        path=locate_file(output.path),
+        daemon_of(spec.name) + STDERR_SUFFIX * spec.name.endswith(STDERR_SUFFIX),
+        path=path,
         uid=uid,
         max_bytes=spec.log_maxsize or 0,
         max_age=spec.log_max_age or 0,
         backups=DEFAULT_BACKUPS if spec.log_backups is None else spec.log_backups,
         is_rotated=is_rotated(spec),
-        is_fallback=has_stamps(spec, output) and not spec.log_max_age,
+        has_stamps=has_stamps(spec, spec.log),
     )
-
-
-def run_stream_of(spec: DaemonSpec, uid: int) -> LogStream:
-    """Return the settings of a run FIFO for the file `spec.log`."""
-    name = daemon_of(spec.name) + STDERR_SUFFIX * spec.name.endswith(STDERR_SUFFIX)
-    stamps = has_stamps(spec, spec.log)
-    return stream_of(spec, uid).replace(name=name, has_stamps=stamps, is_fallback=False)
 
 
 def stream_of_master(spec: MasterSpec, path: str) -> LogStream:

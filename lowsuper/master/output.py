@@ -49,13 +49,15 @@ class OutputPlanner:
         self,
         context: MasterContext,
         spec: DaemonSpec,
-        uid: int | None = None,
         *,
         is_command: bool = False,
+        is_privileged: bool = False,
     ) -> None:
-        """Plan for the user `uid`, by default the daemon's. Every method can raise OSError."""
+        """A privileged command runs as the master's user. Every method can raise OSError."""
         self._context, self._logs, self._spec = context, context.logs, spec
-        self._uid, self._is_command = context.users.uid_of(spec) if uid is None else uid, is_command
+        user = None if is_privileged else context.users.find(spec)
+        self._own_uid, self._is_command = os.geteuid(), is_command
+        self._uid = self._own_uid if user is None else user.uid
         self._tee: tuple[FdSource, FdSource] | None = None
 
     def open(self, opened: list[int], *, by_path: bool = False) -> OutputPlan:
@@ -150,8 +152,9 @@ class OutputPlanner:
         facts = self._find_facts(spec, source, offers_run_fifo=get_fifo is not None)
         route = choose_route(spec, spec.log, facts)
         if route.sink == RUN_FIFO and get_fifo is not None:
+            log = streams.run_stream_of(spec, self._uid, os.fsdecode(source.path))
             try:
-                return route, _retarget(get_fifo(streams.run_stream_of(spec, self._uid)), target)
+                return route, _retarget(get_fifo(log), target)
             except OSError:  # with a relay, the start reports an unusable log
                 route = choose_route(spec, spec.log, facts.replace(offers_run_fifo=False))
         if route.sink == DAEMON_FIFO and logger is not None:
@@ -163,7 +166,7 @@ class OutputPlanner:
     ) -> OutputFacts:
         logs, path = self._logs, os.fsdecode(source.path)
         has_probe = spec.ready is not None and spec.ready.kind == "log" and not self._is_command
-        is_foreign = logs.is_jailed or self._uid != os.geteuid()
+        is_foreign = logs.is_jailed or self._uid != self._own_uid
         facts = OutputFacts(
             has_tee=source.fd > 2 and source in (self._tee or ()),
             # A daemon may still restart after a reload has removed its log from the logger.
@@ -183,7 +186,7 @@ class OutputPlanner:
         logs, spec, mode = self._logs, self._spec, os.fstat(fd).st_mode
         has_stdin = spec.stdin is True or self._context.spec.daemons_honour_stdin
         reads_terminal = has_stdin and not self._is_command and os.isatty(0)
-        is_restricted = self._uid or os.geteuid() or logs.is_jailed or has_processed_output(spec)
+        is_restricted = self._uid or self._own_uid or logs.is_jailed or has_processed_output(spec)
         return facts.replace(
             is_master_file=S_ISREG(mode),
             is_master_pipe=S_ISFIFO(mode) and (self._context.log.uses_logger or logs.is_jailed),

@@ -6,6 +6,7 @@
 #include <fcntl.h>
 #include <poll.h>
 #include <sys/param.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "helper/helper.h"
@@ -19,16 +20,21 @@
 static char *buffer;
 static int copy_fds[2], copy_capacity, null_fd, budget;
 
-int fifo_init(void)
+static void open_copy_pipe(void)
 {
-	buffer = map_buffer(FIFO_SIZE_MAX);
-	if (!buffer || pipe2(copy_fds, O_CLOEXEC | O_NONBLOCK))
-		return -1;
+	if (pipe2(copy_fds, O_CLOEXEC | O_NONBLOCK))
+		_exit(127);
 	fcntl(copy_fds[0], F_SETPIPE_SZ, FIFO_SIZE_MAX);
 	copy_capacity = fcntl(copy_fds[0], F_GETPIPE_SZ);
+}
+
+int fifo_init(void)
+{
+	open_copy_pipe();
+	buffer = map_buffer(FIFO_SIZE_MAX);
 	null_fd = open("/dev/null", O_WRONLY | O_CLOEXEC);
 	budget = pipe_budget() - copy_capacity;
-	return 0;
+	return buffer ? 0 : -1;
 }
 
 void fifo_open(struct fifo *fifo, int fd)
@@ -53,11 +59,19 @@ void fifo_resize(struct fifo *fifo, int bytes, int least)
 	fifo->charged = fifo->capacity;
 }
 
+/* Nothing may stay in the pipe, or it would reach another log. Packet mode makes reads short. */
 static ssize_t copy(const struct fifo *fifo, size_t limit)
 {
 	const ssize_t size = tee(fifo->fd, copy_fds[1], limit, SPLICE_F_NONBLOCK);
 
-	return size > 0 ? read(copy_fds[0], buffer, (size_t)size) : size;
+	for (ssize_t done = 0, part; done < size; done += part)
+		if ((part = read(copy_fds[0], buffer + done, (size_t)(size - done))) <= 0) {
+			close(copy_fds[0]);
+			close(copy_fds[1]);
+			open_copy_pipe();
+			return -1;
+		}
+	return size;
 }
 
 ssize_t fifo_peek(struct fifo *fifo, const char **bytes, int may_hold)
@@ -84,6 +98,14 @@ ssize_t fifo_peek(struct fifo *fifo, const char **bytes, int may_hold)
 		return size;
 	fifo->held_until = held_until && capacity == fifo->capacity ? held_until : boot_ns() + HOLD_NS;
 	return -1;
+}
+
+void fifo_mark(const struct fifo *fifo, int is_mid_line)
+{
+	struct stat status;
+
+	if (!fstat(fifo->fd, &status) && !!(status.st_mode & S_ISVTX) != is_mid_line)
+		fchmod(fifo->fd, (status.st_mode & 07777) ^ S_ISVTX);
 }
 
 void fifo_consume(struct fifo *fifo, size_t size)

@@ -28,6 +28,9 @@ void fifo_resize(struct fifo *fifo, int bytes, int least);
  */
 ssize_t fifo_peek(struct fifo *fifo, const char **bytes, int may_hold);
 
+/* Show the master and a later logger whether a line is unfinished; see LOWSUPER_LOG_STAMPS. */
+void fifo_mark(const struct fifo *fifo, int is_mid_line);
+
 /* Remove the bytes that fifo_peek() has returned. */
 void fifo_consume(struct fifo *fifo, size_t size);
 

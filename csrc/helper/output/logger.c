@@ -39,6 +39,8 @@
 #define FDS_PER_STREAM 3
 #define OTHER_FDS 16
 #define PIPE_SIZE_MIN (1 << 14)
+#define EVENTS 64
+#define GATHER_US 2000
 #define FLUSH_PASSES 8			/* enough to empty the largest FIFO */
 
 enum source { SOURCE_CONTROL = STREAMS_MAX, SOURCE_LISTEN, SOURCE_TIMER };
@@ -75,9 +77,11 @@ static void unlink_files(const struct logger *logger, struct stream *stream)
 	unlinkat(logger->dir_fd, name, 0);
 }
 
-/* Close the directory, file or ring that the last ADD message carried, unless it is the open log. */
-static void close_destination(struct stream *stream)
+/* Undo an ADD message, but keep the FIFO and the log open. The master may share the former. */
+static void detach(const struct logger *logger, struct stream *stream)
 {
+	if (stream->fifo.fd >= 0)
+		epoll_ctl(logger->epoll_fd, EPOLL_CTL_DEL, stream->fifo.fd, NULL);
 	if (stream->dir_fd >= 0)
 		close(stream->dir_fd);
 	if (stream->next_fd >= 0)
@@ -88,9 +92,9 @@ static void close_destination(struct stream *stream)
 	stream->ring = NULL;
 }
 
-static void close_stream(struct stream *stream)
+static void close_stream(const struct logger *logger, struct stream *stream)
 {
-	close_destination(stream);
+	detach(logger, stream);
 	fifo_open(&stream->fifo, -1);
 	stream_set_mid_line(stream, 0);
 	writer_open(&stream->file, -1);
@@ -112,7 +116,7 @@ static void free_if_done(const struct logger *logger, struct stream *stream)
 	stream->file.lost = writer_take_lost(&stream->file);
 	report_loss(logger, stream);
 	unlink_files(logger, stream);
-	close_stream(stream);
+	close_stream(logger, stream);
 }
 
 static struct stream *find_stream(struct logger *logger, const char *name)
@@ -216,7 +220,7 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 	/* Pending output belongs to the old destination, if that can take it. */
 	if (stream->config.op && !stream->file.err && !stream->paused_until)
 		flush_stream(logger, stream);
-	close_destination(stream);
+	detach(logger, stream);
 	stream->config = *message;
 	fifo_open(&stream->fifo, fds[0]);
 	if (logger->is_detached)
@@ -224,7 +228,7 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 	if (!message->value)
 		fifo_resize(&stream->fifo, FIFO_SIZE_MAX / 4, PIPE_SIZE_MIN);
 	else if (!fstat(fds[0], &status))
-		stream_set_mid_line(stream, !!(status.st_mode & S_IXUSR));
+		stream_set_mid_line(stream, !!(status.st_mode & S_ISVTX));
 	if (message->ring_bytes) {
 		void *mapping = mmap(NULL, LOWSUPER_RING_HEAD + message->ring_bytes,
 				     PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
@@ -232,7 +236,7 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 		close(fds[1]);
 		if (mapping == MAP_FAILED) {
 			stream_notify(logger, LOWSUPER_LOG_FAILED, stream, errno, 0);
-			close_stream(stream);
+			close_stream(logger, stream);
 			return;
 		}
 		writer_open(&stream->file, -1);
@@ -266,7 +270,7 @@ static void handle_message(struct logger *logger, const struct lowsuper_log_msg 
 		break;
 	case LOWSUPER_LOG_RELEASE:
 		if (stream)
-			close_stream(stream);
+			close_stream(logger, stream);
 		break;
 	case LOWSUPER_LOG_DROP:
 		if (stream)
@@ -456,7 +460,7 @@ static int drain_ready(struct logger *logger)
 void logger_run(struct task *task)
 {
 	static struct logger logger = { .control_fd = -1, .on_rotated = reopen_all };
-	struct epoll_event events[64];
+	struct epoll_event events[EVENTS];
 	int timeout = -1;
 
 	if (task->plan->fds != 3 || task->plan->programs != 2)
@@ -470,7 +474,8 @@ void logger_run(struct task *task)
 	attach_master(&logger, task->head.channel_fd);
 
 	while (logger.control_fd >= 0 || has_streams(&logger)) {
-		const int count = epoll_wait(logger.epoll_fd, events, 64, timeout);
+		const int count = epoll_wait(logger.epoll_fd, events, EVENTS, timeout);
+		int has_output = 0;
 
 		for (int i = 0; i < count; i++) {
 			const uint64_t source = events[i].data.u64;
@@ -483,8 +488,12 @@ void logger_run(struct task *task)
 				on_age_timer(&logger);
 			else if (source < STREAMS_MAX)
 				drain_at[source] = NOW;
+			has_output |= source < STREAMS_MAX && events[i].events & EPOLLIN;
 		}
 		timeout = drain_ready(&logger);
+		/* When many daemons start or stop, a wakeup for each would slow the master down. */
+		if (count > 0 && count < EVENTS && !has_output && timeout && logger.control_fd >= 0)
+			usleep(GATHER_US);
 	}
 	/* A master that connects from now on can take the lock as soon as this process exits. */
 	unlinkat(logger.dir_fd, logger.socket, 0);

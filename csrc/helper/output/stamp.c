@@ -32,6 +32,17 @@ static size_t copy_line(char *to, const char *bytes, size_t size)
 {
 	size_t done = 0;
 
+#ifdef __SSE2__
+	for (char block __attribute__((vector_size(16))); done + 16 <= size; done += 16) {
+		unsigned newlines;
+
+		memcpy(&block, bytes + done, 16);
+		memcpy(to + done, &block, 16);
+		newlines = (unsigned)__builtin_ia32_pmovmskb128((__typeof__(block))(block == '\n'));
+		if (newlines)
+			return done + (size_t)__builtin_ctz(newlines) + 1;
+	}
+#endif
 	for (; done + WORD <= size; done += WORD) {
 		uint64_t word;
 

@@ -333,7 +333,7 @@ void stream_set_mid_line(struct stream *stream, int is_mid_line)
 	*link = is_mid_line ? stream : stream->next_mid_line;
 	stream->next_mid_line = NULL;
 	stream->is_mid_line = is_mid_line;
-	fchmod(stream->fifo.fd, 0660 | (is_mid_line ? S_IXUSR : 0)); /* for the master */
+	fifo_mark(&stream->fifo, is_mid_line);
 }
 
 /* Terminate an unfinished line, so that the next timestamp is not in the middle of it. */
@@ -371,6 +371,8 @@ static ssize_t copy_to_file(const struct logger *logger, struct stream *stream)
 	size = fifo_peek(&stream->fifo, &bytes, !stream->file.line && !stream->file.torn);
 	if (!size && stream->is_mid_line)
 		end_line(logger, stream);
+	else if (!size)
+		fifo_mark(&stream->fifo, 0); /* the daemon could have changed the mode */
 	if (size <= 0)
 		return size;
 	if (stream->config.value & LOWSUPER_LOG_STAMPS)

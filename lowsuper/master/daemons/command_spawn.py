@@ -73,8 +73,7 @@ class CommandPlanner:
         writer = spec.replace(pidfile=batch.spec.pidfile, tty=None)
         if batch.key == ON_FAILURE:  # the log files may be the cause of the failure
             writer = writer.replace(log=OutputTarget("stdout"), log_stderr=OutputTarget("stderr"))
-        uid = os.geteuid() if privileged else None
-        planner = OutputPlanner(self._context, writer, uid, is_command=True)
+        planner = OutputPlanner(self._context, writer, is_command=True, is_privileged=privileged)
         output = planner.open(opened)
         if privileged:
             plan = self.build_plan(spec, output).replace(uid=None, gid=None, groups=None)

@@ -9,7 +9,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Collection
-from fcntl import F_GETPIPE_SZ, fcntl
+from fcntl import F_GETPIPE_SZ, F_SETFL, fcntl
 from pathlib import Path
 
 import pytest
@@ -265,6 +265,16 @@ def test_pipes_do_not_exhaust_the_per_user_buffer_limit(bench, place):
     sizes = [fcntl(fd, F_GETPIPE_SZ) for fd in bench.writers.values()]
     assert sum(sizes) <= pages * 4096 // 2
     assert min(sizes) >= 16 * 1024
+
+
+def test_writer_in_packet_mode_reaches_only_its_own_log(bench, place):
+    bench.use(*(daemon(name, file(place / name), log_backups=1) for name in "ab"))
+    bench.write("a", b"")
+    fcntl(bench.writers["a"], F_SETFL, os.O_DIRECT)
+    bench.write("a", data := b"".join(numbered(200)))
+    bench.write("b", b"other\n")
+    bench.wait_content(place / "a", data)
+    bench.wait_content(place / "b", b"other\n")
 
 
 def test_reopen_after_external_rotation(bench, place):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 import re
 import shutil
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -74,7 +75,10 @@ def test_per_daemon_cost_is_within_budget(measure):
 @pytest.mark.timing
 def test_start_of_a_daemon_with_a_log_is_within_budget(measure):
     measure(1)
-    few, many = measure(FEW, LOGGED, EDITION_2), measure(MANY, LOGGED, EDITION_2)
+    # Each directory in a log's path costs three calls, so the depth must not depend on TMPDIR.
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
+        daemon = LOGGED.replace("{{T}}", f"{directory}/logs")
+        few, many = measure(FEW, daemon, EDITION_2), measure(MANY, daemon, EDITION_2)
     assert 0 < (many[0] - few[0]) / (MANY - FEW) <= LOGGED_CALLS_TO_START
 
 
@@ -101,6 +105,9 @@ def test_spawn_of_a_relay_does_not_copy_the_descriptors_of_other_daemons(masters
         for i in range(12)
     )
     trace = ("strace", "-D", "-f", "-qq", "-e", "trace=close_range", "-o", str(path))
+    daemons += "".join(
+        f"[daemon:r{i}]\ncommand = sleep 1000\nlog_timestamps = true\n" for i in range(12)
+    )
     master = masters.start(daemons, prefix=trace)
     assert master.stop() == 0
     master.wait_end_of_output()
