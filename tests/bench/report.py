@@ -75,14 +75,27 @@ def replace_section(page: str, name: str, section: str) -> str:
     return f"{before}{marker}\n{section}\n{following}{after}{END}{tail}"
 
 
-def replace_summary(readme: str, page: str) -> str:
-    """Return the README with the ratios of the page's comparison of supervisors in its table."""
-    _, head, body = _TABLE.search(page).groups()
-    title, _, *peers = head.split()
-    ratios = {}
-    for line in body.splitlines():
+def _read_ratios(page: str, title: str) -> dict[str, dict[str, str]]:
+    """Return the ratios in the page's first table with a title, by row and column."""
+    match = re.search(_TABLE.pattern.replace("Measurement", title), page, re.MULTILINE)
+    if match is None:
+        return {}
+    peers, ratios = re.split(" {2,}", match[2].strip())[2:], {}
+    for line in match[3].splitlines():
         label, _, *cells = re.split(" {2,}", line)
-        ratios[label.rpartition(",")[0]] = [cell.partition("(")[2].rstrip(")") for cell in cells]
-    columns = zip(peers, *(ratios[label] for label in SUMMARY_ROWS), strict=True)
-    rows = zip((title, *SUMMARY_ROWS), *filter(all, columns), strict=True)
-    return _TABLE.sub(_format_rows(list(map(list, rows))) + "\n", readme, count=1)
+        values = (cell.partition("(")[2].rstrip(")") for cell in cells)
+        ratios[label.rpartition(",")[0]] = dict(zip(peers, values, strict=True))
+    return ratios
+
+
+def replace_summary(readme: str, page: str) -> str:
+    """Return the README with the ratios of the page's comparisons of supervisors in its table."""
+    plain, logged = _read_ratios(page, "Measurement"), _read_ratios(page, "With logs")
+    peers = [x for x in plain[SUMMARY_ROWS[0]] if all(plain[row][x] for row in SUMMARY_ROWS)]
+    rows = [["Measurement", *peers]]
+    for ratios, suffix in ((plain, ""), (logged, ", with logs")):
+        rows += (
+            [row + suffix, *(ratios[row].get(each) or "n/a" for each in peers)]
+            for row in filter(ratios.get, SUMMARY_ROWS)
+        )
+    return _TABLE.sub(_format_rows(rows) + "\n", readme, count=1)

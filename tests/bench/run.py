@@ -117,7 +117,7 @@ def main() -> int:
             section, succeeded = "", False
         if section and options.write:
             PAGE.write_text(report.replace_section(PAGE.read_text(), name, section))
-            if name == "supervisors" and succeeded and not options.quick:
+            if name in ("supervisors", "logged") and succeeded and not options.quick:
                 README.write_text(report.replace_summary(README.read_text(), PAGE.read_text()))
         if not succeeded:
             failed.append(name)

@@ -21,7 +21,7 @@ from tests.bench.workload import Samples, Table
 ROUNDS, LINES = 5, 1_000_000
 TIME_LIMIT = 300
 PEERS = {  # the command without and with timestamps
-    "pipe": ("cat >/dev/null", None),
+    "pipe": ("cat >/dev/null",) * 2,
     "s6-log": ("s6-log -b n3 s10000000 ./out", "s6-log -b n3 s10000000 T ./out"),
     "svlogd": ("svlogd out", "svlogd -tt out"),
 }
@@ -76,6 +76,7 @@ def run(top: Path, program: str, source: str, *, stamps: bool) -> tuple[float, f
 def measure(quick: bool) -> Iterator[Table]:
     programs = ["lowsuper", *(each for each in PEERS if each == "pipe" or shutil.which(each))]
     samples = Samples()
+    note = f"The load average before the run was {os.getloadavg()[0]:.1f}."
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
         top = Path(name)
         with open(top / "input", "w") as file:
@@ -83,10 +84,8 @@ def measure(quick: bool) -> Iterator[Table]:
         for _ in range(1 if quick else ROUNDS):
             for stamps, row in ((False, "Without timestamps"), (True, "With timestamps")):
                 for program in programs:
-                    if program in PEERS and PEERS[program][stamps] is None:
-                        continue
                     elapsed, cpu = run(top, program, f"{top}/input", stamps=stamps)
                     idle = run(top, program, "/dev/null", stamps=stamps)[1]
                     samples.add(f"{row}: elapsed, ms", program, elapsed)
                     samples.add(f"{row}: CPU time, ms", program, cpu - idle)
-    yield Table("Write 100 MB", samples.medians(), "lowsuper")
+    yield Table("Write 100 MB", samples.medians(), "lowsuper", note)
