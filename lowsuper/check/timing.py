@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, format_duration
-from lowsuper.core.daemon.backoff import QUICK_EXIT, restart_delay
+from lowsuper.core.spec.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.spec.legion import margin
 from lowsuper.core.spec.values import ConfigProblem
 

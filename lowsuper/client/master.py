@@ -9,7 +9,6 @@ from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError, ControlConnection, WaitTimeoutError
 from lowsuper.client.daemon import Daemon, Reasons
-from lowsuper.core.base.errors import escape_output
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,7 +31,6 @@ TIMEOUT = 10.0
 """Response timeout in seconds for requests that do not wait for a daemon."""
 JAIL_RETRY_DELAY = 0.05  # seconds
 INPUT_BYTES = 4096  # per request; PIPE_BUF, so that lines from several clients do not mix
-ERROR_CHARACTERS = 2000  # of a command's standard error, in the note of an exception
 INPUT_RETRY_DELAY = 0.05  # seconds, while a daemon's input pipe is full
 PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
 """Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
@@ -508,8 +506,6 @@ class Client:
             )
         except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
             error.cmd = command
-            if error.stderr:
-                error.add_note(escape_output(os.fsdecode(error.stderr[-ERROR_CHARACTERS:])))
             raise
         done.args = command
         return done

@@ -34,7 +34,7 @@ EMPTY_CELL = "-"
 UNREADY = "not ready"
 FLAPPING_RESTARTS, FLAPPING_UPTIME = 3, 60
 """A restart loop is noted after this many restarts, if the uptime is below this many seconds."""
-STABLE_UPTIME = 30  # seconds, as in `core.daemon.backoff`
+STABLE_UPTIME = 30  # seconds, as in `core.spec.backoff`
 _STATE = HEADERS.index("STATE")
 
 

@@ -11,7 +11,6 @@ from lowsuper.core.base.errors import ERROR, INFO
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGINT, SIGTERM, SIGUSR1, exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-from lowsuper.core.daemon.backoff import count_spawns, default_restart_delay
 from lowsuper.core.events import (
     AnnounceReady,
     Boot,
@@ -39,6 +38,7 @@ from lowsuper.core.report.messages import (
     format_log_event,
     format_status,
 )
+from lowsuper.core.spec.backoff import count_spawns, default_restart_delay
 from lowsuper.core.spec.model import OUTER_PHASES, POST_JAIL_PHASES, PRE_JAIL_PHASES, find_hooks
 
 TYPE_CHECKING = False

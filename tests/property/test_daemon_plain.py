@@ -28,7 +28,6 @@ from lowsuper.core.daemon import (
     Up,
     step,
 )
-from lowsuper.core.daemon.backoff import DEFAULT_MAX_DELAY, count_spawns, default_restart_delay
 from lowsuper.core.daemon.states import CRASHED, DOWN, KILL_TIMEOUT, RELOADED, RESTART, UNREADY
 from lowsuper.core.events import (
     AwaitDependencies,
@@ -74,6 +73,7 @@ from lowsuper.core.events import (
     WatchdogMissed,
     WriteDaemonPidfile,
 )
+from lowsuper.core.spec.backoff import DEFAULT_MAX_DELAY, count_spawns, default_restart_delay
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
 from tests.support.effort import times

@@ -6,10 +6,10 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Down, Finished, Up
-from lowsuper.core.daemon.backoff import BURST
 from lowsuper.core.events import HookFileTouched, StartTriggered
 from lowsuper.core.master import RUNNING, find_waiting
 from lowsuper.core.report.log_events import ActionThrottled
+from lowsuper.core.spec.backoff import BURST
 from lowsuper.core.spec.values import Command
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon, hook
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.daemon.backoff import is_completed_batch
 from lowsuper.core.events import DaemonDown, DaemonFinished, Log, StartOutcome
 from lowsuper.core.report.log_events import (
     DaemonDied,
@@ -18,6 +17,7 @@ from lowsuper.core.report.log_events import (
     StartTimedOut,
     WatchdogExpired,
 )
+from lowsuper.core.spec.backoff import is_completed_batch
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
     POST_STOP,

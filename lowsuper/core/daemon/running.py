@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.signals import SIGABRT
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon.backoff import count_spawns
 from lowsuper.core.daemon.states import CRASHED, DOWN, RESTART, UNREADY, AwaitingPidfile, Up
 from lowsuper.core.daemon.transitions import (
     DEFAULT_HEALTH_FAILS,
@@ -40,6 +39,7 @@ from lowsuper.core.report.log_events import (
     StartTimedOut,
     WatchdogExpired,
 )
+from lowsuper.core.spec.backoff import count_spawns
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

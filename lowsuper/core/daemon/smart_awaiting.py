@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.daemon import running
-from lowsuper.core.daemon.backoff import count_spawns
 from lowsuper.core.daemon.smart_checking import adopt, next_check, start_deadline, stop_leftovers
 from lowsuper.core.daemon.smart_release import is_due_to_reload, release, restart_notified
 from lowsuper.core.daemon.states import CRASHED, UNREADY, AwaitingPidfile, Starting, Up
@@ -56,6 +55,7 @@ from lowsuper.core.report.log_events import (
     PidfileWaitFailed,
     WaitingForPidfile,
 )
+from lowsuper.core.spec.backoff import count_spawns
 from lowsuper.core.spec.model import has_succeeded
 
 TYPE_CHECKING = False

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from lowsuper.core.base.units import Ns
-from lowsuper.core.daemon.backoff import restart_delay
 from lowsuper.core.daemon.states import (
     DOWN,
     RESTART,
@@ -43,6 +42,7 @@ from lowsuper.core.report.log_events import (
     PidfileProblem,
     WaitingForPidfile,
 )
+from lowsuper.core.spec.backoff import restart_delay
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

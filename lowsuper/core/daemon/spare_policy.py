@@ -6,8 +6,8 @@ have dependents get one, up to `MAX_SPARES` in total. See `process.spare`.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.daemon.states import DOWN, RELOADED, Down, Finished, Stopping
+from lowsuper.core.spec.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.spec.model import STDIN_PIPE, is_scheduled
 from lowsuper.core.spec.replicas import replica_set_of
 

@@ -13,12 +13,6 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import commands
-from lowsuper.core.daemon.backoff import (
-    MAX_DOUBLINGS,
-    count_spawns,
-    is_completed_batch,
-    restart_delay,
-)
 from lowsuper.core.daemon.states import (
     CRASHED,
     DONE,
@@ -67,6 +61,12 @@ from lowsuper.core.report.log_events import (
     DaemonFailed,
     DaemonStopped,
     DaemonStopping,
+)
+from lowsuper.core.spec.backoff import (
+    MAX_DOUBLINGS,
+    count_spawns,
+    is_completed_batch,
+    restart_delay,
 )
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
 from lowsuper.core.spec.model import (

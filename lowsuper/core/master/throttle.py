@@ -2,14 +2,14 @@
 
 An on-demand daemon may exit without accepting the connection that started it. A daemon or hook may
 modify a file that is watched for it, or reload the master. Each such action passes through `admit`.
-An action over the limit is delayed, never dropped. `core.daemon.backoff` defines the limit.
+An action over the limit is delayed, never dropped. `core.spec.backoff` defines the limit.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.backoff import INTERVAL, take_token
 from lowsuper.core.events import Log, SetTimer
 from lowsuper.core.report.log_events import ActionThrottled
+from lowsuper.core.spec.backoff import INTERVAL, take_token
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

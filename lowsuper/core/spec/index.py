@@ -6,6 +6,8 @@ their number does not grow with the number of replicas at either end.
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from lowsuper.core.spec.model import MANUAL
 from lowsuper.core.spec.replicas import find_members
 
@@ -44,15 +46,6 @@ class DaemonIndex:
         self.manual_services = tuple(
             each.name for each in daemons if each.start == MANUAL and each.kind != "oneshot"
         )
-        self.by_directory_name: dict[str, list[DaemonSpec]] = {}  # by the last name in `chdir`
-        for each in daemons:
-            if each.chdir is not None and each.root is None:
-                last = each.chdir.rstrip("/").rpartition("/")[2]
-                self.by_directory_name.setdefault(last, []).append(each)
-        self._by_socket: dict[Endpoint, list[str]] = {}
-        for each in daemons:
-            for socket in each.listen:
-                self._by_socket.setdefault(socket.endpoint.replace(text=""), []).append(each.name)
         self._replicas = find_members(daemons)
         self.sets = {name: frozenset(names) for name, names in self._replicas.items()}
         self.set_of = {name: node for node, names in self.sets.items() for name in names}
@@ -66,6 +59,15 @@ class DaemonIndex:
                 cohort.names.add(each.name)
                 self.cohort_of[each.name] = cohort
         self.has_order = bool(self._dependents)
+
+    @cached_property
+    def by_directory_name(self) -> dict[str, list[DaemonSpec]]:
+        """The daemons whose `chdir` is on the host, by its last component."""
+        found: dict[str, list[DaemonSpec]] = {}
+        for each in self.daemons:
+            if each.chdir is not None and each.root is None:
+                found.setdefault(each.chdir.rstrip("/").rpartition("/")[2], []).append(each)
+        return found
 
     def _add_cohort(self, dependencies: tuple[Names, ...]) -> Cohort:
         """Add the edges to these dependencies, except for mounts and links."""

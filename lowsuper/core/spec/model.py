@@ -169,7 +169,7 @@ class DaemonSpec(Record):
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
     overlap: bool = False  # on restart, start the new instance before stopping the old one
     stop_first: bool = False  # `apply` stops it before it starts what the new version requires
-    exponential_backoff: bool | None = None  # without `backoff`; see `core.daemon.backoff`
+    exponential_backoff: bool | None = None  # without `backoff`; see `core.spec.backoff`
     auto_revert: bool | None = None  # undo an `apply` whose trial fails; None: as in MasterSpec
     replica: int = 0  # the number of this replica, from 1; 0: the daemon has no `replicas`
     idle_stop: Ns | None = None  # stop after this long without connections; None: never

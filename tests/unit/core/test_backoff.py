@@ -7,15 +7,15 @@ import pytest
 from lowsuper.check.timing import timing_warnings
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Finished, Up, step
-from lowsuper.core.daemon.backoff import (
+from lowsuper.core.daemon.spare_policy import supports_spare
+from lowsuper.core.events import ExecOk, Exited, HealthCheckResult, TimerExpired
+from lowsuper.core.spec.backoff import (
     DEFAULT_MAX_DELAY,
     QUICK_EXIT,
     STABLE_UPTIME,
     count_spawns,
     default_restart_delay,
 )
-from lowsuper.core.daemon.spare_policy import supports_spare
-from lowsuper.core.events import ExecOk, Exited, HealthCheckResult, TimerExpired
 from lowsuper.core.spec.model import has_restart_policy
 from tests.support.config_world import load_text
 

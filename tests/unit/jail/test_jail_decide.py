@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon.backoff import BURST
 from lowsuper.core.events import (
     AnnounceReady,
     Boot,
@@ -22,6 +21,7 @@ from lowsuper.core.events import (
     SignalReceived,
     WritePidfiles,
 )
+from lowsuper.core.spec.backoff import BURST
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
 from lowsuper.core.spec.jail import JailSpec

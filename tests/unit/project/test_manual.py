@@ -16,7 +16,8 @@ from docutils.writers import manpage
 
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
-from lowsuper.core.daemon import backoff, transitions
+from lowsuper.core.daemon import transitions
+from lowsuper.core.spec import backoff
 from lowsuper.core.spec.model import apply_defaults
 from lowsuper.log import streams
 from tests.support.config_world import load_text
