@@ -75,6 +75,7 @@ class CommandHandler:
         if request.command in ("restart", "try-restart"):
             self._require_sockets(names, in_turn=request.rolling)
             self._require_oneshots([] if request.rolling else names)
+            self._require_same_release(names if request.rolling else [])
             warnings = yield from self._check_restart(command, names, connection)
             names = [name for name in names if name in self._supervisor.table.configured]
         states = self._supervisor.states
@@ -139,6 +140,14 @@ class CommandHandler:
             self._master.runs.starter.require_sockets(lambda: names, in_turn=in_turn)
         except KernelError as error:
             raise RequestError(NOT_POSSIBLE, str(error)) from None
+
+    def _require_same_release(self, names: list[str]) -> None:
+        """Raise RequestError if a rolling restart would bring back a reverted `release`."""
+        for daemon in index_of(self._supervisor.spec).select(names):
+            previous = find_previous(self._supervisor.master, daemon.name)
+            if daemon.release and previous and previous.chdir != daemon.chdir:
+                text = f"{daemon.name} would start the rejected release {daemon.chdir}"
+                raise RequestError(FAILED, f"{text}; switch the link and use lowsuper apply")
 
     def _require_oneshots(self, names: list[str]) -> None:
         """Raise RequestError if a failed oneshot would keep a serving daemon from coming back."""

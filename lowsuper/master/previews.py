@@ -58,7 +58,9 @@ class Previews:
         create = self._reloader.prepare_check(supervisor.specs, supervisor.states, applies=True)
 
         def check() -> dict[str, list[str]]:
-            warnings = _list_unapplied(supervisor.spec, names)
+            warnings = _list_unapplied(
+                supervisor.spec, [*index_of(supervisor.spec).select(names), *stopped]
+            )
             errors = create().check_restart(supervisor.spec, names, stopped) if stopped else []
             errors = errors and problems.deduplicate(errors, stopped)
             return {"problems": list(map(format_problem, errors)), "warnings": warnings}
@@ -81,13 +83,11 @@ class Previews:
         return check if running or self._runs.starter.envfiles else None
 
 
-def _list_unapplied(spec: MasterSpec, names: Collection[str]) -> list[str]:
-    """Report the files, and the release links of some daemons, that the master has yet to read."""
+def _list_unapplied(spec: MasterSpec, daemons: list[DaemonSpec]) -> list[str]:
+    """Report the files, and the release links of some daemons, that differ from what they run."""
     pairs = zip(spec.files, spec.checksums, strict=False)
     paths = [path for path, checksum in pairs if find_checksum(path) not in (checksum, -1)]
-    links = {x.release: x.chdir for x in index_of(spec).select(names) if x.release}
-    paths += (link for link, target in links.items() if find_target(link) != target)
+    links = dict.fromkeys((x.release, x.chdir) for x in daemons if x.release)
+    paths += (link for link, target in links if find_target(link) != target)
     advice = "a restart ignores that; use lowsuper apply"
-    return [
-        f"{path} has changed since it was loaded, but {advice}" for path in dict.fromkeys(paths)
-    ]
+    return [f"{path} has changed, but {advice}" for path in dict.fromkeys(paths)]

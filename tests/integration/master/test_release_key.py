@@ -123,6 +123,8 @@ def test_commands_reach_the_old_process_after_a_revert(masters):
         assert apply_badly(masters)["result"] == {"old": ["web"]}
         assert client.why("web").release == before.release
         assert run(masters, "wait", "web", "--stable", "0.1")[0] == 0
+        assert run(masters, "restart", "--rolling", "web")[0] == 1
+        assert client.status("web")["web"].run == before.run + 1
         client.reload("web")
         wait_file(masters.directory / "v1/reloaded")
         client.signal("web", "KILL")
