@@ -443,7 +443,7 @@ def handle_exit(
         pid=state.pid,
         status=event.status,
     )
-    if lookup_ok and _starts_over(spec, ended):
+    if _starts_over(spec, ended):
         ended = ended.replace(spawns=0)
     decision = decide_restart(spec, ended if lookup_ok else ended.replace(started_at=now), now)
     delay = None if spec.control else decision.delay
