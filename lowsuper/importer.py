@@ -50,7 +50,7 @@ DEFERRED = {
         *("apply", "plan", "recovery", "reloading", "rollout", "summary"),
     ),
     "lowsuper.core.reload": ("changes", "succession"),
-    "lowsuper.core.report": ("messages", "priorities"),
+    "lowsuper.core.report": ("priorities",),
     "lowsuper.core.spec": ("hook", "template"),
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
     "lowsuper.linux": (
@@ -58,12 +58,9 @@ DEFERRED = {
         *("pathpolicy", "statedir", "systemd"),
     ),
     "lowsuper.log": ("relay", "reopen", "smart_fifos", "streams"),
-    "lowsuper.master": (
-        "poweroff",
-        "shutdown",
-        "relays",
-    ),
-    "lowsuper.master.daemons": ("exec_commands",),
+    "lowsuper.master": ("poweroff", "shutdown", "relays"),
+    "lowsuper.master.daemons": ("exec_commands", "oom_watch"),
+    "lowsuper.sdnotify": ("send",),
     "lowsuper.process": (
         *("secret_files", "entry_point", "envfile"),
         *("input_pipes", "listen", "release", "variables"),

@@ -29,7 +29,7 @@ from lowsuper.cgroup.paths import (
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import outlives_master
-from lowsuper.linux import proc, procfs, systemd
+from lowsuper.linux import proc, systemd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -159,6 +159,8 @@ def _is_root(path: str) -> bool:
 
 def _is_movable(pid: int, master: int) -> bool:
     """Return whether a process in the master's cgroup belongs to it or to an earlier master."""
+    from lowsuper.linux import procfs
+
     if pid == master or systemd.is_main_process(master) or procfs.is_descendant(pid, master):
         return True
     return _read(f"/proc/{pid}/comm").startswith("lowsuper-")

@@ -61,11 +61,8 @@ def list_directories(environ: Mapping[str, str], configured: str | None = None) 
 
 def is_last_resort(directory: str) -> bool:
     """Return whether a runtime directory has a name that any user can take."""
-    if not directory.endswith(f"/lowsuper-{os.geteuid()}"):
-        return False
-    from lowsuper.linux import statedir
-
-    return directory == statedir.last_resort_directory()
+    parent, _, name = directory.rpartition("/")
+    return parent in ("/tmp", "/dev/shm") and name == f"lowsuper-{os.geteuid()}"  # noqa: S108
 
 
 def _is_private(directory: str) -> bool:

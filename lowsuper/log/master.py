@@ -15,7 +15,7 @@ from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.base.errors import INFO, WARNING, LowsuperError, escape_unprintable
-from lowsuper.core.report import messages, priorities
+from lowsuper.core.report import priorities
 from lowsuper.core.spec.model import RFC3339, is_rotated, master_log_use
 from lowsuper.linux import pathpolicy, safepath, systemd
 from lowsuper.linux.native import lib
@@ -312,6 +312,8 @@ class MasterLog:
 
     def put_event(self, event: LogEvent, /, **fields: str) -> None:
         """Queue the message of a log event."""
+        from lowsuper.core.report import messages  # deferred to speed up startup
+
         priority = priorities.priority_of(event) if self._is_journal else INFO
         self.put(messages.format_log_event(event), priority, **fields)
 

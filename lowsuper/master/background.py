@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from lowsuper.linux import systemd
 from lowsuper.linux.primitives import _socket
+from lowsuper.sdnotify import send
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,9 +50,7 @@ def daemonize(spec: MasterSpec, log_path: str) -> Callable[[], None]:
         os.close(write_fd)
         os.waitpid(child, 0)
         if address and (pid := os.read(read_fd, 32)):
-            from lowsuper.sdnotify.send import report_main_pid
-
-            report_main_pid(address, int(pid))
+            send.report_main_pid(address, int(pid))
             os.write(read_fd, b"\0")
         # The master runs regardless, and unwinding would remove its lock files.
         with suppress(Exception, KeyboardInterrupt):

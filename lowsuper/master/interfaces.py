@@ -19,6 +19,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.linux.safepath import absolute_path
 from lowsuper.process.user import resolve_master
+from lowsuper.sdnotify import send
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -95,10 +96,8 @@ class MasterInterfaces:
         self._instance_lock = runtime.instance_lock
         self._pidfiles: set[str] = set()
         if runtime.instance_lock is not None and "NOTIFY_SOCKET" in os.environ:
-            from lowsuper.sdnotify.send import open_notify_client
-
             background = bool(master.spec.daemonize or master.spec.daemonize2)
-            self._service_manager = open_notify_client(
+            self._service_manager = send.open_notify_client(
                 os.environ, runtime.loop, runtime.log_line, in_background=background
             )
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import DaemonDied, DaemonKilled, ProcessOomKilled
 
 TYPE_CHECKING = False
@@ -86,6 +85,8 @@ class EventReporter:
 
     def log_states(self, states: Mapping[str, State]) -> None:
         """Log the state of every daemon."""
+        from lowsuper.core.report import messages
+
         now = monotonic_ns()
         for name, state in states.items():
             line = f"{name}: {messages.describe_state(state, now)}"

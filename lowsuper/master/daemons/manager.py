@@ -24,6 +24,7 @@ from lowsuper.core.spec.model import (
     needs_monitoring,
 )
 from lowsuper.linux.pidfd import has_exited
+from lowsuper.master.daemons import oom_watch
 from lowsuper.master.daemons.prepare import StartPreparer
 from lowsuper.master.daemons.run_table import RunTable
 from lowsuper.master.daemons.signaller import RunSignaller
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.commands import LifecycleCommands
-    from lowsuper.master.daemons.oom_watch import OomWatch
     from lowsuper.master.daemons.smart import SmartDaemons
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandRun
@@ -66,7 +66,7 @@ class DaemonRunner:
     # Created on first use.
     commands: LifecycleCommands | None = None
     _smart: SmartDaemons | None = None
-    _oom_watch: OomWatch | None = None
+    _oom_watch: oom_watch.OomWatch | None = None
     _followed_at = -1  # `Supervisor.posted` when the working directory was last resolved
 
     def __init__(self, context: MasterContext) -> None:
@@ -288,9 +288,7 @@ class DaemonRunner:
             self.get_smart().manager.configure(in_effect, self._context.users.identities, path)
         self.starter.configure(spec)
         if self._oom_watch is None and any(each.cgroup for each in in_effect.daemons):
-            from lowsuper.master.daemons.oom_watch import OomWatch
-
-            self._oom_watch = OomWatch(self._context, self.table)
+            self._oom_watch = oom_watch.OomWatch(self._context, self.table)
         if has_lifecycle_commands(spec):
             self.get_commands().configure(spec)
 
