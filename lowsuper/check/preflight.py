@@ -121,7 +121,12 @@ class Preflight:
     ) -> list[ConfigProblem]:
         """Return the errors with which the next start of some daemons is certain to fail."""
         spec, names = spec.replace(jail=None), frozenset(restarted)
-        by_generation = {}
+        # Check one of the replicas that differ only in REPLICA, their last variable.
+        alike = {
+            x.replace(name="", replica=0, origin=None, env=x.env[:-1]) if x.replica else x: x
+            for x in daemons
+        }
+        daemons, by_generation = list(alike.values()), {}
         for generation, daemon in {each.generation: each for each in daemons}.items():
             conditions = by_generation[generation] = self._look_ahead(
                 master_of(daemon, spec), names
