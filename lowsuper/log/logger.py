@@ -694,8 +694,5 @@ def _with_rotation(stream: LogStream, log: LogStream | None) -> LogStream:
 
 
 def _identify(path: str) -> object:
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_dev, status.st_ino
+    signature = inotify.file_signature(path)
+    return signature and signature[:2]
