@@ -219,8 +219,10 @@ class SocketActivation:
         if spec.idle_stop is None:
             self._forget(spec.name)
             return False
-        if spec.name not in self._idle:
-            self._schedule_sample(spec, idleness.initial_state(self._loop.now(), spec.idle_stop))
+        initial = idleness.initial_state(self._loop.now(), spec.idle_stop)
+        # A later sample is left from a longer `idle_stop`, if no iteration saw the daemon down.
+        if spec.name not in self._idle or self._idle[spec.name].at > initial.at:
+            self._schedule_sample(spec, initial)
         return not self._arm(spec) and not self._idle[spec.name].is_busy
 
     def _arm(self, spec: DaemonSpec) -> bool:
