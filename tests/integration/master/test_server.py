@@ -32,7 +32,12 @@ def start(shell, text, prefix=""):
 
 @pytest.mark.parametrize(
     ("systemctl", "stopped"),
-    [("echo stopping", "web db"), ("echo running", ""), ("exit 1", ""), ("exec sleep 100", "")],
+    [
+        ("echo stopping", "web db"),
+        ("echo running", ""),
+        ("exit 1", ""),
+        pytest.param("exec sleep 100", "", marks=pytest.mark.slow),
+    ],
 )
 def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, stopped):
     shell.run(
