@@ -46,6 +46,10 @@ class DaemonIndex:
         self.manual_services = tuple(
             each.name for each in daemons if each.start == MANUAL and each.kind != "oneshot"
         )
+        self._by_socket: dict[Endpoint, list[str]] = {}
+        for each in daemons:
+            for socket in each.listen:
+                self._by_socket.setdefault(socket.endpoint.replace(text=""), []).append(each.name)
         self._replicas = find_members(daemons)
         self.sets = {name: frozenset(names) for name, names in self._replicas.items()}
         self.set_of = {name: node for node, names in self.sets.items() for name in names}
