@@ -170,7 +170,8 @@ def _control_or_start(args: list[str]) -> int:
         except ConfigError as error:
             if _lacks_dashes(args[1:], error):
                 _print_error(
-                    "run: missing -- before the command; usage: lowsuper run FILE -- COMMAND"
+                    "run: missing -- before the command; usage: lowsuper run FILE -- COMMAND; "
+                    "for a daemon of a running master, use lowsuper exec NAME COMMAND"
                 )
             raise
     if _may_contain_subcommand(args):
@@ -180,7 +181,7 @@ def _control_or_start(args: list[str]) -> int:
         code = control(args)
         if code is not None:
             return code
-    return _start(args)
+    return _start(args, has_default=args[0].startswith(("-d", "--daemonize", "--strict")))
 
 
 def _may_contain_subcommand(args: list[str]) -> bool:

@@ -26,14 +26,13 @@ FOREIGN_SUBCOMMANDS = {
     **dict.fromkeys(("update", "daemon-reload"), "apply"),
     **dict.fromkeys(("condrestart", "reload-or-restart"), "try-restart"),
     **dict.fromkeys(("show", "explain"), "why"),
-    **dict.fromkeys(("quit", "exit"), "shutdown"),
+    **dict.fromkeys(("quit", "exit", "down"), "shutdown"),
     "kill": "signal",
     "reread": "diff",
     **dict.fromkeys(("daemon-reexec", "upgrade"), "reexec"),
     **dict.fromkeys(("ls", "list-units"), "list"),
     "ps": "status",
     "top": "tree",
-    "down": "stop",
     "up": "run",
 }
 """Maps the subcommands of other supervisors to lowsuper's, for "did you mean" hints."""
@@ -52,6 +51,8 @@ def explain_unknown(arg: str) -> str:
     """Return an error message for a mistyped subcommand, or "" for a file or an option."""
     if not arg.replace("-", "").isalpha() or arg.startswith("-") or lexists(arg):
         return ""
+    if arg == "scale":
+        return "scale: no such subcommand or file; set replicas = N, then run lowsuper apply"
     nearest = FOREIGN_SUBCOMMANDS.get(arg.lower()) or nearest_name(
         arg, (*SUBCOMMANDS, *LOCAL_SUBCOMMANDS)
     )

@@ -154,6 +154,8 @@ def _parse_fd(target: str) -> str:
 
 def _parse_tcp(target: str) -> str:
     """Normalize `[HOST:]PORT`; HOST must be an IP address or localhost (the default)."""
+    if "$" in target:
+        raise ValueError("a daemon's variables expand only in an exec: probe; write the value here")
     host, colon, port = target.rpartition(":")
     if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
         raise ValueError("expected HOST:PORT with a port from 1 to 65535")

@@ -124,7 +124,8 @@ class _ArgumentParser:
 
     def _add_with_next(self, name: str, argument: str) -> None:
         if self._index >= len(self._arguments):
-            self._error(argument, "missing value")
+            hint = f", as in {argument} master.log" if name.startswith("daemonize") else ""
+            self._error(argument, f"missing value{hint}")
             return
         self._add(name, self._arguments[self._index])
         self._index += 1

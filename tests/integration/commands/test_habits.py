@@ -98,3 +98,17 @@ def test_background_start_prints_the_errors_of_check(host, option):
     errors = re.findall(".*: error: .*", host.output("lowsuper check app.ini", 78))
     assert said.splitlines() == [f"lowsuper: {each}" for each in errors]
     assert host.output("lowsuper shutdown -q; cat reads") == "read\n"
+
+
+def test_background_start_uses_the_default_file_without_run(host):
+    option = re.search("as in (.*)", host.output("cd a; lowsuper -d", 78))[1]
+    host.output(f"lowsuper {option} && lowsuper wait web")
+    command = re.search(r"did you mean (\w+)", host.output("lowsuper down", 2))[1]
+    host.output(f"lowsuper {command}")
+    host.output("lowsuper status", 4)
+
+
+def test_compose_habits_get_a_remedy(host):
+    assert "replicas" in host.output("cd a; lowsuper scale web=2", 2)
+    assert "lowsuper exec" in host.output("lowsuper run web sh", 78)
+    assert "exec:" in host.output("echo 'ready = tcp:$PORT' >>lowsuper.ini; lowsuper check", 78)
