@@ -181,7 +181,7 @@ def _control_or_start(args: list[str]) -> int:
         code = control(args)
         if code is not None:
             return code
-    return _start(args, has_default=args[0].startswith(("-d", "--daemonize", "--strict")))
+    return _start(args)
 
 
 def _may_contain_subcommand(args: list[str]) -> bool:

@@ -199,19 +199,3 @@ def test_manual_daemon_is_reported_as_waiting_while_the_master_starts():
     world = SimulatedMaster(spec).boot().run(SECOND)
     world.steer("start", ("a",))
     assert "a" in find_waiting(spec, world.run(SECOND).supervisor.master)
-
-
-@pytest.mark.parametrize("verb", ["stop", "restart"])
-def test_stop_does_not_pass_through_a_completed_oneshot(verb):
-    spec = config(
-        daemon("db"),
-        daemon("migrate", kind="oneshot", restart="on-failure", requires=("db",)),
-        daemon("worker", requires=("migrate",)),
-        daemon("web", requires=("migrate", "db")),
-    )
-    world = SimulatedMaster(spec, scripts={"migrate": [DONE]}).boot().run(10 * SECOND)
-    assert running(world) == {"db", "worker", "web"}
-    worker, web = world.state("worker"), world.state("web")
-    world.steer(verb, ("db",))
-    assert world.run(10 * SECOND).state("worker") == worker
-    assert world.state("web") != web

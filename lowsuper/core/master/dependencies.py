@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.conditions import (
-    has_finished,
     is_coming_up,
     is_inactive,
     is_ready,
@@ -230,8 +229,6 @@ def with_dependents(
                 if node in cohort.requires:
                     added.update(n for n in cohort.names - found if applies(index, state, n, node))
         found |= added
-        # A completed oneshot stays available when it loses a dependency.
-        added -= {name for name in added & index.oneshots if has_finished(daemons.get(name))}
     return index.in_file_order(found)
 
 

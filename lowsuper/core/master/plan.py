@@ -302,7 +302,7 @@ class _Planner:
             return START
         if must_exit or not runs_concurrently(daemon):
             return STOP_FIRST
-        if daemon.overlap and not succession.prevents_overlap(self._started[name], daemon):
+        if daemon.overlap and not self._started[name].pidfile:
             return BESIDE
         return ONE_BY_ONE if daemon.replica else STOP_FIRST
 

@@ -56,18 +56,13 @@ def find_waits(
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
     if removed and members:
         waits.append(Wait(removed, members))
-    # These cannot overlap with their new instances, although no other daemon waits for them.
+    # A running smart daemon cannot overlap with its new instance, although nothing waits for it.
     waits += [
         Wait((name,), ())
         for name, before in started.items()
-        if (new := configured.get(name)) and new.overlap and prevents_overlap(before, new)
+        if before.pidfile is not None and name in configured and configured[name].overlap
     ]
     return tuple(dict.fromkeys(waits))
-
-
-def prevents_overlap(old: DaemonSpec, new: DaemonSpec) -> bool:
-    """Return whether a process is smart, or may itself have bound the new `listen` address."""
-    return old.pidfile is not None or (bool(new.listen) and not old.listen)
 
 
 def _find_moves(

@@ -100,9 +100,9 @@ def test_background_start_prints_the_errors_of_check(host, option):
     assert host.output("lowsuper shutdown -q; cat reads") == "read\n"
 
 
-def test_background_start_uses_the_default_file_without_run(host):
-    option = re.search("as in (.*)", host.output("cd a; lowsuper -d", 78))[1]
-    host.output(f"lowsuper {option} && lowsuper wait web")
+def test_background_start_and_its_end_get_working_advice(host):
+    option = re.search("as in (.*)", host.output("cd a; lowsuper run -d", 78))[1]
+    host.output(f"lowsuper run {option} && lowsuper wait web")
     command = re.search(r"did you mean (\w+)", host.output("lowsuper down", 2))[1]
     host.output(f"lowsuper {command}")
     host.output("lowsuper status", 4)

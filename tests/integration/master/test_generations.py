@@ -710,19 +710,3 @@ def test_apply_returns_after_a_trial_that_changes_no_state(masters):
         apply(client, masters, f"{text}2\n")
         web = client.why("web")
         assert (web.run, web.ready, web.rollout) == (2, True, None)
-
-
-@pytest.mark.parametrize("keys", ["", "auto_revert = true", "replicas = 2"])
-def test_daemon_hands_its_own_port_over_to_listen_despite_overlap(masters, keys):
-    port, server = free_port(), masters.directory / "server.py"
-    server.write_text(
-        f"import signal, socket\ns = socket.create_server(('127.0.0.1', {port}))\nsignal.pause()\n"
-    )
-    masters.start(f"[daemon:web]\ncommand = {sys.executable} {server}\nready = tcp:{port}\n")
-    with connect(masters) as client:
-        client.wait("web", "ready", timeout=DEADLINE)
-        old = pids(client)["web"]
-        new = f"{SLEEP}listen = 127.0.0.1:{port}\noverlap = true\nmin_uptime = 0.1s\n{keys}\n"
-        apply(client, masters, f"[daemon:web]\n{new}")
-        assert old not in pids(client).values()
-        socket.create_connection(("127.0.0.1", port)).close()
