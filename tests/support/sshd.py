@@ -111,9 +111,11 @@ def open_guest(directory: Path) -> Iterator[Guest]:
     subprocess.run(keygen, check=True)
     unshare = ["unshare", "--net", "sh", "-c", SMALL_TCP_TABLE, "sh"]
     unshare += ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+    # release.sh runs the tests in a copy of the installed checkout.
+    sources = [Path(path).resolve() for path in sys.path if Path(path, "lowsuper/cli.py").exists()]
     with subprocess.Popen(
         # Unlike dash, bash reaps orphans while it waits for input.
-        [*unshare, "bash", "-ec", SETUP, "bash", ROOT, sys.prefix],
+        [*unshare, "bash", "-ec", SETUP, "bash", *sorted({ROOT, *sources}), sys.prefix],
         cwd=directory,
         env=_environment(),
         stdin=subprocess.PIPE,
