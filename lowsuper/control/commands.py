@@ -73,9 +73,6 @@ class CommandHandler:
         if command == "restart" and request.rolling:
             command = "rolling-restart"
         if request.command in ("restart", "try-restart"):
-            self._require_sockets(names, in_turn=request.rolling)
-            self._require_oneshots([] if request.rolling else names)
-            self._require_same_release(names if request.rolling else [])
             warnings = yield from self._check_restart(command, names, connection)
             names = [name for name in names if name in self._supervisor.table.configured]
         states = self._supervisor.states
@@ -101,9 +98,15 @@ class CommandHandler:
         self, command: str, names: list[str], connection: ClientConnection
     ) -> Generator[bytes | int, None, list[str]]:
         """Return the warnings, or raise RequestError if a serving daemon could not start again."""
+        in_turn = command == "rolling-restart"
+        self._require_sockets(names, in_turn=in_turn)
+        if in_turn:
+            self._require_same_release(names)
+        else:
+            self._require_oneshots(names)
         if self._supervisor.master.phase != RUNNING:
             return []  # hooks may be changing the files
-        stopped = self._find_interrupted(names, in_turn=command == "rolling-restart")
+        stopped = self._find_interrupted(names, in_turn=in_turn)
         check = self._master.previews.check_restart([*names, *(x.name for x in stopped)], stopped)
         try:
             found = yield from self._workers.inspect(connection, check)

@@ -66,7 +66,17 @@ def describe_changes(changes: ConfigDiff, started: Collection[str] = ()) -> dict
 
 def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, object]:
     waits = [each for each in changes.waits if each.exits and each.starts]
-    leaving = {name for each in waits for name in each.exits}
+    daemons = _describe_daemons(changes, started, {name for x in waits for name in x.exits})
+    return {
+        "daemons": {name: {k: v for k, v in each.items() if v} for name, each in daemons.items()},
+        "order": [{"exit": list(each.exits), "start": list(each.starts)} for each in waits],
+        "untouched": list(changes.untouched),
+    }
+
+
+def _describe_daemons(
+    changes: ConfigDiff, started: Container[str], leaving: Container[str]
+) -> dict[str, dict[str, object]]:
     kept = [each for each in changes.removals if each.name not in leaving]
     beside = {name for names in {x.successors or x.substitutes for x in kept} for name in names}
     daemons: dict[str, dict[str, object]] = {}
@@ -87,11 +97,7 @@ def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, ob
             "substitutes": list(old.substitutes),
             "survives": old.name in changes.surviving,
         }
-    return {
-        "daemons": {name: {k: v for k, v in each.items() if v} for name, each in daemons.items()},
-        "order": [{"exit": list(each.exits), "start": list(each.starts)} for each in waits],
-        "untouched": list(changes.untouched),
-    }
+    return daemons
 
 
 def _key(field: str) -> str:

@@ -158,8 +158,8 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
     ):
         if name in previous and fields is not None:
             own = _list_values(old, configured[name], fields)
-            changed.append((name, tuple(each.field for each in own)))
-            values += own
+            changed.append((name, tuple(own)))
+            values += own.values()
         if not needs_restart and (fields is not None or name not in previous):
             in_place.append(name)
     return ConfigDiff(
@@ -170,18 +170,26 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
         tuple(values),
         tuple(in_place),
         uncached,
-        tuple(configured[n] for n, keys in changed if "release" in keys and configured[n].release),
+        _find_switched(values, configured),
     )
 
 
-def _list_values(old: DaemonSpec, new: DaemonSpec, fields: tuple[str, ...]) -> list[FieldChange]:
+def _list_values(
+    old: DaemonSpec, new: DaemonSpec, fields: tuple[str, ...]
+) -> dict[str, FieldChange]:
     """Return the changes of a daemon. A new release counts once, with its two directories."""
     pairs = {field: (getattr(old, field), getattr(new, field)) for field in fields}
     if old.release and new.release and "chdir" in pairs:
         pairs["release"] = pairs.pop("chdir")
         if new.envfile == tuple(x.replace(f"{old.chdir}/", f"{new.chdir}/") for x in old.envfile):
             pairs.pop("envfile", None)
-    return [FieldChange(new.name, field, *pair) for field, pair in pairs.items()]
+    return {field: FieldChange(new.name, field, *pair) for field, pair in pairs.items()}
+
+
+def _find_switched(
+    values: list[FieldChange], configured: Mapping[str, DaemonSpec]
+) -> tuple[DaemonSpec, ...]:
+    return tuple(configured[x.daemon] for x in values if x.field == "release" and x.new)
 
 
 def _find_uncached(spec: MasterSpec) -> tuple[str, ...]:
