@@ -268,7 +268,7 @@ class LoggerClient:
             self._retry()
             if self._channel is None:
                 self._unavailable_until = time.monotonic() + STALL_SECONDS
-        if self._channel is None or self._is_full():
+        if self._channel is None or self._is_full(_label(stream.name)):
             raise KernelError("logger", ENOSPC, stream.path)
         self._streams[stream.name] = stream
         self.runs.setdefault(_label(stream.name), []).append(stream.name)
@@ -279,9 +279,10 @@ class LoggerClient:
             os.unlink(self.fifo_of(stream.name))
             raise
 
-    def _is_full(self) -> bool:
-        excess = len(self._streams) - self._capacity * RUN_SHARE
-        # A run FIFO takes the place that is reserved for its fallback.
+    def _is_full(self, log: str) -> bool:
+        # The first run FIFO of a rotated log takes the place that is reserved for its fallback.
+        is_reserved = log in self._streams and log not in self.runs
+        excess = len(self._streams) - self._capacity * (1 if is_reserved else RUN_SHARE)
         return excess >= 0 and excess >= len(self.runs.keys() & self._streams.keys() - self._added)
 
     def serves(self, stream: LogStream) -> bool:

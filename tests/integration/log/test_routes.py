@@ -80,6 +80,16 @@ def test_relay_replaces_a_logger_without_state_directory(masters, tmp_path):
     assert helpers(master, "relay")
 
 
+@LOGS
+def test_daemons_start_when_the_logger_is_nearly_full(masters, tmp_path, keys):
+    """The limit leaves the logger 78 streams, of which unrotated logs may take 69."""
+    keys += "log_stderr = {T}/logs/err\nreplicas = 36"
+    text = HEAD + daemon("echo error >&2; exec sleep 1000", keys)
+    master = masters.start(text, prefix=("prlimit", "--nofile=250"))
+    wait_text(tmp_path / "logs/err", rf"({STAMP}error\n){{36}}")
+    assert bool(helpers(master, "relay")) == ("log_maxsize" not in keys)
+
+
 def test_stalled_fifo_and_flood_do_not_delay_another_log(masters, tmp_path):
     os.mkfifo(tmp_path / "fifo")
     with open(tmp_path / "fifo", "r+b", 0):
