@@ -14,6 +14,7 @@ import fcntl
 import hashlib
 import os
 import shutil
+import stat
 from contextlib import suppress
 
 from lowsuper.image.cache import ImageError, lock, replace_file, unlock
@@ -32,6 +33,9 @@ SNAPSHOT_INTERVAL = 0.05
 
 UNSHARED = ("etc", "run", "tmp", "var/log", "var/run", "var/spool")
 """Programs such as cron and logrotate distrust a file in these if it has several links."""
+
+COMPRESSED = (".gz", ".tgz", ".bz2", ".xz")
+"""gzip, bzip2 and xz refuse to decompress a file in place if it has several links."""
 
 
 class DamagedLayerError(ImageError):
@@ -74,6 +78,11 @@ def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str) -> None:
             if size >= interval:
                 _link_tree(root, f"{scratch}/{_snapshot_of(layer)}")
             pending, size = [], 0
+    _unshare_directories(root, scratch)
+    _unshare_compressed(root, scratch)
+
+
+def _unshare_directories(root: str, scratch: str) -> None:
     for path in (f"{root}/{name}" for name in UNSHARED):
         has_link = os.path.islink(os.path.dirname(path)) or os.path.islink(path)
         if not has_link and os.path.isdir(path) and os.listdir(path):
@@ -81,6 +90,21 @@ def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str) -> None:
             run_file_tool("cp", "-a", path, f"{scratch}/copy")
             os.rename(path, shared)
             os.rename(f"{scratch}/copy", path)
+
+
+def _unshare_compressed(root: str, scratch: str) -> None:
+    for directory, subdirectories, names in os.walk(root):
+        if directory == f"{root}/usr/share":  # thousands of manual pages and change logs
+            subdirectories[:] = set(subdirectories) - {"doc", "man"}
+        for path in (f"{directory}/{name}" for name in names if name.endswith(COMPRESSED)):
+            status = os.lstat(path)
+            if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+                parent = os.stat(directory)
+                copy = shutil.copyfile(path, f"{scratch}/copy")
+                os.chown(copy, status.st_uid, status.st_gid)
+                shutil.copystat(path, copy)
+                os.rename(copy, path)
+                os.utime(directory, ns=(parent.st_atime_ns, parent.st_mtime_ns))
 
 
 def _snapshot_of(layer: Layer) -> str:

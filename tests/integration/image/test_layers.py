@@ -88,6 +88,8 @@ def test_shared_root_equals_a_separately_unpacked_one(host):
         "/large": LARGE,
         "/data": {"mode": 0o700},
         "/data/changed": "new",
+        "/data/seed.gz": {"type": tarfile.REGTYPE, "mode": 0o4750, "uid": 9},
+        "/data/host.gz": {"type": tarfile.SYMTYPE, "linkname": "/etc/passwd"},
         "/data/.wh.deleted": "",
         "/data/link": {"type": tarfile.LNKTYPE, "linkname": "data/kept", "mode": 0o4777, "uid": 9},
         "/opaque/.wh..wh..opq": "",
@@ -101,6 +103,7 @@ def test_shared_root_equals_a_separately_unpacked_one(host):
     assert describe(host, other) == before
     host.output(f"test {root}/data/kept -ef {other}/data/kept")
     assert host.output(f"stat -c %h {root}/etc/crontab {other}/etc/crontab").split() == ["1", "1"]
+    assert host.output(f"stat -c %h {root}/data/seed.gz").strip() == "1"
     assert host.output("stat -c %i /run/out/log") == inode
 
 
