@@ -105,7 +105,11 @@ def _pull(
                 _install(f"{scratch}/image/rootfs", root, scratch)
         layers.store(cache, layout, scratch)
         cache.add_source(digest, source_digest, scratch)
+        previous = cache.list_references().get(reference, digest)
         cache.set_reference(reference, digest, scratch)
+    if previous != digest:
+        short = cache.source_digest(previous)[:SHORT_DIGEST_SIZE]
+        progress(f"the previous image was {DIGEST_PREFIX}{short}")
     return digest
 
 

@@ -116,6 +116,14 @@ def test_container_cannot_change_a_shared_file(host, layout):
     assert describe(host, other) == before
 
 
+def test_update_prints_the_digest_for_a_rollback(host):
+    command = f"lowsuper image pull {derive(host, 'app', {'/one': '1'})}"
+    short = host.output(command).split()[-1][:19]
+    assert short not in host.output(f"{command} 2>&1 >/dev/null")
+    derive(host, "app", {"/two": "2"})
+    assert short in host.output(f"{command} 2>&1 >/dev/null")
+
+
 def test_signature_policy_applies_to_a_cached_image(host):
     pull(host, IMAGE)
     policy = host.directory / ".config/containers/policy.json"
