@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from errno import ENOENT
 
 from lowsuper.core.base.record import Record
@@ -15,7 +15,7 @@ from lowsuper.process.namespaces import resolve_links
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
     from lowsuper.process.plan import UserIdentity
 
@@ -172,28 +172,24 @@ class FileTree:
             os.close(fd)
 
 
-class acting_as:  # noqa: N801  # used like a function; importing `contextlib` takes about 3 ms
+@contextmanager
+def acting_as(user: UserIdentity | None) -> Iterator[None]:
     """Run a block with a user's effective IDs, if possible. This clears the parent-death signal."""
-
-    def __init__(self, user: UserIdentity | None) -> None:
-        self._user = None if user is None or os.geteuid() else user
-
-    def __enter__(self) -> None:
-        if self._user is None:
-            return
-        self._gid, self._groups = os.getegid(), os.getgroups()
-        with suppress(OSError):  # `doctor` reports a missing capability
-            os.setgroups(self._user.groups)
-            os.setegid(self._user.gid)
-            os.seteuid(self._user.uid)
-
-    def __exit__(self, *_: object) -> None:
-        if self._user is None:
-            return
+    if user is None or os.geteuid():
+        yield
+        return
+    gid, groups = os.getegid(), os.getgroups()
+    with suppress(OSError):  # `doctor` reports a missing capability
+        os.setgroups(user.groups)
+        os.setegid(user.gid)
+        os.seteuid(user.uid)
+    try:
+        yield
+    finally:
         os.seteuid(0)
-        os.setegid(self._gid)
-        if os.getgroups() != self._groups:
-            os.setgroups(self._groups)
+        os.setegid(gid)
+        if os.getgroups() != groups:
+            os.setgroups(groups)
 
 
 def describe_user(user: UserIdentity | None) -> str:

@@ -14,9 +14,7 @@ from lowsuper.check.cgroups import check_new_limits
 from lowsuper.check.changes import judge_change
 from lowsuper.check.conditions import StartConditions
 from lowsuper.check.file_tree import FileTree
-from lowsuper.check.path_refusals import (
-    find_exposed_envfiles,
-)
+from lowsuper.check.path_refusals import find_exposed_envfiles
 from lowsuper.check.start import check_start
 from lowsuper.config.paths import find_origin
 from lowsuper.core.daemon import Up

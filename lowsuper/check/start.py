@@ -108,9 +108,8 @@ class _Start:
         self._conditions, self._daemon = conditions, daemon
         self._found, self._at = Findings(conditions, daemon.name), daemon.origin.of_key
         self._files = _expect_volumes(conditions, daemon)  # as the master sees them
-        self._reader = (
-            conditions.restricted if self._files.has_host_root else None
-        )  # of input files
+        # The user that reads the input files.
+        self._reader = conditions.restricted if self._files.has_host_root else None
         self._inputs: list[tuple[str, str, bytes]] = []  # see `variable_warnings`
         self._identity = None
         with suppress(SpawnPlanError):  # reported with the other settings

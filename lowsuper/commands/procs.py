@@ -75,9 +75,7 @@ class MemoryUsageReader:
             text = read_head(f"{leaf}/memory.current")
             if text and any(read_head(f"{leaf}/memory.{x}") != b"max\n" for x in ("max", "high")):
                 return int(text)
-            if not text and os.path.isdir(
-                leaf
-            ):  # the memory controller is off for its siblings too
+            if not text and os.path.isdir(leaf):  # the controller is off for its siblings too
                 self._unaccounted.add(parent)
         pids = read_head(f"{leaf}/cgroup.procs").split()
         if len(pids) == 1:

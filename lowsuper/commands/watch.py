@@ -25,7 +25,7 @@ from lowsuper.core.base.output_text import last_state
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from types import FrameType, TracebackType
+    from types import FrameType
     from typing import Any, Self
 
     from lowsuper.client import Client, Daemon
@@ -270,12 +270,7 @@ class _FullScreenTerminal:
         self._activate()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.leave()
         for number, handler in self._handlers.items():
             signal.signal(number, handler)

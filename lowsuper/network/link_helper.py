@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import contextmanager
 from errno import EBUSY, EEXIST, EINVAL, ENODEV, EOPNOTSUPP
 from time import monotonic, sleep
 
@@ -252,8 +253,12 @@ class LinkBuilder:
 
     # Shared helpers.
 
-    def _translate_errors(self, step: str, link: NetworkLink) -> _ErrorTranslator:
-        return _ErrorTranslator(step, link.name, self._error)
+    @contextmanager
+    def _translate_errors(self, step: str, link: NetworkLink) -> Iterator[None]:
+        try:
+            yield
+        except self._error as error:
+            raise LinkError(step, link.name, *_read_error(error)) from None
 
     def _host_link_command(
         self, step: str, link: NetworkLink, command: str, /, **fields: object
@@ -305,22 +310,6 @@ class LinkBuilder:
             # Race: the kernel may already have removed the pair along with its namespace.
             if getattr(error, "code", 0) != ENODEV:
                 raise LinkError(step, link.name, *_read_error(error)) from None
-
-
-class _ErrorTranslator:
-    """Context manager that converts netlink exceptions to `LinkError`."""
-
-    __slots__ = ("_error", "_link", "_step")
-
-    def __init__(self, step: str, link: str, error: type[Exception]) -> None:
-        self._step, self._link, self._error = step, link, error
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
-        if isinstance(error, self._error):
-            raise LinkError(self._step, self._link, *_read_error(error)) from None
 
 
 _ADVICE = {

@@ -240,17 +240,19 @@ def main(args: Sequence[str]) -> int:
     rows = _run_probes(root if root and os.path.isdir(root) else "/")
     if spec is not None and "cgroup controllers" in (needs or ()):
         rows = [_check_limits(spec, x) if x.name == "cgroup controllers" else x for x in rows]
-    if "json" in options:
-        text = format_json(rows, needs) + "\n"
-    else:
-        is_terminal = sys.stdout.isatty()
-        color = is_terminal and not os.environ.get("NO_COLOR")
-        columns = os.get_terminal_size(1).columns if is_terminal else 0
-        shown = [row for row in rows if needs is None or row.name in needs]
-        text = format_table(shown, color=color, columns=columns)
-        text += "" if spec is None else format_verdict(spec.name, shown)
+    text = format_json(rows, needs) + "\n" if "json" in options else _format(rows, needs, spec)
     stdio.write(text.encode("utf-8", "replace").decode())
     return 0 if all_ok(rows, needs) else EXIT_DEGRADED
+
+
+def _format(rows: list[ReportRow], needs: Collection[str] | None, spec: MasterSpec | None) -> str:
+    """Return the table for standard output, followed by the verdict on a configuration."""
+    is_terminal = sys.stdout.isatty()
+    color = is_terminal and not os.environ.get("NO_COLOR")
+    columns = os.get_terminal_size(1).columns if is_terminal else 0
+    shown = [row for row in rows if needs is None or row.name in needs]
+    table = format_table(shown, color=color, columns=columns)
+    return table if spec is None else table + format_verdict(spec.name, shown)
 
 
 def _check(args: Sequence[str]) -> MasterSpec | None:

@@ -76,7 +76,7 @@ class _ArgumentParser:
     def _parse_long(self, argument: str) -> None:
         name, equals, value = argument[2:].partition("=")
         is_known = name in self._declared or options.is_option(name)
-        if not is_known and (full := self._complete(name, argument)):
+        if not is_known and (full := self._complete(name)):
             name, is_known = full, True
         if name in _COMMANDS:
             reason = "unsupported uWSGI control command"
@@ -97,7 +97,7 @@ class _ArgumentParser:
         else:
             self._add(name, "")
 
-    def _complete(self, prefix: str, argument: str) -> str:
+    def _complete(self, prefix: str) -> str:
         """Expand an unambiguous option prefix like getopt_long(3), or return ""."""
         found = options.find_by_prefix(prefix) if prefix else []
         rows = {id(row) for name in found if (row := options.find_row(name)) is not None}

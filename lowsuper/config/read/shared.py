@@ -11,7 +11,7 @@ from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from lowsuper.config.read.option import Option
 
@@ -29,15 +29,7 @@ def distribute(lines: Sequence[Option], problems: list[ConfigProblem]) -> Iterat
             own.setdefault(option.daemon, []).append(option)
     common = [each for each in shared if each.daemon == ALL_DAEMONS and each.name]
     problems += _check_user(common, others)
-    listed: dict[str, list[list[Option]]] = {name: [] for name in own}
-    for section in _split_lists(shared):
-        names = dict.fromkeys(section[0].daemon.replace(",", " ").split() or ["NAME"])
-        if missing := ", ".join(f"[daemon:{name}]" for name in names if name not in own):
-            advice = "a list supplies defaults only to daemons that have their own section"
-            if not section[0].name:
-                problems.append(ConfigProblem(section[0].origin, f"missing {missing}", "", advice))
-        for name in names.keys() & own.keys():
-            listed[name].append(section)
+    listed = _find_lists(shared, own, problems)
     started: set[tuple[str, int]] = set()
     for option in others:
         yield option
@@ -47,6 +39,22 @@ def distribute(lines: Sequence[Option], problems: list[ConfigProblem]) -> Iterat
             defaults = [*common, *(x for section in listed[name] for x in section if x.name)]
             for each in _drop_replaced(defaults, own[name]):
                 yield each.replace(daemon=name, replica=replica)
+
+
+def _find_lists(
+    shared: Sequence[Option], daemons: Iterable[str], problems: list[ConfigProblem]
+) -> dict[str, list[list[Option]]]:
+    """Return the sections that list each daemon, and report the names without a daemon."""
+    listed: dict[str, list[list[Option]]] = {name: [] for name in daemons}
+    for section in _split_lists(shared):
+        names = dict.fromkeys(section[0].daemon.replace(",", " ").split() or ["NAME"])
+        if missing := ", ".join(f"[daemon:{name}]" for name in names if name not in listed):
+            advice = "a list supplies defaults only to daemons that have their own section"
+            if not section[0].name:
+                problems.append(ConfigProblem(section[0].origin, f"missing {missing}", "", advice))
+        for name in names.keys() & listed.keys():
+            listed[name].append(section)
+    return listed
 
 
 def _split_lists(shared: Sequence[Option]) -> Iterator[list[Option]]:

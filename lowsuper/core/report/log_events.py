@@ -594,13 +594,9 @@ ProcessLogEvent = (
     | SpawnStalled
     | DaemonInBackground
 )
+ProbeLogEvent = DaemonReady | ReadinessOverdue | StartTimedOut | WatchdogExpired | HealthCheckFailed
 PolicyLogEvent = (
-    DaemonReady
-    | ReadinessOverdue
-    | ProcessOomKilled
-    | StartTimedOut
-    | WatchdogExpired
-    | HealthCheckFailed
+    ProcessOomKilled
     | DaemonSignalled
     | DaemonCompleted
     | DaemonFailed
@@ -643,4 +639,4 @@ MasterLogEvent = (
     | ActionThrottled
     | ShutdownCompleted
 )
-LogEvent = ProcessLogEvent | PolicyLogEvent | PidfileLogEvent | MasterLogEvent
+LogEvent = ProcessLogEvent | ProbeLogEvent | PolicyLogEvent | PidfileLogEvent | MasterLogEvent

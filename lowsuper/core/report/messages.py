@@ -23,7 +23,12 @@ from lowsuper.core.daemon import (
     Up,
 )
 from lowsuper.core.report import log_events
-from lowsuper.core.report.log_events import PidfileLogEvent, PolicyLogEvent, ProcessLogEvent
+from lowsuper.core.report.log_events import (
+    PidfileLogEvent,
+    PolicyLogEvent,
+    ProbeLogEvent,
+    ProcessLogEvent,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -88,6 +93,8 @@ def format_log_event(event: LogEvent) -> str:
     """Format a log event as one line, without the `lowsuper:` prefix."""
     if isinstance(event, ProcessLogEvent):
         return f"{event.name}: {_format_process_event(event)}"
+    if isinstance(event, ProbeLogEvent):
+        return f"{event.name}: {_format_probe_event(event)}"
     if isinstance(event, PolicyLogEvent):
         return f"{event.name}: {_format_policy_event(event)}"
     if isinstance(event, PidfileLogEvent):
@@ -156,7 +163,7 @@ def _format_process(event: log_events.DaemonStarted | log_events.DaemonAdopted) 
     return f"pid {event.pid}{user}{domain_type}"
 
 
-def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  # one case per event
+def _format_probe_event(event: ProbeLogEvent) -> str:
     match event:
         case log_events.DaemonReady(pid=pid, elapsed=elapsed):
             return f"{_pid_prefix(pid)}is ready after {format_duration(elapsed)}"
@@ -165,8 +172,6 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  
                 f"warning: not ready after {format_duration(waited)}: {detail}; still waiting "
                 "(correct the ready key and run lowsuper apply, or set start_timeout)"
             )
-        case log_events.ProcessOomKilled(count=count, oom=oom):
-            return f"out of memory ({oom}): the OOM killer killed {count} of its processes"
         case log_events.StartTimedOut(waited=waited, detail=detail):
             return f"not ready after {format_duration(waited)}: {detail}; stopping{_SLOW_START}"
         case log_events.WatchdogExpired(pid=pid, silence=silence):
@@ -176,6 +181,14 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  
         case log_events.HealthCheckFailed(pid=pid, count=count, detail=detail):
             checks = "a health check" if count == 1 else f"{count} health checks in a row"
             return f"{_pid_prefix(pid)}failed {checks}: {detail}; stopping"
+        case _:
+            assert_never(event)
+
+
+def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one case per event
+    match event:
+        case log_events.ProcessOomKilled(count=count, oom=oom):
+            return f"out of memory ({oom}): the OOM killer killed {count} of its processes"
         case log_events.DaemonSignalled(pid=pid, signal=signal, reason=why):
             return f"{why}: sending {format_signal(signal)} to pid {pid}"
         case log_events.DaemonCompleted(pid=pid, status=status, age=age, oneshot=oneshot):
