@@ -53,10 +53,7 @@ DEFERRED = {
     "lowsuper.core.report": ("priorities",),
     "lowsuper.core.spec": ("hook", "template"),
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
-    "lowsuper.linux": (
-        *("capabilities", "files", "inotify", "listener"),
-        *("pathpolicy", "statedir", "systemd"),
-    ),
+    "lowsuper.linux": ("capabilities", "inotify", "listener", "pathpolicy", "statedir", "systemd"),
     "lowsuper.log": ("relay", "reopen", "smart_fifos", "streams"),
     "lowsuper.master": ("poweroff", "shutdown", "relays"),
     "lowsuper.master.daemons": ("exec_commands", "oom_watch"),

@@ -7,6 +7,7 @@ from errno import EACCES, EBUSY, ENODEV, ENOENT, ENOTEMPTY, EOPNOTSUPP, EPERM, E
 
 from lowsuper.cgroup.paths import DIRECTORY, directory_of, format_size
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
@@ -228,14 +229,12 @@ def remove_cgroup(name: str, dir_fd: int, depth: int = 0) -> bool:
         directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=dir_fd)
     except (FileNotFoundError, NotADirectoryError):
         return True
-    try:
+    with closing_fd(directory_fd):
         if is_populated(directory_fd):
             return False
         for entry in os.scandir(directory_fd):
             if entry.is_dir(follow_symlinks=False):
                 remove_cgroup(entry.name, directory_fd, depth - 1)
-    finally:
-        os.close(directory_fd)
     return remove_cgroup(name, dir_fd)
 
 
@@ -251,10 +250,8 @@ def _list_pids(directory_fd: int, depth: int) -> list[int]:
             child_fd = os.open(entry.name, DIRECTORY | os.O_NOFOLLOW, dir_fd=directory_fd)
         except FileNotFoundError:
             continue
-        try:
+        with closing_fd(child_fd):
             pids += _list_pids(child_fd, depth - 1)
-        finally:
-            os.close(child_fd)
     return pids
 
 
@@ -278,16 +275,13 @@ def read_at(dir_fd: int, path: str, max_size: int = 0) -> bytes:
     If the file's maximum size is known, pass it as `max_size` to use a single read.
     """
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)
-        try:
+        with closing_fd(os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)) as fd:
             text = part = os.read(fd, max_size or PAGE)
             # Each read returns as many whole lines as fit; see seq_read_iter() in Linux.
             while len(part) > PAGE - MAX_LINE_LENGTH and not max_size:
                 part = os.read(fd, PAGE)
                 text += part
             return text
-        finally:
-            os.close(fd)
     except OSError as error:
         # EOPNOTSUPP: a threaded cgroup lists its processes in the thread root instead.
         if error.errno not in (ENOENT, ENODEV, EOPNOTSUPP):

@@ -30,6 +30,7 @@ from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import outlives_master
 from lowsuper.linux import proc, systemd
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -201,16 +202,13 @@ def _move_to_master_leaf(tree: CgroupTree) -> None:
         pass  # created earlier by this or a previous master
     except OSError as error:
         raise KernelError("mkdir", error.errno or 0, f"{tree.path}/{MASTER}") from error
-    leaf_fd = os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)
-    try:
+    with closing_fd(os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)) as leaf_fd:
         for _ in range(MAX_MOVE_PASSES):
             pids = [pid for pid in _members(tree.parent) if _is_movable(pid, os.getpid())]
             if not pids:
                 return
             for pid in pids:
                 _move(leaf_fd, pid)
-    finally:
-        os.close(leaf_fd)
 
 
 def _move(directory_fd: int, pid: int) -> None:
@@ -454,11 +452,8 @@ class MasterCgroup:
             return
         name = f"{PREFIX}{self._instance}"
         try:
-            base_fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
-            try:
+            with closing_fd(os.open(name, DIRECTORY, dir_fd=parent_fd)) as base_fd:
                 remove_instance(name, base_fd, parent_fd)
-            finally:
-                os.close(base_fd)
         except FileNotFoundError:
             pass  # never created, or already removed
         finally:
@@ -518,19 +513,13 @@ def explain_invalid_path(path: str) -> str:
 
 
 def _write(directory_fd: int, file: str, text: str) -> None:
-    fd = os.open(file, os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory_fd)
-    try:
+    with closing_fd(os.open(file, os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory_fd)) as fd:
         os.write(fd, text.encode())
-    finally:
-        os.close(fd)
 
 
 def _write_path(path: str, text: str) -> None:
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(path, os.O_WRONLY | os.O_CLOEXEC)) as fd:
         os.write(fd, text.encode())
-    finally:
-        os.close(fd)
 
 
 def _read_words(directory_fd: int, file: str) -> set[str]:

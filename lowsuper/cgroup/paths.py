@@ -7,6 +7,7 @@ import os
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
+from lowsuper.linux.files import closing_fd
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 PREFIX = "lowsuper-"  # an instance's directory is PREFIX + instance name
@@ -147,10 +148,8 @@ def is_trusted(path: str) -> bool:
         directory_fd = os.open(found[0], DIRECTORY | os.O_NOFOLLOW)
     except OSError:
         return False
-    try:
+    with closing_fd(directory_fd):
         return is_private(directory_fd)
-    finally:
-        os.close(directory_fd)
 
 
 def is_private(directory_fd: int) -> bool:

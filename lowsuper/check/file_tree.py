@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from errno import ENOENT
 
 from lowsuper.core.base.record import Record
+from lowsuper.linux.files import closing_fd
 from lowsuper.process.namespaces import resolve_links
 
 TYPE_CHECKING = False
@@ -163,13 +164,10 @@ class FileTree:
         if not file.host or file.host in self.reassigned:
             return True
         # The user need not be able to reach the file by its path on the host.
-        fd = os.open(file.host, os.O_PATH | os.O_CLOEXEC)
-        try:
+        with closing_fd(os.open(file.host, os.O_PATH | os.O_CLOEXEC)) as fd:
             path = f"/proc/self/fd/{fd}" if os.path.exists("/proc/self/fd") else file.host
             with acting_as(user):
                 return os.access(path, mode, effective_ids=True)
-        finally:
-            os.close(fd)
 
 
 @contextmanager

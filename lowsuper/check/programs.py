@@ -10,6 +10,7 @@ from errno import EACCES
 
 from lowsuper.check.file_tree import UnusableError, describe_user
 from lowsuper.core.base.record import Record
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.procfs import ELF, MAX_INTERPRETERS
 
 TYPE_CHECKING = False
@@ -130,10 +131,8 @@ def read_head(file: File) -> bytes | None:
     """Return the first bytes of a regular file, or None if they cannot be read."""
     with suppress(OSError):
         fd = os.open(file.host, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_NOFOLLOW)
-        try:
+        with closing_fd(fd):
             return os.read(fd, _HEAD_BYTES)
-        finally:
-            os.close(fd)
     return None
 
 

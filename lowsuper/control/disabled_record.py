@@ -59,15 +59,13 @@ class DisabledRecord(Record):
             fd = os.open(self.path, READ)
         except (FileNotFoundError, NotADirectoryError):
             return ()
-        try:
+        with files.closing_fd(fd):
             status = os.fstat(fd)
             if not S_ISREG(status.st_mode) or status.st_nlink > 1:
                 raise InvalidRecordError("not a regular file with one link")
             if status.st_uid not in (0, self.uid) or safepath.has_other_writers(fd, status):
                 raise InvalidRecordError("another user can write to it")
             lines = os.read(fd, MAX_BYTES).decode("latin-1").split("\n")
-        finally:
-            os.close(fd)
         with suppress(ValueError):
             if lines[0] == HEADER and lines[-2:] == [END, ""]:
                 return tuple(map(parse_name, lines[1:-2]))
@@ -104,12 +102,9 @@ def _sync_ancestors(directory: str) -> None:
     """Make the directories durable, in case they are new."""
     while (parent := os.path.dirname(directory)) != directory:
         directory = parent
-        with suppress(OSError):
-            fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+        flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+        with suppress(OSError), files.closing_fd(os.open(directory, flags)) as fd:
+            os.fsync(fd)
 
 
 def find_record(spec: MasterSpec, key: str, switched_uid: int | None) -> DisabledRecord:

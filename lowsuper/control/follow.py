@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from resource import RLIMIT_NOFILE, getrlimit
 from time import monotonic_ns, time
@@ -319,7 +319,7 @@ class OutputReader:
         """Yield the output of one log; return True if the daemon has moved to another."""
         spec = _select_stream(self._followed[connection], request)
         job, is_complete = self._open(spec, request, connection), False
-        try:
+        with closing(job):
             for chunk in job:
                 if isinstance(chunk, bytes):
                     is_complete = chunk.endswith(b"\n") if chunk else is_complete
@@ -328,8 +328,6 @@ class OutputReader:
                     if _source_of(current) != _source_of(spec):
                         return True
                 yield chunk
-        finally:
-            job.close()
         return False
 
     def _open(

@@ -30,6 +30,7 @@ from lowsuper.core.spec.hook import (
 )
 from lowsuper.core.spec.model import find_hooks
 from lowsuper.linux import mount, passwd, pathpolicy, proc
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
 from lowsuper.linux.pathpolicy import ResolvedPath
@@ -257,14 +258,11 @@ def _bind(action: Mount, source: str, target: ResolvedPath) -> None:
     if not action.flags & (ATTRIBUTES | MS_PROPAGATION):
         _call_mount(action, source, target.path)
         return
-    tree_fd = mount.clone_tree(source, recursive=bool(action.flags & MS_REC))
-    try:
+    with closing_fd(mount.clone_tree(source, recursive=bool(action.flags & MS_REC))) as tree_fd:
         mount.set_attributes(tree_fd, action.flags & ATTRIBUTES, action.target)
         mount.attach(tree_fd, target.fd, action.target)
         if action.flags & MS_PROPAGATION:  # attaching a tree can change its propagation
             _set_propagation(action, target.path if target.is_fixed else f"/proc/self/fd/{tree_fd}")
-    finally:
-        os.close(tree_fd)
 
 
 def _set_propagation(action: Mount, target: str) -> None:

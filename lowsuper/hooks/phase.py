@@ -7,6 +7,7 @@ can be interrupted only by killing this process, which also kills them.
 from __future__ import annotations
 
 import os
+from contextlib import closing
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.signals import SIGCHLD
@@ -56,11 +57,8 @@ def run_phase(
     Raises:
         PhaseAbortedError: A hook failed or requested an exit.
     """
-    phase = _PhaseRunner(log, spawner, null_fd, env)
-    try:
+    with closing(_PhaseRunner(log, spawner, null_fd, env)) as phase:
         phase.run(tuple(hooks))
-    finally:
-        phase.close()
 
 
 class _PhaseRunner:

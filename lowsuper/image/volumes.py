@@ -11,6 +11,7 @@ from errno import ENOENT, ENOTDIR
 from lowsuper.image.cache import ImageCache, ImageError, run_utility
 from lowsuper.image.sources import share_fd
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import openat2
 from lowsuper.linux.safepath import make_directory
 from lowsuper.linux.statedir import close_all
@@ -96,19 +97,13 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collectio
 
 
 def _open_target(volume: BindMount, root: str) -> int:
-    root_fd = os.open(root, _DIRECTORY)
-    try:
+    with closing_fd(os.open(root, _DIRECTORY)) as root_fd:
         return openat2(root_fd, f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT)
-    finally:
-        os.close(root_fd)
 
 
 def _is_complete(path: str, exposed: bytes, outputs: Collection[str]) -> bool:
-    fd = _open_volume(path, exposed)
-    try:
+    with closing_fd(_open_volume(path, exposed)) as fd:
         return not (_is_new(fd, outputs) or _STAGING in os.listdir(fd))
-    finally:
-        os.close(fd)
 
 
 def _is_new(fd: int, outputs: Collection[str]) -> bool:
@@ -130,13 +125,10 @@ def _open_volume(path: str, exposed: bytes) -> int:
 
 def _copy_files(image_fd: int, volume_fd: int) -> None:
     run_utility("rm", "-rf", f"{share_fd(volume_fd)}/{_STAGING}")
-    staging_fd = make_directory(_STAGING, volume_fd, 0o700)
-    try:
+    with closing_fd(make_directory(_STAGING, volume_fd, 0o700)) as staging_fd:
         if os.fstat(staging_fd).st_uid != 0 or os.listdir(staging_fd):
             raise ImageError(f"another user has replaced {_STAGING}")
         _copy_through(f"{share_fd(staging_fd)}/files", f"{share_fd(image_fd)}/.", volume_fd)
-    finally:
-        os.close(staging_fd)
 
 
 def _copy_through(files: str, source: str, volume_fd: int) -> None:

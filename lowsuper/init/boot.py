@@ -45,6 +45,7 @@ from lowsuper.init.steps import (
 )
 from lowsuper.linux import proc
 from lowsuper.linux.devices import device_number
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.network.namespace import bring_up_loopback
@@ -215,11 +216,9 @@ class BootRunner:
             BootInterruptedError: A shutdown request terminated the job.
         """
         if (pidfd := jobs.open_pidfd(key)) >= 0:
-            try:
+            with closing_fd(pidfd):
                 self._channel.extend_startup(timeout or UNLIMITED_STEP)
                 is_stopped = not wait_for_exit(pidfd, self._channel, timeout)
-            finally:
-                os.close(pidfd)
             if is_stopped:
                 raise BootInterruptedError(
                     f"{key}: interrupted by shutdown: {jobs.read(key).detail}"

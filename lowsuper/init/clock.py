@@ -9,7 +9,7 @@ from fcntl import ioctl
 from struct import Struct
 
 from lowsuper.linux import pathpolicy
-from lowsuper.linux.files import unlink_if_exists
+from lowsuper.linux.files import closing_fd, unlink_if_exists
 
 DEVICES = "/sys/class/rtc"
 READ_TIME = 0x80247009  # RTC_RD_TIME, see rtc(4)
@@ -134,15 +134,10 @@ def _replace_durably(dir_fd: int, name: str, data: bytes) -> None:
     partial = f"{name}.part"
     unlink_if_exists(partial, dir_fd)
     fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE, dir_fd=dir_fd)
-    try:
+    with closing_fd(fd):
         os.write(fd, data)
         os.fsync(fd)
-    finally:
-        os.close(fd)
     os.rename(partial, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     # Otherwise a power failure could undo the rename, and the old seed would be reused.
-    fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
-    try:
+    with closing_fd(os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)) as fd:
         os.fsync(fd)
-    finally:
-        os.close(fd)

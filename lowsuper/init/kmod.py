@@ -11,6 +11,7 @@ from errno import EEXIST, EINVAL, ENOEXEC
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import native
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -96,13 +97,11 @@ def _insert(path: str) -> bool:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise KernelError("open", error.errno or 0, path) from None
-    try:
+    with closing_fd(fd):
         flags = 0 if path.endswith(".ko") else IS_COMPRESSED
         result = lib.lowsuper_finit_module(fd, b"", flags)
         if flags and result in (-EINVAL, -ENOEXEC) and path.endswith(".xz"):
             result = _insert_unpacked(path)
-    finally:
-        os.close(fd)
     if result < 0 and result != -EEXIST:
         raise KernelError("finit_module", -result, path)
     return result == 0

@@ -16,6 +16,7 @@ from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.hooks.file_actions import make_directories
 from lowsuper.init.steps import DONE, MountedFileSystem
 from lowsuper.linux import devices, pathpolicy, proc
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -59,11 +60,9 @@ def protect(path: str) -> None:
     if is_within(path, "/etc") or os.path.exists(f"{RUNTIME_DIR}/{UNPROTECTED}"):
         return
     if (fd := _open_unused(path)) >= 0:
-        try:
+        with closing_fd(fd):
             if not os.listdir(fd):
                 _set_immutable(fd, is_immutable=True)
-        finally:
-            os.close(fd)
 
 
 def unprotect(path: str) -> None:
@@ -77,13 +76,11 @@ def mount_over(path: str, mount: Callable[[], JobState]) -> JobState:
     """Call `mount`, and undo `protect` once the directory is covered."""
     if (fd := _open_unused(path)) < 0:
         return mount()
-    try:
+    with closing_fd(fd):
         result = mount()
         if result.outcome == DONE:
             _set_immutable(fd, is_immutable=False)
         return result
-    finally:
-        os.close(fd)
 
 
 def _is_on_root(path: str) -> bool:

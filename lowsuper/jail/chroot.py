@@ -17,6 +17,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import CHROOT, PIVOT
 from lowsuper.jail import root, standard_mounts
 from lowsuper.linux import mount, pathpolicy
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,15 +97,12 @@ def enter(
         before_chroot()
         return
     before_chroot()
-    proc_fd = _prepare_proc(flags)
-    try:
+    with closing_fd(_prepare_proc(flags)) as proc_fd:
         if jail.way == CHROOT:
             _change_root(jail.root)
         else:
             _pivot(jail.root, jail.old_root)
         root.attach_proc(proc_fd, on_created, hold_lock)
-    finally:
-        os.close(proc_fd)
 
 
 def _prepare_proc(flags: int) -> int:
@@ -130,11 +128,8 @@ def _remount_proc(
     if is_foreign and not unshare_flags(jail) & mount.NEWNS:
         mount.unshare(mount.NEWNS)
         mount.make_slave("/")
-    proc_fd = standard_mounts.make_proc()
-    try:
+    with closing_fd(standard_mounts.make_proc()) as proc_fd:
         root.attach_proc(proc_fd, on_created, hold_lock)
-    finally:
-        os.close(proc_fd)
 
 
 def _proc_matches_namespace() -> bool:

@@ -9,6 +9,7 @@ connection, the buffered input and the client's credentials to the jailed master
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from io import BytesIO
 from time import monotonic_ns
 
@@ -382,10 +383,8 @@ class OuterRequestHandler:
         timer, deadline = ("control diff", connection.fd), self._loop.now() + DIFF_TIMEOUT
         response = b""
         try:
-            try:
+            with closing(other):
                 self._send(["diff"], daemons, other.fileno())
-            finally:
-                other.close()
             self._loop.set_timer(timer, deadline, connection.wake)
             self._loop.watch(own.fileno(), READ, connection.wake)
             while not response.endswith(b"\n") and len(response) < MAX_OUTPUT_BYTES:

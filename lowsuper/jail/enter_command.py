@@ -170,10 +170,8 @@ def _run(process: TargetProcess, invocation: EnterCommand) -> int:
             process, invocation, channel_fd, mask=job.mask, foreground=job.starts_in_foreground
         )
 
-    try:
+    with closing(job):
         status = job.run(start)
-    finally:
-        job.close()
     if status is None:
         return EXIT_FAILED
     if status == SIGKILL and wait_readable(process.pidfd, JAIL_EXIT_TIMEOUT_MS):

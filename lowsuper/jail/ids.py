@@ -18,6 +18,7 @@ from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.jail import users
 from lowsuper.jail.chroot import NamespaceFd
 from lowsuper.linux import mount, safepath
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -178,12 +179,9 @@ def _open_locks() -> int:
     """Open the host-wide ID lock file; the caller closes the descriptor."""
     path = f"{DIRECTORY}/{NAME}"
     try:
-        directory_fd = safepath.open_trusted(DIRECTORY, sticky=True, create=True)
-        try:
+        with closing_fd(safepath.open_trusted(DIRECTORY, sticky=True, create=True)) as directory_fd:
             flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
             return os.open(NAME, flags, 0o600, dir_fd=directory_fd)
-        finally:
-            os.close(directory_fd)
     except OSError as error:
         raise KernelError("open", error.errno or 0, path) from None
     except safepath.UntrustedPathError as error:

@@ -23,6 +23,7 @@ from lowsuper.jail import chroot, root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import build_inner_spec
 from lowsuper.linux import mount, native, null_device, passwd, pathpolicy
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal
 from lowsuper.log.master import MasterLog
@@ -225,14 +226,11 @@ def _copy_spawner() -> Spawner:
 
     This is the fallback when a read-only mount cannot be used. See memfd_create(2).
     """
-    fd = native.memfd_create("lowsuper-helper", sealable=True)
-    try:
+    with closing_fd(native.memfd_create("lowsuper-helper", sealable=True)) as fd:
         with open(HELPER, "rb") as helper:
             os.sendfile(fd, helper.fileno(), 0, os.fstat(helper.fileno()).st_size)
         native.seal(fd)
         return Spawner(helper=f"/proc/self/fd/{fd}")
-    finally:
-        os.close(fd)
 
 
 def _run_hooks(spec: MasterSpec, spawner: Spawner, null_fd: int) -> None:

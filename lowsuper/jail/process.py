@@ -10,6 +10,7 @@ from lowsuper.jail import root
 from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import JailExited
 from lowsuper.linux import mount, native, pidfd
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pinning import pin_modules
 from lowsuper.linux.primitives import _socket
 
@@ -93,7 +94,7 @@ def _fork(new_namespace: bool, joined: Sequence[NamespaceFd]) -> int:
             return os.fork()
     original_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     pid = -1
-    try:
+    with closing_fd(original_fd):
         if new_namespace:
             mount.unshare(mount.NEWPID)
         else:
@@ -110,6 +111,4 @@ def _fork(new_namespace: bool, joined: Sequence[NamespaceFd]) -> int:
             # back.
             if pid != 0:
                 mount.setns(original_fd, mount.NEWPID)
-    finally:
-        os.close(original_fd)
     return pid

@@ -23,6 +23,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.log import reopen
 from lowsuper.network import namespace
@@ -165,11 +166,8 @@ def _make_root(jail: JailSpec, userns_fd: int) -> int:
     tree_fd = users.clone_mapped(jail.root, userns_fd, recursive=False)
     if not jail.overlay:
         return tree_fd
-    target_fd = _open_directory(jail.root)
-    try:
+    with closing_fd(_open_directory(jail.root)) as target_fd:
         mount.attach(tree_fd, target_fd, jail.root)
-    finally:
-        os.close(target_fd)
     return _make_overlay(jail.root, tree_fd, mount.ATTR_NODEV, jail.scratch)
 
 
@@ -231,15 +229,10 @@ def _clone_bind_source(bind: BindMount, userns_fd: int) -> int:
 
 def attach_and_chdir(tree_fd: int, path: str) -> None:
     """Attach a mount tree at `path`, change into it and close `tree_fd`."""
-    try:
-        target_fd = _open_directory(path)
-        try:
+    with closing_fd(tree_fd):
+        with closing_fd(_open_directory(path)) as target_fd:
             mount.attach(tree_fd, target_fd, path)
-        finally:
-            os.close(target_fd)
         os.fchdir(tree_fd)  # the path may have been replaced meanwhile
-    finally:
-        os.close(tree_fd)
 
 
 def _open_directory(path: str) -> int:
@@ -330,11 +323,8 @@ def _attach_all(  # noqa: C901  # one loop per type of mount
 
 def _attach_tmpfs(jail: JailSpec, points: _MountPoints, path: str) -> None:
     copy = path in jail.tmpfs or path == "/run"
-    tree_fd = standard_mounts.make_tmpfs(path, points.root_id, copy=copy)
-    try:
+    with closing_fd(standard_mounts.make_tmpfs(path, points.root_id, copy=copy)) as tree_fd:
         points.attach_private(tree_fd, path)
-    finally:
-        os.close(tree_fd)
 
 
 def _attach_ptmx(points: _MountPoints) -> None:
@@ -343,11 +333,8 @@ def _attach_ptmx(points: _MountPoints) -> None:
     The host's /dev/ptmx would not work, because the kernel looks for `pts` next to the node.
     """
     try:
-        tree_fd = mount.clone_tree(f"{DEV_PTS}/ptmx")
-        try:
+        with closing_fd(mount.clone_tree(f"{DEV_PTS}/ptmx")) as tree_fd:
             points.attach(tree_fd, PTMX)
-        finally:
-            os.close(tree_fd)
     except KernelError:
         pass  # the root is read-only, which is harmless if the jail needs no terminal
 
@@ -419,10 +406,8 @@ class _MountPoints:
         """Lock a mount point against removal; return False if it was already removed."""
         lock_fd = _open_lock(target_fd, is_directory)
         if lock_fd >= 0:
-            try:
+            with closing_fd(lock_fd):
                 self._hold_lock(lock_fd)
-            finally:
-                os.close(lock_fd)
         return os.fstat(target_fd).st_nlink > 0
 
     def _find(self, path: str, is_directory: bool) -> int:
@@ -562,11 +547,8 @@ def remove_mount_points(root: str, mount_points: Iterable[CreatedMountPoint]) ->
 
 def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
     parent, _, name = mount_point.path.rpartition("/")
-    root_fd = pathpolicy.open_path(root, "read", _DIRECTORY)
-    try:
+    with closing_fd(pathpolicy.open_path(root, "read", _DIRECTORY)) as root_fd:
         fd = native.openat2(root_fd, parent.strip("/") or ".", _DIRECTORY, resolve=_STRICT)
-    finally:
-        os.close(root_fd)
     try:
         status = os.stat(name, dir_fd=fd, follow_symlinks=False)
         if (status.st_dev, status.st_ino) != (mount_point.device, mount_point.inode):
@@ -574,15 +556,12 @@ def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
         if not mount_point.is_directory and (not stat.S_ISREG(status.st_mode) or status.st_size):
             return
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-        lock_fd = os.open(name, flags, dir_fd=fd)
-        try:
+        with closing_fd(os.open(name, flags, dir_fd=fd)) as lock_fd:
             _lock_exclusive(lock_fd)
             if mount_point.is_directory:
                 os.rmdir(name, dir_fd=fd)
             else:
                 os.unlink(name, dir_fd=fd)
-        finally:
-            os.close(lock_fd)
     except FileNotFoundError:
         pass
     finally:

@@ -12,6 +12,7 @@ from errno import ELOOP
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.container import KERNEL_CONTROLS, TEMPORARY_DIRECTORIES, name_loopback
 from lowsuper.linux import mount, native
+from lowsuper.linux.files import closing_fd
 from lowsuper.process.container import (
     find_linked_mount_point,
     list_masks,
@@ -68,16 +69,13 @@ def make_etc_files(jail: JailSpec, on_resolver: Callable[[int], None]) -> Iterat
     `on_resolver` borrows a writable descriptor of the resolv.conf, which is still empty.
     """
     assert jail.root is not None
-    tree_fd = mount.create_filesystem("tmpfs", attributes=_RESTRICTED)
-    try:
+    with closing_fd(mount.create_filesystem("tmpfs", attributes=_RESTRICTED)) as tree_fd:
         # Before Linux 6.15, only a file on an attached mount can be cloned.
         mount.attach_at(tree_fd, jail.root)
         try:
             yield from _write_etc_files(jail, tree_fd, on_resolver)
         finally:
             mount.detach(f"/proc/self/fd/{tree_fd}")
-    finally:
-        os.close(tree_fd)
 
 
 def _write_etc_files(
@@ -145,7 +143,7 @@ def make_tmpfs(path: str, owner: int, *, copy: bool) -> int:
 
 def _copy_directories(source_fd: int, tree_fd: int, path: str) -> None:
     """Copy a directory's owner, mode and subdirectories to `path`; close `source_fd`."""
-    try:
+    with closing_fd(source_fd):
         status = os.fstat(source_fd)
         os.chown(path, status.st_uid, status.st_gid, dir_fd=tree_fd)
         os.chmod(path, stat.S_IMODE(status.st_mode), dir_fd=tree_fd)
@@ -156,8 +154,6 @@ def _copy_directories(source_fd: int, tree_fd: int, path: str) -> None:
                 continue
             os.mkdir(f"{path}/{name}", dir_fd=tree_fd)
             _copy_directories(child_fd, tree_fd, f"{path}/{name}")
-    finally:
-        os.close(source_fd)
 
 
 def protect_kernel(jail: JailSpec) -> None:
@@ -173,11 +169,9 @@ def protect_kernel(jail: JailSpec) -> None:
 
 def _cover(path: str, tree_fd: int) -> None:
     """Attach a mount read-only and close it."""
-    try:
+    with closing_fd(tree_fd):
         mount.set_attributes(tree_fd, mount.ATTR_RDONLY, path)
         mount.attach_at(tree_fd, path)
-    finally:
-        os.close(tree_fd)
 
 
 def refresh_sys(jail: JailSpec) -> None:
@@ -185,8 +179,5 @@ def refresh_sys(jail: JailSpec) -> None:
     targets = (*jail.tmpfs, *(bind.target for bind in jail.keeps))
     if any(f"{target}/".startswith("/sys/") for target in targets):
         return  # a new sysfs would hide these mounts
-    tree_fd = make_sys()
-    try:
+    with closing_fd(make_sys()) as tree_fd:
         mount.attach_at(tree_fd, "/sys")
-    finally:
-        os.close(tree_fd)

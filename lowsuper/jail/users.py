@@ -20,6 +20,7 @@ from errno import EINVAL, ENOSPC, ENOSYS, EPERM
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
@@ -104,11 +105,8 @@ def _write_maps(pid: int, ids: tuple[int, int]) -> None:
     for name in ("uid_map", "gid_map"):
         path = f"/proc/{pid}/{name}"
         try:
-            fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-            try:
+            with closing_fd(os.open(path, os.O_WRONLY | os.O_CLOEXEC)) as fd:
                 os.write(fd, b"0 %d %d" % ids)
-            finally:
-                os.close(fd)
         except OSError as error:
             subject = "{}:{}".format(*ids)
             advice = _ADVICE[EPERM] if error.errno == EPERM else ""
@@ -180,10 +178,8 @@ def attach_submount(mount_point: str, tree_fd: int) -> None:
         raise KernelError("openat2", error.errno or 0, mount_point) from None
     finally:
         os.close(cwd_fd)
-    try:
+    with closing_fd(target_fd):
         mount.attach(tree_fd, target_fd, mount_point)
-    finally:
-        os.close(target_fd)
 
 
 def create_dev(base: int) -> int:

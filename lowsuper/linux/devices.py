@@ -6,6 +6,7 @@ No function here reads from a disk other than the root file system, because that
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from errno import ENOBUFS, ENODEV
 from fcntl import ioctl
 from stat import S_ISBLK
@@ -34,11 +35,9 @@ _ABORTING_TYPES = ("btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "msdos", "u
 def subscribe(protocol: int) -> int:
     """Return a netlink socket for link changes (ROUTE) or uevents. The caller closes it."""
     sock = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_NONBLOCK, protocol)
-    try:
+    with closing(sock):
         sock.bind((0, _GROUP))
         return sock.detach()
-    finally:
-        sock.close()
 
 
 def discard_messages(fd: int) -> None:

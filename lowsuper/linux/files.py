@@ -1,8 +1,22 @@
-"""Atomic file replacement and idempotent removal."""
+"""Scoped descriptors, atomic file replacement and idempotent removal."""
 
 from __future__ import annotations
 
 import os
+from contextlib import contextmanager
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@contextmanager
+def closing_fd(fd: int) -> Iterator[int]:
+    """Close a descriptor at the end of a block, like `contextlib.closing`."""
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:
@@ -16,13 +30,11 @@ def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, 
     """
     temporary, name = names
     try:
-        try:
+        with closing_fd(fd):
             os.fchmod(fd, mode)
             written = 0
             while written < len(data):  # after a short write, the next one reports the error
                 written += os.write(fd, data[written:])
-        finally:
-            os.close(fd)
         os.rename(temporary, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     except OSError:
         unlink_if_exists(temporary, dir_fd)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from lowsuper.linux import proc, sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
@@ -25,7 +25,7 @@ def describe_tcp_holder(host: str, port: int) -> str:
     """Describe a process whose listening socket prevents a bind, or return "" if unknown."""
     with suppress(OSError):
         netlink = NetlinkClient(_socket.socket(NETLINK, _socket.SOCK_RAW, SOCK_DIAG))
-        try:
+        with closing(netlink):
             if host in ("", "0.0.0.0", "::"):  # compared, not bound
                 families = _socket.AF_INET, _socket.AF_INET6
                 found = [
@@ -33,8 +33,6 @@ def describe_tcp_holder(host: str, port: int) -> str:
                 ]
             else:
                 found = list(sockdiag.find_tcp(netlink, host, port))
-        finally:
-            netlink.close()
         for pid, _ in search_holders((each.inode for each in found), os.getpid()) if found else ():
             if pid:
                 return describe_process(pid, proc.stat(pid).comm)

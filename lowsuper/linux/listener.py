@@ -12,6 +12,7 @@ from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import discard, pathpolicy, safepath
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
@@ -166,7 +167,7 @@ class Listener:
         # The directory's owner may have put another file in the socket's place.
         name = self._name
         fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._dir_fd)
-        try:
+        with closing_fd(fd):
             status = os.fstat(fd)
             is_other = self._file_id not in ((0, 0), (status.st_dev, status.st_ino))
             if is_other or not stat.S_ISSOCK(status.st_mode) or status.st_nlink != 1:
@@ -176,8 +177,6 @@ class Listener:
                 os.chown(f"/proc/self/fd/{fd}", *owner)
             if mode is not None:
                 os.chmod(f"/proc/self/fd/{fd}", mode)
-        finally:
-            os.close(fd)
 
     def find_owner(self) -> tuple[int, int]:
         """Return the UID and GID of the socket file, or raise OSError."""
@@ -226,16 +225,12 @@ class Listener:
         before = os.fstat(self._dir_fd)
         name = os.path.basename(directory)
         parent_fd, is_trusted = open_directory_of(directory, socket_path=self.path)
-        try:
+        with closing_fd(parent_fd):
             if not is_trusted and os.geteuid() == 0:
                 return  # another user could swap the directory before the chown
             fd = safepath.make_directory(name, parent_fd, stat.S_IMODE(before.st_mode))
-            try:
+            with closing_fd(fd):
                 os.fchown(fd, before.st_uid, before.st_gid)
-            finally:
-                os.close(fd)
-        finally:
-            os.close(parent_fd)
 
     def close(self, *, remove: bool = True) -> None:
         """Close the socket and, with `remove`, unlink its file unless that was replaced.

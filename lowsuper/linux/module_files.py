@@ -11,6 +11,7 @@ from importlib.util import MAGIC_NUMBER
 from lowsuper import importer
 from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader
 from lowsuper.linux import native
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -189,11 +190,9 @@ def _map_bytecode(name: str, path: str, compiled: str, header: bytes) -> _Mapped
         fd = os.open(compiled, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return None
-    try:
+    with closing_fd(fd):
         found = os.read(fd, PYC_HEADER_SIZE)  # reading the mapping would make it resident
         if not found.startswith(header):
             return None
         # Keep only the buffer, because a view needs five times as much memory.
         return _MappedLoader(name, path, native.map_file(fd).obj, found)  # type: ignore[arg-type]
-    finally:
-        os.close(fd)

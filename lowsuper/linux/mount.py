@@ -10,6 +10,7 @@ from errno import EINVAL, ENOSYS, EPERM
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import proc
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
@@ -159,10 +160,8 @@ def attach_at(tree_fd: int, path: str) -> None:
         target_fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
     except OSError as error:
         raise KernelError("open", error.errno or 0, path) from None
-    try:
+    with closing_fd(target_fd):
         attach(tree_fd, target_fd, path)
-    finally:
-        os.close(target_fd)
 
 
 def detach(path: str) -> None:
@@ -190,7 +189,7 @@ def create_filesystem(
     """
     context = _check_result(lib.lowsuper_fsopen(fstype.encode()), "fsopen", fstype)
     null = ffi.NULL
-    try:
+    with closing_fd(context):
         for key, text in options:
             command = _SET_STRING if text else _SET_FLAG
             value = os.fsencode(text) or null
@@ -201,8 +200,6 @@ def create_filesystem(
             _check_result(result, "fsconfig", f"{fstype} {key}")
         _check_result(lib.lowsuper_fsconfig(context, _CREATE, null, null, 0), "fsconfig", fstype)
         return _check_result(lib.lowsuper_fsmount(context, attributes), "fsmount", fstype)
-    finally:
-        os.close(context)
 
 
 def pivot_keeping_old_root(old_root: str) -> None:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from stat import S_IFCHR
 
 from lowsuper.linux import mount
+from lowsuper.linux.files import closing_fd
 
 _NODE = "dev/null"  # so that /proc/PID/fd shows the usual name
 
@@ -16,15 +17,11 @@ def make_private(null_fd: int) -> None:
 
     Nothing changes without CAP_SYS_ADMIN and CAP_MKNOD in the initial user namespace.
     """
-    with suppress(OSError):
-        tree_fd = mount.create_filesystem("tmpfs")
-        try:
-            os.mkdir(os.path.dirname(_NODE), dir_fd=tree_fd)
-            os.mknod(_NODE, S_IFCHR, os.fstat(null_fd).st_rdev, dir_fd=tree_fd)
-            os.chmod(_NODE, 0o666, dir_fd=tree_fd)  # noqa: S103
-            mount.set_attributes(tree_fd, mount.ATTR_RDONLY, _NODE)
-            fd = os.open(_NODE, os.O_RDWR | os.O_CLOEXEC, dir_fd=tree_fd)
-            os.dup2(fd, null_fd, inheritable=False)
-            os.close(fd)
-        finally:
-            os.close(tree_fd)
+    with suppress(OSError), closing_fd(mount.create_filesystem("tmpfs")) as tree_fd:
+        os.mkdir(os.path.dirname(_NODE), dir_fd=tree_fd)
+        os.mknod(_NODE, S_IFCHR, os.fstat(null_fd).st_rdev, dir_fd=tree_fd)
+        os.chmod(_NODE, 0o666, dir_fd=tree_fd)  # noqa: S103
+        mount.set_attributes(tree_fd, mount.ATTR_RDONLY, _NODE)
+        fd = os.open(_NODE, os.O_RDWR | os.O_CLOEXEC, dir_fd=tree_fd)
+        os.dup2(fd, null_fd, inheritable=False)
+        os.close(fd)

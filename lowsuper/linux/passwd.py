@@ -16,6 +16,7 @@ import stat
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux import native
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -122,11 +123,8 @@ def read_files(root: str) -> UserDatabase:
 
     Symbolic links are resolved inside that root.
     """
-    root_fd = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as root_fd:
         return UserDatabase(_read(root_fd, "etc/passwd"), _read(root_fd, "etc/group"))
-    finally:
-        os.close(root_fd)
 
 
 def _read(root_fd: int, path: str) -> str:
@@ -136,7 +134,7 @@ def _read(root_fd: int, path: str) -> str:
         fd = native.openat2(root_fd, path, flags, resolve=_IN_ROOT)
     except OSError:
         return ""
-    try:
+    with closing_fd(fd):
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode) or status.st_size > _MAX_FILE_SIZE:
             return ""
@@ -144,8 +142,6 @@ def _read(root_fd: int, path: str) -> str:
         while piece := os.read(fd, 1 << 16):
             pieces.append(piece)
         return b"".join(pieces).decode("utf-8", "surrogateescape")
-    finally:
-        os.close(fd)
 
 
 def _is_valid_id(text: str) -> bool:

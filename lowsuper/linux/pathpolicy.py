@@ -12,6 +12,7 @@ from contextlib import suppress
 from errno import EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
@@ -245,11 +246,8 @@ def open_path(
 
 def stat(path: str) -> os.stat_result:
     """Return the status of a file as `os.stat` does."""
-    fd = open_path(path, "stat", os.O_PATH)
-    try:
+    with closing_fd(open_path(path, "stat", os.O_PATH)) as fd:
         return os.fstat(fd)
-    finally:
-        os.close(fd)
 
 
 def open_parent(path: str, use: PathUse, *, exposed: bytes | None = None) -> tuple[int, str]:

@@ -11,6 +11,7 @@ from errno import ECHILD, EINVAL, ENOSYS, EPERM, ESRCH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native, proc
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import ExitInfo, peek_child, peek_status, reap
 
 __all__ = [
@@ -158,11 +159,8 @@ def exit_status(pidfd: int) -> int | None:
 def peek_child_status(pid: int) -> int | None:
     """Return a child's wait status without reaping it; None unless it is an exited child."""
     try:
-        pidfd = open_pidfd(pid)
-        try:
+        with closing_fd(open_pidfd(pid)) as pidfd:
             return peek_status(pidfd)
-        finally:
-            os.close(pidfd)
     except OSError:
         return None
 

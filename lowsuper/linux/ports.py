@@ -11,6 +11,7 @@ lies above the default ephemeral range, and an abstract socket hides it from oth
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from errno import EADDRINUSE, EINVAL
 
 from lowsuper.core.base.errors import KernelError
@@ -87,10 +88,8 @@ def _try_port(port: int) -> None:
         sock.setsockopt(_socket.IPPROTO_IPV6, _socket.IPV6_V6ONLY, 0)
     except OSError:  # IPv6 is disabled
         sock = _socket.socket(_socket.AF_INET, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
-    try:
+    with closing(sock):
         sock.bind(("", port))
-    finally:
-        sock.close()
 
 
 def list_ports() -> list[tuple[str, str, int]]:

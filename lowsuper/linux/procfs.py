@@ -22,6 +22,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.identity import ProcessId, ProcessInfo
 from lowsuper.linux import native, proc
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -143,11 +144,8 @@ def _open_directory(pid: int) -> int:
 
 
 def _read_at(directory_fd: int, name: str, size: int) -> bytes:
-    fd = os.open(name, READ, dir_fd=directory_fd)
-    try:
+    with closing_fd(os.open(name, READ, dir_fd=directory_fd)) as fd:
         return os.read(fd, size)
-    finally:
-        os.close(fd)
 
 
 def _read_exe(directory_fd: int, name: str) -> tuple[str, tuple[int, int] | None]:
@@ -175,12 +173,10 @@ def _read_argv(directory_fd: int, name: str) -> tuple[str, ...]:
 def _find_thread(directory_fd: int) -> str:
     """Return "task/TID" for a live thread of a process whose main thread exited, or ""."""
     task_fd = os.open("task", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=directory_fd)
-    try:
+    with closing_fd(task_fd):
         for name in reversed(os.listdir(task_fd)):
             if _read_exe(task_fd, name + "/exe")[1] is not None:
                 return f"task/{name}"
-    finally:
-        os.close(task_fd)
     return ""
 
 
@@ -190,11 +186,8 @@ def _inode_of(pidfd: int) -> int:
     Return 0 before Linux 6.9, where all pidfds share one anonymous inode with eventfds.
     """
     status = os.fstat(pidfd)
-    event_fd = os.eventfd(0, os.EFD_CLOEXEC)
-    try:
+    with closing_fd(os.eventfd(0, os.EFD_CLOEXEC)) as event_fd:
         return 0 if os.fstat(event_fd).st_dev == status.st_dev else status.st_ino
-    finally:
-        os.close(event_fd)
 
 
 def decode(data: bytes) -> str:
@@ -227,10 +220,8 @@ def parent_of(pid: int) -> int:
     directory_fd = _open_directory(pid)
     if directory_fd < 0:
         return 0
-    try:
+    with closing_fd(directory_fd):
         return max(0, _read_parent(directory_fd))
-    finally:
-        os.close(directory_fd)
 
 
 def _read_parent(directory_fd: int) -> int:

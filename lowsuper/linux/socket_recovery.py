@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 
 from lowsuper.linux import discard, listener, procfs, sockdiag
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.holders import link_target, read_link, search_holders
 from lowsuper.linux.native import lib, move_high
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
@@ -47,8 +48,7 @@ def recover(endpoint: Endpoint, pid: int, pidfd: int) -> bool:
 
 def _find_inodes(endpoint: Endpoint, file: tuple[int, int] | None) -> list[int]:
     """Return the sockets that listen on exactly this address."""
-    netlink = NetlinkClient(_socket.socket(NETLINK, _socket.SOCK_RAW, SOCK_DIAG))
-    try:
+    with closing(NetlinkClient(_socket.socket(NETLINK, _socket.SOCK_RAW, SOCK_DIAG))) as netlink:
         if not endpoint.port:
             name = b"" if file else b"\0" + os.fsencode(endpoint.host)
             return [each.inode for each in sockdiag.find_unix(netlink, name, file)]
@@ -56,8 +56,6 @@ def _find_inodes(endpoint: Endpoint, file: tuple[int, int] | None) -> list[int]:
         wanted = _socket.inet_pton(family, endpoint.host)
         found = sockdiag.list_tcp(netlink, family, endpoint.port)
         return [each.inode for address, _, each in found if address.startswith(wanted)]
-    finally:
-        netlink.close()
 
 
 def _copy(holder: int, link: str, inodes: list[int], main_pid: int, main_pidfd: int) -> int:
@@ -66,13 +64,11 @@ def _copy(holder: int, link: str, inodes: list[int], main_pid: int, main_pidfd: 
         pidfd = open_pidfd(holder)
     except OSError:
         return -1
-    try:
+    with closing_fd(pidfd):
         is_ours = holder == main_pid or procfs.is_descendant(holder, main_pid)
         if not is_ours or has_exited(main_pidfd):
             return -1
         fd = lib.lowsuper_pidfd_getfd(pidfd, int(os.path.basename(link)))
-    finally:
-        os.close(pidfd)
     if fd < 0:
         return -1
     # The process may have replaced the descriptor since the search.

@@ -13,6 +13,7 @@ from stat import S_ISVTX, S_IWOTH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import safepath
+from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -126,11 +127,8 @@ def prepare_for(directory: str, uid: int, gid: int) -> None:
     except OSError as error:
         raise unusable_error(path, error) from error
     try:
-        fd = _open_or_create(name, parent_fd)
-        try:
+        with closing_fd(_open_or_create(name, parent_fd)) as fd:
             _transfer_ownership(fd, uid, gid)
-        finally:
-            os.close(fd)
     except (OSError, safepath.UntrustedPathError) as error:
         raise unusable_error(path, error) from error
     finally:
@@ -159,11 +157,8 @@ def open_directory(path: str) -> tuple[str, int]:
     parent, name = split(path)
     path = f"{parent.rstrip('/')}/{name}"
     try:
-        parent_fd = safepath.open_trusted(parent, sticky=True, create=True)
-        try:
+        with closing_fd(safepath.open_trusted(parent, sticky=True, create=True)) as parent_fd:
             return path, open_private(name, parent_fd)
-        finally:
-            os.close(parent_fd)
     except (OSError, safepath.UntrustedPathError) as error:
         raise unusable_error(path, error) from error
 

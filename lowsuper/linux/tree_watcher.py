@@ -16,6 +16,7 @@ from stat import S_ISDIR
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import inotify, native, pathpolicy
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inotify import POLL_INTERVAL, RESOURCE_ERRORS, THROTTLE_INTERVAL, FileWatcher
 from lowsuper.linux.loop import READ
 
@@ -245,10 +246,8 @@ class TreeWatcher:
     def _check(self, directory: Directory, name: str) -> Iterator[None]:
         """Compare one entry of a directory."""
         if directory.selection.enter(name) is not None and (fd := self._open(directory)) >= 0:
-            try:
+            with closing_fd(fd):
                 self._compare(directory, name, fd)
-            finally:
-                os.close(fd)
         yield
 
     def _open(self, directory: Directory) -> int:

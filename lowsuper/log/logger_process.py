@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from errno import EACCES, ECONNREFUSED, ENOENT, ETIMEDOUT
 from fcntl import LOCK_EX, LOCK_NB, flock
 
@@ -87,7 +87,7 @@ def _start(spawner: Spawner, name: str, fds: tuple[int, int, int]) -> _socket.so
     dir_fd, lock_fd, parent_fd = fds
     unlink_if_exists(SOCKET, dir_fd)  # left behind by a killed logger
     listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
-    try:
+    with closing(listener):
         # Bind through /proc, because the real path may exceed the sun_path limit.
         listener.bind(f"/proc/self/fd/{dir_fd}/{SOCKET}")
         listener.listen(BACKLOG)
@@ -100,8 +100,6 @@ def _start(spawner: Spawner, name: str, fds: tuple[int, int, int]) -> _socket.so
             fds=tuple(FdSource(0, fd) for fd in (lock_fd, parent_fd, listener.fileno())),
         )
         child = spawner.start_role(lib.LOWSUPER_ROLE_LOGGER, pack(plan), name)
-    finally:
-        listener.close()
     os.close(child.error_fd)
     os.close(child.pidfd)  # end of file on the channel reports the logger's exit
     return _socket.socket(fileno=child.channel_fd)

@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 
 from lowsuper.linux import statedir
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.safepath import locate_file
 from lowsuper.log.streams import FIFO_FLAGS, WRITER_FLAGS, state_directory
 from lowsuper.pidfile.records import make_key
@@ -45,13 +46,10 @@ def open_abandoned(directory: str) -> Iterator[tuple[int, int]]:
     """Yield the daemon's descriptor number and a borrowed read end of each FIFO without a relay."""
     if not os.path.isdir(directory):
         return
-    dir_fd = statedir.open_directory(directory)[1]
-    try:
+    with closing_fd(statedir.open_directory(directory)[1]) as dir_fd:
         for name in os.listdir(dir_fd):
             with suppress(BlockingIOError), open(_open_locked(name, dir_fd), "rb", 0) as fifo:
                 yield 2 if name.startswith("2.") else 1, fifo.fileno()
-    finally:
-        os.close(dir_fd)
 
 
 def _open_locked(name: str, dir_fd: int) -> int:

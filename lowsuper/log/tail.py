@@ -13,6 +13,7 @@ from fcntl import F_SETFL, fcntl
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.safepath import locate_file
 from lowsuper.log.streams import read_ring, uses_logger
@@ -72,10 +73,8 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
     kind, path = _find_destination(spec, rings)
     if kind == "ring":
         fd, offset = _open_ring(spec.name, rings)
-        try:
+        with closing_fd(fd):
             data, total = read_ring(fd, offset=offset)
-        finally:
-            os.close(fd)
         if len(data) < total:
             # The first line was partly overwritten. A progress bar's last state is still whole.
             first = data.partition(b"\n")[0].rstrip(b"\r")
@@ -93,10 +92,8 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
             if number or error.errno == ENOENT:
                 break  # no older file exists, or nothing was logged yet
             raise
-        try:
+        with closing_fd(fd):
             parts.append(_read_end(fd, lines - newlines))
-        finally:
-            os.close(fd)
         newlines += parts[-1].count(b"\n")
         size += len(parts[-1])
         if newlines >= lines or size >= MAX_TAIL_BYTES:

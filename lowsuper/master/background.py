@@ -6,6 +6,7 @@ import os
 from contextlib import suppress
 
 from lowsuper.linux import systemd
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.sdnotify import send
 
@@ -29,10 +30,8 @@ class StartupNotifier:
         """Report success, once."""
         fd, self.fd = self.fd, -1
         if fd >= 0:
-            try:
+            with closing_fd(fd):
                 os.write(fd, b"\0")
-            finally:
-                os.close(fd)
 
 
 def daemonize(spec: MasterSpec, log_path: str) -> Callable[[], None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 
 from lowsuper.config.advice import diagnostics
 from lowsuper.control.discovery import NO_SOCKET, PARENT_VARIABLE
@@ -85,12 +86,10 @@ def start_master(arguments: list[str], controller: ControllerChannel | None = No
             raise
         spec = files.load()
         instance_lock = lock_instance(spec, os.environ, arguments, start_directory)
-    try:
+    with closing(instance_lock):
         if controller is not None:
             spec = controller.on_locked(spec, instance_lock)
         return _run_with_lock(spec, files, instance_lock, controller)
-    finally:
-        instance_lock.close()
 
 
 def _run_with_lock(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import ENODEV
 
 from lowsuper.core.base.errors import KernelError
@@ -99,14 +99,11 @@ def main(
     os.umask(0o022)  # every user needs resolv.conf, whatever the master's umask
     name, errors = lease["interface"], []
     try:
-        interface = LeasedInterface(name, order)
-        try:
+        with closing(LeasedInterface(name, order)) as interface:
             if event == "deconfig":
                 interface.release()
             else:
                 errors = interface.apply(lease, sets_mtu=name not in fixed_mtu)
-        finally:
-            interface.close()
     except OSError as error:
         if event != "deconfig" or error.errno != ENODEV:  # the address went with the interface
             errors.append(str(error))

@@ -7,7 +7,7 @@ memory for an appliance.
 from __future__ import annotations
 
 import select
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import EADDRNOTAVAIL, EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
 from time import monotonic
@@ -55,7 +55,7 @@ def find_index(name: str, timeout: float = TIMEOUT) -> int:
         KernelError: The interface did not appear (ENODEV).
     """
     monitor = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_CLOEXEC, ROUTE)
-    try:
+    with closing(monitor):
         monitor.bind((0, LINK_GROUP))
         deadline = monotonic() + timeout
         while True:
@@ -67,8 +67,6 @@ def find_index(name: str, timeout: float = TIMEOUT) -> int:
                 advice = "check that its driver module is loaded"
                 raise KernelError("find", ENODEV, name, advice)
             monitor.recv(1 << 16)
-    finally:
-        monitor.close()
 
 
 def _gateway_metric(name: str, gateway: str, links: Sequence[NetworkLink]) -> int:
@@ -116,8 +114,7 @@ def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
         OSError: The kernel rejected a change.
     """
     index = find_index(link.name, 0)
-    netlink = NetlinkClient()
-    try:
+    with closing(NetlinkClient()) as netlink:
         if {each for each in link.addresses if ":" not in each} <= _list_addresses(netlink, index):
             for text in link.addresses:
                 add_address(netlink, index, text)
@@ -125,8 +122,6 @@ def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
                 metric = _gateway_metric(link.name, text, links)
                 with suppress(FileExistsError):
                     add_route(netlink, index, DEFAULT, text, metric, mode=EXCLUSIVE)
-    finally:
-        netlink.close()
 
 
 def _list_addresses(netlink: NetlinkClient, index: int) -> set[str]:

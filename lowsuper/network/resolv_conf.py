@@ -13,6 +13,7 @@ from fcntl import LOCK_EX, flock
 from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.hooks.file_actions import perform_action
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import canonical_path
 
@@ -44,7 +45,7 @@ def update_name_servers(
     """
     os.makedirs(SOURCES_DIR, 0o755, exist_ok=True)
     fd = os.open(f"{SOURCES_DIR}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    with closing_fd(fd):
         flock(fd, LOCK_EX)  # DHCP clients can run concurrently; other users cannot open the file
         _write(f"{SOURCES_DIR}/{source}", " ".join(servers) + f"\n{domain}\n")
         sources = sorted(os.listdir(SOURCES_DIR), key=lambda each: _rank(each, order))
@@ -53,8 +54,6 @@ def update_name_servers(
         return (
             write_servers(merged, " ".join(_join(names for _, names in entries))) if merged else ""
         )
-    finally:
-        os.close(fd)
 
 
 def _rank(source: str, order: Sequence[str]) -> int:

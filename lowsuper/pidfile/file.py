@@ -34,7 +34,7 @@ from errno import (
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.report.log_events import PIDFILE_MISSING
 from lowsuper.linux import native, pathpolicy, safepath
-from lowsuper.linux.files import write_and_rename
+from lowsuper.linux.files import closing_fd, write_and_rename
 from lowsuper.pidfile.verify import PidfileContents
 
 TYPE_CHECKING = False
@@ -102,14 +102,12 @@ def read_pidfile(path: str) -> PidfileContents:
         )
     except OSError as error:
         return PidfileContents(reason=_explain(error))
-    try:
+    with closing_fd(dir_fd):
         contents = _read_at(dir_fd, name)
         if contents.safe:
             directory = os.path.dirname(path) or "."
             return contents.replace(safe=safepath.is_trusted(directory, dir_fd))
         return contents
-    finally:
-        os.close(dir_fd)
 
 
 def _open_parent(path: str, use: PathUse = "entry") -> tuple[int, str]:
@@ -126,7 +124,7 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
             fd = _open_entry(dir_fd, name)
         except OSError as error:
             return PidfileContents(reason=_explain(error), missing=error.errno == ENOENT)
-        try:
+        with closing_fd(fd):
             status = os.fstat(fd)
             try:
                 if _was_replaced(fd, dir_fd, name, status):
@@ -147,8 +145,6 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
                 complete=complete,
                 changed=status.st_ctime_ns,
             )
-        finally:
-            os.close(fd)
     return PidfileContents(reason="keeps being replaced")
 
 
@@ -205,11 +201,8 @@ def _wait_for_removals(dir_fd: int) -> None:
         list_fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
     except PermissionError:
         return
-    try:
-        with os.scandir(list_fd) as entries:
-            next(entries, None)
-    finally:
-        os.close(list_fd)
+    with closing_fd(list_fd), os.scandir(list_fd) as entries:
+        next(entries, None)
 
 
 def _mount_id(fd: int) -> str:

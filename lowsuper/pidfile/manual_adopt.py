@@ -7,6 +7,7 @@ from errno import EPERM
 
 from lowsuper.core.base.errors import AdoptionError, KernelError
 from lowsuper.linux import procfs
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
@@ -70,7 +71,7 @@ class ManualAdoptions:
             detail = f"; it is a zombie not yet reaped by {zombie_parent}" if zombie_parent else ""
             raise AdoptionError(f"process {pid} is not running{detail}")
         pidfd, process = opened
-        try:
+        with closing_fd(pidfd):
             refusal = yield from self._refusal_reason(spec, process)
             if refusal:
                 raise AdoptionError(f"cannot adopt process {pid} as {spec.name}: {refusal}")
@@ -92,8 +93,6 @@ class ManualAdoptions:
                 raise AdoptionError(f"process {pid} has just exited")
             self.cancel_adoption(spec.name)
             self._requests[spec.name] = os.dup(pidfd), process, f"adoption requested by uid {uid}"
-        finally:
-            os.close(pidfd)
 
     def cancel_adoption(self, name: str) -> None:
         """Cancel a daemon's pending adoption request."""

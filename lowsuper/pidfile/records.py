@@ -25,7 +25,7 @@ from fcntl import F_DUPFD_CLOEXEC, LOCK_EX, LOCK_NB, LOCK_UN, fcntl, flock
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
-from lowsuper.linux.files import unlink_if_exists, write_and_rename
+from lowsuper.linux.files import closing_fd, unlink_if_exists, write_and_rename
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
@@ -389,12 +389,9 @@ class RecordStore:
         return move_high(fd)
 
     def _read(self, name: str) -> str:
-        fd = os.open(name, READ, dir_fd=self._fd)
-        try:
+        with closing_fd(os.open(name, READ, dir_fd=self._fd)) as fd:
             self._validate_file(fd)
             data = os.read(fd, MAX_BYTES + 1)
-        finally:
-            os.close(fd)
         try:
             return data.decode("utf-8", "surrogateescape")
         except UnicodeDecodeError:

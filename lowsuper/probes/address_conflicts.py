@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT
 from time import monotonic_ns
 
@@ -96,11 +96,8 @@ class AddressConflicts:
         if not holder:
             return holder
         family = _socket.AF_INET6 if ":" in host else _socket.AF_INET
-        sock = self.view.open_socket(family, _socket.SOCK_STREAM)
-        try:
+        with closing(self.view.open_socket(family, _socket.SOCK_STREAM)) as sock:
             return holder if sockdiag.is_local(sock, host) else ""
-        finally:
-            sock.close()
 
     # Unix sockets.
 
@@ -236,11 +233,8 @@ def query_sockets(
             sock = _socket.socket(NETLINK, kind, SOCK_DIAG)
         else:
             sock = view.open_socket(NETLINK, kind, SOCK_DIAG)
-        netlink = NetlinkClient(sock)
-        try:
+        with closing(NetlinkClient(sock)) as netlink:
             return query(netlink)
-        finally:
-            netlink.close()
     except OSError as error:
         if error.errno not in _UNSUPPORTED_ERRNOS:
             raise

@@ -7,6 +7,7 @@ import os
 from lowsuper.core.base.units import format_duration
 from lowsuper.core.spec.command import parse_command
 from lowsuper.linux import native
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.loop import READ
 from lowsuper.process.command_run import CommandPolicy, CommandRun
 from lowsuper.process.plan import FdSource
@@ -64,7 +65,7 @@ class ExecProbe:
         loop, null_fd = self._context.loop, self._context.null_fd
         fence, timer_fd = self._fences.prepare(self._legion) if self._fences else (0, -1)
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        try:
+        with closing_fd(write_fd):
             self._error_fd = native.move_high(read_fd)
             loop.watch(self._error_fd, READ, self._on_stderr)
             os.fchmod(write_fd, 0o622)  # allows the probe to open /dev/stderr
@@ -79,8 +80,6 @@ class ExecProbe:
                 timer_fd=timer_fd,
             )
             return command
-        finally:
-            os.close(write_fd)
 
     def _on_stderr(self) -> None:
         """Drain the command's standard error, keeping only the beginning."""

@@ -11,6 +11,7 @@ import os
 from functools import partial
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature
 from lowsuper.linux.primitives import _socket
@@ -243,8 +244,6 @@ def find_end(spec: DaemonSpec, rings: RingBufferSource | None) -> FileSignature:
         fd, ring_offset = open_source(spec, rings)
     except OSError:
         return None
-    try:
+    with closing_fd(fd):
         end = os.fstat(fd).st_size if ring_offset < 0 else read_ring(fd, offset=ring_offset)[1]
         return 0, 0, end, 0
-    finally:
-        os.close(fd)

@@ -15,6 +15,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
 from lowsuper.linux.safepath import absolute_path, locate_file
 
@@ -66,10 +67,8 @@ def read_bytes(path: str, uid: int) -> bytes:
         if error.errno == ENOENT and is_optional:
             return b""
         raise pathpolicy.wrap(CALL, path, error) from None
-    try:
+    with closing_fd(fd):
         return _read(fd, path, uid)
-    finally:
-        os.close(fd)
 
 
 def has_privileged_command(spec: DaemonSpec) -> bool:

@@ -12,6 +12,7 @@ from errno import EAGAIN, ECONNRESET
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import ffi, lib
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.spawn import ChannelClosed, pack, wait_readable
@@ -239,9 +240,7 @@ def start_guard(spawner: Spawner, instance_fd: int, parent_fd: int, name: str) -
         envp=(),
         fds=(FdSource(0, instance_fd), FdSource(0, kill_fd), FdSource(0, parent_fd)),
     )
-    try:
+    with closing_fd(kill_fd):
         child = spawner.start_role(lib.LOWSUPER_ROLE_GUARD, pack(plan), name)
-    finally:
-        os.close(kill_fd)
     os.close(child.error_fd)
     return GuardProcess(child)

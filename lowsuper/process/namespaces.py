@@ -20,6 +20,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import mount, pathpolicy, proc
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.mount import NEWIPC, NEWNET, NEWNS, NEWPID, NEWUTS
 from lowsuper.linux.native import openat2
 from lowsuper.linux.primitives import _socket
@@ -176,15 +177,13 @@ class NamespaceView:
         except pathpolicy.PathRefusedError:
             flags = os.O_PATH | os.O_CLOEXEC
             fd = openat2(root_fd, path, flags, resolve=_IN_ROOT) if root else os.open(path, flags)
-            try:
+            with closing_fd(fd):
                 status = os.fstat(fd)
                 if not S_ISSOCK(status.st_mode):
                     return ECONNREFUSED  # as for any client
                 if not uid or status.st_uid != uid:
                     raise
                 return sock.connect_ex(f"/proc/self/fd/{fd}")
-            finally:
-                os.close(fd)
         finally:
             if root:
                 os.close(root_fd)

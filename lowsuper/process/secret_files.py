@@ -17,6 +17,7 @@ from stat import S_ISREG
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib, openat2
 from lowsuper.process import envfile
 from lowsuper.process.plan import SpawnMount
@@ -103,19 +104,14 @@ def mount_credentials(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
 
 def _write_files(mount_fd: int, contents: list[tuple[str, bytes]], uid: int) -> None:
     directory_fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=mount_fd)
-    try:
+    with closing_fd(directory_fd):
         for name, data in contents:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-            fd = os.open(name, flags, FILE_MODE, dir_fd=directory_fd)
-            try:
+            with closing_fd(os.open(name, flags, FILE_MODE, dir_fd=directory_fd)) as fd:
                 rest = memoryview(data)
                 while rest:
                     rest = rest[os.write(fd, rest) :]
                 os.fchmod(fd, FILE_MODE)  # override the umask
                 os.fchown(fd, uid, -1)
-            finally:
-                os.close(fd)
         os.fchmod(directory_fd, DIRECTORY_MODE)
         os.fchown(directory_fd, uid, -1)
-    finally:
-        os.close(directory_fd)

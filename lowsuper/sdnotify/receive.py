@@ -16,6 +16,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Ready, WatchdogMissed
 from lowsuper.linux import discard, procfs
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
@@ -536,15 +537,13 @@ class NotifyServer:
         opened = procfs.open_process(pid) if is_candidate else None
         if opened is not None:
             pidfd, process = opened
-            try:
+            with closing_fd(pidfd):
                 is_permitted = not is_command or uid in (0, process.uid)
                 if is_permitted and self._is_own(peer, pid, pidfd) and procfs.is_alive(pidfd):
                     self._peers.set_main(peer, pid, process.id.inode)
                     if self.on_main_pid is not None:
                         self.on_main_pid(peer.name, pidfd, process)
                     return
-            finally:
-                os.close(pidfd)
         self._log_once(peer, "foreign", f"ignored MAINPID={number}: not a process of this daemon")
 
     def _is_own(self, peer: NotifyPeer, pid: int, pidfd: int) -> bool:

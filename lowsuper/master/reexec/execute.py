@@ -22,6 +22,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.master import STOPPING
 from lowsuper.core.supervisor import MASTER_TIMER
 from lowsuper.linux import discard, listener, native, passwd, ports
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd, find_inherited_fds, set_inheritable
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
@@ -123,16 +124,13 @@ class ReexecCoordinator:
         while self._pause_refusal_reason(timeout):
             timeout //= 2
         saved["rescues"] = [*recoveries, now]
-        state_fd = state_file.write(saved)
-        try:
+        with closing_fd(state_file.write(saved)) as state_fd:
             dry_run = DryRunProcess(self._loader, state_fd)
             wait_readable(dry_run.pidfd, timeout // 1_000_000)
             reason = dry_run.finish()
             if reason:
                 raise LowsuperError(reason)
             self._exec(state_fd, saved["fds"])
-        finally:
-            os.close(state_fd)
 
     def close(self) -> None:
         """Cancel a pending re-exec because the master is stopping."""
@@ -186,14 +184,11 @@ class ReexecCoordinator:
             self._loop.set_timer(TIMER, self._loop.now() + POLL_INTERVAL, self._poll)
 
     def _dry_run_or_exec(self, saved: SavedState) -> None:
-        state_fd = state_file.write(saved)
-        try:
+        with closing_fd(state_file.write(saved)) as state_fd:
             if self._dry_run_passed:
                 self._exec(state_fd, saved["fds"])
             self._dry_run_started_at = self._loop.now()
             self._dry_run = dry_run = DryRunProcess(self._loader, state_fd)
-        finally:
-            os.close(state_fd)
         self._children[dry_run.pid] = self._on_dry_run_exit
         self._loop.watch(dry_run.pidfd, READ, self._on_dry_run_exit)
         self._loop.set_timer(TIMER, self._deadline, self._poll)
