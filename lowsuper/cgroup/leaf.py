@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EACCES, EBUSY, ENODEV, ENOENT, ENOTEMPTY, EOPNOTSUPP, EPERM, ESRCH
 
 from lowsuper.cgroup.paths import DIRECTORY, directory_of, format_size
@@ -126,11 +127,9 @@ class LeafCgroup:
 
     def reset_oom_baseline(self) -> None:
         """Record the OOM counters so that `find_oom` reports only later kills."""
-        try:
+        with suppress(OSError):  # at worst, earlier kills are reported again
             if "memory" in self._controllers:
                 self._oom_baseline = _count_ooms(self.directory_fd)
-        except OSError:
-            return  # at worst, earlier kills are reported again
 
     def take_oom_kills(self) -> int:
         """Return the number of OOM kills since the last call or the baseline."""

@@ -480,10 +480,8 @@ def require_master_cgroup(spec: MasterSpec, wanted: set[str]) -> None:
 
 def _mark(path: str) -> None:
     """Mark a cgroup as created by lowsuper, so that the last master to leave removes it."""
-    try:
+    with suppress(OSError):  # unsupported before Linux 5.7; the cgroup will not be removed
         os.setxattr(path, CREATED_XATTR, b"1")
-    except OSError:
-        return  # unsupported before Linux 5.7; the cgroup will not be removed
 
 
 def _is_marked(path: str) -> bool:

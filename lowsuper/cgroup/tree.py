@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import select
 import time
+from contextlib import suppress
 from errno import EEXIST
 from time import monotonic
 
@@ -293,10 +294,8 @@ def _open_new(leaf: str, parent_fd: int) -> int:
 
 
 def _make_directory(name: str, dir_fd: int, mode: int = 0o755) -> None:
-    try:
+    with suppress(FileExistsError):
         os.mkdir(name, mode, dir_fd=dir_fd)
-    except FileExistsError:
-        return
 
 
 def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:

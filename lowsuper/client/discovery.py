@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from stat import S_ISSOCK
 from time import CLOCK_BOOTTIME, clock_gettime, monotonic, sleep
 
@@ -215,11 +216,9 @@ class _RunClient(Client):
 
 
 def _find_by_path(path: str) -> list[RunningMaster]:
-    try:
+    with suppress(OSError):  # a master may still be running a file that was deleted
         if S_ISSOCK(os.stat(path).st_mode):
             return [RunningMaster("", 0, "", path)]
-    except OSError:
-        pass  # a master may still be running a file that was deleted
     instances = list_instances()
     if found := discovery.select(instances, path):
         return found
@@ -342,10 +341,8 @@ def connect_instance(instance: RunningMaster, deadline: float | None = None) -> 
         # A new master takes its lock and starts daemons before it listens. Until then the socket
         # file may be missing, not yet listening, or left over from an earlier master.
         if instance.socket:
-            try:
+            with suppress(NoMasterError):
                 return _open(instance, deadline)
-            except NoMasterError:
-                pass
         sleep(0.01)
         if not instance.socket:
             listed = (each for each in list_instances() if each.pid == instance.pid)

@@ -137,11 +137,9 @@ def normalize_config_path(path: str) -> str:
 def find_logical_directory() -> str:
     """Return the working directory with the links through which it was entered, as pwd -L does."""
     path = os.environ.get("PWD", "")
-    try:
+    with suppress(OSError):  # the variable is out of date
         if path.startswith("/") and path == os.path.normpath(path) and os.path.samefile(path, "."):
             return path
-    except OSError:
-        pass  # the variable is out of date
     return os.getcwd()
 
 

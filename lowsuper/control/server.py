@@ -592,10 +592,8 @@ def _not_permitted(peer: ClientIdentity, command: str = "") -> str:
 
 def _send_rejection(socket: _socket.socket, line: bytes) -> None:
     """Send an error to a rejected client, ignoring any failure."""
-    try:
+    with suppress(OSError):
         socket.send(line, SEND_FLAGS)
-    except OSError:
-        return
 
 
 def _open_limit() -> int:

@@ -7,6 +7,7 @@ the completion of a shutdown. It receives shutdown requests and the wait statuse
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EAGAIN, EBADF, ENOTSOCK
 from struct import Struct
 
@@ -177,10 +178,8 @@ class InitChannel:
         Errors are ignored, because the master does not outlive PID 1.
         """
         ancillary = unix.pack_fds([fd]) if fd >= 0 else []
-        try:
+        with suppress(OSError):
             self._socket.sendmsg([MESSAGE.pack(op, value, extra)], ancillary)
-        except OSError:
-            return
 
     def extend_startup(self, timeout: Ns) -> None:
         """Keep lowsuper-init's start timeout from expiring during a step with its own timeout."""

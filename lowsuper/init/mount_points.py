@@ -7,6 +7,7 @@ not mislead programs that read the mount table.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from fcntl import ioctl
 from struct import Struct, calcsize
 
@@ -105,9 +106,7 @@ def _open_unused(path: str) -> int:
 
 
 def _set_immutable(fd: int, *, is_immutable: bool) -> None:
-    try:
+    with suppress(OSError):  # the file system is read-only or has no such flag
         (flags,) = _FLAGS.unpack(ioctl(fd, _GET_FLAGS, bytes(_FLAGS.size)))
         if bool(flags & _IMMUTABLE) != is_immutable:
             ioctl(fd, _SET_FLAGS, _FLAGS.pack(flags ^ _IMMUTABLE))
-    except OSError:
-        return  # the file system is read-only or has no such flag

@@ -310,7 +310,7 @@ def _on_jail_event(spec: MasterSpec, state: JailState, event: Event, now: Ns) ->
         case JailEntered():
             runs_outside = spec.jail is not None and spec.jail.post_jail == "outside"
             todo = find_hooks(spec, *POST_JAIL_PHASES) if runs_outside else ()
-            return _advance(spec, state.replace(pending_hooks=todo), now)
+            return _advance(state.replace(pending_hooks=todo), now)
         case JailReady():
             return _ready(spec, state, now)
         case JailReloadable(is_reloadable=True):
@@ -361,7 +361,7 @@ def _prepare(spec: MasterSpec, state: JailState, now: Ns) -> Result:
         pending_hooks=find_hooks(spec, *PRE_JAIL_PHASES),
         master_started=False,
     )
-    return _advance(spec, state, now)
+    return _advance(state, now)
 
 
 def _prepare_soon(spec: MasterSpec, state: JailState, now: Ns) -> Result:
@@ -371,7 +371,7 @@ def _prepare_soon(spec: MasterSpec, state: JailState, now: Ns) -> Result:
     return _prepend_actions([SetJailTimer(None)], _prepare(spec, state, now))
 
 
-def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+def _advance(state: JailState, now: Ns) -> Result:
     """Run the next hook; after the last one, create the jail or start its master."""
     step = hooks.advance(state.pending_hooks)
     state = state.replace(pending_hooks=step.rest)
@@ -418,10 +418,10 @@ def _hook_finished(spec: MasterSpec, state: JailState, event: HookFinished, now:
         return state, ()  # the hook was killed because the jail exited
     failure = hooks.check(hook, event)
     if failure is None:
-        return _advance(spec, state, now)
+        return _advance(state, now)
     line = format_jail_hook_failure(hook, failure)
     if not failure.fatal:
-        return _prepend_actions([LogLine(line, ERROR)], _advance(spec, state, now))
+        return _prepend_actions([LogLine(line, ERROR)], _advance(state, now))
     return _hook_failed(spec, state, line, now)
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EINVAL, ENOSPC, ENOSYS, EPERM
 
 from lowsuper.core.base.errors import KernelError
@@ -162,10 +163,8 @@ def clone_submounts(path: str, userns_fd: int) -> Iterator[tuple[str, int]]:
 
 def _clone_one(mount_point: str, userns_fd: int) -> int:
     if userns_fd >= 0:
-        try:
+        with suppress(KernelError):  # the file system does not support ID mapping
             return clone_mapped(mount_point, userns_fd, recursive=False)
-        except KernelError:
-            pass  # the file system does not support ID mapping
     return mount.clone_tree(mount_point, recursive=False)
 
 

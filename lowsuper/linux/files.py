@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -43,7 +43,5 @@ def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, 
 
 def unlink_if_exists(name: str, dir_fd: int) -> None:
     """Remove a directory entry if it exists."""
-    try:
+    with suppress(FileNotFoundError):
         os.unlink(name, dir_fd=dir_fd)
-    except FileNotFoundError:
-        return

@@ -149,11 +149,9 @@ class NonBlockingWriter:
 
     def _enlarge_pipe(self) -> None:
         """Grow the pipe to fit the final lines, so that a stalled reader still gets them."""
-        try:
+        with suppress(OSError):  # not a pipe, or the user's quota is exhausted
             size = fcntl(self._fd, F_GETPIPE_SZ) + 2 * len(self.unwritten) + PIPE_BUF
             fcntl(self._fd, F_SETPIPE_SZ, size)
-        except OSError:
-            return  # not a pipe, or the user's quota is exhausted
 
     def _poll(self, timeout: float) -> bool:
         poller = poll()

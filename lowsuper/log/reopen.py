@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from stat import S_IMODE, S_ISSOCK, S_IWOTH
 
 
@@ -11,11 +12,9 @@ def share_pipe(fd: int) -> None:
 
     This is safe, because such a pipe is reachable only through a process that has it open.
     """
-    try:
+    with suppress(OSError):  # another user owns the pipe
         if os.readlink(f"/proc/self/fd/{fd}").startswith("pipe:["):
             os.fchmod(fd, S_IMODE(os.fstat(fd).st_mode) | 0o022)
-    except OSError:
-        return  # another user owns the pipe
 
 
 def allow(fd: int, uid: int) -> bool:

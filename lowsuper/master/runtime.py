@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import os
 import resource
+from contextlib import suppress
 from time import monotonic_ns
 
 from lowsuper.core.base.errors import exit_on_debugger_quit
@@ -116,10 +117,8 @@ class ProcessRuntime(ProcessContext):
         if callback is not None:
             self.loop.call_guarded(callback)
         self.exited.discard(pid)
-        try:
+        with suppress(ChildProcessError):  # the callback has reaped the child
             os.waitpid(pid, os.WNOHANG)
-        except ChildProcessError:
-            return  # the callback has reaped the child
 
     def _reap_some(self) -> None:
         self._next_search = monotonic_ns() + SEARCH_INTERVAL
@@ -255,12 +254,10 @@ def raise_priority() -> None:
     """
     if os.getpriority(os.PRIO_PROCESS, 0) != 0 or os.sched_getscheduler(0) != os.SCHED_OTHER:
         return
-    try:
+    with suppress(PermissionError):  # unprivileged: keep the default priority
         flags = os.SCHED_OTHER | os.SCHED_RESET_ON_FORK
         os.sched_setscheduler(0, flags, os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
-    except PermissionError:
-        return  # unprivileged: keep the default priority
 
 
 def raise_file_limit() -> tuple[SpawnLimit, ...]:

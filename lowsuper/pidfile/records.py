@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import EDQUOT, EIO, ENOENT, ENOSPC, EPERM, EROFS
 from fcntl import F_DUPFD_CLOEXEC, LOCK_EX, LOCK_NB, LOCK_UN, fcntl, flock
 
@@ -447,11 +448,9 @@ def _read_lines(fd: int) -> tuple[bytes, bytes]:
 def _write_text(fd: int, holder: bytes, settings: bytes) -> None:
     """Replace the contents of a lock file. The lock works even if this fails."""
     text = (holder or b"\n") + settings if settings else holder
-    try:
+    with suppress(OSError):
         os.ftruncate(fd, 0)
         os.pwrite(fd, text, 0)
-    except OSError:
-        return
 
 
 def _format_holder(holder: str) -> bytes:

@@ -59,10 +59,8 @@ class AddressConflicts:
 
     def record_baseline(self, list_bound: Callable[[], Iterable[BoundSocket]]) -> None:
         """Record the sockets that are listening just before the daemon starts."""
-        try:
+        with suppress(OSError):  # the first probe takes the baseline instead
             self._baseline = frozenset(bound.inode for bound in list_bound())
-        except OSError:
-            return  # the first probe takes the baseline instead
 
     def attach_run(self, daemon_run: TrackedRun, *, adopted: bool) -> None:
         """Set the daemon's run. `adopted` means that another master started it."""

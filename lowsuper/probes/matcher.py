@@ -10,6 +10,7 @@ import marshal
 import os
 import re
 import warnings
+from contextlib import suppress
 from select import select
 from time import monotonic
 
@@ -94,12 +95,10 @@ def drop_to_nobody() -> None:
     if os.geteuid() != 0:
         return
     master = os.getppid()
-    try:
+    with suppress(OSError):  # root without CAP_SETUID or CAP_SETGID has few privileges to drop
         os.setgroups(())
         os.setresgid(NOBODY, NOBODY, NOBODY)
         set_user(NOBODY)
-    except OSError:
-        pass  # root without CAP_SETUID or CAP_SETGID has few privileges to drop
     die_with(master)
 
 

@@ -10,6 +10,7 @@ can be started, every fenced cgroup is killed, so that none runs without its dea
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ECONNRESET, ENOENT, ENOSPC, ETIMEDOUT
 from time import monotonic_ns
 
@@ -91,10 +92,8 @@ class CgroupKillDeadline:
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the cgroup."""
-        try:
+        with suppress(OSError):  # ENODEV: the cgroup was removed, so it was empty
             os.write(self.kill_fd, b"1")
-        except OSError:
-            return  # ENODEV: the cgroup was removed, so it was empty
 
     def close(self) -> None:
         """Close cgroup.kill; the guard keeps its own descriptor."""

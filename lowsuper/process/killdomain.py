@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import select
+from contextlib import suppress
 from errno import EBUSY, EOPNOTSUPP, ETIME, ETIMEDOUT
 from time import CLOCK_BOOTTIME, clock_gettime_ns
 from zlib import crc32
@@ -235,10 +236,8 @@ class KillDomainManager:
         if not settings:
             return
         self._controlled = True
-        try:
+        with suppress(KernelError):
             limits.enable(tree, limits.find_controllers(settings))
-        except KernelError:
-            return
 
     def apply_limits(self, leaf: LeafCgroup, settings: Sequence[CgroupSetting]) -> None:
         """Apply resource limits to a new leaf cgroup.

@@ -6,6 +6,8 @@ CAP_SYS_RESOURCE, which also makes that value its minimum; see proc_pid_oom_scor
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from lowsuper.linux import proc
 
 PATH = "/proc/self/oom_score_adj"
@@ -18,13 +20,11 @@ original: int | None = None
 def protect() -> None:
     """Lower the score of this process, if it is permitted to."""
     global original  # noqa: PLW0603  # describes the process itself
-    try:
+    with suppress(OSError):  # in a container
         score = int(proc.read_file(PATH))
         if score > PROTECTED:
             _write(PROTECTED)
             original = score
-    except OSError:
-        return  # in a container
 
 
 def restore() -> None:

@@ -11,6 +11,7 @@ exits or reloads, or when its daemon is stopped.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
@@ -163,10 +164,8 @@ class SpareProcessPool:
         self._exiting.pop(child.pid, None)
         for fd in (child.pidfd, child.error_fd, child.channel_fd):
             os.close(fd)
-        try:
+        with suppress(OSError):  # another process is in the cgroup; the next master cleans it up
             spare.leaf.release()
-        except OSError:
-            return  # another process is in the cgroup; the next master cleans it up
 
     def close(self) -> None:
         """Like `renew`, but wait for the killed spares to exit."""

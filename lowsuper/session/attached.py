@@ -116,10 +116,8 @@ class AttachedRunner(CommandRunner):
         self._send("failed", name, reason)
 
     def _send(self, *fields: str) -> None:
-        try:
+        with suppress(OSError):  # the client has disconnected, which `_on_disconnect` handles
             self._client.send(unix.encode_fields(fields))
-        except OSError:
-            return  # the client has disconnected, which `_on_disconnect` handles
 
 
 def save_stdin_config(directory: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from select import POLLIN, poll
 from time import monotonic
 
@@ -442,7 +443,5 @@ def describe_process(pid: int) -> str:
 
 def print_message(text: str) -> None:
     """Print a message to standard error, ignoring write errors."""
-    try:
+    with suppress(OSError):  # there is nowhere to report the error
         os.write(2, f"lowsuper: run: {text}\n".encode("utf-8", "backslashreplace"))
-    except OSError:
-        return  # there is nowhere to report the error

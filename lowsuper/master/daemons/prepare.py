@@ -7,6 +7,7 @@ domain. `master.daemons.starter` spawns and tracks the process.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import (
@@ -164,10 +165,8 @@ class StartPreparer:
 
     def resume_sockets(self, spec: DaemonSpec) -> None:
         """Take over a daemon's listening sockets after a re-exec."""
-        try:
+        with suppress(KernelError):  # they were never bound; the next start reports the error
             self.listen_sockets.open(spec)
-        except KernelError:
-            return  # they were never bound; the next start reports the error
 
     def close(self) -> None:
         """Close the listening sockets and delete the overlays of all daemons."""
