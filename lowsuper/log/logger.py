@@ -112,18 +112,7 @@ class LoggerClient:
         self.replace_if_deleted()
         if self._channel is None and self._fifos:
             self._sync_streams()  # the logger died, and an obsolete FIFO may still hold lines
-        streams = [
-            stream_of(each, self._uid_of(daemon))
-            for daemon in spec.daemons
-            for each in logger_specs(daemon)
-        ]
-        if is_rotated(spec) and self._log.path is not None:
-            streams.append(stream_of_master(spec, self._log.path))
-        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
-        logs = self._list_log_files() if self.runs else {}
-        for log, names in self.runs.items():
-            streams += (_with_rotation(previous[name], logs.get(log)) for name in names)
-        self._streams = {stream.name: stream for stream in streams}
+        self._streams = {stream.name: stream for stream in self._list_streams(spec)}
         for name in previous.keys() - self._streams.keys():
             self.drop(name)
         for name, stream in self._streams.items():
@@ -136,6 +125,21 @@ class LoggerClient:
             self._sync_streams(report_for=smart)
         if not self._streams:
             self._hang_up(SHORT_TIMEOUT_MS)
+
+    def _list_streams(self, spec: MasterSpec) -> list[LogStream]:
+        """Return the configured streams and the run FIFOs, and note whether a log can hang."""
+        streams = [
+            stream_of(each, self._uid_of(daemon))
+            for daemon in spec.daemons
+            for each in logger_specs(daemon)
+        ]
+        if is_rotated(spec) and self._log.path is not None:
+            streams.append(stream_of_master(spec, self._log.path))
+        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
+        logs = self._list_log_files() if self.runs else {}
+        for log, names in self.runs.items():
+            streams += (_with_rotation(self._streams[name], logs.get(log)) for name in names)
+        return streams
 
     def _uid_of(self, daemon: DaemonSpec) -> int:
         identity = self._identities.get(daemon.name)
