@@ -42,13 +42,9 @@ def check_prctl(spec: MasterSpec, found: Findings) -> None:
     origins = [each.origin for each in spec.legions]
     if spec.caps is not None:
         origins.append(find_origin(spec, ("cap",), ""))
-    has_title = spec.procname_master or spec.auto_procname
-    if (origins or has_title) and capabilities.read_securebits() is None:
-        advice = "install it, or remove this option"
+    if origins and capabilities.read_securebits() is None:
         for origin in origins:
-            found.fail(origin, NO_PRCTL, advice)
-        for origin in (each for each in spec.origins if has_title and "procname" in each.key):
-            found.warn(origin, f"{NO_PRCTL}, so the process title is not set", advice)
+            found.fail(origin, NO_PRCTL, "install it, or remove this option")
 
 
 def check_rlimits(daemon: DaemonSpec, found: Findings, repair: str) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from time import time_ns
 
 from lowsuper.core.master import may_revert
+from lowsuper.linux.native import ffi
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.interfaces import watch_files
-from lowsuper.master.runtime import set_title
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
@@ -53,8 +54,9 @@ class ConfigApplier:
         self._subsystems.configure_activation(spec)
         self.configure_daemons(spec)
         if spec.procname_master or spec.auto_procname:
+            name = spec.procname_master or "lowsuper master"
             try:
-                set_title(spec)
+                _set_title(f"{spec.procname_prefix}{name}{spec.procname_append}")
             except ImportError:
                 self._context.log_line("warning: cannot set the title; install python-prctl")
 
@@ -113,3 +115,21 @@ class ConfigApplier:
         """Apply the log settings, unless they have to wait for the privilege drop."""
         if self.has_final_user(spec):
             self._context.logs.configure(self._context.supervisor.table.in_effect(spec))
+
+
+def _set_title(title: str) -> None:
+    """Overwrite the arguments with as much of a title as fits.
+
+    Raises:
+        ImportError: Neither /proc nor python-prctl is available.
+    """
+    start = end = 0
+    with suppress(OSError, ValueError), open("/proc/self/stat", "rb") as file:
+        start, end = map(int, file.read().rpartition(b")")[2].split()[45:47])  # arg_start, arg_end
+    if (size := end - start - 1) > 0:
+        arguments = ffi.buffer(ffi.cast("char *", start), size)
+        arguments[:] = os.fsencode(title)[:size].ljust(size, b"\0")
+    else:
+        import prctl  # crashes if the first environment variable has changed
+
+        prctl.set_proctitle(title)

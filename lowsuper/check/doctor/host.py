@@ -63,7 +63,7 @@ INITIAL_NAMESPACES = {"pid": 0xEFFFFFFC, "user": 0xEFFFFFFD}
 _MODULES = {
     "prctl": (
         MISSING,
-        "lowsuper enter, the cap option, legions and process titles are unavailable",
+        "lowsuper enter, the cap option and legions are unavailable",
         "pip install python-prctl",
     ),
     "pyroute2": (DEGRADED, "jail networking is unavailable", "pip install pyroute2"),

@@ -107,7 +107,6 @@ LEGION = f"--legion=k 127.0.0.1:1 1 aes-256-gcm:{'0123456789abcdef' * 2}"
 @pytest.mark.parametrize(
     ("module", "option", "code"),
     [
-        ("prctl", "--procname-master=title", 0),
         ("_prctl", "--cap=kill", 78),
         ("prctl", LEGION, 78),
         ("cryptography", LEGION, 78),
@@ -124,9 +123,11 @@ def test_check_names_a_missing_module(tmp_path, module, option, code):
     assert module.lstrip("_") in done.stdout
 
 
-def test_master_runs_without_its_title(tmp_path):
+@pytest.mark.parametrize("hidden", [(), ("prctl",)])
+def test_title_needs_neither_prctl_nor_an_unchanged_environment(tmp_path, hidden):
     options = ("--procname-master=title", "--attach-daemon2=cmd=true,control=true")
-    env = hiding(tmp_path, "prctl") | {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
+    env = {"PARENT_LOWSUPER": ""} | hiding(tmp_path, *hidden)  # the master removes this variable
+    env["LOWSUPER_RUNTIME_DIR"] = f"{tmp_path}/run"
     subprocess.run([*DOCTOR[:-1], *options], env=env, timeout=DEADLINE, check=True)
 
 
