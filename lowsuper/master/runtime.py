@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
     from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.hooks.runner import HookRunner
     from lowsuper.log.master import MasterLog
 
@@ -235,14 +234,6 @@ def finish_startup() -> None:
     """Pin this release's modules, and freeze the objects created during startup."""
     pin_modules()
     gc.freeze()  # startup objects are permanent, so the collector can skip them
-
-
-def set_title(spec: MasterSpec) -> None:
-    """Set the process title of the master."""
-    import prctl
-
-    title = spec.procname_master or "lowsuper master"
-    prctl.set_proctitle(f"{spec.procname_prefix}{title}{spec.procname_append}")
 
 
 def raise_priority() -> None:
