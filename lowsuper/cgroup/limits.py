@@ -427,7 +427,7 @@ class MasterCgroup:
     def _enter(self) -> None:
         """Move this process into the cgroup, or into a leaf if subtree controllers forbid that."""
         try:
-            _write_path(f"{self.path}/cgroup.procs", "0")
+            _write(None, f"{self.path}/cgroup.procs", "0")
         except OSError as error:
             if error.errno != EBUSY:
                 raise KernelError("write", error.errno or 0, f"{self.path}/cgroup.procs") from error
@@ -436,7 +436,7 @@ class MasterCgroup:
         leaf = f"{self.path}/{PREFIX}{self._instance}/{MASTER}"
         try:
             os.makedirs(leaf, 0o755, exist_ok=True)
-            _write_path(f"{leaf}/cgroup.procs", "0")
+            _write(None, f"{leaf}/cgroup.procs", "0")
         except OSError as error:
             raise KernelError("write", error.errno or 0, f"{leaf}/cgroup.procs") from error
 
@@ -446,7 +446,7 @@ class MasterCgroup:
         After dropping privileges this is not permitted, and the directories remain.
         """
         try:
-            _write_path(f"{self.origin}/cgroup.procs", "0")
+            _write(None, f"{self.origin}/cgroup.procs", "0")
             parent_fd = os.open(self.path, DIRECTORY)
         except OSError:
             return
@@ -510,13 +510,8 @@ def explain_invalid_path(path: str) -> str:
 # Files.
 
 
-def _write(directory_fd: int, file: str, text: str) -> None:
+def _write(directory_fd: int | None, file: str, text: str) -> None:
     with closing_fd(os.open(file, os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory_fd)) as fd:
-        os.write(fd, text.encode())
-
-
-def _write_path(path: str, text: str) -> None:
-    with closing_fd(os.open(path, os.O_WRONLY | os.O_CLOEXEC)) as fd:
         os.write(fd, text.encode())
 
 

@@ -56,11 +56,8 @@ def await_deployment(
         if "changes" not in response:  # a rolling restart
             await_rejected(master, error, end)
             raise
-        plan, answer, message = (
-            changes.get("plan", {}).get("daemons", {}),
-            error.answer,
-            error.message,
-        )
+        plan = changes.get("plan", {}).get("daemons", {})
+        answer, message = error.answer, error.message
         with suppress(ClientError):  # the failure itself matters more
             message += _suggest_stop_first(master.status().values(), plan, runs)
         if on_failure is not None:

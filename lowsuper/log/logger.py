@@ -20,6 +20,7 @@ from select import POLLOUT, poll
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import inotify, statedir, unix
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
@@ -128,6 +129,15 @@ class LoggerClient:
 
     def _list_streams(self, spec: MasterSpec) -> list[LogStream]:
         """Return the configured streams and the run FIFOs, and note whether a log can hang."""
+        streams = self._list_daemon_fifos(spec)
+        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
+        logs = self._list_log_files() if self.runs else {}
+        for log, names in self.runs.items():
+            streams += (_with_rotation(self._streams[name], logs.get(log)) for name in names)
+        return streams
+
+    def _list_daemon_fifos(self, spec: MasterSpec) -> list[LogStream]:
+        """Return the streams that a configuration determines, including that of the master."""
         streams = [
             stream_of(each, self._uid_of(daemon))
             for daemon in spec.daemons
@@ -135,10 +145,6 @@ class LoggerClient:
         ]
         if is_rotated(spec) and self._log.path is not None:
             streams.append(stream_of_master(spec, self._log.path))
-        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
-        logs = self._list_log_files() if self.runs else {}
-        for log, names in self.runs.items():
-            streams += (_with_rotation(self._streams[name], logs.get(log)) for name in names)
         return streams
 
     def _uid_of(self, daemon: DaemonSpec) -> int:
@@ -298,12 +304,9 @@ class LoggerClient:
         """Call `inspect` with a read end that reports POLLHUP if the FIFO has no writer."""
         if name in self._fifos:
             return inspect(self._fifos[name])
-        fd = os.open(self.fifo_of(name), FIFO_FLAGS)
-        try:
+        with closing_fd(os.open(self.fifo_of(name), FIFO_FLAGS)) as fd:
             self._enable_hangup(name)
             return inspect(fd)
-        finally:
-            os.close(fd)
 
     def _enable_hangup(self, name: str) -> None:
         """Linux reports POLLHUP only to those readers of a FIFO that have seen a writer."""

@@ -35,11 +35,10 @@ def probe_namespaces() -> Iterator[ReportRow]:
         "pid": "jails, and daemons with ns_pid or namespaces = pid, cannot start",
         "mnt": "jails, and daemons that use root=, mounts= or namespaces=mount, cannot start",
         "user": "jails with namespace-user cannot start",
-        "time": "none: lowsuper does not use time namespaces",
     }
     for name, flag in CLONE_FLAGS:
         if name == "time":
-            continue
+            continue  # lowsuper does not use these
         outcome = run_probe(lambda flag=flag: mount.unshare(flag))  # type: ignore[misc]
         effect = effects.get(name, f"jails and daemons that need {name} namespaces cannot start")
         advice = advice_for_errno(outcome.errno, f"use a kernel with CONFIG_{name.upper()}_NS")
@@ -114,8 +113,7 @@ def _unshare_mounts() -> None:
 def _try_move_mount() -> None:
     _unshare_mounts()
     tree_fd = mount.clone_tree("/")
-    target_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    mount.attach(tree_fd, target_fd, "/")
+    mount.attach_at(tree_fd, "/")
 
 
 def _try_setattr() -> None:
@@ -132,8 +130,7 @@ def _try_overlay() -> None:
     """Mount an overlay of two empty directories. A real jail adds an upper layer on tmpfs."""
     _unshare_mounts()
     tree_fd = mount.create_filesystem("tmpfs")
-    target_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    mount.attach(tree_fd, target_fd, "/")  # layers must be attached before Linux 6.15
+    mount.attach_at(tree_fd, "/")  # layers must be attached before Linux 6.15
     layers = []
     for name in ("one", "two"):
         os.mkdir(name, dir_fd=tree_fd)

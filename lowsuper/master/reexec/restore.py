@@ -14,9 +14,8 @@ and affects that part only.
 
 from __future__ import annotations
 
-import contextlib
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import lowsuper
 from lowsuper.control.instance_lock import InstanceLock
@@ -83,7 +82,7 @@ class MasterRestorer:
         effects.bind(master)
         self.supervisor.resume(snapshot.master, snapshot.daemons)
 
-    @contextlib.contextmanager
+    @contextmanager
     def _step(self, part: str) -> Iterator[None]:
         try:
             yield
