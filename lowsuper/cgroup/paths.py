@@ -62,7 +62,8 @@ def instance_parent(instance: str) -> str:
     if own.endswith(leaf):
         return own.removesuffix(leaf) or "/"
     parent = own.rpartition("/")[0]
-    return parent if is_delegated(parent) and not is_delegated(own) else own
+    is_user_unit = parent.endswith(".service") and "/user@" in parent  # these are never marked
+    return parent if (is_user_unit or is_delegated(parent)) and not is_delegated(own) else own
 
 
 def is_delegated(path: str) -> bool:
