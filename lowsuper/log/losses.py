@@ -27,6 +27,10 @@ class OutputLosses:
         """Withdraw the report of a failure that has cost no output."""
         self._reports.pop(destination, None)
 
+    def list_ongoing(self) -> list[str]:
+        """Return the destinations that are still dropping output."""
+        return [destination for destination, (_, end) in self._reports.items() if end is None]
+
     def describe(self) -> list[str]:
         """Return the messages that have not expired."""
         return [text for text, end in self._reports.values() if end is None or monotonic() < end]

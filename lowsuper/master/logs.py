@@ -63,6 +63,7 @@ class LogManager:
         self.is_jailed = spec.jail is not None and spec.jail.has_separate_root
         self._spec = spec
         self._configure_tee(spec)
+        self._restore_directories()
         self._reopen_relayed()
         if self.logger is None:
             if not (is_rotated(spec) or any(x.log or x.log_stderr for x in spec.daemons)):
@@ -137,6 +138,16 @@ class LogManager:
 
             create_for_daemon(self._spec, spec, self._users.find)
 
+    def _restore_directories(self) -> None:
+        """Apply `log-mkdir` to the logs that drop lines. One that has only moved keeps its file."""
+        if self._spec is None or self.logger is None:
+            return
+        dropping = set(map(streams.daemon_of, self.logger.losses.list_ongoing()))
+        for daemon in self._spec.daemons:
+            if daemon.name in dropping:
+                with suppress(OSError):  # the logger reports the missing directory
+                    self.make_directories(daemon)
+
     def _list_relays(self) -> list[OutputRelays]:
         """Return the groups of relays. The first can write to the second."""
         return [each for each in (self.relays, self._find_probe_relays()) if each is not None]
@@ -162,6 +173,7 @@ class LogManager:
 
     def reopen(self, *, rotate: bool) -> None:
         """Reopen or rotate the master's log file and the files of the logger and the relays."""
+        self._restore_directories()
         has_unrotated = self._reopen_relayed() or bool(self.logger and self.logger.runs)
         has_rotated = self.logger is not None and self.logger.reopen(rotate=rotate)
         is_done = has_rotated and (self._log.uses_logger or self._log.path is None)

@@ -200,6 +200,23 @@ def test_log_returns_with_its_directory(masters, tmp_path, keys):
     wait_until(lambda: notices(masters) not in ([], [dropping]), "the loss is not counted")
 
 
+@LOGS
+@pytest.mark.parametrize("trigger", ["touch", "apply"])
+def test_reopening_creates_a_deleted_directory(masters, tmp_path, keys, trigger):
+    (tmp_path / "reopen").touch()
+    text = HEAD + "touch-logreopen = {T}/reopen\ntouch-settle = 10ms\n" + daemon(TICKS, keys)
+    masters.start(text)
+    wait_text(tmp_path / "logs/log", "tick")
+    shutil.rmtree(tmp_path / "logs")
+    wait_until(lambda: notices(masters))
+    if trigger == "touch":
+        (tmp_path / "reopen").touch()
+    else:
+        request(masters, "apply")
+    wait_until((tmp_path / "logs").exists)
+    wait_text(tmp_path / "logs/log", f"^{STAMP}tick")
+
+
 @pytest.mark.parametrize("keys", [LOG, ROTATED, f"{ROTATED}log_timestamps = false"])
 def test_daemons_start_after_the_state_directory_is_deleted(masters, tmp_path, keys):
     other = daemon("echo started; exec sleep 1000", keys.replace("/log\n", "/other\n"), "other")
