@@ -129,15 +129,6 @@ class LoggerClient:
 
     def _list_streams(self, spec: MasterSpec) -> list[LogStream]:
         """Return the configured streams and the run FIFOs, and note whether a log can hang."""
-        streams = self._list_daemon_fifos(spec)
-        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
-        logs = self._list_log_files() if self.runs else {}
-        for log, names in self.runs.items():
-            streams += (_with_rotation(self._streams[name], logs.get(log)) for name in names)
-        return streams
-
-    def _list_daemon_fifos(self, spec: MasterSpec) -> list[LogStream]:
-        """Return the streams that a configuration determines, including that of the master."""
         streams = [
             stream_of(each, self._uid_of(daemon))
             for daemon in spec.daemons
@@ -145,6 +136,10 @@ class LoggerClient:
         ]
         if is_rotated(spec) and self._log.path is not None:
             streams.append(stream_of_master(spec, self._log.path))
+        self._may_hang = any(self._is_remote(each.path) for each in streams if each.path)
+        logs = self._list_log_files() if self.runs else {}
+        for log, names in self.runs.items():
+            streams += (_with_rotation(self._streams[name], logs.get(log)) for name in names)
         return streams
 
     def _uid_of(self, daemon: DaemonSpec) -> int:
