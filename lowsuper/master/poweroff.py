@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from lowsuper.master.runtime import ProcessRuntime
 
 TIMER = "system state"
-TIMEOUT = 30 * SECOND  # a host is at its busiest while all its services stop
+TIMEOUT = 90 * SECOND  # as systemd's own timeouts; a host is busy while all its services stop
 
 
 class PowerOffDetector:

@@ -36,7 +36,7 @@ def start(shell, text, prefix=""):
         ("echo stopping", "web db"),
         ("echo running", ""),
         ("exit 1", ""),
-        pytest.param("exec sleep 100", "", marks=pytest.mark.slow),
+        pytest.param("exec sleep 1000", "", marks=pytest.mark.slow),
     ],
 )
 def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, stopped):
@@ -52,7 +52,7 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, st
     start(
         shell, f"kill-domain = shim\n{text}requires = db\n", "INVOCATION_ID=1 PATH=/run/bin:$PATH"
     )
-    shell.check(Step("kill $!; wait $! && cat stopped", stopped))
+    shell.check(Step("kill $!; wait $! && cat stopped", stopped), timeout=150)
     assert (shell.run("kill -0 $(cat db.pid)")[0] == 0) == (not stopped)
 
 
