@@ -190,7 +190,8 @@ def _on_down(
             interrupted=reload.interrupted - this, repeated=reload.repeated - this
         )
     is_reloading = was_stopped and state.phase == RELOADING and START not in state.tasks
-    should_start = is_restarting or (is_reloading and starts_with_master(daemon))
+    is_wanted = starts_with_master(daemon) and name not in state.deployment.rejected
+    should_start = is_restarting or (is_reloading and is_wanted)
     if should_start and select_enabled(state, (daemon,)):
         state, more = start_order.start(state, (daemon,), is_counted=not is_restarting)
         actions = (*actions, *more)
