@@ -9,14 +9,13 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
-from contextlib import closing, suppress
+from contextlib import suppress
 from struct import Struct
 from time import monotonic, sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
-from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -94,8 +93,10 @@ def read_holder(name: str, dir_fd: int) -> LockHolder:
         fd = os.open(name, READ_FLAGS, dir_fd=dir_fd)
     except FileNotFoundError:
         return LockHolder(0)
-    with closing_fd(fd):
+    try:
         return _parse_holder(os.read(fd, MAX_LOCK_BYTES))
+    finally:
+        os.close(fd)
 
 
 def _parse_holder(data: bytes) -> LockHolder:
@@ -172,13 +173,15 @@ def find_instances(directory: str | None = None) -> list[RunningMaster]:
         return []
     except OSError as error:
         raise KernelError("open", error.errno or 0, directory) from None
-    with closing_fd(dir_fd):
+    try:
         names = sorted(os.listdir(dir_fd))
         found = [
             _find_instance(name.removesuffix(".lock"), directory, dir_fd)
             for name in names
             if name.endswith(".lock") and not name.startswith(".")
         ]
+    finally:
+        os.close(dir_fd)
     return [instance for instance in found if instance is not None]
 
 
@@ -204,7 +207,7 @@ def _find_instance(name: str, directory: str, dir_fd: int) -> RunningMaster | No
         return None
     except PermissionError:
         return _probe_socket(name, socket) if socket else None
-    with closing_fd(fd):
+    try:
         deadline = monotonic() + LOCK_TIMEOUT
         while is_locked(fd):
             holder = _parse_holder(os.pread(fd, MAX_LOCK_BYTES, 0))
@@ -214,6 +217,8 @@ def _find_instance(name: str, directory: str, dir_fd: int) -> RunningMaster | No
             if monotonic() >= deadline:
                 return _probe_socket(name, socket) if socket else None
             sleep(POLL_INTERVAL)
+    finally:
+        os.close(fd)
     return None
 
 
@@ -227,8 +232,10 @@ def _probe_socket(name: str, path: str) -> RunningMaster | None:
         return RunningMaster(name, 0, "", path)  # assume that it is running
     except OSError:
         return None
-    with closing(connected):
+    try:
         return RunningMaster(name, unix.peer_credentials(connected)[0], "", path)
+    finally:
+        connected.close()
 
 
 def is_locked(fd: int) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.record import Record
-from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,10 +43,13 @@ class MountInfo(Record):
 
 def read_file(path: str, dir_fd: int | None = None) -> str:
     """Return the contents of a file, decoded like a file name."""
-    with closing_fd(os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)) as fd:
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)
+    try:
         chunks = []
         while chunk := os.read(fd, 8192):
             chunks.append(chunk)
+    finally:
+        os.close(fd)
     return os.fsdecode(b"".join(chunks))
 
 

@@ -20,7 +20,6 @@ from errno import ELOOP, ENOTDIR
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import pathpolicy
-from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
 
 MAX_LINKS = 40  # as in path_resolution(7)
@@ -114,8 +113,10 @@ def is_trusted(path: str, dir_fd: int) -> bool:
         fd = open_trusted(path)
     except (OSError, UntrustedPathError):
         return False
-    with closing_fd(fd):
+    try:
         return os.path.samestat(os.fstat(fd), os.fstat(dir_fd))
+    finally:
+        os.close(fd)
 
 
 def open_trusted(path: str, *, sticky: bool = False, create: bool = False) -> int:
@@ -186,8 +187,10 @@ class _PathResolver:
             if not stat.S_ISLNK(os.fstat(fd).st_mode):
                 self._enter(fd)
                 continue
-            with closing_fd(fd):
+            try:
                 target = self._read_link(fd)
+            finally:
+                os.close(fd)
             self.follow("/".join((target, *names[index + 1 :])))
             return
 
