@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from lowsuper.master.runtime import ProcessRuntime
 
 TIMER = "system state"
-TIMEOUT = 90 * SECOND  # as systemd's own timeouts; a host is busy while all its services stop
+TIMEOUT = 20 * SECOND  # leaves most of the default TimeoutStopSec, 90 s, to the daemons
 
 
 class PowerOffDetector:
