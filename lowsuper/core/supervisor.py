@@ -276,7 +276,8 @@ class Supervisor:
         """
         is_hasty = spec.health_fails == 1 and can_share_check(spec)
         if is_hasty and any(each.name == spec.name for each in self.master.deployment.trials):
-            spec = spec.replace(health_fails=2)
+            interval = min(spec.health_every or SECOND, SECOND)  # the verdict must stay prompt
+            spec = spec.replace(health_fails=2, health_every=interval)
         if not has_reversible_trial(self.spec, self.master, spec.name):
             return spec
         can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)

@@ -41,7 +41,7 @@ class StubSupervisor:
             for number, spec in enumerate(specs)
         }
         self.master = MasterState(phase="running")
-        self.devices, self.notices = {}, []
+        self.devices, self.notices, self.losses = {}, [], {}
         self.posted: list[object] = []
         self.runs = self  # also acts as the daemon runner
         self.histories = {name: DaemonHistory() for name in self.specs}

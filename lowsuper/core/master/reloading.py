@@ -109,7 +109,6 @@ def _begin_reload(
         order=state.order.replace(restarting=NONE, background=frozenset(background)),
         reload=state.reload.replace(old_exit_hooks=()),
     )
-    state = state.with_deployment(rejected=NONE)  # a reload starts them too
     covered = {name for name, alias in old.old_instances if alias in kept}
     state = overlap.begin_trials(spec, state, covered.union(overlapping))
     return _resume_triggered(spec, state, overlapping, daemons)
