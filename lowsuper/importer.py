@@ -13,6 +13,7 @@ import marshal
 import os
 import sys
 from _imp import _fix_co_filename  # type: ignore[attr-defined]
+from functools import cache
 from importlib import import_module
 from importlib.machinery import BuiltinImporter, FrozenImporter, ModuleSpec, SourceFileLoader
 from importlib.util import MAGIC_NUMBER, LazyLoader, cache_from_source, module_from_spec
@@ -198,6 +199,7 @@ def install() -> None:
         sys.meta_path.insert(0, FINDER)
 
 
+@cache
 def load_deferred(*packages: str) -> None:
     """Execute the deferred modules of these packages now."""
     for package in packages:
