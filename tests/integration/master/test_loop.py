@@ -210,6 +210,7 @@ def test_master_loop_iterations_are_short(masters, tmp_path):
     environ = {RUNTIME: str(tmp_path / ".run")}
     master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()
     master.signal(signal.SIGUSR1)  # logs the status of each daemon
+    master.wait_line(f"d{count - 1}: up")  # or its imports and those for a client would add up
     with Client(socket_of(masters)) as client:
         client.done("status")
         masters.write("".join(lines).replace("name=d0,cmd=sleep 1000", "name=d0,cmd=sleep 1001"))
