@@ -520,7 +520,8 @@ class LoggerClient:
         """
         name, is_run = stream.name, RUN_SEPARATOR in stream.name
         if name in self._fifos and not is_run:
-            os.close(self._fifos.pop(name))  # the FIFO may have been created again
+            # The FIFO may have been created again. If not, closing it now would discard its data.
+            opened.append(self._fifos.pop(name))
         if name not in self._fifos and self._has_spare_fds:
             self._fifos[name] = move_high(self._open_fifo(stream))
         if name in self._fifos and is_run:
