@@ -304,7 +304,10 @@ def test_envfile_is_read_at_each_start_and_never_logged(masters):
         client.wait("running", "web", past=runs)
         assert environ_of(master)["A"] == "two"
         file.write_text("A=two\nhunter2\n")
-        client.done("restart", "web")
+        client.send(b'{"do":"restart","names":["web"]}\n')
+        assert (refusal := client.next())["error"] == "failed"
+        assert "hunter2" not in json.dumps(refusal)
+        client.done("signal", "web", signal="KILL")
         master.wait_line(r"web: envfile \S+web.env:2: .*expected NAME=value")
         assert "hunter2" not in json.dumps(client.done("why", name="web"))
         file.unlink()
