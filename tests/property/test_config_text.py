@@ -93,6 +93,7 @@ def test_quoted_words_round_trip(words):
     assert parse_command(f"x {quoted}").argv == ("x", *words)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40))
 def test_command_is_read_or_refused(text):
     try:

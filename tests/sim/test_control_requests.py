@@ -50,6 +50,7 @@ def configurations(draw):
     )
 
 
+@pytest.mark.slow
 @given(configurations(), configurations(), st.integers(0, 99))
 @settings(max_examples=100, deadline=None)
 def test_apply_matches_reload_and_touches_only_changed_daemons(old, new, seed):

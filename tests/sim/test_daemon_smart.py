@@ -287,6 +287,7 @@ class History:
         return f"seed {self.seed}: {text}\n{lines}\n{states}\n{self.spec.daemons}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_random_history_keeps_the_invariants(seed):
     for number in range(ROUNDS):
@@ -427,6 +428,7 @@ class Changes:
         return f"seed {self.seed}: {text}\n{lines}\n{dict(self.world.supervisor.states)}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_random_configuration_changes_never_duplicate_a_daemon(seed):
     for number in range(ROUNDS):

@@ -12,7 +12,6 @@ from lowsuper.core.supervisor import Supervisor
 from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, REJECTION, RESULT
 from tests.sim.exploration.search import Bound, Counterexample, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS
-from tests.support.effort import slow_except
 
 BY_NAME = {each.name: each for each in SYSTEMS}
 
@@ -50,14 +49,14 @@ def explore(name: str, bound: tuple[int, int, int], commands=()) -> Counterexamp
 SEARCHES = [(name, bound) for name in BY_NAME for bound in BOUNDS[name]]
 
 
-@pytest.mark.parametrize(
-    "search", slow_except(SEARCHES, *((name, BOUNDS[name][-1]) for name in BY_NAME)), ids=str
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("search", SEARCHES, ids=str)
 def test_properties_hold(search):
     counterexample = explore(*search)
     assert counterexample is None, str(counterexample)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "bound", "commands"),
     [
@@ -140,6 +139,7 @@ FAULTS = {  # a decision and its faulty replacement; the property, the system an
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_restored_fault_is_found(fault, monkeypatch):
     patch, (kind, name, *commands) = FAULTS[fault]

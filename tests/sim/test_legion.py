@@ -322,6 +322,7 @@ def test_node_that_starts_again_has_one_vote():
     play(3180316951)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 1 + times(5)))
 def test_no_two_daemons_run_while_the_configuration_changes(seed):
     for number in range(BATCH):
@@ -400,6 +401,7 @@ def test_history_is_reproducible(seed):
 # How soon another node takes over.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("batch", range(3))
 def test_takeover_time_is_within_its_bounds(fault, batch):
@@ -607,6 +609,7 @@ def check_mixed(world):
             assert overlap.wrong or parted, world.format_trace()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", [("crash",), ("quit",), ("split",), ("crash", "quit", "split")])
 @pytest.mark.parametrize("batch", range(2))
 def test_lowsuper_in_a_mixed_legion_adds_no_second_daemon(faults, batch):
@@ -870,6 +873,7 @@ def test_lord_retransmits_until_the_votes_that_count_are_renewed(quorums):
     assert [number for _, number in world.starts] == list(world.running) == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1), (1, 3), (2, 3), (3, 2)])
 def test_rolling_quorum_change_has_a_lord_after_each_step(old, new, order):

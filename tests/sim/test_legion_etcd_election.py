@@ -631,6 +631,7 @@ def play(seed):
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, KNOWN, BATCH))
 def test_known_schedules(first):
     for seed in range(first, first + BATCH):

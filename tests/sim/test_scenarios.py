@@ -696,6 +696,7 @@ def test_fifo_force_quit_kills_without_stop_timeout(seed):
 # Many daemons.
 
 
+@pytest.mark.slow
 def test_thousand_daemons_of_all_kinds_stop_within_the_longest_stop_timeout():
     kinds = [
         Behaviour(),

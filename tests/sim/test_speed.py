@@ -32,6 +32,7 @@ def measure(count, *, reload):
     return best
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reload", [False, True])
 def test_four_times_the_daemons_take_less_than_eight_times_as_long(reload):
     assert measure(1000, reload=reload) < 8 * measure(250, reload=reload)

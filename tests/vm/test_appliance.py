@@ -27,6 +27,7 @@ def appliance(images, tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_example_appliance_builds_and_allows_login(appliance, images, tmp_path):
     made = appliance("build")
     assert made.returncode == 0, made.stderr
@@ -66,6 +67,7 @@ def test_example_appliance_builds_and_allows_login(appliance, images, tmp_path):
     assert not (tmp_path / "ssh_config").exists()
 
 
+@pytest.mark.slow
 def test_invalid_configuration_builds_no_appliance(appliance, tmp_path):
     config = tmp_path / "wrong.ini"
     config.write_text("[machine]\nhostnam = x\n[daemon:a]\ncommand = true\nuser = n\nusr = n\n")

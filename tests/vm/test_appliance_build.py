@@ -78,6 +78,7 @@ def run_inside(tree, script):
     return subprocess.call(command)
 
 
+@pytest.mark.slow
 def test_image_is_complete():
     compile_program()
     write("init.ini", CONFIG)
@@ -104,6 +105,7 @@ def test_image_is_complete():
     assert {text: run_inside(tree, text) for text in expected} == expected
 
 
+@pytest.mark.slow
 def test_nested_master_has_the_prerequisites_of_its_jail():
     write("init.ini", "[daemon:jail]\ncommand = lowsuper /jail.ini\n")
     write("jail.ini", JAIL, 0o644)
@@ -112,6 +114,7 @@ def test_nested_master_has_the_prerequisites_of_its_jail():
     assert run_inside(unpack_image(), "mknod /dev/null c 1 3; lowsuper /jail.ini") == 44
 
 
+@pytest.mark.slow
 def test_errors_in_the_image_fail_the_build_and_keep_the_previous_image():
     write("out/initrd", "previous")
     write(
@@ -128,6 +131,7 @@ def test_errors_in_the_image_fail_the_build_and_keep_the_previous_image():
     assert Path("out/initrd").read_text() == "previous"
 
 
+@pytest.mark.slow
 def test_added_file_does_not_silently_replace_the_configuration():
     write("init.ini", "[daemon:new]\ncommand = sleep 9\n")
     write("tree/init.ini", "[daemon:old]\ncommand = sleep 9\n")
@@ -171,6 +175,7 @@ def test_bytecode_archive_of_the_host_is_left_out():
     assert b"archived" not in compile_python(Path("lowsuper/archive.py"), "/archive.py")
 
 
+@pytest.mark.slow
 def test_missing_fsck_fails_the_build():
     write("init.ini", "[machine]\nfsck = fsck -p /dev/vda\nmount = /dev/vda:/data:unusual\n")
     result = build("init.ini")
@@ -211,6 +216,7 @@ def test_links_in_the_image_do_not_lead_to_the_host(tmp_path):
     assert (tree / "b").exists()
 
 
+@pytest.mark.slow
 def test_missing_login_and_log_directory_cause_warnings():
     machine = "[machine]\nmount = /dev/vda:/data:ext4\ndirectory = /data/created/below\n"
     daemons = "".join(

@@ -106,6 +106,7 @@ def test_nested_master_has_the_prerequisites_of_its_jail(qemu, run):
     qemu.type("exit\n")
 
 
+@pytest.mark.slow
 def test_late_removed_and_damaged_devices(qemu, console, run):
     def plug_disk(count):
         qemu.command("device_add", driver="virtio-blk-pci", id="disk", drive="late", bus="a")

@@ -109,6 +109,7 @@ class Device:
         return f"{root} {end}: {self.record}"
 
 
+@pytest.mark.slow
 def test_hanging_trial_is_rolled_back(images, tmp_path):
     device = Device(images, tmp_path, PACKAGE, "a b new")
     assert device.boot("sleep 200") == "b reboot: a b tried"

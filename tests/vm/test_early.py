@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from appliances import CONFIG, INIT, describe
 from machine import on_demand
 
@@ -130,6 +131,7 @@ def boot_early(boot, text, script=SCRIPT, *, early=None, files=FILES, **keywords
     return boot(script, **describe(text, files=files, early=early or {}, **keywords))
 
 
+@pytest.mark.slow
 def test_early_daemon_matches_a_normally_started_daemon(boot):
     files = FILES | {"/behind-grub": BEHIND_GRUB}
     guest = boot_early(boot, LOG + DAEMONS, files=files, init="/behind-grub")
@@ -151,6 +153,7 @@ def test_early_daemon_matches_a_normally_started_daemon(boot):
     guest.wait_off()
 
 
+@pytest.mark.slow
 def test_early_daemons_are_killed_if_the_master_fails_to_start(boot):
     files = FILES | {"/usr/sbin/lowsuper": FAILS_ONCE, "/count": "2"}
     guest = boot_early(boot, DAEMONS, SHORT_SCRIPT, files=files)
@@ -171,6 +174,7 @@ def test_plan_of_another_configuration_is_left_alone(boot):
     guest.wait_off()
 
 
+@pytest.mark.slow
 def test_early_daemon_is_stopped_gracefully_when_boot_is_aborted(boot):
     text = """
 [machine]

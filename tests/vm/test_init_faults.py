@@ -108,6 +108,7 @@ def press_keys(guest):
     guest.command("send-key", keys=keys)
 
 
+@pytest.mark.slow
 def test_machine_outlives_its_master_and_reaps_thousands_of_orphans(boot, orphans):
     files = {"/orphans": orphans, "/count": str(times(10_000)), "/srv/faulty": FAULTY}
     guest = boot("master_crashes.py", "/srv/faulty", **describe(DAEMONS, files=files))
@@ -121,6 +122,7 @@ def test_machine_outlives_its_master_and_reaps_thousands_of_orphans(boot, orphan
     assert "reboot: Restarting system" in guest.text
 
 
+@pytest.mark.slow
 def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot):
     """The error was introduced after the early-boot plan had been generated."""
     files = {"/srv/good.ini": describe(REPAIRED + DAEMONS)["files"][CONFIG]}
@@ -141,6 +143,7 @@ def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot):
     assert guest.wait_off() == "guest-shutdown"
 
 
+@pytest.mark.slow
 def test_hangs_do_not_prevent_shutdown(boot):
     text = "[machine]\nmodules = fuse\nshutdown_timeout = 20s\n" + DAEMONS + STUBBORN
     guest = boot("blocked_shutdown.py", reads_console=False, **describe(text, "fuse"))
@@ -148,6 +151,7 @@ def test_hangs_do_not_prevent_shutdown(boot):
     assert guest.wait_off() == "guest-shutdown"
 
 
+@pytest.mark.slow
 def test_watchdog_resets_a_machine_only_if_its_master_hangs(boot):
     text = "[machine]\nmodules = i6300esb\nwatchdog = 4s\n" + DAEMONS
     guest = boot(HANG, options=(*WATCHDOG, *CLOCK), **describe(text, "i6300esb"))
@@ -164,6 +168,7 @@ def make_swap(pages=16):
     return head.ljust(4086, b"x") + b"SWAPSPACE2" + b"x" * 4096 * (pages - 1)
 
 
+@pytest.mark.slow
 def test_machine_boots_after_a_power_cut_and_from_a_read_only_disk(boot, tmp_path):
     machine = "[machine]\nhostname = disk\n"
     given = describe(f"{machine}fstab = true\n" + DAEMONS.replace("/run/", "/var/"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
 from guest import HERE
 
 from lowsuper.process import spawn
@@ -23,6 +24,7 @@ def ask(*command):
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.slow
 def test_file_system_is_unmounted_cleanly_while_another_hangs(boot, tmp_path):
     whole = tmp_path / "whole"
     master = (HERE / "scenarios/unmount.py").read_text()

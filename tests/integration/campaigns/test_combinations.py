@@ -43,6 +43,7 @@ def test_every_key_is_classified():
     assert features.PASSIVE_KEYS.union(*features.FEATURES.values()) <= names
 
 
+@pytest.mark.slow
 @needs_root
 def test_only_invalid_pairs_are_omitted(open_masters):
     base = open_masters.directory
@@ -52,6 +53,7 @@ def test_only_invalid_pairs_are_omitted(open_masters):
     assert find_rejected(base, pairs) == features.REJECTED
 
 
+@pytest.mark.slow
 def test_the_plan_covers_all_pairs():
     coverage = Coverage()
     for scenario in islice(plan.scenarios(0), plan.BLOCK):
@@ -91,6 +93,7 @@ KNOWN_FAULTS = (  # of 22378cb: invariant, features, state, operation
 )
 
 
+@pytest.mark.slow
 @needs_root
 def test_the_checker_finds_known_faults(tmp_path, previous):
     """Some faults depend on timing, so a busy machine may hide two of them."""
@@ -123,6 +126,7 @@ def test_slow_stop_during_startup_does_not_delay_an_on_demand_start(tmp_path, ne
     assert not result["violation"], result["details"]
 
 
+@pytest.mark.slow
 @needs_root
 def test_slice_of_the_campaign(tmp_path, previous):
     campaign = runner.Campaign(tmp_path, runner.PROGRAM, previous)

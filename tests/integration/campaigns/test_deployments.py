@@ -5,10 +5,13 @@ from __future__ import annotations
 import math
 from itertools import islice
 
+import pytest
+
 from tests.integration.combinations import deployment, runner
 from tests.support.masters import needs_root
 
 
+@pytest.mark.slow
 @needs_root
 def test_faulty_releases_cause_no_outage(tmp_path, needs_compiler):
     campaign = runner.Campaign(tmp_path, runner.PROGRAM, [runner.PROGRAM], module="deployment")

@@ -35,6 +35,7 @@ STARTUP_CALLS = (
 """Calls that Python itself does not make before."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("injection", KNOWN, ids=str)
 def test_master_survives_known_error(tmp_path, injection):
     assert try_one(tmp_path, injection) == ""

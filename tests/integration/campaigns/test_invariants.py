@@ -119,6 +119,7 @@ def test_on_give_up_exit_waits_for_the_covering_process(masters):
     assert master.wait() != 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX], ids=["tcp", "unix"])
 @pytest.mark.parametrize("clients", [1, 4])
 def test_on_demand_starts_are_limited_only_without_progress(masters, family, clients):

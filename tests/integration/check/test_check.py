@@ -179,6 +179,7 @@ def test_state_directory_that_is_read_only_names_both_directories(tmp_path, stat
     assert "state-dir and runtime-dir" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "option"),
     [

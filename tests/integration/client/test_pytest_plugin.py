@@ -276,6 +276,7 @@ def test_later(services): pass
     assert read_failures(tmp_path) == {"test_later"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("-n", "1")])
 def test_junit_report_has_output_and_history(project, tmp_path, options):
     test = "def test_a(services): services.restart('web'); assert 0"

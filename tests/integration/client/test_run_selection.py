@@ -64,6 +64,7 @@ def project(tmp_path):
             master.terminate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [

@@ -189,7 +189,8 @@ def test_progress_lists_pending_daemons(masters, shell, tmp_path):
     assert done.stderr.startswith("lowsuper: waiting for db (stopping)\n")
     assert done.stderr.count("(stopping)") == 1
     shell.pipe("start", "db")
-    assert shell.pipe("stop", "db", "-q").stderr == ""
+    (warning,) = shell.pipe("stop", "db", "-q").stderr.splitlines()
+    assert "SIGKILL" in warning
 
 
 def test_apply_reports_pending_daemons(masters, shell, tmp_path):

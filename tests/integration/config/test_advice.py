@@ -193,6 +193,7 @@ def check(masters, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_advice_works(masters, check, case):
     text = case.text if "«" in case.text else f"{case.text}\n«»"

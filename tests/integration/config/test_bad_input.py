@@ -142,6 +142,7 @@ def is_one_line(master, pattern):
     return sum(bool(re.search(pattern, line)) for line in master.lines) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", BAD)
 def test_bad_input_at_the_start_exits_with_78_and_one_line(masters: Masters, row):
     text, pattern = BAD[row]

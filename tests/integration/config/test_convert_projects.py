@@ -161,6 +161,7 @@ services:
     assert (tmp_path / "out/copy").read_text() == "--mode=1,a,b\n"
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize(
     ("option", "start"),

@@ -94,6 +94,7 @@ def test_request_effect_is_visible_to_next_request(pair):
     assert client.next()["daemons"][0]["state"] in ("stopping", "stopped")
 
 
+@pytest.mark.slow
 def test_other_clients_are_served_while_many_daemons_start(masters):
     masters.start("".join(sleeper(f"d{number}") for number in range(300)))
     with Client(socket_of(masters)) as client, Client(socket_of(masters)) as other:

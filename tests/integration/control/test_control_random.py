@@ -19,6 +19,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 import lowsuper
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import read_idle_fds
@@ -321,6 +323,7 @@ def play(site: Site, seed: int) -> None:
     assert not site.masters.cgroups()
 
 
+@pytest.mark.slow
 def test_concurrent_random_operations_keep_the_master_consistent(masters):
     masters.allow_survivors()
     site = Site(masters, SEED)

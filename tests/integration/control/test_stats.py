@@ -349,6 +349,7 @@ def test_disconnecting_and_silent_clients(masters, tmp_path):
         assert b"200 OK" in fetch_page(tmp_path / "s.sock", b"\0\xff" * 8000)
 
 
+@pytest.mark.slow
 @needs_root
 def test_a_thousand_daemons(masters, tmp_path):
     lines = "".join(f"attach-daemon2 = name=d{n},cmd=sleep 1000\n" for n in range(1000))

@@ -9,6 +9,8 @@ import subprocess
 import sys
 import textwrap
 
+import pytest
+
 import lowsuper
 from tests.support.masters import DEADLINE, NOBODY, ROOT, find_program, needs_root
 
@@ -29,6 +31,7 @@ def run_pytest(project):
     return done.stdout
 
 
+@pytest.mark.slow
 @needs_root
 def test_example_passes_its_own_tests(tmp_path):
     find_program("redis-server")
@@ -36,6 +39,7 @@ def test_example_passes_its_own_tests(tmp_path):
     run_pytest(shutil.copytree(ROOT / "tests" / "example", tmp_path / "my shöp"))
 
 
+@pytest.mark.slow
 @needs_root
 def test_example_runs_for_an_ordinary_user_too(open_masters):
     project = shutil.copytree(ROOT / "tests" / "example", open_masters.directory / "example")
@@ -46,6 +50,7 @@ def test_example_runs_for_an_ordinary_user_too(open_masters):
     assert open_masters.launch("check", "--strict", file, prefix=become).wait() == 0
 
 
+@pytest.mark.slow
 @needs_root
 def test_example_file_in_the_manual_runs(monkeypatch):
     monkeypatch.setenv("LC_ALL", "C")
@@ -59,6 +64,7 @@ def test_example_file_in_the_manual_runs(monkeypatch):
         assert master.environ["REDIS"] == f"redis://{master.address}:6379"
 
 
+@pytest.mark.slow
 @needs_root
 def test_fixture_in_the_guide_gives_each_test_a_clean_database(tmp_path):
     guide = (ROOT / "docs" / "integration-tests.rst").read_text()

@@ -114,6 +114,7 @@ def app(environ, start_response):
 """
 
 
+@pytest.mark.slow
 def test_gunicorn_restarts_without_downtime(open_masters):
     directory = open_masters.directory
     port = free_port()
@@ -209,6 +210,7 @@ def tick():
 """
 
 
+@pytest.mark.slow
 def test_celery_runs_scheduled_tasks_and_flower_shows_them(open_masters):
     directory, port = open_masters.directory, free_port()
     pytest.importorskip("flower")
@@ -330,6 +332,7 @@ def test_sidekiq_job_interrupted_by_a_restart_is_completed(open_masters):
     wait_text(notes, "^begun\nbegun\ndone$")
 
 
+@pytest.mark.slow
 def test_scheduled_jobs(open_masters):
     directory = open_masters.directory
     for name in ("cache", "backups"):

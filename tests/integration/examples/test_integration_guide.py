@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.guides import Shell, Step
 from tests.support.masters import ROOT, find_program, needs_root
 from tests.support.sshd import check_requirements
@@ -14,6 +16,7 @@ cat <(cd "$LOWSUPER" && exec python -m tests.support.sshd "$HOME") >config
 """
 
 
+@pytest.mark.slow
 @needs_root
 def test_guide(tmp_path):
     check_requirements()

@@ -100,6 +100,7 @@ def read_line(pid):
         return b""
 
 
+@pytest.mark.slow
 def test_celery_beat_runs_on_one_node(wire, masters):
     masters.allow_survivors()
     machines = Machines(masters, wire)

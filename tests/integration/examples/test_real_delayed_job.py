@@ -78,6 +78,7 @@ def application(masters):
     return directory
 
 
+@pytest.mark.slow
 def test_delayed_job_runs_jobs_before_and_after_its_master_is_replaced(masters, application):
     """The example of uWSGI's documentation, but for the directory."""
     pidfile = application / "tmp" / "pids" / "delayed_job.pid"

@@ -73,6 +73,7 @@ def upgrade_twice(masters, master, pid, upgrade):
     return pid
 
 
+@pytest.mark.slow
 @DOMAINS
 def test_soft_reload_of_haproxy(masters, domain_type):
     port, directory = free_port(), masters.directory
@@ -95,6 +96,7 @@ def test_soft_reload_of_haproxy(masters, domain_type):
     stop(masters, master, pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("domain_type", "is_smart"),
     [("cgroup", False), ("shim", False), ("pidns", False), ("cgroup", True)],
@@ -137,6 +139,7 @@ def test_upgrade_of_nginx(open_masters, domain_type):
     stop(open_masters, master, pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("domain_type", "command"),
     [

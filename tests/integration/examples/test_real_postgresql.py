@@ -135,6 +135,7 @@ def assert_is_postgres(pid):
     assert "0" not in status["Groups"].split()
 
 
+@pytest.mark.slow
 def test_postgresql_full_lifecycle_with_uid_key(open_masters, cluster):
     _, pid = check_smart_lifecycle(
         open_masters,

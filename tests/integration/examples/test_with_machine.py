@@ -149,6 +149,7 @@ def test_daemon_that_is_not_ready_is_explained(machine, start):
     assert "the disk is full" in (machine.directory / "found/db.log").read_text()
 
 
+@pytest.mark.slow
 def test_current_files_are_applied_first(machine, masters):
     local, guest = machine.directory, machine.directory / "the guest"
     guest.mkdir()
@@ -176,6 +177,7 @@ def test_current_files_are_applied_first(machine, masters):
     assert (done.returncode, done.stdout) == (125, "")
 
 
+@pytest.mark.slow
 def test_deleted_files_are_not_left_in_the_machine(machine, masters):
     local, guest = machine.directory, machine.directory / "the guest"
     guest.mkdir()
@@ -199,6 +201,7 @@ def test_deleted_files_are_not_left_in_the_machine(machine, masters):
     assert (guest / "private.ini").exists()
 
 
+@pytest.mark.slow
 def test_deleted_directory_is_removed_and_commands_cause_no_warning(machine, masters):
     local, guest = machine.directory, machine.directory / "the guest"
     text = "[daemon:a]\ncommand = sleep 1000\nuid = @(exec://echo root)\n"
@@ -217,6 +220,7 @@ def test_deleted_directory_is_removed_and_commands_cause_no_warning(machine, mas
     assert not (guest / "more").exists()
 
 
+@pytest.mark.slow
 def test_crash_during_the_command_is_reported(machine, start):
     start("[daemon:a]\ncommand = sleep 1000\n")
     control = f"{sys.executable} -m lowsuper"

@@ -73,6 +73,7 @@ def test_wheels_need_no_compiler(provision):
     assert provision(f"wheels=. python='{PYTHON}'; require_build_tools").returncode == 0
 
 
+@pytest.mark.slow
 def test_interrupted_installation_of_pip_is_repaired(provision, tmp_path):
     venv = tmp_path / "my venv"
     subprocess.run([PYTHON, "-m", "venv", "--without-pip", venv], check=True)

@@ -61,6 +61,7 @@ def test_timing_test_is_retried_and_reported(run, capfd):
     assert "test_a.py::test_flaky" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [
@@ -78,6 +79,7 @@ def test_unit_test_is_never_retried(run):
     assert run(FLAKY, directory="unit") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "status"),
     [

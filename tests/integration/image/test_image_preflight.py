@@ -48,6 +48,7 @@ def host(tmp_path):
         shell.stop()
 
 
+@pytest.mark.slow
 def test_apply_keeps_the_daemon_if_its_start_cannot_succeed(host):
     before = host.output(PIDS)
     for keys in REFUSED:
@@ -67,6 +68,7 @@ def test_check_warns_about_a_missing_probe_program(host):
         assert (f"health={program}" in host.output("lowsuper check app.ini")) == is_reported
 
 
+@pytest.mark.slow
 def test_apply_accepts_paths_that_other_mounts_make_usable(host):
     for keys in ACCEPTED:
         host.write(DAEMON + keys)

@@ -90,6 +90,7 @@ def test_interrupted_entry_point_script_is_reported(host):
     assert host.output("grep -c 'warning: app: .*stop_timeout' log") == "1\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "action", "warnings"),
     [
@@ -157,6 +158,7 @@ def test_root_is_confined(host, layout):
     assert host.run_once(layout) == expected
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_only_pull_updates_an_image_and_prune_keeps_what_runs(host, layout):
     host.build_service("1")
@@ -181,6 +183,7 @@ def test_only_pull_updates_an_image_and_prune_keeps_what_runs(host, layout):
     assert host.images() == []
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_prune_after_a_rollback_keeps_the_image_while_its_file_exists(host, layout):
     host.build_service("1")
@@ -199,6 +202,7 @@ def test_prune_after_a_rollback_keeps_the_image_while_its_file_exists(host, layo
     assert host.images() == []
 
 
+@pytest.mark.slow
 @in_both_layouts
 @pytest.mark.parametrize(("status", "runs"), [(0, "1 2"), (1, "1 1")])
 def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, status, runs):
@@ -251,6 +255,7 @@ def test_pull_repairs_a_damaged_image(host, damage):
     assert host.run_once(LAYOUTS["daemon"]) == "intact"
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_reload_repairs_a_damaged_image(host, layout):
     host.start_service(layout)
@@ -404,6 +409,7 @@ def test_file_named_image_still_runs(host):
     host.output("mv app.ini image; lowsuper image", 7)
 
 
+@pytest.mark.slow
 def test_postgresql_from_a_registry_keeps_its_data_and_restarts_offline(host):
     servers = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     need(bool(servers), "postgresql")
@@ -536,6 +542,7 @@ def test_check_reports_capabilities_that_the_user_of_a_jails_image_needs(host):
         assert ("setuid, setgid" in host.output("lowsuper check app.ini")) == is_reported
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_taken", "runs"), [(False, "1 2"), (True, "1 2 1")])
 def test_prune_keeps_an_image_while_an_apply_may_return_to_it(host, is_taken, runs):
     web = "[daemon:web]\ncommand = sleep 1000\nstop_timeout = 600\n"

@@ -257,6 +257,7 @@ def test_apply_adds_a_volume_unless_it_cannot_be_created(host):
     host.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["true", "lowsuper stop db", "lowsuper reexec"])
 def test_master_responds_while_a_volume_is_filled(host, action):
     host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])

@@ -337,6 +337,7 @@ def test_power_button_requests_the_configured_action(start):
         assert master.receive(SHUTDOWN)[0] == POWEROFF
 
 
+@pytest.mark.slow
 @installed_only
 def test_ten_thousand_simultaneous_orphans_are_reaped(start, compiled):
     program = compiled(

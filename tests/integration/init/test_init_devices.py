@@ -67,6 +67,7 @@ def test_failed_mount_is_reported_and_refuses_writes(start):
     assert is_writable(machine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["requires", "wants", "after"])
 def test_slow_check_continues_in_the_background_across_a_reexec(start, key):
     fsck = "fsck = sh -c 'echo >>/run/checks; until [ -e /run/go ]; do sleep 0.1; done'"

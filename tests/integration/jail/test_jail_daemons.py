@@ -148,6 +148,7 @@ def test_python_client_outlives_the_jail(masters, jail, command, tmp_path):
     assert master.wait() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("extra", ["", "namespace-user = true", "uid = web", "unshare = cgroup"])
 def test_limited_daemon_has_its_own_cgroup(masters, jail, tmp_path, extra):
     need(has_cgroups(), "cgroup v2")

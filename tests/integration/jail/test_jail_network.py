@@ -184,6 +184,7 @@ def test_killed_outside_process_leaves_no_link(masters, host, root):
     host.wait_links(before)  # the kernel removes it with the namespace
 
 
+@pytest.mark.slow
 def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
     before = host.links()
     text = jail(root, ON_BRIDGE, DAEMON)

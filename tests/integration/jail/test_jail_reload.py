@@ -42,6 +42,7 @@ def test_new_log_pattern_may_need_further_modules(masters, jail, pattern):
     assert master.wait_ready().stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mistake",
     [

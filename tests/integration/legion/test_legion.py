@@ -99,6 +99,7 @@ def test_isolated_lord_stops_its_daemon_before_another_starts(legion):
     assert legion.lord() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["out", "in"])
 def test_lord_in_an_asymmetric_partition(legion, direction):
     begin(legion)
@@ -153,6 +154,7 @@ def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["killed", "hung"])
 def test_replacement_guard_enforces_the_deadline(legion, fault):
     pid = begin(legion, words="")

@@ -168,6 +168,7 @@ def test_missing_etcd_certificate_is_refused(masters, options):
         assert control.status()["job"].pid == pid
 
 
+@pytest.mark.slow
 def test_invalid_etcd_tls_file_is_refused(masters, options):
     tls, invalid = Certificates(masters.directory), masters.directory / "invalid.pem"
     invalid.write_text("not PEM\n")
@@ -211,6 +212,7 @@ def test_start_on_a_follower_ends_a_manual_stop(masters, options):
         wait_job(control)
 
 
+@pytest.mark.slow
 def test_former_lord_refuses_connections(masters, options):
     port = free_port()
     job = f"{JOB}listen = 127.0.0.1:{port}\n"

@@ -90,6 +90,7 @@ def is_running(pid):
     return os.path.exists(f"/proc/{pid}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "domain"), [("pre_start", "shim"), ("reload_command", "cgroup"), ("post_stop", "auto")]
 )
@@ -111,6 +112,7 @@ def test_command_of_a_hung_master_is_killed_before_the_takeover(legion, tmp_path
             client.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["ready", "health"])
 def test_probe_of_a_hung_master_is_killed_before_the_takeover(legion, tmp_path, key):
     path, alert = tmp_path / "pid", tmp_path / "alert"
@@ -171,6 +173,7 @@ def test_fence_of_a_command_is_renewed_across_a_reexec(legion, tmp_path):
     wait_gone(pid)
 
 
+@pytest.mark.slow
 def test_killed_daemon_has_not_failed_and_its_post_stop_knows_of_the_loss(either, tmp_path):
     path, alert, script = tmp_path / "lease", tmp_path / "alert", tmp_path / "post"
     script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}\n")
@@ -200,6 +203,7 @@ def test_graceful_handover_waits_for_post_stop(legion, tmp_path):
     assert path.read_text().split() == ["held", "next"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("either", ["udp", "etcd-cluster"], indirect=True)
 @pytest.mark.parametrize("direction", ["out", "in"])
 def test_one_way_partition_cancels_a_rolling_restart(either, direction):
@@ -226,6 +230,7 @@ def test_why_reports_that_a_failed_daemon_runs_nowhere(legion):
     assert f"{lord} is the lord" in run_client(legion, "why", node="node2").communicate()[0]
 
 
+@pytest.mark.slow
 def test_resigned_nodes_vote_and_return_after_a_reset(either, tmp_path):
     repaired = tmp_path / "repaired"
     broken = job(RESIGNS, f"sh -c 'test -e {repaired} && exec sleep 600'")
@@ -245,6 +250,7 @@ def test_resigned_nodes_vote_and_return_after_a_reset(either, tmp_path):
     either.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["apply", "reload"])
 def test_new_configuration_ends_the_resignation_of_all_nodes(legion, tmp_path, verb):
     for number in legion.wire.places:
@@ -257,6 +263,7 @@ def test_new_configuration_ends_the_resignation_of_all_nodes(legion, tmp_path, v
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["apply", "reload"])
 @pytest.mark.parametrize("is_removed", [True, False])
 def test_lord_leaves_with_the_hooks_that_it_joined_with(legion, tmp_path, verb, is_removed):
@@ -272,6 +279,7 @@ def test_lord_leaves_with_the_hooks_that_it_joined_with(legion, tmp_path, verb, 
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_lord_keeps_its_lease_during_a_long_shutdown(either, tmp_path):
     """Each command ends within its timeout, but together they outlast a lease."""
     path, script = tmp_path / "order", tmp_path / "post"

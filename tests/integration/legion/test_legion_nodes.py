@@ -158,6 +158,7 @@ def test_etcd_token_increases_with_each_lord(legion, servers):
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["master", "agent"])
 def test_stopped_etcd_lord_loses_its_daemon_in_time(legion, servers, who):
     pid = begin_with_etcd(legion, servers, words="")
@@ -169,6 +170,7 @@ def test_stopped_etcd_lord_loses_its_daemon_in_time(legion, servers, who):
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [(1, 2, 3)], ids=["cluster"], indirect=True)
 def test_isolated_etcd_lord_stops_its_daemon_before_another_starts(legion, servers):
     begin_with_etcd(legion, servers, words="")

@@ -81,6 +81,7 @@ def wait_lines(path: Path, count: int) -> list[bytes]:
     return wait_until(enough, f"{path} did not get {count} lines")
 
 
+@pytest.mark.slow
 def test_rotation_at_full_speed_loses_and_splits_no_line(masters, tmp_path, done):
     path, count = tmp_path / "web.log", 600_000
     start(masters, writer("web", 0, count, 100, done, log=path, log_maxsize="3M", log_backups=99))

@@ -160,6 +160,7 @@ def test_log_probe_matches_with_and_without_colors(masters, tmp_path, expression
         client.wait("ready", "web")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

@@ -64,6 +64,7 @@ def test_start_reruns_a_finished_oneshot_only_by_name(masters):
             assert client.status()["init"].run == runs
 
 
+@pytest.mark.slow
 def test_overloaded_master_obeys_and_releases_descriptors(masters):
     looping = "[daemon:c{}]\ncommand = false\nbackoff = 1ms..1ms\n"
     text = f"logto = {masters.directory}/log\n{WEB}" + "".join(map(looping.format, range(100)))
@@ -78,6 +79,7 @@ def test_overloaded_master_obeys_and_releases_descriptors(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["", "after = d0\n"])
 def test_running_daemons_keep_their_descriptors_across_a_reload(masters, order):
     section = "[daemon:d{}]\ncommand = sleep 1000\nbackoff = 100ms..100ms\n"

@@ -53,6 +53,7 @@ class Host:
         return {x["name"]: x.get(field) for x in response["daemons"] + response.get("devices", [])}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["reload", "apply", "reexec"])
 def test_daemons_follow_a_mount(masters, operation):
     text = daemon("db", "requires = mount:{T}//disk/") + daemon("web", "requires = db")

@@ -56,6 +56,7 @@ def test_file_without_a_known_section_is_refused(masters, text):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["apply", "reload"])
 @pytest.mark.parametrize(
     "mistake",
@@ -108,6 +109,7 @@ def is_served(host, port):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["apply", "reload"])
 @pytest.mark.parametrize("keys", ["replicas = 2", "overlap = true", "start = on-demand"])
 def test_address_may_conflict_with_the_socket_that_it_replaces(masters, command, keys):

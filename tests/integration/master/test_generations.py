@@ -50,6 +50,7 @@ def release(base, name, umask, keys=""):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["crash", "dependency", "restart", "reexec"])
 def test_skipped_replica_restarts_with_its_generation(masters, cause):
     base = masters.directory

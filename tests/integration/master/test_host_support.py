@@ -17,6 +17,7 @@ LACKING = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "is_jailed"), [("apply", False), ("reload", False), ("reload", True)]
 )

@@ -81,6 +81,7 @@ def add_features(masters, master, options, tmp, visible_tmp):
     master.expect_silence("ASKED FOR|internal error|No module named")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["namespace", "chroot"])
 def test_features_are_added_in_a_jail(masters, tmp_path, way):
     root = make_root(tmp_path / "root")

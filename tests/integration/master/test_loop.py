@@ -196,6 +196,7 @@ def test_descriptor_is_registered_later_if_epoll_is_full(pipe, monkeypatch):
     assert select.select([pipe], [], [], 0)[0] == [pipe]
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.timing
 def test_master_loop_iterations_are_short(masters, tmp_path):

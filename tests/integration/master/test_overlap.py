@@ -72,6 +72,7 @@ def web(masters):
     return masters.start(text), broken, path
 
 
+@pytest.mark.slow
 def test_no_request_is_lost_over_many_restarts(masters, web):
     master, _, path = web
     words = [sys.executable, "-I", "-S", "-c", CLIENT, str(path)]

@@ -114,6 +114,7 @@ RESTARTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", RESTARTS)
 def test_restarts_and_crashes(masters, kind):
     if kind == "smart":

@@ -67,6 +67,7 @@ def continuous_requests(path):
             sender.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["", "overlap = true", "restart = never"])
 @pytest.mark.parametrize("command", ["restart", "apply"])
 def test_no_release_loses_a_request(masters, command, keys):

@@ -56,6 +56,7 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, st
     assert (shell.run("kill -0 $(cat db.pid)")[0] == 0) == (not stopped)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["stop a", "restart -q a", "apply"])
 def test_stop_that_needs_sigkill_is_reported_and_succeeds(shell, command):
     start(shell, f"[daemon:a]\n{STUBBORN}")

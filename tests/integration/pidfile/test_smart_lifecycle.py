@@ -106,6 +106,7 @@ each_domain_type = pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 each_kind = pytest.mark.parametrize("kind", KINDS)
 
 
+@pytest.mark.slow
 @each_domain_type
 @each_kind
 def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
@@ -132,6 +133,7 @@ def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     assert case.web.running() == {pid}
 
 
+@pytest.mark.slow
 @each_domain_type
 @each_kind
 def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type, kind):
@@ -151,6 +153,7 @@ def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type,
     case.wait_start_count(2)
 
 
+@pytest.mark.slow
 @each_domain_type
 @each_kind
 def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
@@ -173,6 +176,7 @@ def test_master_killed_at_any_moment_of_a_start(masters, domain_type, kind):
     case.ups()
 
 
+@pytest.mark.slow
 @each_domain_type
 @each_kind
 def test_touch_restarts_the_daemon_and_all_its_processes(masters, domain_type, kind):
@@ -235,6 +239,7 @@ def write_parent(case: Case, child: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 @each_domain_type
 @each_kind
 def test_master_is_idle(masters, domain_type, kind):
@@ -310,6 +315,7 @@ def test_descriptors_do_not_grow(masters):
 # Two masters.
 
 
+@pytest.mark.slow
 @each_domain_type
 @pytest.mark.parametrize("how", ["stop", "kill"])
 def test_second_master_waits_and_takes_over(masters, domain_type, how):
@@ -346,6 +352,7 @@ NOT_READY = {
 }
 
 
+@pytest.mark.slow
 @each_domain_type
 @pytest.mark.parametrize("case_name", NOT_READY)
 def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):

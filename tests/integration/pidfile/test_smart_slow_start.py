@@ -62,6 +62,7 @@ class SlowDaemon:
         return self.starts.read_text().count("\n")
 
 
+@pytest.mark.slow
 @each_domain
 def test_one_launch_survives_freq_reload_and_master_restarts(masters, domain):
     app = SlowDaemon(masters, domain, "freq = 100ms")
@@ -88,6 +89,7 @@ def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
     wait_until(lambda: app.state() == "stopped", "not stopped")
 
 
+@pytest.mark.slow
 @each_domain
 @pytest.mark.parametrize("name", ["TERM", "HUP"])
 @pytest.mark.parametrize("launcher", ["exec sh server.sh", "sh server.sh; exit $?"])
@@ -160,6 +162,7 @@ def test_failed_launcher_follows_the_restart_policy_and_raises_an_alert(masters)
     assert app.state() == "failed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("domain", ["cgroup", "shim", "pidns"])
 @pytest.mark.parametrize("verb", ["reload", "reexec"])
 def test_failure_of_the_launcher_is_remembered(masters, domain, verb):
@@ -173,6 +176,7 @@ def test_failure_of_the_launcher_is_remembered(masters, domain, verb):
     assert app.finish_start() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("domain", ["cgroup", "shim", "pidns"])
 @pytest.mark.parametrize("verb", ["reload", "reexec"])
 def test_launcher_fails_after_a_reload_or_reexec(masters, domain, verb):
@@ -214,6 +218,7 @@ def test_dependent_starts_when_the_overdue_pidfile_appears(masters):
     app.master.wait_started("web")
 
 
+@pytest.mark.slow
 @each_domain
 @pytest.mark.parametrize("freq", ["100ms", "1h"])
 def test_wait_continues_across_a_reexec(masters, domain, freq):

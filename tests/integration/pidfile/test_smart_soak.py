@@ -274,6 +274,7 @@ def bystanders(tmp_path):
     found.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("domain_type", "operations"), SOAKS.items())
 def test_soak(masters, bystanders, domain_type, operations):
     """Hundreds of random operations on a real memcached and two other daemons."""

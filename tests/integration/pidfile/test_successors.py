@@ -76,6 +76,7 @@ def stop(masters, master, *pids):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @DOMAINS
 def test_main_pid_that_arrives_together_with_the_exit_is_followed(masters, domain_type):
     master, pid = begin(masters, configure(masters, domain_type, "notify"))
@@ -94,6 +95,7 @@ def test_main_pid_that_arrives_together_with_the_exit_is_followed(masters, domai
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 @pytest.mark.parametrize("how", ["pidfile", "notify"])
 def test_successor_from_reload_command_joins_the_daemon(masters, domain_type, how):
@@ -235,6 +237,7 @@ def begin_upgrade(masters, domain_type, kind, keys="", command="{} -I -S upgrade
     return master
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 @pytest.mark.parametrize("keys", ["", "pidfile = pid\ndaemonize = true"], ids=["plain", "smart"])
 def test_copy_that_is_not_named_is_followed(masters, domain_type, keys):

@@ -117,6 +117,7 @@ def test_socket_opened_by_lowsuper_counts_as_ready(masters, puppet):
     expect_ready(begin(masters, puppet, f"listen={address},ready=tcp:{address}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 @pytest.mark.parametrize("way", ["tcp", "unix", "file"])
 def test_adopted_smart_daemon_is_ready(masters, puppet, domain_type, way):

@@ -248,6 +248,7 @@ def test_daemon_that_dies_before_it_is_ready_is_restarted(masters, puppet):
     master.wait_event("DaemonReady", name="puppet", pid=pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "way", ["file:{T}/none", "unix:{T}/none", "tcp:{P}", "exec:false", "fd:9", "notify"]
 )

@@ -199,6 +199,7 @@ def test_health_checks_do_not_count_as_activity(masters, server):
         assert daemon["run"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["unlink", "rmtree", "rename", "unix", "abstract", "tcp"])
 def test_restart_repairs_the_socket(masters, server, damage):
     directory, port = masters.directory / "sockets", free_port()
@@ -230,6 +231,7 @@ def test_restart_repairs_the_socket(masters, server, damage):
     assert pid == new
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("delay", "keys", "code"),
     [

@@ -36,6 +36,7 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 # Daemons that cannot be started.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "words"),
     [
@@ -178,6 +179,7 @@ def pids_cgroup():
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "least"), [(256, 50), (289, 60), (400, 100)])
 @needs_root
 def test_daemons_beyond_the_descriptor_limit_fail_at_start(masters, limit, least):

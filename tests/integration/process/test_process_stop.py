@@ -44,6 +44,7 @@ def expect_finished(master, command):
     assert not master.has_event("DaemonKilled")
 
 
+@pytest.mark.slow
 @each_domain_type
 @pytest.mark.parametrize("way", WAYS)
 def test_each_process_is_signaled_once(masters, domain_type, way):

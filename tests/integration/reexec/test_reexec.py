@@ -54,6 +54,7 @@ def test_reexec_runs_the_installed_version(masters, program):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "why"),
     [
@@ -151,6 +152,7 @@ def test_guard_cleans_up_when_master_is_killed_after_reexec(masters):
     master.wait_family_gone()
 
 
+@pytest.mark.slow
 @needs_root
 def test_repeated_reexec_during_crashes_and_requests(masters):
     """No start, exit or request is lost or handled twice."""

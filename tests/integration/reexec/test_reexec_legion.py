@@ -34,6 +34,7 @@ def read_membership(legion, number):
     return found["lord"], sorted(node["uuid"] for node in found["nodes"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [{}, {"smart": True, "words": "end=TERM background"}])
 def test_other_nodes_do_not_notice_a_reexec(legion, kind):
     """A re-exec of the lord or a follower goes unnoticed, even after a full lease period."""
@@ -62,6 +63,7 @@ def test_other_nodes_do_not_notice_a_reexec(legion, kind):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_etcd_lord_keeps_leadership(legion):
     servers = start_etcd(legion, 3)
     try:
@@ -127,6 +129,7 @@ def test_new_stop_timeout_keeps_the_agent_of_an_earlier_release(legion, monkeypa
     assert legion.agent_of(1) == agent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", ["", "kill-domain = shim"])
 def test_master_that_hangs_during_reexec_loses_leadership(legion, more):
     """This holds whether the guard or the daemon's shim enforces the deadline."""

@@ -78,6 +78,7 @@ def test_rollout_of_an_earlier_release_continues(masters, tmp_path, start_earlie
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "master-as-root = true\nuid = app\n"])
 def test_apply_after_an_upgrade_leaves_containers_alone(masters, tmp_path, start_earlier, options):
     images = {

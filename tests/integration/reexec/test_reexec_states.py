@@ -99,6 +99,7 @@ start = manual
         reexec_unnoticed(client)
 
 
+@pytest.mark.slow
 @from_each_release
 @pytest.mark.parametrize("change", ["rename", "remove"])
 def test_no_file_is_needed(start, tmp_path, change):

@@ -81,6 +81,7 @@ def read_ticks(path: Path) -> list[int]:
     return found if found == list(range(1, len(found) + 1)) else []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end_of_logs", [False, True], ids=["log-process", "fifos"])
 def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_logs):
     from lowsuper.log.streams import read_ring

@@ -546,6 +546,7 @@ def test_documented_examples_cause_only_expected_warnings():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "daemon",
     [

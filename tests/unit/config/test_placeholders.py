@@ -49,6 +49,7 @@ def is_valid_for_option(name, value):
     return meaning(f"{name} = {value}", "attach-daemon = web") is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXTENSIONS)
 @pytest.mark.parametrize("definition", DEFINITIONS)
 def test_referenced_name_is_a_placeholder_unless_a_release_applied_it(name, definition):
