@@ -135,7 +135,9 @@ def test_coverage_includes_forked_workers(masters, tmp_path):
 
 def test_quit_in_the_debugger_ends_the_master(masters, tmp_path):
     script = "from lowsuper.master.signals import SignalReceiver\n"
-    script += "SignalReceiver._on_signal = lambda *_: breakpoint()"
+    script += (
+        f"SignalReceiver._on_signal = lambda _, x: x.signo == {signal.SIGTERM} and breakpoint()"
+    )
     (tmp_path / "input").write_text("quit\ny\n")
     with (tmp_path / "input").open() as stdin:
         master = PatchedMaster(script, str(masters.write(DAEMON)), cwd=tmp_path, stdin=stdin)
