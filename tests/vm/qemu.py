@@ -26,8 +26,11 @@ BOARD = "q35,smm=off,vmport=off,sata=off,smbus=off"
 PROCESSOR = "max,erms=off,la57=off"
 """CPU model without ERMS (byte-wise copies) and 5-level paging, both slow in emulation."""
 
-QUICK = "mitigations=off cryptomgr.notests"
-"""Kernel parameters that skip CPU mitigations and crypto self-tests for speed."""
+QUICK = "mitigations=off cryptomgr.notests norandmaps"
+"""Kernel parameters that skip CPU mitigations, crypto self-tests and address randomization.
+
+QEMU translates a library again for each address at which it is mapped.
+"""
 
 _UNUSED_INITCALLS = (
     *("trace_eval_init", "tracer_init_tracefs", "init_blk_tracer"),
@@ -35,14 +38,11 @@ _UNUSED_INITCALLS = (
     "jent_mod_init",
 )
 _NO_HARDENING = (
-    "norandmaps randomize_kstack_offset=0 init_on_alloc=0 hardened_usercopy=off rodata=off"
+    "randomize_kstack_offset=0 init_on_alloc=0 hardened_usercopy=off rodata=off"
     " apparmor=0 audit=0 noreplace-smp transparent_hugepage=never"
 )
 MINIMAL = f"{QUICK} {_NO_HARDENING} initcall_blacklist={','.join(_UNUSED_INITCALLS)}"
-"""Also skip tracing, the jitter RNG and hardening, which take half of an emulated run.
-
-In particular, QEMU translates a library again for each address at which it is mapped.
-"""
+"""Also skip tracing, the jitter RNG and hardening, which are slow in emulation."""
 
 
 class Qemu:

@@ -41,7 +41,9 @@ Vagrant.configure("2") do |config|
     machine.graphics_type = "none"
     machine.kernel = File.join(__dir__, "vmlinuz")
     machine.initrd = File.join(__dir__, "initrd")
-    machine.cmd_line = "console=ttyS0 quiet net.ifnames=0 panic=-1 no_timer_check"
+    # CPU mitigations and address randomization are slow in emulation.
+    machine.cmd_line = "console=ttyS0 quiet net.ifnames=0 panic=-1 no_timer_check " +
+      "mitigations=off cryptomgr.notests norandmaps"
     machine.disk_driver cache: "unsafe"
   end
 end
