@@ -2,6 +2,7 @@
 # Test lowsuper in temporary Debian 12 virtual machines. Run as root:
 #
 #   sh vagrant/machines.sh test [PYTEST-ARGUMENT...]   Test in QEMU with Linux 6.12 and 6.1.
+#                                                      TEST_KERNEL selects one of them.
 #   sh vagrant/machines.sh server [SUITE...]           Test the systemd unit and docs/server.rst.
 #                                                      Default: bookworm and trixie.
 #   sh vagrant/machines.sh vagrant [MACHINE...]        Test the machines of the Vagrantfile.
@@ -34,7 +35,8 @@ die() {
 run_tests() {
   log_directory=$logs/$1
   shift
-  LOWSUPER_TIER=vm "$venv/bin/python" -m pytest --basetemp "$log_directory" --durations 0 "$@" || failed=1
+  LOWSUPER_TIER=vm "$venv/bin/python" -m pytest --basetemp "$log_directory" --verbose \
+    --durations 20 "$@" || failed=1
   # Delete the disk images, which are large and reproducible.
   find "$log_directory" -type f -size +4M -delete
 }
@@ -164,11 +166,13 @@ sh "$root/vagrant/provision.sh" setup
 mkdir -p "$logs"
 case $command in
 test)
-  sh "$root/vagrant/provision.sh" kernel "$old_kernel" linux-image-cloud-amd64
   sh "$root/vagrant/provision.sh" appliance rauc
   [ $# -gt 0 ] || set -- "$root/tests/vm"
-  run_tests kernel-6.12 "$@"
-  LOWSUPER_VM_KERNEL=$old_kernel run_tests kernel-6.1 "$@"
+  [ "${TEST_KERNEL:-}" = 6.1 ] || run_tests kernel-6.12 "$@"
+  if [ "${TEST_KERNEL:-}" != 6.12 ]; then
+    sh "$root/vagrant/provision.sh" kernel "$old_kernel" linux-image-cloud-amd64
+    LOWSUPER_VM_KERNEL=$old_kernel run_tests kernel-6.1 "$@"
+  fi
   ;;
 server)
   [ $# -gt 0 ] || set -- bookworm trixie

@@ -56,7 +56,19 @@ check_guides() {
   return 1
 }
 
-# shellcheck disable=SC2046,SC2086
+# The stage "suite" runs the other tests with Linux 6.12. Two tests boot nothing, so they run once.
+check_machines() {
+  # shellcheck disable=SC2046,SC2086
+  set -- tests/vm $(printf -- '--ignore=%s ' $appliance_tests)
+  status=0
+  sh vagrant/machines.sh server trixie || status=1
+  TEST_KERNEL=6.12 sh vagrant/machines.sh test "$@" -m 'on_demand or systemd' || status=1
+  TEST_KERNEL=6.1 sh vagrant/machines.sh test "$@" \
+    -k 'not test_cross_compiling and not test_kernel_options' || status=1
+  return "$status"
+}
+
+# shellcheck disable=SC2086
 run_stage() {
   case $1 in
   suite) env -u PYTHON -u LOWSUPER_VENV sh .ci/run ;;
@@ -69,11 +81,8 @@ run_stage() {
     sh vagrant/provision.sh dist "$results/dist"
     TEST_WHEELS=$results/dist sh vagrant/provision.sh test tests/root/test_distributions.py
     ;;
-  machines)
-    sh vagrant/machines.sh server
-    sh vagrant/machines.sh test tests/vm $(printf -- '--ignore=%s ' $appliance_tests)
-    ;;
-  appliance) LOWSUPER_CUTS=10 sh vagrant/machines.sh test $appliance_tests ;;
+  machines) check_machines ;;
+  appliance) LOWSUPER_CUTS=10 TEST_KERNEL=6.12 sh vagrant/machines.sh test $appliance_tests ;;
   vagrant) sh vagrant/machines.sh vagrant ;;
   esac
 }

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from container import Container
 from guest import HERE, Guest, Images, MissingError
-from machine import Disk, open_hosts, open_machine
+from machine import FULL_VMS, Disk, open_hosts, open_machine
 from once import find_shared
 
 from tests.support.masters import IS_ROOT, need, needs_root
@@ -26,6 +26,10 @@ def pytest_itemcollected(item):
         item.add_marker(needs_root)
     if "results" in item.fixturenames:
         item.add_marker(pytest.mark.xdist_group("results"))
+    if "machine" in item.fixturenames:
+        item.add_marker(pytest.mark.systemd)
+    if item.get_closest_marker("on_demand") and not FULL_VMS:
+        item.add_marker(pytest.mark.skip(reason="on demand: sh vagrant/machines.sh test"))
 
 
 @pytest.fixture(scope="session")
@@ -39,7 +43,7 @@ def images(tmp_path_factory):
 
 def give_up(missing):
     """Skip the test for a missing prerequisite, or fail it if LOWSUPER_TIER is "vm"."""
-    if os.environ.get("LOWSUPER_TIER") == "vm":
+    if FULL_VMS:
         pytest.fail(f"needs: {missing}")
     pytest.skip(f"needs: {missing}")
 
@@ -68,7 +72,7 @@ def whole_machine(request, tmp_path_factory):
         with open_hosts(["lowsuper"], directory) as (host,):
             yield host
         return
-    if os.environ.get("LOWSUPER_TIER") != "vm":
+    if not FULL_VMS:
         try:
             container = Container()
         except MissingError as missing:

@@ -26,8 +26,8 @@ ROOT = Path(__file__).resolve().parents[2]
 FULL_VMS = os.environ.get("LOWSUPER_TIER") == "vm"
 """Whether the `machine` fixture is a VM rather than a container."""
 
-on_demand = pytest.mark.skipif(not FULL_VMS, reason="on demand: sh vagrant/machines.sh test")
-"""Marker for tests that take minutes and are skipped by default."""
+on_demand = pytest.mark.on_demand
+"""Marker for tests that take minutes and are skipped unless `FULL_VMS` is set."""
 
 TIMEOUT = 300.0 if FULL_VMS else 120.0
 """Default timeout in seconds, sized for a busy host."""
