@@ -32,17 +32,12 @@ done'
 
 # shellcheck disable=SC1091
 . "$here/provision/checkout.sh"
+# shellcheck disable=SC1091
+. "$here/provision/mirrors.sh"
 
 die() {
   printf 'fresh-root: %s\n' "$*" >&2
   exit 1
-}
-
-# Print the host's Debian mirrors as sources.list lines; nothing if it runs another distribution.
-list_mirrors() {
-  # shellcheck disable=SC2016
-  apt-get indextargets --format 'deb $(REPO_URI) $(CODENAME) main' 'Origin: Debian' |
-    sed -nE "s/ [a-z]+(-updates|-security)? main$/ $suite\\1 main/p" | sort -u
 }
 
 bootstrap() {
@@ -52,18 +47,14 @@ bootstrap() {
       --no-install-recommends mmdebstrap debian-archive-keyring git >/dev/null
   fi
   echo "fresh-root: bootstrapping Debian $suite in $root" >&2
-  mirrors=$(list_mirrors)
-  proxies=$(apt-config dump --no-empty Acquire::http Acquire::https Acquire::Retries)
   copy_checkout "$checkout" "$temporary/src" &
   copy=$!
   # The package lists are kept, so that an update need not download them again.
-  # The namespace keeps an interrupted mmdebstrap from leaving mounts behind.
-  unshare --mount mmdebstrap --quiet --variant=minbase --include=git,python3,ca-certificates \
+  bootstrap_debian "$suite" "$root" --quiet --variant=minbase --include=git,python3,ca-certificates \
     --dpkgopt=force-unsafe-io --extract-hook="$exclude_documentation" \
-    --skip=cleanup/apt ${proxies:+"--aptopt=$proxies"} \
+    --skip=cleanup/apt \
     --essential-hook="mkdir \"\$1/$essential\" && tar -cC \"\$1\" --one-file-system \
-      --exclude=./$essential --exclude='./var/*/apt' . | tar -xC \"\$1/$essential\"" \
-    "$suite" "$root" ${mirrors:+"$mirrors"} </dev/null
+      --exclude=./$essential --exclude='./var/*/apt' . | tar -xC \"\$1/$essential\""
   wait "$copy"
   mv "$temporary/src" "$root/src"
   copy_host_configuration

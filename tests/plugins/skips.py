@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import platform
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -40,6 +41,8 @@ if platform.machine() != "x86_64":
     ALLOWED.append(r"needs: .*x86[-_]64")
 if platform.freedesktop_os_release()["ID"] != "debian":
     ALLOWED.append(r"needs: no kernel in ")  # the virtual machines use Debian's kernel packages
+if sys.version_info[:2] != (3, 11):
+    ALLOWED.append(r"needs: Python 3\.11, that of Debian 12")  # to build the wheels of a guest
 if not GIT.exists() or (GIT / "shallow").exists():
     ALLOWED.append(r"needs: a clone whose history")  # a source archive or a shallow clone
 

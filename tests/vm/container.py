@@ -64,7 +64,6 @@ echo up
 exec env -i container=lowsuper "$4" "$5" --unit=basic.target </dev/null >/dev/null 2>&1
 """
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-DOWN_TARGET = "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target\n"
 SPACES = ("--mount", "--pid", "--uts", "--net", "--ipc", "--cgroup")
 
 
@@ -110,12 +109,6 @@ class Container(Host):
         first = children.read_text().strip()
         self._command = ("nsenter", "-a", "-t", first, "env", "-i", PATH, "sh", "-c")
         self.wait("systemctl is-system-running --wait")
-
-    def reboot(self) -> None:
-        """Stop all services as a shutdown does, and start the enabled ones. PID 1 stays."""
-        self.write("/etc/systemd/system/down.target", DOWN_TARGET)
-        self.run("systemctl daemon-reload; systemctl start down.target")
-        self.run("systemctl start basic.target $(ls /etc/systemd/system/multi-user.target.wants)")
 
     def close(self) -> None:
         """Kill all processes in the container."""

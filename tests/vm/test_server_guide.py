@@ -1,22 +1,15 @@
-"""Run docs/server.rst under systemd."""
+"""Run docs/server.rst in a Debian VM with systemd."""
 
 from __future__ import annotations
 
-import re
 import time
 
 import pytest
-from machine import FULL_VMS, TIMEOUT
+from machine import TIMEOUT, open_machine
 
 from tests.support.guides import DOCS, parse_guide
 
-pytestmark = pytest.mark.xdist_group("machine")
-
-CLEANUP = """set +e
-lowsuper stop --all -n shop; systemctl disable --now lowsuper@shop
-rm -f /etc/lowsuper/shop.ini /var/lib/redis/shop.rdb
-rm /etc/systemd/user/lowsuper.service && loginctl disable-linger bot && loginctl terminate-user bot
-true"""
+pytestmark = pytest.mark.slow
 
 
 def run_step(machine, step):
@@ -26,19 +19,11 @@ def run_step(machine, step):
         time.sleep(0.5)
 
 
-def test_server_guide(machine):
-    _, *parts = re.split(r"^(.+)\n=+\n", (DOCS / "server.rst").read_text(), flags=re.MULTILINE)
-    sections = dict(zip(parts[::2], parts[1::2], strict=True))
-    if not FULL_VMS:
-        del sections["A user unit"]  # the container has no login manager
-        if "memory" not in machine.run("cat /sys/fs/cgroup/cgroup.controllers"):
-            del sections["Limits"]
-    try:
-        for step in parse_guide("".join(sections.values())):
+def test_server_guide(disk, tmp_path):
+    with open_machine(disk, tmp_path) as machine:
+        for step in parse_guide((DOCS / "server.rst").read_text()):
             if step.command == "reboot":
                 machine.reboot()
                 machine.wait("test -e /var/lib/redis/shop.rdb && systemctl is-active lowsuper@shop")
             else:
                 run_step(machine, step)
-    finally:
-        machine.run(CLEANUP)

@@ -25,6 +25,9 @@ root=$(cd "$(dirname "$0")/../.." && pwd -P)
 kernel=${LOWSUPER_VM_KERNEL:-$root/.venv/vm}
 cache=${LOWSUPER_CACHE:-/var/cache/lowsuper}
 
+# shellcheck disable=SC1091
+. "$root/vagrant/provision/mirrors.sh"
+
 die() {
   printf 'disk: %s\n' "$*" >&2
   exit 1
@@ -57,12 +60,10 @@ find_system() {
   archive=$cache/debian-$suite-$hash.tar
   if [ ! -e "$archive" ]; then
     mkdir -p "$cache"
-    # Keep the mounts of mmdebstrap private.
     set -f
     # shellcheck disable=SC2086
-    unshare --mount mmdebstrap $options --include="$(echo $packages | tr ' ' ,)" \
-      --customize-hook="$configure" \
-      "$suite" "$archive.$$" >&2 || {
+    bootstrap_debian "$suite" "$archive.$$" $options --include="$(echo $packages | tr ' ' ,)" \
+      --customize-hook="$configure" >&2 || {
       rm -f "$archive.$$"
       echo 'disk: mmdebstrap failed: see above; it needs a Debian mirror' >&2
       exit 69  # EX_UNAVAILABLE of sysexits.h

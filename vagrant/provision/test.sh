@@ -7,6 +7,7 @@ tester=''    # the temporary user of a restricted run
 marks=''     # the argument of pytest's -m
 quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
+guest_test=tests/vm/test_server_guide.py
 
 # Say what this run leaves out, before anything is installed. Exit unless skips are allowed.
 announce_omissions() {
@@ -185,6 +186,13 @@ set_up_and_lint() {
   check_scripts
 }
 
+# An emulated Debian would miss its deadlines among the many workers of the slow tiers, so this test
+# runs beside the quick ones. It is marked slow.
+run_guest_test() {
+  [ -z "$marks" ] && [ -n "$slow_tiers" ] || return 0
+  run_pytest --quiet -rfE --skip-list="$skipped" "$guest_test"
+}
+
 # The quick checks come first, and a failure among them ends the run.
 # shellcheck disable=SC2086
 run_all_checks() {
@@ -196,17 +204,22 @@ run_all_checks() {
   skipped=$venv/skipped-tests result=0
   rm -f "$skipped"
   inform 'running the quick tests, and then those that start real processes'
+  run_guest_test >"$venv/guest-test.log" 2>&1 &
+  guest=$!
   unpack_appliance_packages &
   run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" --maxschedchunk 20 \
     -m "$marks" $quick_tiers || result=$?
   wait "$!"
+  wait "$guest" || result=$?
+  cat "$venv/guest-test.log"
   if [ "$result" -eq 0 ] && [ -n "$slow_tiers" ]; then
     # Most of these spend their time waiting, so use more workers than CPUs; see STEADY_WORKERS in
     # tests/plugins/schedule.py. Each collects all tests, so limit their number on a large host.
     workers=$(($(nproc) * 5))
     [ "$workers" -le 24 ] || workers=24
     run_with_retry "$venv/retried-tests" -rfE --skip-list="$skipped" --durations 10 \
-      --numprocesses "$workers" --dist loadgroup -m "$marks" $slow_tiers || result=$?
+      --numprocesses "$workers" --dist loadgroup -m "$marks" --ignore="$guest_test" \
+      $slow_tiers || result=$?
   fi
   report_omissions "$omissions" "$(sort "$skipped" | uniq -c | sort -rn |
     sed 's/^ *\([0-9]*\) \(.*\)/\2 (\1 skipped)/')"
