@@ -74,7 +74,10 @@ def create_for_master(spec: MasterSpec, path: str) -> None:
 
 def create_for_daemon(spec: MasterSpec, daemon: DaemonSpec, find_user: FindUser) -> None:
     """Create the directories of a daemon's logs, or raise KernelError."""
-    for path in map(locate_file, list_log_files(spec, daemon)):
+    for each in list_log_files(spec, daemon):
+        if os.access(each[: each.rfind("/") + 1], os.F_OK):
+            continue  # fast path: this runs for every start
+        path = locate_file(each)
         if missing := _find_missing(spec, daemon, path, ""):
             with suppress(OSError):
                 if (user := find_user(daemon)) and _belongs_to(user, missing[0], spec, find_user):

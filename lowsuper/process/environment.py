@@ -252,9 +252,9 @@ class ExecContext:
             path = os.path.join("/", daemon.chdir or "")
         elif daemon.chdir or self.directory.is_configured:
             base = self.directory.path  # relative in a jail with a separate root
-            path = os.path.join(
-                base if os.path.isabs(base) else canonical_path("."), daemon.chdir or ""
-            )
+            path = base if base.startswith("/") else canonical_path(".")
+            if daemon.chdir:
+                path = os.path.join(path, daemon.chdir)
         else:
             return environment
         if environment.variables.get("PWD") != self._inherited.get("PWD"):  # set explicitly

@@ -526,7 +526,7 @@ def normalize(name: str) -> str:
 
 def find_key(name: str) -> KeyDefinition | None:
     """Look up a daemon key, treating hyphens and underscores as equivalent."""
-    return NAMES.get(normalize(name))
+    return NAMES.get(name) or NAMES.get(normalize(name))
 
 
 def takes_text(key: KeyDefinition) -> bool:

@@ -43,7 +43,7 @@ class Defaults(Record):
             spec = spec.replace(log_date=RFC3339)
         daemons = []
         for each in spec.daemons:
-            daemon = _resolve_env(each, problems)
+            daemon = _resolve_env(each, problems) if each.env else each
             if each.origin.file in self.files and each.origin.key != "link":  # not a DHCP client
                 daemon = _complete(daemon, spec.chdir or "")
                 daemon = _add_timestamps(daemon, master_log) if has_stamps else daemon

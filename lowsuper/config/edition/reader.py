@@ -84,9 +84,9 @@ class EditionReader:
         self._note_sections(file, parsed)
         declared = {*declarations}
         lines = [
-            line.replace(base=file.base or here)
+            line
             for x in secrets.hide_keys(parsed.lines)
-            if x not in declared and (line := settings.prepare(x, file.path, here, self._problems))
+            if x not in declared and (line := settings.prepare(x, file, here, self._problems))
         ]
         return parsed.replace(lines=tuple(lines), issues=(*parsed.issues, *issues))
 
@@ -116,7 +116,7 @@ class EditionReader:
 
     def _note_sections(self, file: ConfigFile, parsed: ParsedFile) -> None:
         named = {
-            x.value.rpartition(":")[2] for x in parsed.lines if _is_include(x) and ":" in x.value
+            x.value.rpartition(":")[2] for x in parsed.lines if ":" in x.value and _is_include(x)
         }
         self._selected |= {file.section, *named}
         has_variants = file.section or any("%(_)" in each for each in named)
@@ -197,6 +197,8 @@ def _is_include(line: ConfigLine) -> bool:
 
 
 def _refers_to_edition(line: ConfigLine) -> bool:
+    if KEY not in line.value:
+        return False
     is_test = options.normalize(line.key) in ("if-opt", "if-not-opt")
     names = [line.value.partition("=")[0]] if is_test else expand.list_placeholders(line.value)
     return KEY in names

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.config.read.ini import ConfigLine
-    from lowsuper.config.read.option import Option
+    from lowsuper.config.read.option import ConfigFile, Option
 
 _MARKS = str.maketrans({PERCENT: "%", env.VARIABLE: "$", env.DOLLAR: "$"})
 _DESTINATIONS = ("", "stdout", "stderr", "null", "ring", "syslog", "journal")
@@ -28,12 +28,12 @@ _LISTS = ("touch", "mounts")  # semicolons separate their paths, and each path c
 
 
 def prepare(
-    line: ConfigLine, path: str, here: str, problems: list[ConfigProblem]
+    line: ConfigLine, file: ConfigFile, here: str, problems: list[ConfigProblem]
 ) -> ConfigLine | None:
     """Resolve the quotes, the escapes and `%(here)` in a value; return None for an invalid path."""
 
     def report(reason: str, advice: str) -> None:
-        problems.append(ConfigProblem(_find_origin(line, path), reason, advice=advice))
+        problems.append(ConfigProblem(_find_origin(line, file.path), reason, advice=advice))
 
     def rewrite(name: str, value: str) -> str:
         if name == "env" and env.looks_like_several(env.hide_files(value)):
@@ -58,8 +58,8 @@ def prepare(
         if name not in ("env", *_LISTS):
             value = "".join(env.split(value)[:2]) if name == "run-env" else unquote(value)
     value = _rewrite_settings(line.key, value, rewrite)
-    problems += _check_magic(line, path)
-    return line.replace(value=value.replace("%(here)", here))
+    problems += _check_magic(line, file.path)
+    return line.replace(value=value.replace("%(here)", here), base=file.base or here)
 
 
 def _find_origin(line: ConfigLine, path: str) -> ConfigOrigin:
@@ -75,6 +75,8 @@ def _check_magic(line: ConfigLine, path: str) -> list[ConfigProblem]:
 
 def _has_shell_syntax(value: str) -> bool:
     """Return whether a shell would expand a tilde or a variable in a name or a list of paths."""
+    if "~" not in value and "$" not in value:
+        return False
     if value.startswith("'") and unquote(value) != value:
         return False
     paths = value.replace(",", ":").replace(";", ":").split(":")
@@ -98,8 +100,8 @@ def _takes_text(line: ConfigLine) -> bool:
 
 def _rewrite_settings(name: str, value: str, rewrite: Callable[[str, str], str]) -> str:
     """Apply a function to a setting, or to each item of `attach-daemon2`."""
-    if options.normalize(name) != "attach-daemon2":
-        return rewrite(options.normalize(name), value)
+    if (name := options.normalize(name)) != "attach-daemon2":
+        return rewrite(name, value)
     try:
         items = keyval.parse_items(value)
     except ValueError:
@@ -138,7 +140,9 @@ def translate(option: Option, problems: list[ConfigProblem]) -> Option:
     value = option.value.replace(PERCENT, "%")
     if option.base and not option.placeholder and option.daemon != MACHINE:
         value = _rewrite_settings(option.name, value, rewrite)
-    return option.replace(value=value, origin=unmark(option.origin))
+    origin = unmark(option.origin)
+    is_same = value == option.value and origin is option.origin
+    return option if is_same else option.replace(value=value, origin=origin)
 
 
 def _name_log(text: str) -> str:

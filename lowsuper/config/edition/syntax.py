@@ -55,6 +55,8 @@ def _join(parts: list[str]) -> str:
     text = "\n".join(parts)
     if "#" in text:
         text = remove_comments(text, "#")
+    if len(parts) < 2:
+        return text.strip(_BLANKS)
     return " ".join(each.strip(_BLANKS) for each in text.split("\n"))
 
 

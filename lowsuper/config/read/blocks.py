@@ -6,6 +6,8 @@ condition is evaluated only once, at the opening line.
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from lowsuper.config.instance.options import find_reader_option
 from lowsuper.config.read.expand import read_source
 from lowsuper.config.read.requests import CheckPath, GetHostInfo, ListGlob, RequestFailure
@@ -47,6 +49,7 @@ def is_opener(name: str) -> bool:
     return name in LOOP_OPENERS or name.startswith("if")
 
 
+@lru_cache  # every line of a daemon section is tested several times
 def is_block_line(name: str) -> bool:
     """Return whether a name is a block directive; these are also valid in daemon sections."""
     name = find_reader_option(name)

@@ -71,6 +71,8 @@ class SizeBudget:
 
 def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, int]]:
     """Return the start and end offsets of each outermost `symbol(...)`, from `start` on."""
+    if symbol + "(" not in value:
+        return []
     opened: list[int] = []
     closed: dict[int, int] = {}
     for offset in range(start, len(value)):

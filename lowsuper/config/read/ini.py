@@ -264,7 +264,7 @@ def expand_all_magic(text: str, magic: dict[str, str]) -> tuple[str, list[Syntax
     issues: list[SyntaxIssue] = []
     for number, raw in enumerate(text.split("\n"), 1):
         line, unknown = expand_magic(raw, magic)
-        warning = _check_magic(number, raw, unknown)
+        warning = _check_magic(number, raw, unknown) if "%" in raw else None
         lines.append(line)
         if warning is not None:
             issues.append(warning)
@@ -306,7 +306,7 @@ def parse_lines(text: str, magic: dict[str, str]) -> ParsedFile:
         if not stripped or stripped[0] in ";#":
             continue
         expanded, unknown = expand_magic(stripped, magic)
-        warning = _check_magic(number, raw, unknown)
+        warning = _check_magic(number, raw, unknown) if "%" in raw else None
         if stripped[0] == "[":
             section, warning = _parse_section(expanded, number)
             headers.append((number, section))

@@ -691,6 +691,8 @@ class ConfigReader:
         self, option: Option, indexes: Mapping[str, int], declared: Mapping[str, int]
     ) -> str:
         """Expand the placeholders in a value and warn about the first undefined placeholder."""
+        if "(" not in option.value:
+            return option.value
         unknown: list[str] = []
         known: list[str] = []
         edition = self._edition if option.base else None
@@ -800,9 +802,7 @@ def _may_refer(argument: Option) -> bool:
 
 def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
     origin = ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
-    return Option(
-        line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed, base=line.base
-    )
+    return Option(line.key, line.value, origin, daemon, line.bare, fixed, base=line.base)
 
 
 def _has_content(text: str, parsed: ParsedFile, section: str) -> bool:

@@ -19,6 +19,9 @@ else:
         return lambda cls: cls
 
 
+_REQUIRED = object()
+
+
 @cache
 def _make_getter(index: int) -> property:
     return property(itemgetter(index))
@@ -30,18 +33,27 @@ class RecordMeta(type):
 
     field_defaults: dict[str, Any]
     field_indexes: dict[str, int]
+    default_values: tuple[object, ...]  # by position, so that unused fields cost little
+    required_count: int  # the fields from this index on all have defaults
 
     def __new__(mcs, name: str, bases: tuple[type, ...], body: dict[str, Any]) -> RecordMeta:
         """Create a record class; a value assigned to a field becomes its default."""
         fields = tuple(body.get("__annotations__", ()))
-        defaults, indexes = {}, {}
+        defaults, indexes, required_count = {}, {}, 0
+        body["default_values"] = tuple([body.get(field, _REQUIRED) for field in fields])
         for index, field in enumerate(fields):
             if field in body:
                 defaults[field] = body[field]
+            else:
+                required_count = index + 1
             indexes[field] = index
             body[field] = _make_getter(index)
         body.update(
-            __slots__=(), __match_args__=fields, field_defaults=defaults, field_indexes=indexes
+            __slots__=(),
+            __match_args__=fields,
+            field_defaults=defaults,
+            field_indexes=indexes,
+            required_count=required_count,
         )
         return super().__new__(mcs, name, bases, body)
 
@@ -68,14 +80,18 @@ else:
         def __new__(cls, /, *values: object, **named: object) -> Self:
             """Create a record from positional and named fields."""
             fields = cls.__match_args__
-            if len(values) < len(fields):
-                values, defaults = list(values), cls.field_defaults
-                try:
-                    for field in fields[len(values) :]:
-                        values.append(named.pop(field) if field in named else defaults[field])
-                except KeyError:
-                    raise TypeError(f"{cls.__name__} requires the field {field}") from None
-            if named or len(values) > len(fields):
+            count = len(values)
+            if not named and cls.required_count <= count <= len(fields):
+                return tuple.__new__(cls, values + cls.default_values[count:])
+            values, indexes = [*values, *cls.default_values[count:]], cls.field_indexes
+            for field, value in named.items():
+                if (index := indexes.get(field, -1)) < count:
+                    raise TypeError(f"{cls.__name__} got the unknown or repeated field {field}")
+                values[index] = value
+            for index in range(count, cls.required_count):
+                if values[index] is _REQUIRED:
+                    raise TypeError(f"{cls.__name__} requires the field {fields[index]}")
+            if count > len(fields):
                 raise TypeError(f"{cls.__name__} takes exactly the fields {', '.join(fields)}")
             return tuple.__new__(cls, values)
 
