@@ -10,7 +10,7 @@ import pytest
 from lowsuper.client import connect
 from tests.support.control import Client, socket_of
 from tests.support.masters import needs_root, wait_file, wait_text
-from tests.support.polling import wait_until
+from tests.support.polling import retry, wait_until
 
 APP = "[daemon:app]\ncommand = ./app\n"
 
@@ -60,7 +60,7 @@ def test_relative_paths_follow_the_link_across_a_reexec(masters, site, rotation)
     with client(site) as control:
         control.reexec()
     switch(site)
-    shutil.rmtree(site / "one")
+    retry(lambda: shutil.rmtree(site / "one"), OSError)  # the logger may just be reopening its file
     with client(site) as control:
         control.restart(["app"])
     wait_text(wait_file(site / "two/log"), "ran two two")
