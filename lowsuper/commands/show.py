@@ -98,8 +98,9 @@ def why(call: Invocation) -> int:
         notable = recent.keys() | {x.name for x in daemons if x.standby in led}
         names = [x.name for x in daemons if call.names or x.name in notable or not _is_healthy(x)]
         if call.has("json"):
-            if devices and not names:
-                print_json({"devices": devices})
+            others = {"devices": devices, "notices": status.get("instance", {}).get("notices")}
+            if any(others.values()) and not names:
+                print_json({key: value for key, value in others.items() if value})
             for name in names:
                 line = master.request_line("why", name=name)
                 master.parse(line)

@@ -147,6 +147,7 @@ class QueryHandler:
         yield success_response(
             **self._describe(name, spec, waiting),
             **self._describe_devices(),
+            **self._describe_notices(),
             failure=describe.failure_text(fault),
             lines=lines,
             no_lines=no_lines,
@@ -366,7 +367,7 @@ class QueryHandler:
             "files": list(self._supervisor.spec.files),
             "phase": master.phase,
             "since": seconds(master.since),
-            **({"notices": notices} if (notices := self._master.notices) else {}),
+            **self._describe_notices(),
         }
 
     def _describe_legions(self, names: Sequence[str] = ()) -> list[dict[str, object]]:
@@ -378,6 +379,9 @@ class QueryHandler:
             for name in names or configured
             if name in views
         ]
+
+    def _describe_notices(self) -> dict[str, list[str]]:
+        return {"notices": notices} if (notices := self._master.notices) else {}
 
     def _describe_devices(self) -> dict[str, object]:
         """Return the `devices` field, or no field if there are no mounts or links to report."""

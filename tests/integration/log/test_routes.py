@@ -194,6 +194,8 @@ def test_log_returns_with_its_directory(masters, tmp_path, keys):
     shutil.rmtree(tmp_path / "logs")
     (dropping,) = wait_until(lambda: notices(masters))
     assert dropping.startswith("web:")
+    with Client(socket_of(masters)) as client:
+        assert client.done("why", name="web")["notices"] == [dropping]
     master.wait_idle()
     (tmp_path / "logs").mkdir()
     wait_text(tmp_path / "logs/log", f"^{STAMP}tick")
