@@ -56,13 +56,15 @@ check_guides() {
   return 1
 }
 
-# The stage "suite" runs the other tests with Linux 6.12. Two tests boot nothing, so they run once.
+# With Linux 6.12, the stage "vagrant" runs test_service.py, and "suite" the tests without these
+# marks. Two tests boot nothing, so they run once.
 check_machines() {
   # shellcheck disable=SC2046,SC2086
   set -- tests/vm $(printf -- '--ignore=%s ' $appliance_tests)
   status=0
   sh vagrant/machines.sh server trixie || status=1
-  TEST_KERNEL=6.12 sh vagrant/machines.sh test "$@" -m 'on_demand or systemd' || status=1
+  TEST_KERNEL=6.12 sh vagrant/machines.sh test "$@" -m 'on_demand or systemd' \
+    --ignore=tests/vm/test_service.py || status=1
   TEST_KERNEL=6.1 sh vagrant/machines.sh test "$@" \
     -k 'not test_cross_compiling and not test_kernel_options' || status=1
   return "$status"
