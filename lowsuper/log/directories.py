@@ -40,31 +40,31 @@ def find_reserved(
 ) -> str:
     """Return a missing `chdir` that the directories of a log must not create, or "".
 
-    A directory in its place would block a release link. A hook or a dependency may be meant to
-    create it, however, and must be able to log.
+    A directory in its place would block a release link. A dependency may be meant to create it,
+    however, and must be able to log. So must the master, or no daemon would start.
 
     Args:
         writer: The daemon whose log it is, or None for the master.
         missing: The directories that the log lacks, outermost first.
         resolve: Returns the canonical form of a path that starts at the master's directory.
     """
-    if writer is None and (spec.hooks or spec.jail):
+    if writer is None:
         return ""
-    own = resolve(writer.chdir) if writer and writer.chdir and writer.root is None else "/"
+    own = resolve(writer.chdir) if writer.chdir and writer.root is None else "/"
     if is_below(own, [resolve(missing[0])]):
         return own
     index = index_of(spec)
     for path in map(resolve, missing):
         for each in index.by_directory_name.get(os.path.basename(path), ()):
             awaited = index.expand((*each.requires, *each.wants, *each.after))
-            if resolve(each.chdir or "") == path and not (writer and writer.name in awaited):
+            if resolve(each.chdir or "") == path and writer.name not in awaited:
                 return path
     return ""
 
 
 def create_for_master(spec: MasterSpec, path: str) -> None:
     """Create the directories of the master's log, or raise KernelError."""
-    if missing := _find_missing(spec, None, path, spec.chdir or ""):
+    if missing := _find_missing(path):
         # The user that the master switches to must be able to rotate the log. A jail has its own.
         with suppress(OSError, LowsuperError):
             if spec.user and spec.jail is None and (user := resolve_master(spec)):
@@ -78,24 +78,20 @@ def create_for_daemon(spec: MasterSpec, daemon: DaemonSpec, find_user: FindUser)
         if os.access(each[: each.rfind("/") + 1], os.F_OK):
             continue  # fast path: this runs for every start
         path = locate_file(each)
-        if missing := _find_missing(spec, daemon, path, ""):
+        if missing := _find_missing(path):
+            if reserved := find_reserved(spec, daemon, missing, canonical_path):
+                raise KernelError("chdir", ENOENT, reserved, RESERVED_ADVICE)
             with suppress(OSError):
                 if (user := find_user(daemon)) and _belongs_to(user, missing[0], spec, find_user):
                     _create_as(user, missing)
             _create(path)
 
 
-def _find_missing(spec: MasterSpec, writer: DaemonSpec | None, path: str, base: str) -> list[str]:
-    """Return the directories to create for a log, outermost first, or raise KernelError."""
+def _find_missing(path: str) -> list[str]:
+    """Return the directories to create for a log, outermost first."""
     missing: list[str] = []
     while (path := os.path.dirname(path)).strip("/") and not os.path.isdir(path):
         missing.insert(0, path)
-    if missing and (
-        reserved := find_reserved(
-            spec, writer, missing, lambda each: canonical_path(os.path.join(base, each))
-        )
-    ):
-        raise KernelError("chdir", ENOENT, reserved, RESERVED_ADVICE)
     return missing
 
 

@@ -182,6 +182,13 @@ def test_directory_of_logto_is_created_as_the_configured_user(open_masters, home
     assert access_of(logs) == access_of(logs.parent) == (USER, GROUP, 0o755)
 
 
+def test_directory_of_logto_is_created_inside_a_missing_chdir(masters):
+    app = masters.directory / "app"
+    masters.begin(f"log-mkdir = true\nlogto = {app}/log/master\n{TALKER}chdir = {app}")
+    wait_listening(socket_of(masters))
+    wait_text(app / "log/master", "line")
+
+
 def test_root_creates_the_directory_of_logto_if_the_user_cannot(open_masters):
     log = open_masters.directory / "closed" / "logs" / "log"
     log.parent.parent.mkdir(0o755)
