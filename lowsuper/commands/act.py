@@ -34,11 +34,11 @@ def change_state(call: Invocation) -> int:
         is_reported = call.subcommand not in ("start", "enable") and not call.has("quiet")
         dependents = Dependents(call, master) if is_reported else None
         try:
-            with reporting_kills(master), ProgressLine(call) as progress:
+            with reporting_kills(call, master), ProgressLine(call) as progress:
                 tell = progress.show_daemons
                 method(call.names, wait=wait, timeout=call.timeout, tell=tell, **options)
         finally:
-            for line in master.restart_warnings:
+            for line in () if call.has("quiet") else master.restart_warnings:
                 print_error(f"warning: {line}")
             if dependents is not None:
                 dependents.report_stopped()

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.client import Client
+    from lowsuper.commands.subcommands import Invocation
 
 RECENT = 24 * 3600.0  # seconds
 
@@ -30,8 +31,11 @@ def find_recent(status: dict[str, Any]) -> dict[str, list[tuple[float, str]]]:
 
 
 @contextmanager
-def reporting_kills(master: Client) -> Iterator[None]:
+def reporting_kills(call: Invocation, master: Client) -> Iterator[None]:
     """Warn of the stops that needed SIGKILL during a request, even a failed one."""
+    if call.has("quiet"):
+        yield
+        return
     since = monotonic()
     try:
         yield

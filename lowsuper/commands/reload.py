@@ -100,7 +100,7 @@ def diff(call: Invocation) -> int:
 
 def apply(call: Invocation) -> int:
     """Apply configuration changes without restarting unchanged daemons."""
-    with call.connect() as master, reporting_kills(master):
+    with call.connect() as master, reporting_kills(call, master):
         try:
             return _deploy(call, master)
         except KeyboardInterrupt:

@@ -188,9 +188,9 @@ def test_progress_lists_pending_daemons(masters, shell, tmp_path):
     # An unchanged message is not repeated. Another one follows if the time after SIGKILL is seen.
     assert done.stderr.startswith("lowsuper: waiting for db (stopping)\n")
     assert done.stderr.count("(stopping)") == 1
+    assert "SIGKILL" in done.stderr
     shell.pipe("start", "db")
-    (warning,) = shell.pipe("stop", "db", "-q").stderr.splitlines()
-    assert "SIGKILL" in warning
+    assert shell.pipe("stop", "db", "-q").stderr == ""
 
 
 def test_apply_reports_pending_daemons(masters, shell, tmp_path):
