@@ -98,6 +98,7 @@ class Reasons(Daemon):
     """The result of `Client.why`: a daemon's status, history and restart decision."""
 
     failure: str | None = None  # why the last start failed
+    failed_step: str | None = None  # such as "chdir", if the program was not executed
     lines: list[str] = []  # noqa: RUF012  # most recent output; never mutated
     no_lines: str | None = None  # why no output is available
     history: list[Fields] = []  # noqa: RUF012  # recent log events: monotonic, time, line

@@ -58,8 +58,9 @@ def await_deployment(
             raise
         plan = changes.get("plan", {}).get("daemons", {})
         answer, message = error.answer, error.message
-        with suppress(ClientError):  # the failure itself matters more
-            message += _suggest_stop_first(master.status().values(), plan, runs)
+        if answer.get("failed_step") in (None, "pre_start", "listen"):  # may need a lock or port
+            with suppress(ClientError):  # the failure itself matters more
+                message += _suggest_stop_first(master.status().values(), plan, runs)
         if on_failure is not None:
             on_failure(message)
         with suppress(ClientError):

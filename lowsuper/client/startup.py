@@ -448,8 +448,9 @@ def _start_error(
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
     service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)
     outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
-    answer = {**vars(dependent or daemon), "outlook": outlook, "lines": reasons.lines}
-    answer["failed"] = daemon.name
+    lines = reasons.lines if reasons.failed_step in (None, "pre_start") else []  # else nothing ran
+    answer = {**vars(dependent or daemon), "outlook": outlook, "lines": lines}
+    answer |= {"failed": daemon.name, "failed_step": reasons.failed_step}
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
 
 

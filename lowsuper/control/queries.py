@@ -32,7 +32,7 @@ from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.pending import replacements_of
 from lowsuper.core.report import messages
-from lowsuper.core.report.log_events import RecoveryStarted
+from lowsuper.core.report.log_events import RecoveryStarted, StartFailed
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 from lowsuper.log.master import format_rfc3339
@@ -149,6 +149,7 @@ class QueryHandler:
             **self._describe_devices(),
             **self._describe_notices(),
             failure=describe.failure_text(fault),
+            failed_step=fault.step if isinstance(fault, StartFailed) else None,
             lines=lines,
             no_lines=no_lines,
             history=[
