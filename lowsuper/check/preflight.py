@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 import stat
-from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT
+from contextlib import closing
+from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, EREMOTE
 
 from lowsuper.check.cgroups import check_new_limits
 from lowsuper.check.changes import judge_change
@@ -23,11 +24,12 @@ from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import find_hooks, master_of, starts_with_master
+from lowsuper.core.spec.model import find_hooks, is_rotated, master_of, starts_with_master
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.hooks.file_actions import list_new_directories
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
+from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.primitives import _socket
 from lowsuper.probes.address_conflicts import query_sockets
 from lowsuper.process import exposure
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import Endpoint
+    from lowsuper.core.spec.values import Endpoint, OutputTarget
     from lowsuper.linux.netlink import NetlinkClient
     from lowsuper.linux.sockdiag import BoundSocket
     from lowsuper.process.environment import ExecContext
@@ -131,7 +133,11 @@ class Preflight:
             )
             if generation is None and not os.path.isdir(conditions.directory):
                 conditions.directory = os.getcwd()  # the master stays where it is
-        found = (x for each in daemons for x in check_start(by_generation[each.generation], each))
+        found: list[ConfigProblem] = []
+        with closing(LocalFiles()) as files:
+            for daemon in daemons:
+                conditions = by_generation[daemon.generation]
+                found += check_start(conditions, _omit_uncertain_logs(daemon, conditions, files))
         return [each for each in found if each.is_error]
 
     def _look_ahead(self, spec: MasterSpec, changed: frozenset[str]) -> StartConditions:
@@ -284,6 +290,24 @@ class Preflight:
                 continue
             return True
         return False
+
+
+def _omit_uncertain_logs(
+    daemon: DaemonSpec, conditions: StartConditions, files: LocalFiles
+) -> DaemonSpec:
+    """Remove the log files that the logger keeps open in a restart, or whose check could hang."""
+
+    def select(log: OutputTarget | None) -> OutputTarget | None:
+        if log is None or log.kind != "file" or is_rotated(daemon):
+            return None
+        try:
+            files.stat(conditions.locate(log.path))
+        except OSError as error:
+            if error.errno == EREMOTE:
+                return None
+        return log
+
+    return daemon.replace(log=select(daemon.log), log_stderr=select(daemon.log_stderr))
 
 
 def _check_user(active: MasterSpec, spec: MasterSpec) -> Iterator[ConfigProblem]:

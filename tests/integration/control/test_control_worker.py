@@ -72,7 +72,7 @@ def test_hung_log_read_does_not_block_other_clients(masters, tmp_path, request_)
             assert server.requested.wait(DEADLINE)
             began = time.monotonic()
             assert other.daemon("web")["state"] == "running"
-            other.done("stop", "web") if request_ == "why" else other.done("hello")
+            other.done("restart", "web") if request_ == "why" else other.done("hello")
             assert time.monotonic() - began < 1
             if request_ == "why":
                 found = client.next()

@@ -155,10 +155,32 @@ def test_restart_spares_a_daemon_that_cannot_start_again(masters, arguments):
         assert (run(masters, "restart", *arguments)[0], serving(client)) == (1, before)
 
 
+@pytest.mark.parametrize(("keys", "code"), [("log_maxsize = 1M", 0), ("", 1)])
+def test_restart_needs_the_directory_of_a_log_unless_it_is_rotated(masters, keys, code):
+    (logs := masters.directory / "logs").mkdir()
+    with start(masters, f"log-mkdir = false\n{WEB}log = logs/web\n{keys}") as client:
+        logs.rename(masters.directory / "old")
+        assert run(masters, "restart", "web")[0] == code
+        assert client.status("web")["web"].ready
+
+
+@pytest.mark.parametrize("missing", ["env", "app", ""])
+def test_migration_that_was_not_executed_gets_neither_output_nor_advice(masters, missing):
+    migrate = "type = oneshot\nrestart = never\ncommand = ./app\nenvfile = env\nlog = log\n"
+    text = f"[daemon:*]\nrelease = current\n[daemon:web]\nrequires = migrate\n{SLEEP}"
+    with start(masters, f"{text}[daemon:migrate]\n{migrate}", "echo migrated"):
+        release = switch(masters, "v2", BAD)
+        if missing:
+            os.unlink(f"{release}/{missing}")
+        answer = apply_badly(masters)
+        assert bool(answer["lines"]) == ("stop_first" in answer["message"]) == (not missing)
+
+
 def test_restart_notes_a_changed_file_and_needs_no_waiting_client(masters):
     with start(masters, WEB) as client:
         file = masters.write("[broken")
-        code, output = run(masters, "restart", "-q", "web")
+        assert run(masters, "restart", "-q", "web") == (0, "")
+        code, output = run(masters, "restart", "web")
         assert (code, str(file) in output) == (0, True)
         last = client.status("web")["web"].run
         with socket.socket(socket.AF_UNIX) as hasty:
