@@ -1,6 +1,7 @@
 """The image cache, a root-only directory that masters and `lowsuper image` share.
 
     roots/DIGEST/rootfs        an unpacked image; never modified
+    roots/DIGEST/inodes        an overlay layer above it; may be missing; see `image.inodes`
     roots/DIGEST/config.json   its OCI configuration
     roots/DIGEST/sources       the digests that its sources have for it, one per line, latest last
     roots/DIGEST/layers        the names in layers/ that it keeps, one per line; may be missing

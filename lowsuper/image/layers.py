@@ -5,7 +5,8 @@ hard links that show an image as it was after one of its layers. A new root star
 of the highest snapshot that it has in common with a cached image. Nothing writes to a shared file:
 umoci unlinks a file that a layer replaces, and containers write to an overlay.
 
-A root is complete by itself, so a missing layer or snapshot only costs time.
+A root is complete by itself, so a missing layer or snapshot only costs time. Containers do not see
+the additional links; see `image.inodes`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ import fcntl
 import hashlib
 import os
 import shutil
-import stat
 from contextlib import suppress
 
 from lowsuper.image.cache import ImageError, lock, replace_file, unlock
@@ -30,12 +30,6 @@ if TYPE_CHECKING:
 
 SNAPSHOT_INTERVAL = 0.05
 """The least share of an image's size between snapshots, each of which copies all directories."""
-
-UNSHARED = ("etc", "run", "tmp", "var/log", "var/run", "var/spool")
-"""Programs such as cron and logrotate distrust a file in these if it has several links."""
-
-COMPRESSED = (".gz", ".tgz", ".bz2", ".xz")
-"""gzip, bzip2 and xz refuse to decompress a file in place if it has several links."""
 
 
 class DamagedLayerError(ImageError):
@@ -61,12 +55,12 @@ def store(cache: ImageCache, layout: Layout, scratch: str) -> None:
             os.rename(f"{scratch}/{_snapshot_of(layer)}", f"{cache.layers}/{_snapshot_of(layer)}")
 
 
-def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str) -> None:
-    """Create the root of an image, and leave new snapshots in `scratch` for `store`."""
+def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str, *, shares: bool) -> None:
+    """Create an image's root. With `shares`, use snapshots, and leave new ones for `store`."""
     layers = layout.layers
     interval = SNAPSHOT_INTERVAL * sum(each.size for each in layers)
     pending, size = [], 0
-    for layer in layers[_restore_snapshot(cache, layers, root) :]:
+    for layer in layers[_restore_snapshot(cache, layers if shares else (), root) :]:
         pending.append(layer)
         size += layer.size
         if size >= interval or layer is layers[-1]:
@@ -75,36 +69,9 @@ def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str) -> None:
             except ImageError:
                 _delete_damaged(cache, layers)
                 raise
-            if size >= interval:
+            if shares and size >= interval:
                 _link_tree(root, f"{scratch}/{_snapshot_of(layer)}")
             pending, size = [], 0
-    _unshare_directories(root, scratch)
-    _unshare_compressed(root, scratch)
-
-
-def _unshare_directories(root: str, scratch: str) -> None:
-    for path in (f"{root}/{name}" for name in UNSHARED):
-        has_link = os.path.islink(os.path.dirname(path)) or os.path.islink(path)
-        if not has_link and os.path.isdir(path) and os.listdir(path):
-            shared = f"{scratch}/{os.urandom(8).hex()}"
-            run_file_tool("cp", "-a", path, f"{scratch}/copy")
-            os.rename(path, shared)
-            os.rename(f"{scratch}/copy", path)
-
-
-def _unshare_compressed(root: str, scratch: str) -> None:
-    for directory, subdirectories, names in os.walk(root):
-        if directory == f"{root}/usr/share":  # thousands of manual pages and change logs
-            subdirectories[:] = set(subdirectories) - {"doc", "man"}
-        for path in (f"{directory}/{name}" for name in names if name.endswith(COMPRESSED)):
-            status = os.lstat(path)
-            if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
-                parent = os.stat(directory)
-                copy = shutil.copyfile(path, f"{scratch}/copy")
-                os.chown(copy, status.st_uid, status.st_gid)
-                shutil.copystat(path, copy)
-                os.rename(copy, path)
-                os.utime(directory, ns=(parent.st_atime_ns, parent.st_mtime_ns))
 
 
 def _snapshot_of(layer: Layer) -> str:

@@ -23,7 +23,7 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import DIRECTORY, close_all
 from lowsuper.process import exposure
-from lowsuper.process.container import read_hosts
+from lowsuper.process.container import find_inode_layer, read_hosts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -210,9 +210,11 @@ def _mount_overlay(root: str, scratch: str) -> None:
         status = os.fstat(fds[0])
         os.fchown(fds[1], status.st_uid, status.st_gid)
         os.fchmod(fds[1], stat.S_IMODE(status.st_mode))
-        keys = ("lowerdir", "upperdir", "workdir")
-        layers = ((key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, fds[:3], strict=True))
-        options = (*layers, mount.VOLATILE)
+        lower, upper, work = (f"/proc/self/fd/{fd}" for fd in fds[:3])
+        options: tuple[tuple[str, str], ...] = (("lowerdir", lower),)
+        if layer := find_inode_layer(lower):
+            options = (("lowerdir", f"{layer}:{lower}"), mount.METACOPY)
+        options += (("upperdir", upper), ("workdir", work), mount.VOLATILE)
         fds.append(mount.create_filesystem("overlay", attributes=mount.ATTR_NODEV, options=options))
         mount.attach(fds[4], fds[3], scratch)
     finally:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from errno import EEXIST, ENOTEMPTY
 
 from lowsuper.config.daemon.images import DIGEST_PREFIX, SHORT_DIGEST_SIZE, split_digest
-from lowsuper.image import layers
+from lowsuper.image import inodes, layers
 from lowsuper.image.cache import (
     UNKNOWN_DIGEST,
     ImageError,
@@ -25,6 +25,7 @@ from lowsuper.image.layout import BLOBS, Layout, read_layout
 from lowsuper.image.settings import read_settings
 from lowsuper.image.sources import pin_source
 from lowsuper.image.tools import run_file_tool, run_tool
+from lowsuper.process.container import INODE_LAYER
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -102,7 +103,8 @@ def _pull(
             if not (os.path.isdir(root) and os.listdir(root)):
                 progress(f"unpacking {reference} again because its cached files are missing")
                 _unpack(cache, layout, scratch)
-                _install(f"{scratch}/image/rootfs", root, scratch)
+                for name in (INODE_LAYER, "rootfs"):
+                    _install(f"{scratch}/image/{name}", f"{cache.path_of(digest)}/{name}", scratch)
         layers.store(cache, layout, scratch)
         cache.add_source(digest, source_digest, scratch)
         previous = cache.list_references().get(reference, digest)
@@ -165,8 +167,12 @@ def _unpack(cache: ImageCache, layout: Layout, scratch: str) -> None:
     os.mkdir(f"{scratch}/image", 0o700)
     shutil.copyfile(layout.config, f"{scratch}/image/config.json")
     settings = read_settings(f"{scratch}/image")
-    layers.unpack(cache, layout, f"{scratch}/image/rootfs", scratch)
+    root, layer = f"{scratch}/image/rootfs", f"{scratch}/image/{INODE_LAYER}"
+    shares = inodes.create_layer(layer)
+    layers.unpack(cache, layout, root, scratch, shares=shares)
     for path in (settings.directory, *settings.volumes):  # as container engines do
-        make_directories(f"{scratch}/image/rootfs", path)
+        make_directories(root, path)
+    if shares:
+        inodes.fill_layer(layer, root)
     # After a power failure, a root or snapshot that has its final name must be complete.
     run_file_tool("sync", "-f", scratch)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from errno import EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
 
 from lowsuper.core.base.errors import KernelError
@@ -27,6 +27,7 @@ from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.log import reopen
 from lowsuper.network import namespace
+from lowsuper.process.container import find_inode_layer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -159,16 +160,24 @@ def _change_root(jail: JailSpec, userns_fd: int) -> None:
 def _make_root(jail: JailSpec, userns_fd: int) -> int:
     """Return a detached mount of the jail's root; the caller closes it."""
     assert jail.root is not None
-    if userns_fd < 0:
-        if jail.overlay:
-            return _make_overlay(jail.root, _open_directory(jail.root), scratch=jail.scratch)
-        return mount.clone_tree(jail.root, recursive=not jail.hides_mounts)
-    tree_fd = users.clone_mapped(jail.root, userns_fd, recursive=False)
     if not jail.overlay:
-        return tree_fd
-    with closing_fd(_open_directory(jail.root)) as target_fd:
-        mount.attach(tree_fd, target_fd, jail.root)
-    return _make_overlay(jail.root, tree_fd, mount.ATTR_NODEV, jail.scratch)
+        if userns_fd < 0:
+            return mount.clone_tree(jail.root, recursive=not jail.hides_mounts)
+        return users.clone_mapped(jail.root, userns_fd, recursive=False)
+    paths = filter(None, (jail.image and find_inode_layer(jail.root), jail.root))
+    with ExitStack() as stack:
+        lower_fds = [stack.enter_context(closing_fd(_open_layer(x, userns_fd))) for x in paths]
+        attributes = 0 if userns_fd < 0 else mount.ATTR_NODEV
+        return _make_overlay(jail.root, lower_fds, attributes, jail.scratch)
+
+
+def _open_layer(path: str, userns_fd: int) -> int:
+    """Open a lower layer of an overlay, with the jail's IDs; the caller closes it."""
+    if userns_fd < 0:
+        return _open_directory(path)
+    tree_fd = users.clone_mapped(path, userns_fd, recursive=False)
+    mount.attach_at(tree_fd, path)
+    return tree_fd
 
 
 def _private_filesystems(
@@ -243,32 +252,35 @@ def _open_directory(path: str) -> int:
         raise KernelError("open", error.errno or 0, path) from None
 
 
-def _make_overlay(root: str, lower_fd: int, attributes: int = 0, scratch: str | None = None) -> int:
+def _make_overlay(root: str, lower_fds: list[int], attributes: int, scratch: str | None) -> int:
     """Return an overlay of `root` that writes to `scratch` or to memory; the caller closes it.
 
-    Submounts of `root` are not visible in the overlay. `lower_fd` refers to `root` and is closed.
-    `attributes` holds ATTR_* flags.
+    Submounts of `root` are not visible in the overlay. `lower_fds` refers to an image's inode
+    layer, if there is one, and then to `root`. `attributes` holds ATTR_* flags.
     """
     fds: list[int] = []
-    options: tuple[tuple[str, str], ...] = ()
+    options: tuple[tuple[str, str], ...] = (mount.METACOPY,) if len(lower_fds) > 1 else ()
     try:
         if scratch is None:
             fds.append(mount.create_filesystem("tmpfs", options=(("mode", "0755"),)))
         else:
             fds.append(mount.clone_tree(scratch))
-            options = (mount.VOLATILE,)
+            options += (mount.VOLATILE,)
             attributes |= mount.ATTR_NODEV  # an image may contain any device node
         for name in ("upper", "work"):
             os.mkdir(name, dir_fd=fds[0])
             fds.append(os.open(name, _DIRECTORY, dir_fd=fds[0]))
-        fds.append(lower_fd)
         # Before Linux 6.15, a layer cannot be on a detached mount. This mount disappears with the
         # old root; the overlay keeps its own copy.
-        mount.attach(fds[0], fds[3], root)
-        status = os.fstat(fds[3])
+        mount.attach(fds[0], lower_fds[-1], root)
+        status = os.fstat(lower_fds[-1])
         os.chmod(f"/proc/self/fd/{fds[1]}", stat.S_IMODE(status.st_mode))
         os.chown(f"/proc/self/fd/{fds[1]}", status.st_uid, status.st_gid)
-        layers = (("lowerdir+", fds[3]), ("upperdir", fds[1]), ("workdir", fds[2]))
+        layers = (
+            *(("lowerdir+", fd) for fd in lower_fds),
+            ("upperdir", fds[1]),
+            ("workdir", fds[2]),
+        )
         try:
             return mount.create_filesystem(
                 "overlay", attributes=attributes, options=options, fds=layers
@@ -277,11 +289,8 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0, scratch: str | 
             if error.call != "fsconfig" or error.errno not in _LAYER_FD_UNSUPPORTED:
                 raise
         # Before Linux 6.13, layers must be given as paths.
-        keys = ("lowerdir", "upperdir", "workdir")
-        numbers = (fds[3], fds[1], fds[2])
-        options += tuple(
-            (key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, numbers, strict=True)
-        )
+        upper, work, *lower = (f"/proc/self/fd/{fd}" for fd in (*fds[1:], *lower_fds))
+        options += (("lowerdir", ":".join(lower)), ("upperdir", upper), ("workdir", work))
         return mount.create_filesystem("overlay", attributes=attributes, options=options)
     finally:
         for fd in fds:

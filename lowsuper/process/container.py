@@ -1,4 +1,4 @@
-"""Examine the host and an image for the standard mounts of `core.spec.container`."""
+"""Examine the host and an image for the mounts of a container; see `core.spec.container`."""
 
 from __future__ import annotations
 
@@ -11,10 +11,27 @@ from lowsuper.core.spec.container import (
     TEMPORARY_DIRECTORIES,
     build_hosts,
 )
+from lowsuper.linux.mount import METACOPY_XATTR
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+INODE_LAYER = "inodes"
+
+
+def find_inode_layer(root: str) -> str | None:
+    """Return the layer to mount above an image's root, if it has one; see `image.inodes`.
+
+    In a cache that was copied without extended attributes, the layer's files would contain zeros.
+    Its directory has the same attribute as they do, to reveal that.
+    """
+    layer = f"{root}/../{INODE_LAYER}"
+    try:
+        os.getxattr(layer, METACOPY_XATTR)
+    except OSError:
+        return None
+    return layer
 
 
 def read_hosts(entries: Iterable[str]) -> bytes:

@@ -22,7 +22,11 @@ BASE = {
     "/data/changed": "base",
     "/data/deleted": "base",
     "/opaque/old": "base",
-    "/etc/crontab": "base",
+    "/data/one": "base",
+    "/data/two": {"type": tarfile.LNKTYPE, "linkname": "data/one"},
+    "/data/setuid": {"type": tarfile.REGTYPE, "mode": 0o4750, "uid": 9, "gid": 8, "mtime": 77},
+    "/data/symlink": {"type": tarfile.SYMTYPE, "linkname": "/etc/passwd", "uid": 9},
+    "/data/fifo": {"type": tarfile.FIFOTYPE},
 }
 
 
@@ -88,23 +92,54 @@ def test_shared_root_equals_a_separately_unpacked_one(host):
         "/large": LARGE,
         "/data": {"mode": 0o700},
         "/data/changed": "new",
-        "/data/seed.gz": {"type": tarfile.REGTYPE, "mode": 0o4750, "uid": 9},
-        "/data/host.gz": {"type": tarfile.SYMTYPE, "linkname": "/etc/passwd"},
         "/data/.wh.deleted": "",
         "/data/link": {"type": tarfile.LNKTYPE, "linkname": "data/kept", "mode": 0o4777, "uid": 9},
         "/opaque/.wh..wh..opq": "",
-        "/var": {"type": tarfile.SYMTYPE, "linkname": "/run/out"},
     }
-    inode = host.output("mkdir -p /run/out/log/host; stat -c %i /run/out/log")
     derive(host, "middle", changes)
     root = pull(host, derive(host, "top", {"/opaque/new": "new"}, "middle"))
     host.output("(umask 022; umoci raw unpack --image oci:top /run/expected)")
     assert describe(host, root) == describe(host, "/run/expected")
     assert describe(host, other) == before
     host.output(f"test {root}/data/kept -ef {other}/data/kept")
-    assert host.output(f"stat -c %h {root}/etc/crontab {other}/etc/crontab").split() == ["1", "1"]
-    assert host.output(f"stat -c %h {root}/data/seed.gz").strip() == "1"
-    assert host.output("stat -c %i /run/out/log") == inode
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [*LAYOUTS.values(), f"namespace-user = true\n{LAYOUTS['jail']}"],
+    ids=[*LAYOUTS, "user namespace"],
+)
+def test_container_sees_the_link_counts_and_attributes_of_its_image(host, layout):
+    pull(host, "oci:oci:base")
+    layout = layout.replace(IMAGE, derive(host, "app", {".": {"mode": 0o755, "mtime": 1}}))
+    script = "stat -c '%n %h %f %u:%g %s %Y' data/*; cat data/two"
+    host.output("umoci raw unpack --image oci:base /run/expected")
+    expected = host.output(f"(cd /run/expected; {script})").split()
+    host.output(f'echo "{script}" >/run/out/script')
+    assert host.run_once(f"{layout}command = sh /out/script >/out/result").split() == expected
+
+
+def test_shared_file_keeps_its_extended_attributes(host):
+    capability = "\1\0\0\2\0\4" + "\0" * 14  # cap_net_bind_service=ep
+    headers = {"SCHILY.xattr.security.capability": capability}
+    files = {"/large": LARGE, "/server": {"type": tarfile.REGTYPE, "pax_headers": headers}}
+    host.start(f"[daemon:app]\nimage = {derive(host, 'caps', files)}\ncommand = sleep 1000")
+    program = "import os, sys; print(os.getxattr(sys.argv[1], 'security.capability').hex())"
+    found = host.output(f'python3 -c "{program}" {CACHE}/scratch/*/merged/server')
+    assert found.strip() == capability.encode().hex()
+    host.stop()
+
+
+@pytest.mark.parametrize("change", ["rm -r inodes", "mv inodes old && cp -rp old inodes"])
+def test_root_works_without_a_usable_inode_layer(host, change):
+    host.output(f"(cd {pull(host, IMAGE)}/.. && {change})")
+    assert host.run_once(f"{LAYOUTS['daemon']}command = cat /data/kept >/out/result") == "base"
+
+
+def test_pull_that_cannot_hide_links_shares_no_files(host):
+    pull(host, derive(host, "other", {"/other": ""}))
+    host.output(f"setpriv --bounding-set -sys_admin lowsuper image pull {IMAGE}")
+    assert host.output(f"stat -c %h {pull(host, IMAGE)}/data/kept").strip() == "1"
 
 
 @in_both_layouts
