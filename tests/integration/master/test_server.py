@@ -57,7 +57,7 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["stop a", "restart -q a", "apply"])
+@pytest.mark.parametrize("command", ["stop a", "restart a", "apply"])
 def test_stop_that_needs_sigkill_is_reported_and_succeeds(shell, command):
     start(shell, f"[daemon:a]\n{STUBBORN}")
     shell.check(
