@@ -82,7 +82,9 @@ prepare_node() {
   install -d /srv/site
   cat >/srv/site/server.js <<'JAVASCRIPT'
 const http = require("http");
-http.createServer((request, response) => response.end("Node answers\n")).listen(process.env.PORT);
+const server = http.createServer((request, response) => response.end("Node answers\n"));
+server.listen({ fd: 3 }, () => console.log("listening"));
+process.on("SIGTERM", () => server.close(() => process.exit()));
 JAVASCRIPT
 }
 
