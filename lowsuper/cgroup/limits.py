@@ -3,8 +3,8 @@
 Imported only when the configuration sets a cgroup limit. A cgroup has the controllers that its
 parent enables in `cgroup.subtree_control`. Except at the root of the hierarchy, that parent must
 not contain processes (the "no internal processes" rule in cgroups(7)). The master therefore moves
-itself, its descendants and what earlier masters have left into a leaf named `master`, next to
-`dumb` and `smart`. It never moves unrelated processes.
+itself, the front end of `lowsuper run`, their descendants and what earlier masters have left into a
+leaf named `master`, next to `dumb` and `smart`. It never moves unrelated processes.
 
 Under systemd, only the cgroups of a delegated unit may be modified. They are marked with the
 extended attribute `user.delegate`. Without DelegateSubgroup=, systemd starts the next master in the
@@ -162,9 +162,11 @@ def _is_movable(pid: int, master: int) -> bool:
     """Return whether a process in the master's cgroup belongs to it or to an earlier master."""
     from lowsuper.linux import procfs
 
-    if pid == master or systemd.is_main_process(master) or procfs.is_descendant(pid, master):
+    first = proc.find_front_process(master) or master
+    if pid == first or systemd.is_main_process(first) or procfs.is_descendant(pid, first):
         return True
-    return _read(f"/proc/{pid}/comm").startswith("lowsuper-")
+    is_helper = _read(f"/proc/{pid}/comm").startswith("lowsuper-")
+    return is_helper or proc.have_same_command(pid, master)  # the foreground part of `daemonize`
 
 
 def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
@@ -177,7 +179,7 @@ def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
         _add_controllers(tree.parent_fd, path, missing)
     except KernelError as error:
         if os.getpid() in members:
-            _move(tree.parent_fd, os.getpid())
+            _leave_master_leaf(tree)
         if error.errno != EBUSY:
             raise
         raise KernelError(
@@ -249,10 +251,18 @@ def disable_controllers(tree: CgroupTree) -> None:
     if _list_children(tree.parent) == [tree.name]:
         _remove_controllers(tree.parent_fd, enabled)
     try:
-        _write(tree.parent_fd, "cgroup.procs", "0")
-    except OSError as error:
+        _leave_master_leaf(tree)
+    except KernelError as error:
         if error.errno != EBUSY:  # EBUSY: other child cgroups still use controllers
-            raise KernelError("write", error.errno or 0, "0 to cgroup.procs") from error
+            raise
+
+
+def _leave_master_leaf(tree: CgroupTree) -> None:
+    _move(tree.parent_fd, os.getpid())
+    members = _members(f"{tree.path}/{MASTER}")
+    if (front := proc.find_front_process(os.getpid())) and front in members:
+        for pid in members:  # the front end and its children outlive the master
+            _move(tree.parent_fd, pid)
 
 
 def _is_in_master_leaf(tree: CgroupTree) -> bool:

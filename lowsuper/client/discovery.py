@@ -251,7 +251,7 @@ def _choose(
     """Select one of several masters by daemon names, then by ancestry and working directory."""
     ancestors = list(_list_ancestors())
     # Programs such as tox and env -i drop the variables that `lowsuper run` sets.
-    runs = {_find_front_process(each.pid): each for each in candidates}
+    runs = {proc.find_front_process(each.pid): each for each in candidates}
     if run := next((runs[pid] for pid in ancestors if pid in runs), None):
         return run
     # Additional runs of the same file are named NAME-PID. Skip them: their commands find them
@@ -298,16 +298,6 @@ def _list_ancestors() -> Iterator[int]:
             pid = proc.stat(pid).ppid
         except OSError:
             return
-
-
-def _find_front_process(master: int) -> int:
-    """Return the PID of the `lowsuper run` process that forked a master, or 0."""
-    try:
-        parent = proc.stat(master).ppid
-        first, second = (proc.read_file(f"/proc/{pid}/cmdline") for pid in (parent, master))
-    except OSError:
-        return 0
-    return parent if first == second else 0
 
 
 def _find_owners(

@@ -79,6 +79,23 @@ def status(pid: int | str = "self", *, dir_fd: int | None = None) -> dict[str, s
     return {key: value.strip() for key, _, value in lines}
 
 
+def find_front_process(master: int) -> int:
+    """Return the PID of the `lowsuper run` process that forked a master, or 0."""
+    try:
+        parent = stat(master).ppid
+    except OSError:
+        return 0
+    return parent if have_same_command(parent, master) else 0
+
+
+def have_same_command(first: int, second: int) -> bool:
+    """Return whether two processes have the same command line, as they do after a fork."""
+    try:
+        return read_file(f"/proc/{first}/cmdline") == read_file(f"/proc/{second}/cmdline")
+    except OSError:
+        return False
+
+
 def caught_signals(pid: int) -> set[int]:
     """Return the signals for which a process has installed a handler."""
     mask = int(status(pid)["SigCgt"], 16)

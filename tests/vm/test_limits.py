@@ -22,6 +22,14 @@ def test_master_moves_into_a_leaf_and_back(results):
     assert results["box_again"] == 0
 
 
+def test_front_end_of_run_moves_with_the_master(results):
+    assert (results["run"], results["run_left"]) == ([0, "7\n"], [[], "", ""])
+
+
+def test_daemonized_master_sets_limits_at_the_first_start(results):
+    assert results["daemonized"] == 0
+
+
 def test_daemon_of_a_pid_namespace_has_limits_too(results):
     assert results["inner"] == ["inner.1", "9"]
 

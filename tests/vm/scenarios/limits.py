@@ -133,6 +133,17 @@ def in_a_cgroup():
     master.wait_line("ready: ")
     inside.report(box_again=master.stop())
 
+    master.write("[daemon:web]\ncommand = sleep 3600\ncgroup_pids_max = 7\nrestart = never\n")
+    show = ("/bin/busybox", "sh", "-c", f"/bin/busybox cat {box}/*/dumb/web.1/pids.max")
+    argv = [*within(box), "/usr/bin/lowsuper", "run", str(master.path), "--", *show]
+    run = subprocess.run(argv, check=False, stdout=subprocess.PIPE, text=True)
+    inside.report(run=[run.returncode, run.stdout], run_left=trace(box))
+
+    lowsuper, file = "/usr/bin/lowsuper", str(master.path)
+    subprocess.run([*within(box), lowsuper, file, "--daemonize2", "/run/box.log"], check=True)
+    inside.report(daemonized=subprocess.call([lowsuper, "wait", "-n", file, "web"]))
+    subprocess.run([lowsuper, "shutdown", "-n", file], check=True)
+
 
 def name_of(pid):
     return Path(f"/proc/{pid}/comm").read_text().strip()
