@@ -144,15 +144,19 @@ def reexec(call: Invocation) -> int:
         with call.connect() as master:
             _reexec_master(call, master)
         return 0
-    code = 0
-    for each in list_instances():
+    masters = list_instances()
+    errors: list[tuple[str, ClientError]] = []
+    for each in masters:
         try:
             with Client(each.socket, each.name, end=call.response_deadline) as master:
                 _reexec_master(call, master)
         except ClientError as error:  # the master may be too old, or in a jail
-            print_error(f"{each.name}: {error.message}")
-            code = FAILED
-    return code
+            errors.append((each.name, error))
+    if len(errors) < len(masters):  # with control-allow, every user sees a master of root
+        errors = [(name, error) for name, error in errors if error.code != "not-permitted"]
+    for name, problem in errors:
+        print_error(f"{name}: {problem.message}")
+    return FAILED if errors else 0
 
 
 def _reexec_master(call: Invocation, master: Client) -> None:

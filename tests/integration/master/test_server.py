@@ -98,6 +98,14 @@ def test_user_who_forgot_sudo_is_told_so(shell):
         assert (status, "sudo" in output) == (4, True)
 
 
+def test_reexec_of_all_masters_skips_one_of_root_that_denies_it(shell):
+    start(shell, f"control-allow = 54321 read\n{SLEEP}")
+    shell.run("install -d -m 700 -o 54321 /run/user/54321; rm log")
+    assert shell.run(f"{USER} lowsuper reexec --all")[0] == 1
+    start(shell, f"instance = own\n{SLEEP}", f"{USER} XDG_RUNTIME_DIR=/run/user/54321")
+    shell.check(Step(f"{USER} lowsuper reexec --all", "own: ..."))
+
+
 def test_tmp_without_the_sticky_bit_is_avoided(shell):
     shell.run(
         "mount -t tmpfs tmpfs /dev/shm; mount -t tmpfs -o mode=777 tmpfs /tmp\n"
