@@ -32,7 +32,8 @@ COUNT += "'sleep 100'*) n=$((n + 1));; esac; done; echo $n"
 
 def test_daemons_of_every_kind_are_back_after_a_reboot(machine):
     machine.write("/etc/lowsuper/kinds.ini", FILE)
-    machine.run("systemctl enable --now lowsuper@kinds")
+    # A running master would stop the smart daemons at shutdown, and remove the pidfile it wrote.
+    machine.run("systemctl enable --now lowsuper@kinds; systemctl stop lowsuper@kinds")
     before = machine.run("cat /proc/sys/kernel/random/boot_id")
     machine.reboot()
     assert machine.run("cat /proc/sys/kernel/random/boot_id") != before
