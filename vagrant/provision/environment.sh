@@ -35,6 +35,7 @@ digest_inputs() {
     uname -m
     printf '%s\n' "$root"
     cat "$root/pyproject.toml"
+    grep '^__version__' "$root/lowsuper/__init__.py" # it is compiled into the C programs
     find "$root/csrc" -type f | LC_ALL=C sort | tr '\n' '\0' | xargs -0 cat
   } | sha256sum
 }
