@@ -94,6 +94,17 @@ def test_quick_start_without_its_programs_runs_an_example_that_works(provision, 
     assert master.stop() == 0
 
 
+def test_new_version_makes_an_editable_installation_outdated(provision, tmp_path):
+    for name in ("pyproject.toml", "csrc/main.c", "lowsuper/__init__.py"):
+        write_script(tmp_path / name, "")
+
+    def digest(version):
+        (tmp_path / "lowsuper/__init__.py").write_text(f'__version__ = "{version}"\n')
+        return provision(f"PATH={os.defpath} root=. python={PYTHON}; digest_inputs").stdout
+
+    assert digest("1.0") == digest("1.0") != digest("1.1")
+
+
 def test_release_check_repeats_only_the_stages_that_have_not_passed(tmp_path):
     write_script(tmp_path / "bin/git", "echo commit")
     write_script(tmp_path / "vagrant/machines.sh", "echo $1 >>calls")
