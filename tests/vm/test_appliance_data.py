@@ -21,7 +21,18 @@ SERVER = ("user", "id=ntp", "net=10.0.3.0/24")
 """A network whose 10.0.3.2 is the loopback of the namespace that QEMU is in."""
 
 NO_BATTERY = ("-rtc", "base=2000-01-01")
-WAIT = "logger hello; until grep -q 'clock was stepped' /data/log; do sleep 1; done; date +%s"
+# The guest's clock counts instructions, so it is erratic during a boot on a busy host. chronyd can
+# then distrust the server for minutes; a restart discards its samples.
+WAIT = """
+logger hello
+for second in $(seq 120); do
+  grep -q 'clock was stepped' /data/log && exec date +%s
+  [ "$second" != 30 ] || lowsuper restart clock >&2
+  sleep 1
+done
+cat /data/log >&2
+exit 1
+"""
 
 
 def run(directory, network, command, *options):
