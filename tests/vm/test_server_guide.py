@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 
 import pytest
@@ -19,11 +20,19 @@ def run_step(machine, step):
         time.sleep(0.5)
 
 
+def run_guide(machine):
+    for step in parse_guide((DOCS / "server.rst").read_text()):
+        if step.command == "reboot":
+            machine.reboot()
+            machine.wait("test -e /var/lib/redis/shop.rdb && systemctl is-active lowsuper@shop")
+        else:
+            run_step(machine, step)
+
+
 def test_server_guide(disk, tmp_path):
     with open_machine(disk, tmp_path) as machine:
-        for step in parse_guide((DOCS / "server.rst").read_text()):
-            if step.command == "reboot":
-                machine.reboot()
-                machine.wait("test -e /var/lib/redis/shop.rdb && systemctl is-active lowsuper@shop")
-            else:
-                run_step(machine, step)
+        try:
+            run_guide(machine)
+        except AssertionError:
+            sys.stdout.write(machine.run("journalctl --output short-monotonic --lines 100"))
+            raise
