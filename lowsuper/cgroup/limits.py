@@ -14,6 +14,7 @@ unit's own cgroup, so the same rule requires that this master leave no controlle
 from __future__ import annotations
 
 import os
+import time
 from contextlib import suppress
 from errno import EACCES, EBUSY, ENOENT, EOPNOTSUPP, EPERM
 
@@ -44,6 +45,7 @@ SUBTREE = "cgroup.subtree_control"
 CREATED_XATTR = "user.lowsuper"  # extended attribute of a cgroup created for the `cgroup` option
 MAX_LISTED = 3  # processes listed in an error message
 MAX_MOVE_PASSES = 10  # children may fork while they are being moved
+EXIT_WAIT, EXIT_POLL = 1.0, 0.005  # seconds; see `_add_controllers_when_empty`
 
 _SCOPE = "systemd-run --scope -p Delegate=yes lowsuper ..."
 _DELEGATE = f"use lowsuper@.service, set Delegate=yes in the unit, or run {_SCOPE}"
@@ -176,7 +178,7 @@ def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
     if members:
         _move_to_master_leaf(tree)
     try:
-        _add_controllers(tree.parent_fd, path, missing)
+        _add_controllers_when_empty(tree.parent_fd, path, missing)
     except KernelError as error:
         if os.getpid() in members:
             _leave_master_leaf(tree)
@@ -185,6 +187,24 @@ def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
         raise KernelError(
             error.call, EBUSY, error.subject, _explain_busy(path, os.getpid())
         ) from error
+
+
+def _add_controllers_when_empty(directory_fd: int, path: str, wanted: set[str]) -> None:
+    """Enable controllers in a cgroup that our processes have just left.
+
+    A process that is exiting, such as the log relay of a stopped daemon, is neither listed nor
+    movable, but still occupies the cgroup. No event reports its departure.
+    """
+    deadline = time.monotonic() + EXIT_WAIT
+    while True:
+        try:
+            _add_controllers(directory_fd, path, wanted)
+        except KernelError as error:
+            if error.errno != EBUSY or time.monotonic() >= deadline:
+                raise
+            time.sleep(EXIT_POLL)
+        else:
+            return
 
 
 def _add_controllers(directory_fd: int, path: str, wanted: set[str]) -> None:
