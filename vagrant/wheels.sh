@@ -13,7 +13,7 @@ python=$1
 mkdir -p "$2"
 target=$(cd "$2" && pwd -P)
 root=$(cd "$(dirname "$0")/.." && pwd -P)
-versions='3.11 3.12 3.13 3.14'
+versions='3.11 3.12 3.13 3.14 3.15'
 # The accepted glibc minor versions: from manylinux2014 to Debian 12.
 oldest=17 newest=36
 work=$(mktemp -d)
