@@ -118,6 +118,8 @@ def _load(bed: Testbed, verb: str, restarted: list[Subject]) -> None:
 
 @operation(6)
 def reload(bed, checker, targets):
+    if any(subject.has("control") and subject.has("notifypid") for subject in bed.subjects):
+        bed.repair()  # it exits on the notification, and a failed start would stop the master
     is_ordered = any(subject.has(*DEPENDENT) for subject in bed.subjects)
     for subject in _tied_to_master(bed):
         checker.permit_restart(
