@@ -278,8 +278,9 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
             return _cancel(state, rollout, name, f"{node}, which is not ready")
     if tried:
         return state, ()
-    # Try the release where there is least to lose.
-    if idle := next((n for n in first if not is_serving(daemons.get(n))), None):
+    # Try the release where there is least to lose, unless it is already in doubt.
+    idle = next((n for n in first if not is_serving(daemons.get(n))), None)
+    if idle and (idle not in state.deployment.pinned or _are_fit(state, rollout.updated, daemons)):
         must_wait = stop_order.must_wait(spec, state, idle)  # by then, it might be serving
         return (state, ()) if must_wait else _replace(spec, state, rollout, idle, daemons)
     if not rollout.queue:
