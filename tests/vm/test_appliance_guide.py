@@ -66,11 +66,12 @@ def test_cross_compiling(images, tmp_path):
     (script,) = re.findall(r"(?m)^    sysroot=.*\n(?:    .*\n)+", GUIDE.read_text())
     script = re.sub(r".*pip install.*", "", script)  # the tests already require docutils
     subprocess.run(("sh", "-ec", script), cwd=tmp_path, check=True)
-    assert (tmp_path / "staging/bin/lowsuper").exists()
+    assert (tmp_path / "staging/usr/bin/lowsuper").exists()
+    package = tmp_path / "staging/usr/lib/python3/dist-packages/lowsuper"
     for name in ("lowsuper-init", "lowsuper-helper", "_native.abi3.so"):
-        header = (tmp_path / "staging/lowsuper" / name).read_bytes()
+        header = (package / name).read_bytes()
         assert header[18] == target.architecture.elf_machine
-    subprocess.run((target.emulator, tmp_path / "staging/lowsuper/lowsuper-init", "-V"), check=True)
+    subprocess.run((target.emulator, package / "lowsuper-init", "-V"), check=True)
 
 
 @on_demand
