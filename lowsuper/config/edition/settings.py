@@ -33,7 +33,7 @@ def prepare(
     """Resolve the quotes, the escapes and `%(here)` in a value; return None for an invalid path."""
 
     def report(reason: str, advice: str) -> None:
-        problems.append(ConfigProblem(_find_origin(line, file.path), reason, advice=advice))
+        problems.append(ConfigProblem(line.locate(file.path), reason, advice=advice))
 
     def rewrite(name: str, value: str) -> str:
         if name == "env" and env.looks_like_several(env.hide_files(value)):
@@ -62,15 +62,11 @@ def prepare(
     return line.replace(value=value.replace("%(here)", here), base=file.base or here)
 
 
-def _find_origin(line: ConfigLine, path: str) -> ConfigOrigin:
-    return ConfigOrigin(path, line.number, line.shown_key or line.key, line.value)
-
-
 def _check_magic(line: ConfigLine, path: str) -> list[ConfigProblem]:
     if "%d" not in line.value and "%n" not in line.value:
         return []
     is_path = "=" not in line.value and _takes_text(line)
-    return variables.find_magic(_find_origin(line, path), is_path=is_path)
+    return variables.find_magic(line.locate(path), is_path=is_path)
 
 
 def _has_shell_syntax(value: str) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from lowsuper.config.instance.options import find_reader_option
+from lowsuper.config.instance.options import find_reader_option, is_extension
 from lowsuper.config.read.expand import read_source
 from lowsuper.config.read.requests import CheckPath, GetHostInfo, ListGlob, RequestFailure
 from lowsuper.core.base.record import Record
@@ -17,7 +17,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from lowsuper.config.read.option import Option
+    from lowsuper.config.read.report import ReadReport
     from lowsuper.config.read.requests import RequestGenerator
+    from lowsuper.core.spec.values import ConfigOrigin
+
+    OpenBlock = tuple["ControlBlock", ConfigOrigin]  # with the location of its first line
 
 LOOP_OPENERS = frozenset(("for", "for-glob", "for-times", "for-readline"))
 END_MARKERS = frozenset(("end", "endfor", "end-for", "endif", "end-if"))
@@ -44,6 +49,64 @@ class ControlBlock(Record):
     is_loop: bool
 
 
+class BlockState:
+    """Tracks the open block while lines are read, and reports misplaced markers."""
+
+    def __init__(self, report: ReadReport) -> None:
+        self._report = report
+        self._open: OpenBlock | None = None
+        self._nested: ConfigOrigin | None = None  # the last nested block reported
+        self._skips_end = False  # the next end marker belongs to a rejected block
+        self.stray: list[Option] = []  # see `set_aside`
+
+    def open(self, block: ControlBlock, opener: Option) -> None:
+        """Start a block."""
+        self._open = block, opener.origin
+
+    def reject_nested(self, opener: Option) -> None:
+        """Report a block inside another, only once inside a loop."""
+        if self._nested != opener.origin:
+            self._report.error(opener.origin, "blocks cannot be nested, as in uWSGI")
+        self._nested, self._skips_end = opener.origin, True
+
+    def set_aside(self, keyword: str, option: Option) -> bool:
+        """Return whether a line is no marker: as in uWSGI, `end = 10` can define a placeholder."""
+        is_outside = self._open is None and not self._skips_end and not option.daemon
+        if is_outside and option.value and is_extension(keyword):
+            self.stray.append(option)
+            return True
+        return False
+
+    def enter_line(self, keyword: str, option: Option) -> ControlBlock | None:
+        """Execute a line if it is `else` or an end marker; otherwise return the block around it."""
+        if keyword in END_MARKERS:
+            if self._open is None and not self._skips_end:
+                self._report.error(option.origin, "no open block to close")
+            elif self._open is None:
+                self._skips_end = False
+            self._open = None
+        elif keyword == "else":
+            if self._open is None or self._open[0].is_loop:
+                self._report.error(option.origin, "no matching if block")
+            else:
+                block, origin = self._open
+                self._open = ControlBlock(() if block.items else (None,), is_loop=False), origin
+        elif self._open is not None:
+            return self._open[0]
+        return None
+
+    def suspend(self) -> OpenBlock | None:
+        """Leave the open block for a file or section, and return it for `close`."""
+        outer, self._open = self._open, None
+        return outer
+
+    def close(self, reason: str, advice: str = "", outer: OpenBlock | None = None) -> None:
+        """Report a block that is still open as an error, and resume the `outer` one."""
+        if self._open is not None:
+            self._report.error(self._open[1], reason, advice)
+        self._open = outer
+
+
 def is_opener(name: str) -> bool:
     """Return whether a normalized directive name opens a block."""
     return name in LOOP_OPENERS or name.startswith("if")
@@ -54,11 +117,6 @@ def is_block_line(name: str) -> bool:
     """Return whether a name is a block directive; these are also valid in daemon sections."""
     name = find_reader_option(name)
     return bool(name) and (is_opener(name) or name in END_MARKERS or name == "else")
-
-
-def switch_to_else(block: ControlBlock) -> ControlBlock:
-    """Return the `else` branch of a conditional block."""
-    return ControlBlock(() if block.items else (None,), is_loop=False)
 
 
 def open_block(

@@ -15,6 +15,7 @@ from lowsuper.config.read.requests import (
     RunCommand,
 )
 from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.spec.values import ConfigOrigin
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class SizeBudget:
 
     def __init__(self) -> None:
         self._remaining = _MAX_TOTAL_SIZE
+        self.position = ConfigOrigin("command line", 0, "", "")  # where a limit is reported
 
     def charge(self, characters: int, items: int = 1) -> None:
         """Account for text that is about to be produced or scanned, or raise LimitError."""

@@ -7,6 +7,7 @@ line does not consume the newline.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import ConfigOrigin
 
 SECTIONS = ("uwsgi", "lowsuper")
 DAEMON_PREFIX = "daemon:"
@@ -75,6 +76,10 @@ class ConfigLine(Record):
     bare: bool  # written without "="
     shown_key: str = ""  # replaces the key in messages; see `config.secrets`
     base: str = ""  # see `Option`
+
+    def locate(self, path: str) -> ConfigOrigin:
+        """Return the source location of this line of a file."""
+        return ConfigOrigin(path, self.number, self.shown_key or self.key, self.value)
 
 
 class SyntaxIssue(Record):

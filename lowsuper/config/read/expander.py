@@ -1,0 +1,197 @@
+"""Expand the values of all options, after the files have been read.
+
+This module decides what each name refers to; `expand` has the syntax.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config import secrets
+from lowsuper.config.instance import options
+from lowsuper.config.read import expand
+from lowsuper.config.read.requests import within
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from lowsuper.config.edition.reader import EditionReader
+    from lowsuper.config.read.option import Option, OptionList
+    from lowsuper.config.read.report import ReadReport
+    from lowsuper.config.read.requests import RequestGenerator
+
+_LOG_OPTIONS = ("log", "log-format", "log-maxsize", "log-max-age", "log-backups", "log-backupname")
+
+
+class Expander:
+    """Expands a list of options in place. Single use."""
+
+    def __init__(
+        self,
+        all_options: OptionList,
+        report: ReadReport,
+        environ: Mapping[str, str],
+        edition: EditionReader | None,
+        doubled: Collection[tuple[str, int]],
+    ) -> None:
+        """`doubled` has the file and number of each line with `%%(` in edition 1."""
+        self._options, self._report, self._environ = all_options, report, environ
+        self._budget, self._edition, self._doubled = all_options.budget, edition, doubled
+        self._ports: dict[str, str] = {}  # see `ports.look_up`
+        self._unset: set[str] = set()  # unset environment variables already reported
+
+    def expand_all(self) -> RequestGenerator[None]:
+        """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""
+        for index, option in enumerate(self._options.items):
+            self._replace(index, self._expand_references(option, "$", self._environ.get))
+        for index, option in enumerate(self._options.items):
+            if not option.fixed and "@(" in option.value:
+                self._budget.position = option.origin
+                reading = within(option.base, expand.replace_files(option, self._budget))
+                try:
+                    self._replace(index, (yield from reading))
+                except expand.ExpandError as error:
+                    self._report_expansion(option, error)
+        indexes = self._index_names()
+
+        def look_up(name: str) -> str | None:
+            return self._look_up(name, indexes)
+
+        yield from self._find_ports(look_up)
+        if self._options.replicate(look_up):
+            indexes = self._index_names()
+        declared = self._edition.index_placeholders(self._options.items) if self._edition else {}
+        for index, option in enumerate(self._options.items):
+            self._replace(index, self._expand_placeholders(option, indexes, declared))
+
+    def _look_up(self, name: str, indexes: Mapping[str, int]) -> str | None:
+        """Return the value of a built-in placeholder, or of an option that `indexes` has."""
+        position = indexes.get(name, indexes.get(options.normalize(name)))
+        if position is None:
+            from lowsuper.config.daemon import ports  # lazy for fast startup
+
+            position = indexes.get(ports.DEFAULT + name)
+        if position is None:
+            return ports.look_up(name, self._ports)
+        self._options.used.add(self._options.items[position].name)
+        return self._options.items[position].value
+
+    def _find_ports(self, look_up: expand.LookUp) -> RequestGenerator[None]:
+        """Index `listen` ports by daemon and socket name, and allocate the free ports."""
+        counts: dict[str, int] = {}
+        for index, option in enumerate(self._options.items):
+            is_socket = option.name == "listen" and option.daemon
+            if not is_socket and "free-port:" not in option.value:
+                continue
+            from lowsuper.config.daemon import ports
+
+            if failure := (yield from ports.find_free_ports(option.value, self._ports)):
+                self._report.error(option.origin, failure.reason)
+            if not is_socket:
+                continue
+            number = counts[option.daemon] = counts.get(option.daemon, 0) + 1
+            value = self._expand_references(option, "%", look_up)
+            port = yield from ports.find_port(option.daemon, number, value)
+            if port.failure is not None:
+                self._report.error(option.origin, port.failure.reason, port.failure.advice)
+            if port.port:
+                if port.value != value:  # otherwise %(replica) may still have to be expanded
+                    self._replace(index, port.value)
+                self._ports.setdefault(option.daemon, port.port)
+                self._ports.setdefault(port.value.partition(" ")[2].strip(), port.port)
+
+    def _expand_placeholders(
+        self, option: Option, indexes: Mapping[str, int], declared: Mapping[str, int]
+    ) -> str:
+        """Expand the placeholders in a value and warn about the first undefined placeholder."""
+        if "(" not in option.value:
+            return option.value
+        unknown: list[str] = []
+        known: list[str] = []
+        edition = self._edition if option.base else None
+
+        def look_up(name: str) -> str | None:
+            if option.replica and name == "replica":
+                return str(option.replica)
+            return self._look_up(name, indexes if edition is None else declared)
+
+        def find(key: str) -> str | None:
+            value = (expand.compute_placeholder if edition is None else edition.compute)(
+                key, look_up
+            )
+            (unknown if value is None else known).append(key)
+            return value
+
+        value = self._expand_references(option, "%", find)
+        row = options.find_row(option.name)
+        # uWSGI's request log format uses %(...) for its own variables.
+        if not option.daemon and (
+            row is None or (row.names[0] in _LOG_OPTIONS and not option.base)
+        ):
+            return value
+        if edition is not None:
+            edition.check_placeholders(option.replace(value=value), unknown, declared, indexes)
+        else:
+            is_doubled = (option.origin.file, option.origin.line) in self._doubled
+            if unknown and not is_doubled:
+                name = secrets.quote(option.origin, unknown[0])
+                reason = f"undefined placeholder %({name}) is left unexpanded"
+                advice = self._report.suggest(unknown[0], indexes) or "for a literal %(, write %%("
+                self._report.warn(option.origin, reason, advice)
+            if known and is_doubled:
+                name = secrets.quote(option.origin, known[0])
+                reason = f"%%({name}) is expanded as a placeholder, as in uWSGI"
+                advice = f"in a command, write '%%''({name})'; for a variable, use envfile"
+                self._report.warn(option.origin, reason, advice)
+        if "$(" in value and not option.fixed:
+            self._warn_unset(option, value)
+        return value
+
+    def _warn_unset(self, option: Option, value: str) -> None:
+        """Warn once about each unset environment variable that a value references."""
+        for begin, end in expand.find_references(value, "$"):
+            name = value[begin + 2 : end - 1]
+            # A name that is not uppercase is probably a shell command, as in `$(date)`.
+            if name.isidentifier() and name.isupper() and name not in self._unset:
+                self._unset.add(name)
+                if not value.endswith(f"=$({name})"):  # it may be part of a password
+                    name = secrets.quote(option.origin, name)
+                reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
+                advice = (
+                    f"set it before starting lowsuper, or use ${name} in a command for a "
+                    "variable set by the env key"
+                )
+                self._report.warn(option.origin, reason, advice)
+
+    def _index_names(self) -> dict[str, int]:
+        """Map each option name to its first index; exact spellings take precedence."""
+        indexes: dict[str, int] = {}
+        for index, option in enumerate(self._options.items):
+            if not option.daemon:
+                indexes.setdefault(option.name, index)
+        for name, index in list(indexes.items()):
+            indexes.setdefault(options.normalize(name), index)
+        return indexes
+
+    def _expand_references(self, option: Option, symbol: str, look_up: expand.LookUp) -> str:
+        if option.fixed or symbol + "(" not in option.value:
+            return option.value
+        self._budget.position = option.origin
+        try:
+            return expand.replace_references(option.value, symbol, look_up, self._budget)
+        except expand.ExpandError as error:
+            self._report_expansion(option, error)
+            return option.value
+
+    def _replace(self, index: int, value: str) -> None:
+        option = self._options.items[index]
+        if value != option.value:
+            # Messages show an unresolved value as it was written.
+            shown = option.origin.value if expand.has_unknown(value) else value
+            origin = option.origin.replace(value=shown)
+            self._options.items[index] = option.replace(value=value, origin=origin)
+
+    def _report_expansion(self, option: Option, error: expand.ExpandError) -> None:
+        reason = error.reason
+        if error.quoted and secrets.is_secret(option.origin.key, option.value):
+            reason = reason.replace(error.quoted, f"({secrets.HIDDEN})")
+        self._report.error(option.origin, reason, error.advice)
