@@ -42,7 +42,11 @@ DEFERRED = {
         "uwsgi_options",
         "variables",
     ),
-    "lowsuper.config.daemon": ("images",),
+    "lowsuper.config.daemon": (
+        *("activation", "cgroups", "cron", "hosts", "images"),
+        *("isolation", "logs", "readiness", "restart"),
+    ),
+    "lowsuper.config.instance": ("control", "hooks", "stats"),
     "lowsuper.config.read": ("keyval", "shared"),
     "lowsuper.control": ("default_file", "permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),

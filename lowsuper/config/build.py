@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.advice import diagnostics
-from lowsuper.config.daemon import keys
+from lowsuper.config.daemon import cgroups, images, keys, logs
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
@@ -98,11 +98,11 @@ class SpecBuilder:
         if self._draft.compat is not None:
             spec = self._draft.compat.apply(spec)
         if self._draft.default_log is not None or spec.log_timestamps:
-            from lowsuper.config.daemon.logs import apply_default, apply_timestamps
-
             if self._draft.default_log is not None:
-                spec = apply_default(spec, self._draft.default_log, self._draft.problems)
-            spec = apply_timestamps(spec, self._draft.problems) if spec.log_timestamps else spec
+                spec = logs.apply_default(spec, self._draft.default_log, self._draft.problems)
+            spec = (
+                logs.apply_timestamps(spec, self._draft.problems) if spec.log_timestamps else spec
+            )
         if self._config.complete is not None:
             spec = self._config.complete(spec, self._draft.problems)
         return spec
@@ -159,9 +159,7 @@ class SpecBuilder:
 
             spec = add_jail(spec, self._draft.jail, self._draft.problems)
         if uses_images(spec) or any(map(has_image_keys, spec.daemons)):
-            from lowsuper.config.daemon.images import add_images
-
-            spec = add_images(spec, self._draft.daemons.find_origin, self._draft.problems)
+            spec = images.add_images(spec, self._draft.daemons.find_origin, self._draft.problems)
         if self._draft.cgroup:
             spec = self._add_cgroup(spec)
         if self._draft.legions is not None or any(
@@ -312,9 +310,7 @@ class SpecBuilder:
         return spec.replace(machine=machine, daemons=(*new_clients, *spec.daemons))
 
     def _add_cgroup(self, spec: MasterSpec) -> MasterSpec:
-        from lowsuper.config.daemon.cgroups import read_cgroup  # lazy for fast startup
-
-        fields, problems = read_cgroup(self._draft.cgroup)
+        fields, problems = cgroups.read_cgroup(self._draft.cgroup)
         self._draft.problems += problems
         return spec.replace(**fields)
 

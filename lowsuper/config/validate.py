@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.config.daemon import activation, isolation, logs, readiness
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -137,11 +138,9 @@ class SpecValidator:
 
     def _require_caps(self) -> None:
         """Reject daemon settings that require capabilities the master drops."""
-        from lowsuper.config.daemon.isolation import find_missing_caps
-
         drops_privileges = self._spec.user not in (None, *_ROOT_NAMES)
         for daemon in self._spec.daemons:
-            for key, names in find_missing_caps(daemon, self._spec.caps or ()):
+            for key, names in isolation.find_missing_caps(daemon, self._spec.caps or ()):
                 if drops_privileges and key in ("uid", "gid"):
                     continue  # the daemon runs as the master's user
                 origin = self._daemons.find_origin(daemon.name, key)
@@ -164,8 +163,6 @@ class SpecValidator:
         ]
         if not fields and not rotated:
             return
-        from lowsuper.config.daemon import logs
-
         for daemon, key, reason, advice, is_error in logs.find_problems(
             self._spec, fields, rotated
         ):
@@ -229,9 +226,7 @@ class SpecValidator:
         """Check the dependency, readiness and health check settings."""
         if not any(map(has_readiness_settings, self._spec.daemons)):
             return
-        from lowsuper.config.daemon.readiness import find_problems  # lazy for fast startup
-
-        findings = find_problems(self._spec.daemons, self._daemons.list_names())
+        findings = readiness.find_problems(self._spec.daemons, self._daemons.list_names())
         for name, key, reason, advice, is_error in findings:
             origin = self._daemons.find_origin(name, key)
             self._problems.append(ConfigProblem(origin, reason, name, advice, is_error=is_error))
@@ -244,9 +239,7 @@ class SpecValidator:
             for each in self._spec.daemons
         ):
             return
-        from lowsuper.config.daemon.activation import find_problems  # lazy for fast startup
-
-        for name, key, reason, advice, is_error in find_problems(self._spec.daemons):
+        for name, key, reason, advice, is_error in activation.find_problems(self._spec.daemons):
             origin = self._daemons.find_origin(name, key)
             self._problems.append(ConfigProblem(origin, reason, name, advice, is_error=is_error))
 

@@ -6,7 +6,7 @@ from lowsuper.core.base.suggest import nearest_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
 # The types defined in lowsuper.conf(5). A setting with a special format declares that format
 # instead, such as "NAME=VALUE" or "stop|exit".
@@ -31,20 +31,6 @@ MAX_NAME_LENGTH = 64
 """Maximum length in bytes of a daemon or instance name, which is used as a directory name."""
 
 NAME_PUNCTUATION = "-_.@:+"
-
-
-def lazy(function: str, *arguments: str) -> Callable[[str], object]:
-    """Return a parser that imports its module on first use, so that an unused key costs nothing.
-
-    `function` is a path below `lowsuper.config`, such as "daemon.logs.parse_output". It is called
-    with `arguments`, followed by the text.
-    """
-
-    def parse(text: str) -> object:
-        module, _, name = f"lowsuper.config.{function}".rpartition(".")
-        return getattr(__import__(module, fromlist=[name]), name)(*arguments, text)
-
-    return parse
 
 
 def parse_name(text: str) -> str:
@@ -82,3 +68,51 @@ def parse_choice(
         hint = f"; did you mean {suggestion}?" if suggestion else ""
         raise ValueError(f"must be one of {', '.join(choices)}{hint}")
     return word
+
+
+def parse_path_list(text: str) -> tuple[str, ...]:
+    """Parse a path list such as `a;b;"c;d"`; quotes and backslashes escape semicolons."""
+    files: list[str] = []
+    current: list[str] = []
+    quote = ""
+    escaped = False
+    for char in text:
+        if escaped:
+            current.append(char)
+            escaped = False
+        elif char == "\\":
+            escaped = True
+        elif quote:
+            if char == quote:
+                quote = ""
+            else:
+                current.append(char)
+        elif char in "\"'":
+            quote = char
+        elif char == ";":
+            files.append("".join(current).strip())
+            current.clear()
+        else:
+            current.append(char)
+    if quote:
+        raise ValueError(f"missing closing {quote}")
+    files.append("".join(current).strip())
+    paths = tuple(name for name in files if name)
+    if not paths:
+        raise ValueError("must not be empty")
+    return paths
+
+
+def normalize_path(directory: str, path: str) -> str:
+    """Resolve a path against `directory` and collapse `//`, `.` and `..` lexically.
+
+    If `directory` is "", a relative path stays relative.
+    """
+    full_path = path if path.startswith("/") or not directory else f"{directory}/{path}"
+    parts: list[str] = []
+    for part in full_path.split("/"):
+        if part == ".." and parts and parts[-1] != "..":
+            parts.pop()
+        elif part not in ("", ".") and not (part == ".." and full_path.startswith("/")):
+            parts.append(part)
+    return ("/" if full_path.startswith("/") else "") + "/".join(parts)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.daemon import keys
-from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, normalize_path, parse_smart
+from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
 from lowsuper.config.load import load
 from lowsuper.config.read.expand import (
     SizeBudget,
@@ -26,7 +26,7 @@ from lowsuper.config.read.requests import (
     ReadFile,
     RunCommand,
 )
-from lowsuper.config.values import parse_name
+from lowsuper.config.values import normalize_path, parse_name
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND, parse_duration

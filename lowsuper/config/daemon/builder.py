@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.advice import unknown_names, variables
-from lowsuper.config.daemon import keys
+from lowsuper.config.daemon import images, keys
 from lowsuper.config.read import keyval
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
 from lowsuper.core.spec.command import find_program_name, parse_command
@@ -434,11 +434,9 @@ def _build_daemon(draft: _DaemonDraft) -> DaemonSpec:
 
 
 def _use_image_command(draft: _DaemonDraft, reference: str) -> None:
-    from lowsuper.config.daemon.images import IMAGE_COMMAND, name_after
-
     if "image" in draft.fields or "command" not in draft.fields:
-        draft.image_name = keys.sanitize_name(name_after(reference))
-    draft.fields.setdefault("command", IMAGE_COMMAND)
+        draft.image_name = keys.sanitize_name(images.name_after(reference))
+    draft.fields.setdefault("command", images.IMAGE_COMMAND)
 
 
 def _is_cron(draft: _DaemonDraft) -> bool:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.config.daemon.keys import parse_touch
-from lowsuper.config.values import require_mount_source
+from lowsuper.config.values import parse_path_list, require_mount_source
 from lowsuper.core.base.capabilities import CAPABILITIES, parse_capability
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import SECOND, parse_duration, parse_int, parse_size
@@ -189,7 +188,7 @@ def parse_absolute_path(text: str) -> str:
 
 def parse_mounts(text: str) -> tuple[BindMount, ...]:
     """Parse a semicolon-separated list of bind mounts of the form `SOURCE:TARGET[:OPTIONS]`."""
-    return tuple(map(_parse_mount, parse_touch(text)))
+    return tuple(map(_parse_mount, parse_path_list(text)))
 
 
 def _parse_mount(text: str) -> BindMount:

@@ -1,13 +1,26 @@
 """The table of daemon keys, shared by `attach-daemon2` and `[daemon:NAME]` sections.
 
 A new key needs a row here, a field in `core.spec.model.DaemonSpec` and a manual entry; see
-docs/generate.py.
+docs/generate.py. A lambda keeps the module of an optional parser from being loaded with the table;
+see `importer.DEFERRED`.
 """
 
 from __future__ import annotations
 
 from lowsuper.config import values
-from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, lazy, parse_name
+from lowsuper.config.daemon import (
+    activation,
+    cgroups,
+    cron,
+    hosts,
+    images,
+    isolation,
+    logs,
+    readiness,
+    restart,
+)
+from lowsuper.config.instance import stats
+from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, parse_name
 from lowsuper.core.base import units
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import parse_signal
@@ -64,39 +77,6 @@ def sanitize_name(text: str) -> str:
         for char in text
     )
     return "".join(kept).strip("-").lstrip(".-")[: MAX_NAME_LENGTH - 8]
-
-
-def parse_touch(text: str) -> tuple[str, ...]:
-    """Parse a path list such as `a;b;"c;d"`; quotes and backslashes escape semicolons."""
-    files: list[str] = []
-    current: list[str] = []
-    quote = ""
-    escaped = False
-    for char in text:
-        if escaped:
-            current.append(char)
-            escaped = False
-        elif char == "\\":
-            escaped = True
-        elif quote:
-            if char == quote:
-                quote = ""
-            else:
-                current.append(char)
-        elif char in "\"'":
-            quote = char
-        elif char == ";":
-            files.append("".join(current).strip())
-            current.clear()
-        else:
-            current.append(char)
-    if quote:
-        raise ValueError(f"missing closing {quote}")
-    files.append("".join(current).strip())
-    paths = tuple(name for name in files if name)
-    if not paths:
-        raise ValueError("must not be empty")
-    return paths
 
 
 def parse_pattern(text: str) -> tuple[str]:
@@ -191,8 +171,6 @@ def parse_credential(text: str) -> tuple[Credential, ...]:
 
 def parse_listen(text: str) -> tuple[ListenSocket, ...]:
     """Parse `ADDRESS [NAME]`; the address `socket` refers to the `socket` options."""
-    from lowsuper.config.instance.stats import parse_endpoint
-
     address, _, name = text.strip().partition(" ")
     name = name.strip()
     if name and (":" in name or not name.isascii() or not name.isprintable() or " " in name):
@@ -205,7 +183,7 @@ def parse_listen(text: str) -> tuple[ListenSocket, ...]:
         raise ValueError(
             "port 0 (automatic allocation) is supported only in a [daemon:NAME] section"
         )
-    return (ListenSocket(parse_endpoint(address), name),)
+    return (ListenSocket(stats.parse_endpoint(address), name),)
 
 
 def parse_timeout(text: str) -> units.Ns:
@@ -286,25 +264,36 @@ def parse_replicas(text: str) -> int:
 
 def _limit(resource: str, value_type: str) -> KeyDefinition:
     """Declare the `rlimit_*` key for a resource."""
-    parse = lazy("daemon.isolation.parse_limit", resource)
-    return KeyDefinition((f"rlimit_{resource}",), parse, "limits", value_type, adds=True)
+    return KeyDefinition(
+        (f"rlimit_{resource}",),
+        lambda text: isolation.parse_limit(resource, text),
+        "limits",
+        value_type,
+        adds=True,
+    )
 
 
 def _cgroup(file: str, value_type: str) -> KeyDefinition:
     """Declare the `cgroup_*` key for a cgroup interface file."""
     name = f"cgroup_{file.replace('.', '_')}"
-    parse = lazy("daemon.cgroups.parse_setting", file)
-    return KeyDefinition((name,), parse, "cgroup", value_type, adds=True)
+    return KeyDefinition(
+        (name,), lambda text: cgroups.parse_setting(file, text), "cgroup", value_type, adds=True
+    )
 
 
-_parse_dependencies = lazy("daemon.readiness.parse_dependencies")
-_parse_output = lazy("daemon.logs.parse_output")
+def _parse_dependencies(text: str) -> object:
+    return readiness.parse_dependencies(text)
+
+
+def _parse_output(text: str) -> object:
+    return logs.parse_output(text)
+
 
 KEYS = (
     KeyDefinition(("command", "cmd", "exec"), parse_command, "command", values.COMMAND),
     KeyDefinition(("name",), parse_name, "name", values.NAME),
     KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
-    KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]", path="watch"),
+    KeyDefinition(("touch",), values.parse_path_list, "touch", "PATH[;PATH...]", path="watch"),
     KeyDefinition(("watch",), parse_pattern, "watch", "PATTERN", adds=True, path="watch"),
     KeyDefinition(("watch_ignore",), parse_pattern, "watch_ignore", "PATTERN", adds=True),
     KeyDefinition(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
@@ -352,39 +341,52 @@ KEYS = (
     ),
     KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
     KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True, path="entry"),
-    KeyDefinition(("type",), lazy("daemon.readiness.parse_type"), "kind", "simple|oneshot"),
+    KeyDefinition(("type",), lambda text: readiness.parse_type(text), "kind", "simple|oneshot"),
     KeyDefinition(
-        ("groups",), lazy("daemon.readiness.parse_names"), "groups", values.NAMES, adds=True
+        ("groups",), lambda text: readiness.parse_names(text), "groups", values.NAMES, adds=True
     ),
-    KeyDefinition(("ready",), lazy("daemon.readiness.parse_ready"), "ready", "PROBE", path="write"),
     KeyDefinition(
-        ("health",), lazy("daemon.readiness.parse_health"), "health", "PROBE", path="write"
+        ("ready",), lambda text: readiness.parse_ready(text), "ready", "PROBE", path="write"
+    ),
+    KeyDefinition(
+        ("health",), lambda text: readiness.parse_health(text), "health", "PROBE", path="write"
     ),
     KeyDefinition(("health_every",), parse_timeout, "health_every", values.TIME),
     KeyDefinition(("health_fails",), parse_count, "health_fails", values.INTEGER),
     KeyDefinition(("health_grace",), units.parse_duration, "health_grace", values.TIME),
     KeyDefinition(
-        ("restart",), lazy("daemon.restart.parse_restart"), "restart", "always|on-failure|never"
-    ),
-    KeyDefinition(("backoff",), lazy("daemon.restart.parse_backoff"), "backoff", values.TIME_RANGE),
-    KeyDefinition(
-        ("max_restarts",), lazy("daemon.restart.parse_max_restarts"), "max_restarts", "COUNT[/TIME]"
+        ("restart",), lambda text: restart.parse_restart(text), "restart", "always|on-failure|never"
     ),
     KeyDefinition(
-        ("on_give_up",), lazy("daemon.restart.parse_give_up"), "on_give_up", "stop|exit|resign"
+        ("backoff",), lambda text: restart.parse_backoff(text), "backoff", values.TIME_RANGE
     ),
     KeyDefinition(
-        ("success_codes",), lazy("daemon.restart.parse_success_codes"), "success_codes", "CODE,..."
+        ("max_restarts",),
+        lambda text: restart.parse_max_restarts(text),
+        "max_restarts",
+        "COUNT[/TIME]",
     ),
     KeyDefinition(
-        ("no_restart_codes",), lazy("daemon.restart.parse_codes"), "no_restart_codes", "CODE,..."
+        ("on_give_up",), lambda text: restart.parse_give_up(text), "on_give_up", "stop|exit|resign"
+    ),
+    KeyDefinition(
+        ("success_codes",),
+        lambda text: restart.parse_success_codes(text),
+        "success_codes",
+        "CODE,...",
+    ),
+    KeyDefinition(
+        ("no_restart_codes",),
+        lambda text: restart.parse_codes(text),
+        "no_restart_codes",
+        "CODE,...",
     ),
     KeyDefinition(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
     KeyDefinition(("start_timeout",), parse_start_timeout, "start_timeout", values.TIME),
     KeyDefinition(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
     KeyDefinition(("watchdog",), parse_timeout, "watchdog", values.TIME),
     KeyDefinition(
-        ("notify_access",), lazy("daemon.readiness.parse_access"), "notify_access", "main|all"
+        ("notify_access",), lambda text: readiness.parse_access(text), "notify_access", "main|all"
     ),
     KeyDefinition(
         ("requires",), _parse_dependencies, "requires", values.NAMES, adds=True, path="watch"
@@ -392,13 +394,16 @@ KEYS = (
     KeyDefinition(("wants",), _parse_dependencies, "wants", values.NAMES, adds=True, path="watch"),
     KeyDefinition(("after",), _parse_dependencies, "after", values.NAMES, adds=True, path="watch"),
     KeyDefinition(
-        ("at",), lazy("daemon.cron.parse_at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True
+        ("at",), lambda text: cron.parse_at(text), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True
     ),
-    KeyDefinition(("every",), lazy("daemon.cron.parse_every"), "every", values.TIME),
+    KeyDefinition(("every",), lambda text: cron.parse_every(text), "every", values.TIME),
     KeyDefinition(("timezone",), _parse_text, "timezone", "ZONE"),
     KeyDefinition(("jitter",), parse_timeout, "jitter", values.TIME),
     KeyDefinition(
-        ("start",), lazy("daemon.activation.parse_start"), "start", "auto|early|on-demand|manual"
+        ("start",),
+        lambda text: activation.parse_start(text),
+        "start",
+        "auto|early|on-demand|manual",
     ),
     KeyDefinition(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
     KeyDefinition(("stop_first",), units.parse_bool, "stop_first", values.BOOLEAN),
@@ -408,34 +413,36 @@ KEYS = (
     KeyDefinition(("legion",), parse_legion, "legion", "LEGION"),
     KeyDefinition(
         ("namespaces",),
-        lazy("daemon.isolation.parse_namespaces"),
+        lambda text: isolation.parse_namespaces(text),
         "namespaces",
         "NAMESPACE,...",
         adds=True,
     ),
-    KeyDefinition(("hostname",), lazy("daemon.isolation.parse_hostname"), "hostname", "HOSTNAME"),
     KeyDefinition(
-        ("netns",), lazy("daemon.isolation.parse_netns"), "netns", "NAME|PATH", path="own"
+        ("hostname",), lambda text: isolation.parse_hostname(text), "hostname", "HOSTNAME"
     ),
     KeyDefinition(
-        ("image",), lazy("daemon.images.parse_reference"), "image", "REFERENCE", path="read"
+        ("netns",), lambda text: isolation.parse_netns(text), "netns", "NAME|PATH", path="own"
     ),
     KeyDefinition(
-        ("hosts",), lazy("daemon.hosts.parse_hosts"), "hosts", "ADDRESS NAME...", adds=True
+        ("image",), lambda text: images.parse_reference(text), "image", "REFERENCE", path="read"
     ),
     KeyDefinition(
-        ("entrypoint",), lazy("daemon.images.parse_entrypoint"), "entrypoint", "COMMAND|none"
+        ("hosts",), lambda text: hosts.parse_hosts(text), "hosts", "ADDRESS NAME...", adds=True
+    ),
+    KeyDefinition(
+        ("entrypoint",), lambda text: images.parse_entrypoint(text), "entrypoint", "COMMAND|none"
     ),
     KeyDefinition(
         ("root",),
-        lazy("daemon.isolation.parse_absolute_path"),
+        lambda text: isolation.parse_absolute_path(text),
         "root",
         values.DIRECTORY,
         path="read",
     ),
     KeyDefinition(
         ("mounts",),
-        lazy("daemon.isolation.parse_mounts"),
+        lambda text: isolation.parse_mounts(text),
         "mounts",
         "SOURCE:TARGET[:ro][;...]",
         adds=True,
@@ -468,10 +475,12 @@ KEYS = (
     ),
     KeyDefinition(("log_timestamps",), units.parse_bool, "log_timestamps", values.BOOLEAN),
     KeyDefinition(("log_direct",), units.parse_bool, "log_direct", values.BOOLEAN),
-    KeyDefinition(("log_maxsize",), lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
+    KeyDefinition(
+        ("log_maxsize",), lambda text: logs.parse_maxsize(text), "log_maxsize", values.SIZE
+    ),
     KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
     KeyDefinition(
-        ("log_backups",), lazy("daemon.logs.parse_backups"), "log_backups", values.INTEGER
+        ("log_backups",), lambda text: logs.parse_backups(text), "log_backups", values.INTEGER
     ),
     KeyDefinition(("umask",), parse_umask, "umask", values.MODE),
     KeyDefinition(("nice",), parse_nice, "nice", values.INTEGER),
@@ -479,7 +488,7 @@ KEYS = (
     KeyDefinition(("ignore_sigpipe",), units.parse_bool, "ignore_sigpipe", values.BOOLEAN),
     KeyDefinition(("no_new_privs",), units.parse_bool, "no_new_privs", values.BOOLEAN),
     KeyDefinition(
-        ("caps",), lazy("daemon.isolation.parse_caps"), "caps", "CAPABILITY,...|none", adds=True
+        ("caps",), lambda text: isolation.parse_caps(text), "caps", "CAPABILITY,...|none", adds=True
     ),
     KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|strict|PATH", path="read"),
     _limit("as", "SIZE[:SIZE]"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.config.daemon.pidfiles import normalize_path
+from lowsuper.config.values import normalize_path
 from lowsuper.core.base.units import parse_int, parse_size
 from lowsuper.core.spec.model import EARLY, captures_output
 from lowsuper.core.spec.values import ConfigProblem, OutputTarget

@@ -7,6 +7,7 @@ lock.
 from __future__ import annotations
 
 from lowsuper.config.daemon import keys
+from lowsuper.config.values import normalize_path
 from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
@@ -88,21 +89,6 @@ def _parse_freq(text: str) -> Ns:
         if not text[0].isdigit():
             advice += f"; a pidfile with a comma {_OTHER_FORM}"
         raise SmartDaemonSyntaxError(f"invalid FREQ: {error}", advice) from None
-
-
-def normalize_path(directory: str, path: str) -> str:
-    """Resolve a path against `directory` and collapse `//`, `.` and `..` lexically.
-
-    If `directory` is "", a relative path stays relative.
-    """
-    full_path = path if path.startswith("/") or not directory else f"{directory}/{path}"
-    parts: list[str] = []
-    for part in full_path.split("/"):
-        if part == ".." and parts and parts[-1] != "..":
-            parts.pop()
-        elif part not in ("", ".") and not (part == ".." and full_path.startswith("/")):
-            parts.append(part)
-    return ("/" if full_path.startswith("/") else "") + "/".join(parts)
 
 
 def find_conflicts(spec: MasterSpec) -> Iterator[tuple[str, str]]:

@@ -7,6 +7,7 @@ A jail can have a root directory (`namespace`, `chroot` or `pivot-root`), new na
 from __future__ import annotations
 
 from lowsuper.config.daemon import images
+from lowsuper.config.instance.parsers import parse_path, parse_socket_path
 from lowsuper.config.values import require_mount_source
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import parse_bool, parse_int
@@ -45,8 +46,6 @@ _UNSUPPORTED = {
 _ROOT_OPTIONS = (NAMESPACE, "image", CHROOT, PIVOT)
 _JAIL_OPTIONS = (*_ROOT_OPTIONS, UNSHARE, "unshare2", "setns")
 _MAX_HOSTNAME_LENGTH = 64  # HOST_NAME_MAX
-_MAX_SOCKET_PATH = 107  # sun_path, less the final NUL
-_PROC_NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts")
 _PREFIXES = ("ro:", "optional:", "mapped:")
 _MOUNT_OPTIONS = {
     *("ro", "rw", "RO", "readonly", "z", "Z", "U", "O", "idmap", "nocopy", "cached", "delegated"),
@@ -57,16 +56,6 @@ _MOUNT_OPTIONS = {
 _MOUNT_FIELDS = ("keeps", "overlay", "hides_mounts", "standard_mounts", "read_only", "tmpfs")
 _DEFAULT_ID_COUNT = 1 << 16  # default ID range size; includes nobody and nogroup
 _MAX_ID = (1 << 32) - 2  # (uid_t) -1 is reserved
-
-
-def parse_path(text: str) -> str:
-    """Normalize an absolute path, rejecting `..` components."""
-    if not text.startswith("/"):
-        raise ValueError(f"{text or 'the value'} must be an absolute path")
-    parts = [part for part in text.split("/") if part not in ("", ".")]
-    if ".." in parts:
-        raise ValueError(f"path {text} must not contain ..")
-    return "/" + "/".join(parts)
 
 
 def parse_namespace(text: str) -> tuple[str, str | None]:
@@ -178,29 +167,6 @@ def parse_pivot(text: str) -> tuple[str, str | None]:
     return root, old[len(root) :]
 
 
-def parse_socket(text: str) -> str:
-    """Parse the absolute path of a Unix socket."""
-    path = parse_path(text)
-    if len(path.encode("utf-8", "surrogateescape")) > _MAX_SOCKET_PATH:
-        raise ValueError(f"socket path must be at most {_MAX_SOCKET_PATH} bytes long")
-    return path
-
-
-def parse_skip(text: str) -> tuple[str, ...]:
-    """Parse a list of /proc/PID/ns entry names, including `*_for_children`."""
-    words = text.replace(",", " ").split()
-    for word in words:
-        if word.removesuffix("_for_children") not in _PROC_NAMESPACES:
-            suggestion = nearest_name(word, _PROC_NAMESPACES)
-            hint = (
-                f"did you mean {suggestion}?"
-                if suggestion
-                else f"expected one of {', '.join(_PROC_NAMESPACES)}"
-            )
-            raise ValueError(f"unknown namespace {word}; {hint}")
-    return tuple(words)
-
-
 def parse_users(text: str) -> tuple[int, int] | None:
     """Parse `BASE[:COUNT]` or a boolean into (first ID, count); None means disabled."""
     try:
@@ -235,7 +201,7 @@ def read_jail(
     jail = _read_flags(jail, options, problems)
     for option in options.get("setns", ()):
         try:
-            jail = jail.replace(joins=parse_socket(option.value))
+            jail = jail.replace(joins=parse_socket_path(option.value))
         except ValueError as error:
             problems.append(ConfigProblem(option.origin, str(error)))
     users, user_problems = _read_users(options, jail.way)

@@ -8,22 +8,26 @@ from __future__ import annotations
 
 from lowsuper.config import values
 from lowsuper.config.advice import uwsgi_options as uwsgi
+from lowsuper.config.daemon import cron, isolation, logs
 from lowsuper.config.daemon.keys import parse_lifecycle, parse_timeout
+from lowsuper.config.instance import control, hooks, stats
 from lowsuper.config.instance.parsers import (
     parse_directory,
     parse_env,
     parse_envdir,
     parse_kill_domain,
+    parse_limit,
     parse_list_item,
     parse_log_date,
     parse_log_format,
     parse_log_prefix,
     parse_seconds,
+    parse_setns_skip,
+    parse_socket_path,
     parse_spaced_prefix,
     parse_text,
     parse_unenv,
 )
-from lowsuper.config.values import lazy
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import parse_bool, parse_duration, parse_mode
 
@@ -107,18 +111,36 @@ def _row(
     )
 
 
-def _hook(names: str, parser: str, phase: str, value_type: str, order: str) -> OptionDefinition:
-    """Declare a hook option that `hooks.read_<parser>` parses."""
-    row = _row(names, lazy(f"instance.hooks.read_{parser}"), phase, value_type, HOOK, path="hook")
+def _limit(name: str, resource: str, value_type: str) -> OptionDefinition:
+    """Declare an option that sets a limit for all daemons."""
+    return _row(name, lambda text: parse_limit(resource, text), resource, value_type, LIMIT)
+
+
+def _cron(names: str, form: str, syntax: str) -> OptionDefinition:
+    """Declare an option that adds a scheduled daemon."""
+    return _row(names, lambda text: cron.read(form, text), "", syntax, CRON)
+
+
+def _hook(
+    names: str, parse: Callable[[str], object], phase: str, value_type: str, order: str
+) -> OptionDefinition:
+    """Declare a hook option. `order` is an element of `_HOOK_ORDER`."""
+    row = _row(names, parse, phase, value_type, HOOK, path="hook")
     return row.replace(rank=_HOOK_ORDER.index(order))
 
 
 def _hook_rows(phase: str, *, mounts: bool = True) -> list[OptionDefinition]:
     """Declare the exec-PHASE and hook-PHASE options and, with `mounts`, [u]mount-PHASE."""
-    forms = {"exec": values.COMMAND, "hook": "HANDLER:ARGUMENTS"}
-    if mounts:
-        forms |= {"mount": "FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]", "umount": "DIRECTORY [FLAGS]"}
-    return [_hook(f"{form}-{phase}", form, phase, syntax, form) for form, syntax in forms.items()]
+    forms: list[tuple[str, Callable[[str], object], str]] = [
+        ("exec", lambda text: hooks.read_exec(text), values.COMMAND),
+        ("hook", lambda text: hooks.read_hook(text), "HANDLER:ARGUMENTS"),
+        ("mount", lambda text: hooks.read_mount(text), "FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]"),
+        ("umount", lambda text: hooks.read_umount(text), "DIRECTORY [FLAGS]"),
+    ]
+    return [
+        _hook(f"{form}-{phase}", parse, phase, syntax, form)
+        for form, parse, syntax in (forms if mounts else forms[:2])
+    ]
 
 
 OPTIONS = (
@@ -139,26 +161,14 @@ OPTIONS = (
     _row("gid", parse_text, "group", values.GROUP),
     _row("add-gid", parse_list_item, "add_groups", values.GROUP, adds=True),
     _row("no-initgroups", parse_bool, "no_initgroups", values.BOOLEAN),
-    _row("cap", lazy("daemon.isolation.parse_master_caps"), "caps", "CAPABILITY,...|none"),
+    _row("cap", lambda text: isolation.parse_master_caps(text), "caps", "CAPABILITY,...|none"),
     _row("keep-caps", parse_bool, "", values.BOOLEAN),
     _row("drop-after-init drop-after-apps", parse_bool, "", values.BOOLEAN),
     _row("master-as-root", parse_bool, "master_as_root", values.BOOLEAN),
-    _row(
-        "max-fd",
-        lazy("instance.uwsgi_compat.parse_limit", "nofile"),
-        "nofile",
-        values.INTEGER,
-        LIMIT,
-    ),
-    _row(
-        "limit-nproc",
-        lazy("instance.uwsgi_compat.parse_limit", "nproc"),
-        "nproc",
-        values.INTEGER,
-        LIMIT,
-    ),
-    _row("limit-as", lazy("instance.uwsgi_compat.parse_limit", "as"), "as", values.SIZE, LIMIT),
-    _row("prio", lazy("instance.uwsgi_compat.parse_limit", "nice"), "nice", values.INTEGER, LIMIT),
+    _limit("max-fd", "nofile", values.INTEGER),
+    _limit("limit-nproc", "nproc", values.INTEGER),
+    _limit("limit-as", "as", values.SIZE),
+    _limit("prio", "nice", values.INTEGER),
     _row("reload-mercy", parse_duration, "reload_mercy", values.TIME),
     _row("auto-revert", parse_bool, "auto_revert", values.BOOLEAN),
     _row("die-on-term", parse_bool, "die_on_term", values.BOOLEAN),
@@ -172,16 +182,16 @@ OPTIONS = (
     _row("runtime-dir", parse_directory, "runtime_dir", values.DIRECTORY, path="private"),
     _row(
         "control-socket",
-        lazy("instance.control.parse_socket"),
+        lambda text: control.parse_socket(text),
         "control_socket",
         "PATH|none",
         path="private",
     ),
     _row("control-mode", parse_mode, "control_mode", values.MODE),
-    _row("control-owner", lazy("instance.control.parse_owner"), "control_owner", "USER[:GROUP]"),
+    _row("control-owner", lambda text: control.parse_owner(text), "control_owner", "USER[:GROUP]"),
     _row(
         "control-allow",
-        lazy("instance.control.parse_rules"),
+        lambda text: control.parse_rules(text),
         "control_allow",
         "USER|@GROUP REQUEST,...",
         adds=True,
@@ -201,12 +211,12 @@ OPTIONS = (
         DEFAULT_LOG,
         path="log",
     ),
-    _row("log-maxsize", lazy("daemon.logs.parse_maxsize"), "log_maxsize", values.SIZE),
+    _row("log-maxsize", lambda text: logs.parse_maxsize(text), "log_maxsize", values.SIZE),
     _row("log-max-age", parse_timeout, "log_max_age", values.TIME),
-    _row("log-backups", lazy("daemon.logs.parse_backups"), "log_backups", values.INTEGER),
+    _row("log-backups", lambda text: logs.parse_backups(text), "log_backups", values.INTEGER),
     _row(
         "log-backupname",
-        lazy("daemon.logs.parse_backup_name"),
+        lambda text: logs.parse_backup_name(text),
         "log_backupname",
         values.PATH,
         path="trusted",
@@ -240,8 +250,14 @@ OPTIONS = (
     _row("vacuum", parse_bool, "vacuum", values.BOOLEAN),
     _row("master", parse_bool, "", values.BOOLEAN, short="M"),
     _row("master-fifo", parse_list_item, "master_fifo", values.PATH, adds=True, path="entry"),
-    _hook("touch-exec", "touch_exec", "touch", "PATH COMMAND", "touch-exec"),
-    _hook("print iprint", "print", "asap", "MESSAGE", "shorthand"),
+    _hook(
+        "touch-exec",
+        lambda text: hooks.read_touch_exec(text),
+        "touch",
+        "PATH COMMAND",
+        "touch-exec",
+    ),
+    _hook("print iprint", lambda text: hooks.read_print(text), "asap", "MESSAGE", "shorthand"),
     *_hook_rows("asap"),
     *_hook_rows("pre-jail"),
     *_hook_rows("post-jail"),
@@ -268,12 +284,26 @@ OPTIONS = (
     ),
     _row("wait-for-fs-timeout", parse_duration, "fs_timeout", values.TIME, COMPAT),
     *_hook_rows("as-root"),
-    _hook("file-write", "file_write", "as-root", "PATH=LINE", "shorthand"),
+    _hook(
+        "file-write", lambda text: hooks.read_file_write(text), "as-root", "PATH=LINE", "shorthand"
+    ),
     *_hook_rows("as-user", mounts=False),
-    _hook("chdir2", "chdir", "as-user", values.DIRECTORY, "shorthand"),
-    _hook("hook-master-start", "hook", "as-user", "HANDLER:ARGUMENTS", "shorthand"),
+    _hook("chdir2", lambda text: hooks.read_chdir(text), "as-user", values.DIRECTORY, "shorthand"),
+    _hook(
+        "hook-master-start",
+        lambda text: hooks.read_hook(text),
+        "as-user",
+        "HANDLER:ARGUMENTS",
+        "shorthand",
+    ),
     *_hook_rows("as-user-atexit", mounts=False),
-    _hook("hook-touch", "touch_hook", "touch", "PATH HANDLER:ARGUMENTS", "hook-touch"),
+    _hook(
+        "hook-touch",
+        lambda text: hooks.read_touch_hook(text),
+        "touch",
+        "PATH HANDLER:ARGUMENTS",
+        "hook-touch",
+    ),
     _row("instance", values.parse_name, "name", values.NAME),
     _row("namespace ns", str, "namespace", "DIRECTORY[:HOSTNAME]", JAIL, path="read"),
     _row(
@@ -306,14 +336,14 @@ OPTIONS = (
     _row("setns", str, "setns", values.PATH, JAIL, path="write"),
     _row(
         "setns-socket",
-        lazy("instance.jail.parse_socket"),
+        parse_socket_path,
         "setns_socket",
         values.PATH,
         path="entry",
     ),
     _row(
         "setns-socket-skip setns-skip",
-        lazy("instance.jail.parse_skip"),
+        parse_setns_skip,
         "setns_skip",
         "NAMESPACE,...",
         adds=True,
@@ -321,7 +351,7 @@ OPTIONS = (
     _row("setns-preopen", parse_bool, "", values.BOOLEAN),
     _row(
         "stats stats-server",
-        lazy("instance.stats.parse_endpoint"),
+        lambda text: stats.parse_endpoint(text),
         "stats",
         values.ADDRESS,
         path="entry",
@@ -330,9 +360,11 @@ OPTIONS = (
     _row("stats-minified stats-min", parse_bool, "stats_minified", values.BOOLEAN),
     _row("stats-no-cores", parse_bool, "", values.BOOLEAN),
     _row("stats-no-metrics", parse_bool, "", values.BOOLEAN),
-    _row("metrics", lazy("instance.stats.parse_endpoint"), "metrics", values.ADDRESS, path="entry"),
     _row(
-        "chmod-socket chmod", lazy("instance.stats.parse_socket_mode"), "socket_mode", values.MODE
+        "metrics", lambda text: stats.parse_endpoint(text), "metrics", values.ADDRESS, path="entry"
+    ),
+    _row(
+        "chmod-socket chmod", lambda text: stats.parse_socket_mode(text), "socket_mode", values.MODE
     ),
     _row("legion", str, "", "LEGION ADDRESS VALOR CIPHER:SECRET [IV]", LEGION),
     _row("legion-mcast", str, "", "LEGION ADDRESS VALOR CIPHER:SECRET [IV]", LEGION),
@@ -372,28 +404,14 @@ OPTIONS = (
         DAEMON,
         path="entry",
     ),
-    _row("cron", lazy("daemon.cron.read", ""), "", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND", CRON),
-    _row(
-        "unique-cron",
-        lazy("daemon.cron.read", "unique"),
-        "",
-        "MINUTE HOUR DAY MONTH WEEKDAY COMMAND",
-        CRON,
-    ),
-    _row("cron2", lazy("daemon.cron.read", "keys"), "", "[KEY=VALUE,...] COMMAND", CRON),
-    _row(
-        "legion-cron cron-legion",
-        lazy("daemon.cron.read", "legion"),
-        "",
-        "LEGION MINUTE HOUR DAY MONTH WEEKDAY COMMAND",
-        CRON,
-    ),
-    _row(
+    _cron("cron", "", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
+    _cron("unique-cron", "unique", "MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
+    _cron("cron2", "keys", "[KEY=VALUE,...] COMMAND"),
+    _cron("legion-cron cron-legion", "legion", "LEGION MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
+    _cron(
         "unique-legion-cron unique-cron-legion",
-        lazy("daemon.cron.read", "legion"),
-        "",
+        "legion",
         "LEGION MINUTE HOUR DAY MONTH WEEKDAY COMMAND",
-        CRON,
     ),
     _row("cron-harakiri", parse_seconds, "harakiri", "SECONDS", CRON),
     _row("legion-etcd", str, "", "LEGION URL[,URL...] [TTL]", LEGION),

@@ -1,14 +1,17 @@
-"""Parsers for the master options that belong to no optional subsystem."""
+"""Parsers for the master options that have no module of their own."""
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import SECOND, Ns, parse_bool, parse_int
+from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import SECOND, Ns, parse_bool, parse_int, parse_size
 from lowsuper.core.spec.values import EnvChange
 
 DEFAULT_LOG_DATE = "%a %b %e %H:%M:%S %Y"
 """The default `log-date` format, which matches ctime(3)."""
 
 _DOMAIN_TYPES = ("auto", "cgroup", "shim")
+_PROC_NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts")
+_MAX_SOCKET_PATH = 107  # sun_path, less the final NUL
 
 
 class UwsgiValueError(Exception):
@@ -105,3 +108,45 @@ def split_legion(value: str, expected: str) -> tuple[str, str]:
     if not rest.strip():
         raise ValueError(f"expected a legion name followed by {expected}")
     return name, rest.strip()
+
+
+def parse_limit(field: str, text: str) -> int:
+    """Parse a nofile, nproc, as or nice value. The default unit for `as` is MiB."""
+    if field == "nice":
+        return parse_int(text, -20, 19)
+    if field == "as" and not text.strip().isdigit():
+        return parse_size(text)
+    return parse_int(text) * (1 << 20 if field == "as" else 1)
+
+
+def parse_path(text: str) -> str:
+    """Normalize an absolute path, rejecting `..` components."""
+    if not text.startswith("/"):
+        raise ValueError(f"{text or 'the value'} must be an absolute path")
+    parts = [part for part in text.split("/") if part not in ("", ".")]
+    if ".." in parts:
+        raise ValueError(f"path {text} must not contain ..")
+    return "/" + "/".join(parts)
+
+
+def parse_socket_path(text: str) -> str:
+    """Parse the absolute path of a Unix socket."""
+    path = parse_path(text)
+    if len(path.encode("utf-8", "surrogateescape")) > _MAX_SOCKET_PATH:
+        raise ValueError(f"socket path must be at most {_MAX_SOCKET_PATH} bytes long")
+    return path
+
+
+def parse_setns_skip(text: str) -> tuple[str, ...]:
+    """Parse a list of /proc/PID/ns entry names, including `*_for_children`."""
+    words = text.replace(",", " ").split()
+    for word in words:
+        if word.removesuffix("_for_children") not in _PROC_NAMESPACES:
+            suggestion = nearest_name(word, _PROC_NAMESPACES)
+            hint = (
+                f"did you mean {suggestion}?"
+                if suggestion
+                else f"expected one of {', '.join(_PROC_NAMESPACES)}"
+            )
+            raise ValueError(f"unknown namespace {word}; {hint}")
+    return tuple(words)

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from lowsuper.config.instance import options
 from lowsuper.config.instance.hooks import create_log_hook, create_wait_hook
+from lowsuper.config.instance.parsers import parse_limit
 from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.units import (
     SECOND,
-    parse_int,
-    parse_size,
 )
 from lowsuper.core.spec.hook import Exec
 from lowsuper.core.spec.values import Command, ConfigProblem, ResourceLimit
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
 
 _WAIT_TIMEOUT = 60
-_MIB = 1 << 20
 
 
 class UwsgiCompatOptions:
@@ -185,15 +183,6 @@ class UwsgiCompatOptions:
             )
             self._problems.append(ConfigProblem(first, reason, advice=advice, is_error=False))
         return spec.replace(limits=limits, nice=nice)
-
-
-def parse_limit(field: str, text: str) -> int:
-    """Parse a nofile, nproc, as or nice value. The default unit for `as` is MiB."""
-    if field == "nice":
-        return parse_int(text, -20, 19)
-    if field == "as" and not text.strip().isdigit():
-        return parse_size(text)
-    return parse_int(text) * (_MIB if field == "as" else 1)
 
 
 def _change_shell(spec: MasterSpec, shell: str) -> MasterSpec:

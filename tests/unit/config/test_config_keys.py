@@ -57,7 +57,7 @@ def test_sanitized_names_are_valid():
     ],
 )
 def test_touch(text, files):
-    assert keys.parse_touch(text) == files
+    assert values.parse_path_list(text) == files
 
 
 @pytest.mark.parametrize("text", ["", "/a/", "/", ".", "a/..", "a\0"])
@@ -80,4 +80,4 @@ def test_timeout_must_be_positive():
 def test_touch_without_a_file_is_refused():
     for text in ("", ";", "'/a"):
         with pytest.raises(ValueError, match=r"empty|missing closing"):
-            keys.parse_touch(text)
+            values.parse_path_list(text)
