@@ -30,15 +30,8 @@ if TYPE_CHECKING:
     from lowsuper.master.start import ControllerChannel
 
 
-_MODULES = {
-    "check": "check.command",
-    "doctor": "check.doctor.command",
-    "enter": "jail.enter_command",
-    "convert": "convert.command",
-    "image": "image.command",
-    "example": "commands.example",
-}
-"""The modules of the subcommands that need no master. For the others, see `core.verbs`."""
+_LOCAL_SUBCOMMANDS = ("check", "doctor", "enter", "convert", "image", "example")
+"""The subcommands that need no master. For the others, see `core.verbs`."""
 _GC_THRESHOLD = 50_000  # more objects than the start of a client or a master allocates
 _NEED_NORMAL_EXIT = ("atexit", "cProfile", "pdb", "profiling", "pstats")  # they act afterwards
 # See `_is_shadowed_by_file`.
@@ -114,29 +107,49 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
 def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
     match args:
         case ["help", arg, *_] if arg not in ("--help", "-h"):
-            return _call("commands.help", args[1:])
+            return _load("help")(args[1:])
         case [] if _is_configured_by_environment():
             return _start(args)
         case [] | ["--help" | "-h" | "help" | "--version" | "version", *_]:
-            return _call("commands.usage", args)
+            return _load("usage")(args)
         case ["boot", *rest]:
-            return _call("init.command", rest, _serve)
+            from lowsuper.init.command import main as boot
+
+            return boot(rest, _serve)
         case ["run", *rest] if "--" in rest or rest[:1] in (["--help"], ["-h"]):
-            return _call("session.command", rest, _serve)
+            from lowsuper.session.command import main as run
+
+            return run(rest, _serve)
         case [name, *_] if name in _NEWER_SUBCOMMANDS and _is_shadowed_by_file(name):
             return _start(args)
-        case [name, *rest] if name in _MODULES:
+        case [name, *rest] if name in _LOCAL_SUBCOMMANDS:
             if name == "check":
                 _prepare_many_imports().update()
-            return _call(_MODULES[name], rest)
+            return _load(name)(rest)
         case _:
             return _control_or_start(args)
 
 
-def _call(module: str, *arguments: object) -> int:
-    """Import the module of a subcommand, and call its `main` function."""
-    code: int = __import__(f"lowsuper.{module}", fromlist=["main"]).main(*arguments)
-    return code
+def _load(subcommand: str) -> Callable[[Sequence[str]], int]:
+    """Import and return the main function of a subcommand that needs no master."""
+    match subcommand:
+        case "check":
+            from lowsuper.check.command import main
+        case "doctor":
+            from lowsuper.check.doctor.command import main
+        case "enter":
+            from lowsuper.jail.enter_command import main
+        case "convert":
+            from lowsuper.convert.command import main
+        case "image":
+            from lowsuper.image.command import main
+        case "example":
+            from lowsuper.commands.example import main
+        case "help":
+            from lowsuper.commands.help import main
+        case _:
+            from lowsuper.commands.usage import main
+    return main
 
 
 def _is_configured_by_environment() -> bool:

@@ -34,6 +34,10 @@ _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 DEFERRED = {
     "lowsuper.cgroup": ("leaf", "limits", "paths", "tree"),
     "lowsuper.check": ("changes", "expansion", "jail", "preflight", "problems", "users"),
+    "lowsuper.commands": (
+        *("act", "attach", "completion", "errors", "execute", "legion", "logs"),
+        *("plot", "power", "reload", "show", "status", "tree"),
+    ),
     "lowsuper.config": ("paths",),
     "lowsuper.config.advice": (
         "diagnostics",
@@ -43,7 +47,7 @@ DEFERRED = {
         "variables",
     ),
     "lowsuper.config.daemon": (
-        *("activation", "cgroups", "cron", "hosts", "images"),
+        *("activation", "cgroups", "cron", "devices", "hosts", "images"),
         *("isolation", "logs", "readiness", "restart"),
     ),
     "lowsuper.config.instance": ("control", "hooks", "stats"),

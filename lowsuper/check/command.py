@@ -55,9 +55,9 @@ Exit status: 0 if there are no errors, otherwise 78.
 """
 
 
-def main(argv: Sequence[str]) -> int:
+def main(args: Sequence[str]) -> int:
     """Run `lowsuper check` with the arguments after the subcommand; return the exit code."""
-    options, config_args = split_known(argv, (HELP, OptionSpec("json"), OptionSpec("exec")))
+    options, config_args = split_known(args, (HELP, OptionSpec("json"), OptionSpec("exec")))
     if "help" in options:
         stdio.write(USAGE)
         return 0

@@ -30,7 +30,15 @@ def change_state(call: Invocation) -> int:
     options = {"rolling": True} if call.has("rolling") else {}
     wait = not call.has("no-block")
     with call.connect() as master:
-        method = getattr(master, call.subcommand.replace("-", "_"))
+        methods: dict[str, Callable[..., None]] = {
+            "start": master.start,
+            "stop": master.stop,
+            "restart": master.restart,
+            "try-restart": master.try_restart,
+            "disable": master.disable,
+            "enable": master.enable,
+        }
+        method = methods[call.subcommand]
         is_reported = call.subcommand not in ("start", "enable") and not call.has("quiet")
         dependents = Dependents(call, master) if is_reported else None
         try:

@@ -52,10 +52,10 @@ def load_entries() -> list[HelpEntry]:
         return [HelpEntry(**fields) for fields in json.load(file)["entries"]]
 
 
-def main(words: Sequence[str]) -> int:
+def main(args: Sequence[str]) -> int:
     """Print the help for each word; return 1 if any word is unknown."""
     status, separator = 0, ""
-    for word in words:
+    for word in args:
         found = list(describe(word))
         if found:
             screen.write(separator + "\n".join(found))

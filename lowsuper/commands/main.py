@@ -5,6 +5,21 @@ from __future__ import annotations
 from os.path import isfile
 
 from lowsuper.client import ClientError
+from lowsuper.commands import (
+    act,
+    attach,
+    completion,
+    errors,
+    execute,
+    legion,
+    logs,
+    plot,
+    power,
+    reload,
+    show,
+    status,
+    tree,
+)
 from lowsuper.commands.screen import fold, write
 from lowsuper.commands.subcommands import (
     BROKEN_PIPE,
@@ -26,6 +41,45 @@ from lowsuper.core.verbs import ANY, NONE, ONE, ONE_OR_MORE, SUBCOMMANDS
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+
+HANDLERS: dict[str, Callable[[Invocation], int]] = {
+    "status": lambda call: status.status(call),
+    "list": lambda call: status.names(call),
+    "why": lambda call: show.why(call),
+    "logs": lambda call: logs.show(call),
+    "events": lambda call: show.events(call),
+    "tree": lambda call: tree.show(call),
+    "plot": lambda call: plot.show(call),
+    "legion": lambda call: legion.show(call),
+    "wait": lambda call: show.wait(call),
+    "is-active": lambda call: show.is_active(call),
+    "is-ready": lambda call: show.is_ready(call),
+    "is-failed": lambda call: show.is_failed(call),
+    "start": lambda call: act.change_state(call),
+    "stop": lambda call: act.change_state(call),
+    "restart": lambda call: act.change_state(call),
+    "try-restart": lambda call: act.change_state(call),
+    "disable": lambda call: act.change_state(call),
+    "enable": lambda call: act.change_state(call),
+    "attach": lambda call: attach.attach(call),
+    "signal": lambda call: act.signal(call),
+    "reset-failed": lambda call: act.reset(call),
+    "adopt": lambda call: act.adopt(call),
+    "exec": lambda call: execute.execute(call),
+    "reload": lambda call: reload.reload(call),
+    "diff": lambda call: reload.diff(call),
+    "apply": lambda call: reload.apply(call),
+    "reexec": lambda call: act.reexec(call),
+    "shutdown": lambda call: act.shutdown(call),
+    "instances": lambda call: show.instances(call),
+    "completion": lambda call: completion.write(call),
+    "poweroff": lambda call: power.end(call),
+    "reboot": lambda call: power.end(call),
+    "halt": lambda call: power.end(call),
+    "kexec": lambda call: power.end(call),
+}
+"""The function of each subcommand. Only its module is loaded; see `importer.DEFERRED`."""
 
 
 def find_subcommand(args: Sequence[str]) -> int:
@@ -55,9 +109,7 @@ def find_subcommand(args: Sequence[str]) -> int:
 def main(args: Sequence[str]) -> int | None:
     """Run a control subcommand and return its exit code, or None if none was given."""
     if find_subcommand(args) < 0:
-        from lowsuper.commands.errors import report_unknown
-
-        return report_unknown(args[0])
+        return errors.report_unknown(args[0])
     try:
         call = parse(args)
         return _run(call)
@@ -75,19 +127,11 @@ def _run(call: Invocation) -> int:
         write(format_help(call.subcommand))
         return 0
     try:
-        return load_handler(call.subcommand)(call)
+        return HANDLERS[call.subcommand](call)
     except UsageError:
         raise
     except LowsuperError as error:
-        from lowsuper.commands.errors import report_error
-
-        return report_error(call, error)
-
-
-def load_handler(subcommand: str) -> Callable[[Invocation], int]:
-    """Import and return the function that implements a subcommand."""
-    module, _, name = SUBCOMMANDS[subcommand].command.partition(".")
-    return getattr(__import__(f"lowsuper.commands.{module}", fromlist=[name]), name)  # type: ignore[no-any-return]
+        return errors.report_error(call, error)
 
 
 # Argument parsing.

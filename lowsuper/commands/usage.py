@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def _list(verbs: Sequence[Verb]) -> str:
-    return fold("  " + " ".join(verb.name for verb in verbs if verb.command), 2).lstrip()
+    return fold("  " + " ".join(verb.name for verb in verbs if verb.description), 2).lstrip()
 
 
 USAGE = f"""\

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.advice import diagnostics
-from lowsuper.config.daemon import cgroups, images, keys, logs
+from lowsuper.config.daemon import cgroups, devices, images, keys, logs
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
@@ -318,9 +318,7 @@ class SpecBuilder:
 def _mark_devices(spec: MasterSpec) -> MasterSpec:
     if not any(":" in name for x in spec.daemons for name in x.requires + x.wants + x.after):
         return spec
-    from lowsuper.config.daemon.devices import mark_devices
-
-    return spec.replace(daemons=mark_devices(spec.daemons))
+    return spec.replace(daemons=devices.mark_devices(spec.daemons))
 
 
 def build_spec(config: RawConfig, directories: Mapping[str, tuple[EnvChange, ...]]) -> MasterSpec:

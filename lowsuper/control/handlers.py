@@ -53,13 +53,37 @@ class RequestHandler:
         self._queries = QueryHandler(context, name, workers, self._events, self._waiters)
         commands = CommandHandler(context, self._waiters, workers)
         self._reloads = ReloadHandler(context, workers, commands)
-        objects = {"queries": self._queries, "commands": commands, "reloads": self._reloads}
-        objects["disabled"] = DisableHandler(context, workers)
-        objects["pauses"] = self._pauses = PauseHandler(context, loop)
-        self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {}
-        for verb in REQUESTS.values():
-            owner, _, method = verb.handler.partition(".")
-            self._handlers[verb.name] = getattr(objects[owner], method)
+        self._pauses, disabled = PauseHandler(context, loop), DisableHandler(context, workers)
+        self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {
+            "hello": self._queries.hello,
+            "status": self._queries.status,
+            "why": self._queries.explain,
+            "logs": self._queries.logs,
+            "events": self._queries.follow_events,
+            "starts": self._queries.starts,
+            "legion": self._queries.legion,
+            "wait": self._queries.wait,
+            "start": commands.change_state,
+            "stop": commands.change_state,
+            "restart": commands.change_state,
+            "try-restart": commands.change_state,
+            "disable": disabled.change,
+            "enable": disabled.change,
+            "attach": commands.attach,
+            "signal": commands.signal,
+            "pause": self._pauses.pause,
+            "reset-failed": commands.change_state,
+            "adopt": commands.adopt,
+            "exec": commands.execute,
+            "exec-as": commands.execute,
+            "image-env": commands.image_env,
+            "reload": self._reloads.reload,
+            "diff": self._reloads.diff,
+            "apply": self._reloads.apply,
+            "reexec": commands.reexec,
+            "shutdown": commands.shutdown,
+        }
+        assert self._handlers.keys() == REQUESTS.keys()
 
     @property
     def is_settled(self) -> bool:

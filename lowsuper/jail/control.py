@@ -46,7 +46,6 @@ from lowsuper.core.events import SignalReceived
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
 from lowsuper.core.spec.model import has_smart_daemons
-from lowsuper.core.verbs import REQUESTS
 from lowsuper.jail.handover import encode_daemons
 from lowsuper.jail.root import locate_sources
 from lowsuper.linux import discard, native
@@ -211,10 +210,18 @@ class OuterRequestHandler:
 
     def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Return a job that responds to a request or forwards the client to the jail."""
-        if not REQUESTS[request.command].outside_jail:
-            return self._forward()
-        job: ResponseJob = getattr(self, request.command.replace("-", "_"))(request, connection)
-        return job
+        handler = {
+            "hello": self.hello,
+            "image-env": self.image_env,
+            "wait": self.wait,
+            "disable": self.disable,
+            "enable": self.disable,
+            "diff": self.diff,
+            "apply": self.apply,
+            "reload": self.reload,
+            "shutdown": self.shutdown,
+        }.get(request.command)
+        return self._forward() if handler is None else handler(request, connection)
 
     def forward_connection(
         self, connection: _socket.socket, peer: ClientIdentity, data: bytes
@@ -346,8 +353,6 @@ class OuterRequestHandler:
         self._outer.disabled = change(self._outer.disabled)
         _amend_request(connection, stored=True)
         yield from self._forward()
-
-    enable = disable
 
     def diff(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with the changes that `apply` would make.

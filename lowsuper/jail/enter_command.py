@@ -48,9 +48,9 @@ JAIL_EXIT_TIMEOUT_MS = (
 )
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(args: Sequence[str]) -> int:
     """Run `lowsuper enter` with the arguments after `enter`; return the exit status."""
-    parser = OptionParser(arguments, (HELP, OptionSpec("user", "u", "NAME")))
+    parser = OptionParser(args, (HELP, OptionSpec("user", "u", "NAME")))
     user = ""
     try:
         for name, value in parser.parse_known():

@@ -10,6 +10,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    Attributes = dict[int, bytes] | None
+
 _HEADER = Struct("=IHHII")  # struct nlmsghdr: length, type, flags, sequence, port
 _ATTRIBUTE = Struct("=HH")  # struct nlattr: length, type
 _ERROR = Struct("=i")
@@ -33,20 +35,22 @@ class NetlinkClient:
         """Close the socket."""
         self._socket.close()
 
-    def query(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> Iterator[bytes]:
+    def query(
+        self, kind: int, flags: int, body: bytes, attributes: Attributes = None
+    ) -> Iterator[bytes]:
         """Send a request and yield the payload of each response message.
 
         Args:
             kind: Message type, such as RTM_GETLINK.
             flags: NLM_F_* flags in addition to REQUEST.
             body: The packed structure for this message type.
-            **attributes: Netlink attributes, named `_N` for attribute type N.
+            attributes: The value of each netlink attribute, by its type.
 
         Raises:
             OSError: The kernel returned an error.
         """
-        for name, value in attributes.items():
-            body += _ATTRIBUTE.pack(4 + len(value), int(name[1:])) + value + bytes(-len(value) % 4)
+        for number, value in (attributes or {}).items():
+            body += _ATTRIBUTE.pack(4 + len(value), number) + value + bytes(-len(value) % 4)
         self._sequence += 1
         header = _HEADER.pack(_HEADER.size + len(body), kind, REQUEST | flags, self._sequence, 0)
         self._socket.send(header + body)
@@ -66,13 +70,13 @@ class NetlinkClient:
                     return
                 yield payload
 
-    def execute(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> None:
+    def execute(self, kind: int, flags: int, body: bytes, attributes: Attributes = None) -> None:
         """Send a request and wait for its acknowledgement.
 
         Raises:
             OSError: The kernel returned an error.
         """
-        for _ in self.query(kind, ACK | flags, body, **attributes):
+        for _ in self.query(kind, ACK | flags, body, attributes):
             pass
 
 

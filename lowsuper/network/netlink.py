@@ -89,10 +89,10 @@ def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
     netlink = NetlinkClient()
     step = f"bring up {link.name}"
     try:
-        attributes = {} if link.mtu is None else {f"_{IFLA_MTU}": _NUMBER.pack(link.mtu)}
+        attributes = {} if link.mtu is None else {IFLA_MTU: _NUMBER.pack(link.mtu)}
         if link.mac is not None:
-            attributes[f"_{IFLA_ADDRESS}"] = bytes.fromhex(link.mac.replace(":", ""))
-        netlink.execute(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), **attributes)
+            attributes[IFLA_ADDRESS] = bytes.fromhex(link.mac.replace(":", ""))
+        netlink.execute(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), attributes)
         for text in link.addresses:
             step = f"add the address {text}"
             add_address(netlink, index, text)
@@ -139,12 +139,12 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     """Add an address in CIDR notation to an interface, unless it is already present."""
     address, _, length = text.partition("/")
     family, packed = pack_address(address)
-    attributes = {f"_{IFA_LOCAL}": packed, f"_{IFA_ADDRESS}": packed}
+    attributes = {IFA_LOCAL: packed, IFA_ADDRESS: packed}
     if family == _socket.AF_INET6:
-        attributes[f"_{IFA_FLAGS}"] = _NUMBER.pack(NODAD)  # usable immediately
+        attributes[IFA_FLAGS] = _NUMBER.pack(NODAD)  # usable immediately
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     try:
-        netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, **attributes)
+        netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, attributes)
     except OSError as error:
         if error.errno != EEXIST:
             raise
@@ -153,17 +153,17 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
 def set_mtu(netlink: NetlinkClient, index: int, mtu: int) -> None:
     """Set the MTU of an interface."""
     body = _LINK.pack(0, 0, index, 0, 0)
-    netlink.execute(SET_LINK, 0, body, **{f"_{IFLA_MTU}": _NUMBER.pack(mtu)})
+    netlink.execute(SET_LINK, 0, body, {IFLA_MTU: _NUMBER.pack(mtu)})
 
 
-def _describe_route(index: int, destination: str, metric: int) -> tuple[int, dict[str, bytes]]:
+def _describe_route(index: int, destination: str, metric: int) -> tuple[int, dict[int, bytes]]:
     """Return the prefix length and the attributes that identify a route."""
     address, _, length = destination.partition("/")
-    attributes = {f"_{RTA_OIF}": _NUMBER.pack(index)}
+    attributes = {RTA_OIF: _NUMBER.pack(index)}
     if int(length):
-        attributes[f"_{RTA_DST}"] = pack_address(address)[1]
+        attributes[RTA_DST] = pack_address(address)[1]
     if metric:
-        attributes[f"_{RTA_PRIORITY}"] = _NUMBER.pack(metric)
+        attributes[RTA_PRIORITY] = _NUMBER.pack(metric)
     return int(length), attributes
 
 
@@ -185,11 +185,11 @@ def add_route(
     length, attributes = _describe_route(index, destination, metric)
     scope = SCOPE_GLOBAL if any(packed) else SCOPE_LINK
     if any(packed):
-        attributes[f"_{RTA_GATEWAY}"] = packed
+        attributes[RTA_GATEWAY] = packed
     for flags in (0, ON_LINK):
         body = _ROUTE.pack(family, length, 0, 0, MAIN, BOOT, scope, UNICAST, flags)
         try:
-            netlink.execute(ADD_ROUTE, CREATE | mode, body, **attributes)
+            netlink.execute(ADD_ROUTE, CREATE | mode, body, attributes)
         except OSError as error:
             if flags or error.errno not in (ENETUNREACH, EHOSTUNREACH):
                 raise
@@ -202,7 +202,7 @@ def remove_route(netlink: NetlinkClient, index: int, destination: str, metric: i
     length, attributes = _describe_route(index, destination, metric)
     body = _ROUTE.pack(_socket.AF_INET, length, 0, 0, MAIN, BOOT, SCOPE_ANY, UNICAST, 0)
     try:
-        netlink.execute(DELETE_ROUTE, 0, body, **attributes)
+        netlink.execute(DELETE_ROUTE, 0, body, attributes)
     except OSError as error:
         if error.errno != ESRCH:
             raise
@@ -212,10 +212,10 @@ def remove_address(netlink: NetlinkClient, index: int, text: str) -> None:
     """Remove an IPv4 address in CIDR notation from an interface, if it is present."""
     address, _, length = text.partition("/")
     family, packed = pack_address(address)
-    attributes = {f"_{IFA_LOCAL}": packed, f"_{IFA_ADDRESS}": packed}
+    attributes = {IFA_LOCAL: packed, IFA_ADDRESS: packed}
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     try:
-        netlink.execute(DELETE_ADDRESS, 0, body, **attributes)
+        netlink.execute(DELETE_ADDRESS, 0, body, attributes)
     except OSError as error:
         if error.errno != EADDRNOTAVAIL:
             raise

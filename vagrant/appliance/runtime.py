@@ -27,7 +27,7 @@ OPTIONAL_PARTS = ("pytest_", "legion/agent.py", "network/link_helper.py")
 
 
 def _list_own_modules() -> Iterator[str]:
-    """Yield lowsuper's modules. Some are imported by a computed name, which cannot be followed."""
+    """Yield lowsuper's modules."""
     for file in sorted(PACKAGE.rglob("*.py")):
         path = file.relative_to(PACKAGE)
         if path.stem != "__init__" and not str(path).startswith(OPTIONAL_PARTS):

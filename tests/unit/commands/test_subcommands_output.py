@@ -145,7 +145,7 @@ def test_every_subcommand_has_help_and_appears_in_the_usage(name):
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_every_subcommand_has_a_handler(name):
-    assert callable(main.load_handler(name))
+    assert name in main.HANDLERS
 
 
 def test_help_omits_overridden_short_options():
