@@ -12,7 +12,7 @@ import sys
 from lowsuper import importer
 from lowsuper.core.base.errors import (
     ERROR,
-    EXIT_INTERNAL_ERROR,
+    EXIT_FAILED,
     ConfigError,
     LowsuperError,
     SpawnPlanError,
@@ -95,13 +95,13 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
         _print_error(escape_controls(str(error)))
         return error.exit_code
     except BrokenPipeError:
-        return EXIT_INTERNAL_ERROR
+        return EXIT_FAILED
     except Exception as error:  # a bug: use an exit code that differs from a daemon failure
         exit_on_debugger_quit(error)
         import traceback
 
         traceback.print_exc()
-        return EXIT_INTERNAL_ERROR
+        return EXIT_FAILED
 
 
 def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each

@@ -181,7 +181,7 @@ static _Noreturn void usage_error(const char *arg, const char *problem)
 	log_line(STDERR_FILENO, arg, problem, NULL);
 	log_line(STDERR_FILENO,
 		 "usage: lowsuper-init [OPTION...] [--] COMMAND [ARGUMENT...], or --help", NULL);
-	_exit(125);
+	_exit(EXIT_FAILED);
 }
 
 static int parse_rewrite(struct container_options *options, char *value)

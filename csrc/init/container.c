@@ -55,7 +55,7 @@ static void start_command(struct container_state *state, char **envp, const sigs
 	state->command = fork();
 	if (state->command < 0) {
 		log_line(STDERR_FILENO, "cannot fork: ", strerror(errno), NULL);
-		_exit(125);
+		_exit(EXIT_FAILED);
 	}
 	if (state->group) {
 		setpgid(state->command, 0);

@@ -5,6 +5,8 @@
 #include <signal.h>
 #include <stdint.h>
 
+#define EXIT_FAILED 125 /* lowsuper-init itself failed */
+
 /* CLOCK_MONOTONIC in milliseconds. */
 int64_t now_ms(void);
 

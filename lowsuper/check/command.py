@@ -19,7 +19,7 @@ from lowsuper.config.read.files import load_config
 from lowsuper.control import default_file
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
-    EXIT_INTERNAL_ERROR,
+    EXIT_FAILED,
     ConfigError,
     LowsuperError,
     UnsupportedError,
@@ -66,7 +66,7 @@ def main(args: Sequence[str]) -> int:
             config_args = default_file.add_default_file(config_args)
     except LowsuperError as error:
         stdio.write(f"{USAGE}\nlowsuper: {error}\n", 2)
-        return EXIT_INTERNAL_ERROR
+        return EXIT_FAILED
     spec, problems = read_and_check(config_args, runs_commands="exec" in options)
     if "json" in options:
         text = format_json(problems, spec) + "\n"

@@ -16,7 +16,7 @@ from time import monotonic
 from lowsuper.client.connection import ClientError, ControlConnection
 from lowsuper.commands.errors import report_error
 from lowsuper.commands.subcommands import TIMED_OUT, print_error
-from lowsuper.core.base.errors import EXIT_INTERNAL_ERROR, KernelError
+from lowsuper.core.base.errors import EXIT_FAILED, KernelError
 from lowsuper.core.base.signals import exit_code
 from lowsuper.linux import native, stdio
 from lowsuper.linux.primitives import _signal
@@ -59,7 +59,7 @@ def execute(call: Invocation) -> int:
         if error.code == "unknown-verb":
             error.message = "the running master does not support this; run lowsuper reexec"
         report_error(call.replace(names=(name,)), error)
-        default = TIMED_OUT if error.code == "timeout" else EXIT_INTERNAL_ERROR
+        default = TIMED_OUT if error.code == "timeout" else EXIT_FAILED
         return int(error.answer.get("code", default))
     relay = StreamRelay(channel_fd, streams, fds)
     try:
@@ -68,7 +68,7 @@ def execute(call: Invocation) -> int:
         relay.restore_terminal()
         with suppress(OSError):  # standard error may be the stream that has failed
             print_error(f"exec: {error}")
-        return EXIT_INTERNAL_ERROR
+        return EXIT_FAILED
     finally:
         relay.restore_terminal()
 
@@ -140,7 +140,7 @@ class StreamRelay:
             return exit_code(message.status)
         self.restore_terminal()
         print_error("exec: the command was killed because the master has exited")
-        return EXIT_INTERNAL_ERROR
+        return EXIT_FAILED
 
     def _handle_signals(self) -> None:
         for number in native.signalfd_read(self._signal_fd):

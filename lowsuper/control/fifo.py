@@ -15,6 +15,7 @@ from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.listener import is_displaced
+from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ class MasterFifo:
         fd = self._open(path)
         self._close_fd()
         self._fd, self._path = fd, path
-        self._loop.watch(fd, 1, self._on_bytes, run_last=True)
+        self._loop.watch(fd, READ, self._on_bytes, run_last=True)
 
     def save_state(self) -> SavedFifo:
         """Return the state that `resume` needs after a re-exec."""
@@ -87,7 +88,7 @@ class MasterFifo:
         """Continue reading from the FIFO inherited across a re-exec."""
         self._path, self._fd, self._created_paths = path, fd, {*created_paths}
         if fd >= 0:
-            self._loop.watch(fd, 1, self._on_bytes, run_last=True)
+            self._loop.watch(fd, READ, self._on_bytes, run_last=True)
 
     def close(self, remove: bool) -> None:
         """Close the FIFO. With `remove`, also unlink every FIFO that this master created."""

@@ -6,11 +6,10 @@ import os
 from contextlib import ExitStack, suppress
 from errno import ENOENT
 
-from lowsuper.linux.native import openat2
+from lowsuper.linux.native import WITHIN_ROOT, openat2
 from lowsuper.linux.safepath import make_directory
 
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 
 
 def make_directories(root: str, path: str) -> None:
@@ -22,7 +21,7 @@ def make_directories(root: str, path: str) -> None:
         for name in filter(None, path.split("/")):
             prefix += f"/{name}"
             try:
-                parent_fd = openat2(root_fd, prefix, _DIRECTORY, resolve=_IN_ROOT)
+                parent_fd = openat2(root_fd, prefix, _DIRECTORY, resolve=WITHIN_ROOT)
             except OSError as error:
                 if error.errno != ENOENT:
                     return

@@ -12,7 +12,7 @@ from lowsuper.image.cache import ImageCache, ImageError, run_utility
 from lowsuper.image.sources import share_fd
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.native import openat2
+from lowsuper.linux.native import WITHIN_ROOT, openat2
 from lowsuper.linux.safepath import make_directory
 from lowsuper.linux.statedir import close_all
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 _STAGING = ".lowsuper-copy"  # in the volume, so that an interrupted copy is recognized
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 
 
 def list_volumes(daemons: Iterable[DaemonSpec]) -> list[tuple[str, BindMount, DaemonSpec]]:
@@ -98,7 +97,7 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collectio
 
 def _open_target(volume: BindMount, root: str) -> int:
     with closing_fd(os.open(root, _DIRECTORY)) as root_fd:
-        return openat2(root_fd, f".{volume.target}", _DIRECTORY, resolve=_IN_ROOT)
+        return openat2(root_fd, f".{volume.target}", _DIRECTORY, resolve=WITHIN_ROOT)
 
 
 def _is_complete(path: str, exposed: bytes, outputs: Collection[str]) -> bool:

@@ -4,13 +4,14 @@ Messages consist of NUL-separated fields and may carry descriptors. EOF means th
 exited.
 
 The jail sends `place PATH DEVICE INODE KIND` (a mount point was created), `hold` (a descriptor to
-keep open until the jail exits), `entered`, `accepted` (the hooks have succeeded), `ready`,
+keep open until the jail exits), `resolver` (the descriptor of its resolv.conf), `entered`,
+`accepted` (the hooks have succeeded), `ready`, `summary TEXT` (for the service manager),
 `reloadable FLAG`, `reload`, `applied NUMBER`, `deployed` (it has reached every daemon),
 `stopped NAME FLAG`, `started NAME FLAG`, `failed CODE TEXT`, `finished CODE` and `front FIELDS`.
 
-The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
-`jail.control`), `daemons NUMBER` (daemon specifications from a new configuration) and `diff` (a
-socket for the response, and daemon specifications to compare with).
+The outer process sends `go`, `poweroff`, `log` (a reopened log file), `client` (a connection
+accepted by `jail.control`), `daemons NUMBER` (daemon specifications from a new configuration) and
+`diff` (a socket for the response, and daemon specifications to compare with).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import marshal
 import os
 
 from lowsuper.control import permissions
+from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.core.base.serialize import find_classes, from_plain
 from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.report.messages import format_log_event
@@ -36,7 +38,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
 
 MAX_MESSAGE_SIZE = 8192
-EXIT_FAILED = 125
 
 
 def send(channel: _socket.socket, *fields: str, fds: tuple[int, ...] = ()) -> None:

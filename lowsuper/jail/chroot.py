@@ -34,7 +34,6 @@ CLONE_FLAGS = {
     "net": mount.NEWNET,
     "cgroup": mount.NEWCGROUP,
 }
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 class NamespaceFd(Record):

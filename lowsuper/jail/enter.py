@@ -23,6 +23,7 @@ from lowsuper import importer
 from lowsuper.cgroup.paths import directory_of
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import (
+    EXIT_FAILED,
     EXIT_NOT_EXECUTABLE,
     EXIT_NOT_FOUND,
     KernelError,
@@ -37,7 +38,7 @@ from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH, Environment
 from lowsuper.process.spawn import wait_readable
-from lowsuper.process.terminal import EXIT_FAILED, monitor_command
+from lowsuper.process.terminal import monitor_command
 from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False

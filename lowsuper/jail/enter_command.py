@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 
 from lowsuper.config.read.files import load_config
 from lowsuper.control import discovery
+from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
 from lowsuper.core.base.signals import SIGKILL, exit_code
@@ -18,7 +19,7 @@ from lowsuper.linux.procfs import is_descendant
 from lowsuper.linux.unix import peer_credentials
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable
-from lowsuper.process.terminal import EXIT_FAILED, TerminalJob
+from lowsuper.process.terminal import TerminalJob
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,7 +42,6 @@ The exit status is that of COMMAND, or 128 + N if it was killed by signal N.
 It is 125 if the jail cannot be entered, 126 if COMMAND cannot be executed,
 and 127 if COMMAND is not found.
 """
-EXIT_USAGE = 125
 QUERY_TIMEOUT = 5.0  # seconds
 JAIL_EXIT_TIMEOUT_MS = (
     200  # after the command is killed, wait this long to see if the jail exits too
@@ -62,7 +62,7 @@ def main(args: Sequence[str]) -> int:
             user = value
         else:
             sys.stderr.write(USAGE)
-            return EXIT_USAGE
+            return EXIT_FAILED
     except OptionError as error:
         return _usage_error(str(error))
     target, command = value, parser.remaining
@@ -75,7 +75,7 @@ def main(args: Sequence[str]) -> int:
 
 def _usage_error(text: str) -> int:
     sys.stderr.write(f"lowsuper: enter: {text}\n")
-    return EXIT_USAGE
+    return EXIT_FAILED
 
 
 def _find_jail(target: str) -> tuple[TargetProcess, str | None]:

@@ -15,12 +15,11 @@ from time import monotonic
 
 from lowsuper import importer
 from lowsuper.cgroup import leaf
-from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
+from lowsuper.core.base.errors import EXIT_FAILED, KernelError, LowsuperError, SpawnPlanError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.model import POST_JAIL_PHASES
 from lowsuper.jail import chroot, root
-from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import build_inner_spec
 from lowsuper.linux import mount, native, null_device, passwd, pathpolicy
 from lowsuper.linux.files import closing_fd

@@ -7,7 +7,7 @@ function from a state and an event to a new state and actions.
 
 from __future__ import annotations
 
-from lowsuper.core.base.errors import ERROR, INFO
+from lowsuper.core.base.errors import ERROR, EXIT_FAILED, INFO
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGINT, SIGTERM, SIGUSR1, exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
-EXIT_FAILED = 125
 KILL_DELAY = Ns(10 * SECOND)  # from the second request to stop until the whole jail is killed
 
 # The values of `JailState.phase`.

@@ -9,12 +9,11 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.errors import EXIT_FAILED, LowsuperError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.publish import OPTION
-from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.loop import READ

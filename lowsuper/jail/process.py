@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 from errno import ENOMEM
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import EXIT_FAILED, KernelError
 from lowsuper.jail import root
-from lowsuper.jail.channel import EXIT_FAILED
 from lowsuper.jail.lifecycle import JailExited
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.files import closing_fd

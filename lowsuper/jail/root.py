@@ -24,6 +24,7 @@ from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.native import WITHOUT_LINKS
 from lowsuper.linux.primitives import _socket
 from lowsuper.log import reopen
 from lowsuper.network import namespace
@@ -46,7 +47,6 @@ Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 """
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _HOST_IDS = (0, 1 << 16)  # the ID range of a jail without a user namespace
-_STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 
 
 class CreatedMountPoint(Record):
@@ -557,7 +557,7 @@ def remove_mount_points(root: str, mount_points: Iterable[CreatedMountPoint]) ->
 def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
     parent, _, name = mount_point.path.rpartition("/")
     with closing_fd(pathpolicy.open_path(root, "read", _DIRECTORY)) as root_fd:
-        fd = native.openat2(root_fd, parent.strip("/") or ".", _DIRECTORY, resolve=_STRICT)
+        fd = native.openat2(root_fd, parent.strip("/") or ".", _DIRECTORY, resolve=WITHOUT_LINKS)
     try:
         status = os.stat(name, dir_fd=fd, follow_symlinks=False)
         if (status.st_dev, status.st_ino) != (mount_point.device, mount_point.inode):

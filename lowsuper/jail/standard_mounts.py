@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 _RESTRICTED = mount.ATTR_NOSUID | mount.ATTR_NODEV
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-_RESOLVE_NO_MAGICLINKS = 0x02
 _MAX_DEPTH = 32  # of the directories that are copied into a tmpfs
 _DEV_PLACEHOLDERS = {"console", "mqueue", "null", "pts", "shm"}
 
@@ -131,7 +130,9 @@ def make_tmpfs(path: str, owner: int, *, copy: bool) -> int:
     mount.set_file_ids(0, 0)  # any other file system UID lacks CAP_CHOWN and CAP_DAC_OVERRIDE
     try:
         if copy and os.path.isdir(path):
-            fd = native.openat2(mount.AT_FDCWD, path, _DIRECTORY, resolve=_RESOLVE_NO_MAGICLINKS)
+            fd = native.openat2(
+                mount.AT_FDCWD, path, _DIRECTORY, resolve=native.RESOLVE_NO_MAGICLINKS
+            )
             _copy_directories(fd, tree_fd, ".")
     except OSError as error:
         os.close(tree_fd)

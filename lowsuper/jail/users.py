@@ -22,6 +22,7 @@ from errno import EINVAL, ENOSPC, ENOSYS, EPERM
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.native import WITHOUT_LINKS
 from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
@@ -40,7 +41,6 @@ DEVICES = {
 }
 """Major and minor numbers of the devices that are safe for any program."""
 _DIRECTORIES = {"pts": 0o755, "shm": 0o1777}
-_STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 _DEVPTS_ATTRIBUTES = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
 _TTY_GID = 5  # GID of the tty group on all distributions
 _DISABLE_HINT = "or disable namespace-user"
@@ -172,7 +172,9 @@ def attach_submount(mount_point: str, tree_fd: int) -> None:
     """Attach a clone from `clone_submounts` in the new root, the working directory."""
     cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        target_fd = native.openat2(cwd_fd, mount_point, os.O_PATH | os.O_CLOEXEC, resolve=_STRICT)
+        target_fd = native.openat2(
+            cwd_fd, mount_point, os.O_PATH | os.O_CLOEXEC, resolve=WITHOUT_LINKS
+        )
     except OSError as error:
         raise KernelError("openat2", error.errno or 0, mount_point) from None
     finally:

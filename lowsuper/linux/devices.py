@@ -13,6 +13,7 @@ from stat import S_ISBLK
 from struct import Struct
 
 from lowsuper.linux import proc
+from lowsuper.linux.files import MAX_LINKS
 from lowsuper.linux.netlink import NETLINK
 from lowsuper.linux.primitives import _socket
 
@@ -28,7 +29,6 @@ _GROUP = 1  # RTMGRP_LINK, and also the group of the kernel's uevents
 _GET_FLAGS, _GET_INDEX = 0x8913, 0x8933  # SIOCGIF*, see netdevice(7)
 _FLAGS, _INDEX = Struct("16sH22x"), Struct("16si20x")  # struct ifreq
 _MAX_MESSAGES = 256
-_MAX_SYMLINKS = 40
 _ABORTING_TYPES = ("btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "msdos", "ubifs", "vfat")
 
 
@@ -137,7 +137,7 @@ def _attribute(number: str, name: str) -> str:
 def resolve_mount_point(path: str, mount_points: Container[str]) -> str:
     """Resolve the symbolic links in an absolute path that are on the root file system."""
     resolved, parts, links = "/", path.split("/"), 0
-    while parts and links < _MAX_SYMLINKS:
+    while parts and links < MAX_LINKS:
         parent, resolved = resolved, os.path.normpath(os.path.join(resolved, parts.pop(0)))
         if resolved != "/" and resolved in mount_points:
             break

@@ -9,6 +9,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+MAX_LINKS = 40  # in one path; see path_resolution(7)
+
 
 @contextmanager
 def closing_fd(fd: int) -> Iterator[int]:

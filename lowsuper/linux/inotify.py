@@ -26,6 +26,8 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import native, pathpolicy, proc
+from lowsuper.linux.files import MAX_LINKS
+from lowsuper.linux.loop import READ
 from lowsuper.linux.safepath import absolute_path
 
 TYPE_CHECKING = False
@@ -70,7 +72,6 @@ THROTTLE_INTERVAL: Ns = (
 BURST = 4  # undelayed callbacks; creating, writing and closing a pidfile are three events
 TICK: Ns = SECOND // 50  # two ticks of the coarsest file timestamp clock
 ARM_TRIES = 3
-MAX_LINKS = 40  # see path_resolution(7)
 ITSELF = b""  # the name filter that matches no file in a directory
 RESOURCE_ERRORS = (EMFILE, ENFILE, ENOMEM, ENOSPC)
 POLL_INTERVAL: Ns = 3 * SECOND  # for files that inotify cannot watch reliably
@@ -365,7 +366,7 @@ class FileWatcher:
     def _open(self) -> None:
         if self._fd < 0:
             self._fd = native.inotify_create()
-            self._loop.watch(self._fd, 1, self._on_wake)
+            self._loop.watch(self._fd, READ, self._on_wake)
 
     def _insert(self, path: str, callback: Callable[[], None], kind: int, mask: int) -> WatchedFile:
         self._last_id += 1
@@ -550,7 +551,7 @@ class FileWatcher:
                 )
             return
         self._is_paused, self._wakes = False, 0
-        self._loop.watch(self._fd, 1, self._on_wake)
+        self._loop.watch(self._fd, READ, self._on_wake)
         if self._events_dropped:
             # The discarded events may have included the removal of a watch (IN_IGNORED).
             self._check_all()

@@ -14,6 +14,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import discard, pathpolicy, safepath
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
 
@@ -469,7 +470,7 @@ class ConnectionAcceptor:
 
     def _start_accepting(self) -> None:
         self._listener.socket.setblocking(False)  # no daemon shares this socket
-        self._loop.watch(self._listener.fd, 1, self._on_clients)
+        self._loop.watch(self._listener.fd, READ, self._on_clients)
 
     def _stop_accepting(self) -> None:
         self._loop.cancel_timer(self._keys[0])

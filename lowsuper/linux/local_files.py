@@ -9,6 +9,7 @@ from stat import S_ISLNK
 from time import monotonic
 
 from lowsuper.linux import proc
+from lowsuper.linux.files import MAX_LINKS
 from lowsuper.linux.native import move_high
 
 LOCAL_TYPES = (
@@ -16,7 +17,6 @@ LOCAL_TYPES = (
     *("ubifs", "jffs2", "squashfs", "erofs", "overlay", "tmpfs", "devtmpfs", "ramfs", "rootfs"),
 )
 CACHE_SECONDS = 1.0  # many daemons start at once, with their logs in one directory
-MAX_LINKS = 40  # see path_resolution(7)
 
 
 class LocalFiles:

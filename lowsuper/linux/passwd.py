@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     T = TypeVar("T")
 
 _MAX_FILE_SIZE = 1 << 22
-_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 
 
 class User(Record):
@@ -131,7 +130,7 @@ def _read(root_fd: int, path: str) -> str:
     """Read a regular file under a root directory; return "" if missing or too large."""
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
     try:
-        fd = native.openat2(root_fd, path, flags, resolve=_IN_ROOT)
+        fd = native.openat2(root_fd, path, flags, resolve=native.WITHIN_ROOT)
     except OSError:
         return ""
     with closing_fd(fd):

@@ -20,9 +20,9 @@ from errno import ELOOP, ENOTDIR
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.files import MAX_LINKS
 from lowsuper.linux.native import lib
 
-MAX_LINKS = 40  # as in path_resolution(7)
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 CREATE_MODE = 0o755
 ANY_USER = 0xFFFFFFFF

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.linux import systemd
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
@@ -15,8 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.spec.model import MasterSpec
-
-EXIT_FAILED = 125
 
 
 class StartupNotifier:

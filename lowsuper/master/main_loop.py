@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from time import monotonic_ns
 
+from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import (
@@ -23,7 +24,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.master.master import MasterProcess
 
-EXIT_FAILED = 125
 PHASES = {"running": "ready", "ended": "stopping"}  # names reported to the service manager
 SUMMARY_TIMER = "summary"
 

@@ -55,8 +55,6 @@ MAX_READ_ATTEMPTS = 10
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 WRITE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-RESOLVE_NO_XDEV, RESOLVE_NO_SYMLINKS, RESOLVE_BENEATH = 0x01, 0x04, 0x08
-RESOLVE = RESOLVE_NO_XDEV | RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 
 FILE_TYPE_REASONS = {
     stat.S_IFLNK: "is a symbolic link",
@@ -151,7 +149,9 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
 def _open_entry(dir_fd: int, name: str) -> int:
     """Open a directory entry with O_PATH, without following links or crossing mounts."""
     try:
-        return native.openat2(dir_fd, name, PATH_FLAGS, resolve=RESOLVE)
+        return native.openat2(
+            dir_fd, name, PATH_FLAGS, resolve=native.WITHOUT_LINKS | native.RESOLVE_NO_XDEV
+        )
     except KernelError as error:
         # EPERM comes from a seccomp filter that predates openat2; O_PATH itself never causes it.
         if error.errno not in (ENOSYS, EPERM):

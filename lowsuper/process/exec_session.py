@@ -18,7 +18,7 @@ from struct import pack
 from termios import TIOCSWINSZ
 
 from lowsuper.core.base.errors import (
-    EXIT_INTERNAL_ERROR,
+    EXIT_FAILED,
     EXIT_NOT_EXECUTABLE,
     EXIT_NOT_FOUND,
     KernelError,
@@ -26,10 +26,9 @@ from lowsuper.core.base.errors import (
 from lowsuper.core.base.record import Record
 from lowsuper.linux import mount
 from lowsuper.linux.loop import HANGUP
-from lowsuper.linux.native import openat2
+from lowsuper.linux.native import RESOLVE_IN_ROOT, openat2
 from lowsuper.process.command_run import spawn_command
 from lowsuper.process.plan import FdSource, describe_step
-from lowsuper.process.secret_files import RESOLVE_IN_ROOT
 from lowsuper.process.spawn import ExecOk, StepFailed, read_outcome
 
 TYPE_CHECKING = False
@@ -118,7 +117,7 @@ class ExecSession:
     def _read_outcome(self, plan: SpawnPlan, error_fd: int) -> None:
         self._context.loop.unwatch(error_fd)
         self.is_pending = False
-        self.failure = EXIT_INTERNAL_ERROR, "the command was killed before it started"
+        self.failure = EXIT_FAILED, "the command was killed before it started"
         self._on_outcome()
         match read_outcome(error_fd):
             case ExecOk():
@@ -126,7 +125,7 @@ class ExecSession:
             case StepFailed(step=step, errno=errno, arg=arg, refusal=refusal):
                 code = EXIT_NOT_FOUND if errno in (ENOENT, ENOTDIR) else EXIT_NOT_EXECUTABLE
                 error = KernelError(step, errno, describe_step(plan, step, arg), refusal)
-                self.failure = code if step == "execve" else EXIT_INTERNAL_ERROR, str(error)
+                self.failure = code if step == "execve" else EXIT_FAILED, str(error)
 
     def close(self) -> None:
         """Close the master's descriptors. This kills the command unless the client has them."""

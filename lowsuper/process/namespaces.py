@@ -20,9 +20,9 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import mount, pathpolicy, proc
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import MAX_LINKS, closing_fd
 from lowsuper.linux.mount import NEWIPC, NEWNET, NEWNS, NEWPID, NEWUTS
-from lowsuper.linux.native import openat2
+from lowsuper.linux.native import WITHIN_ROOT, openat2
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.plan import MASTER_VARIABLES, NSINIT, SHIM, Environment, encode
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 
 DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
 MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
-_IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS; see openat2(2)
-MAX_LINKS = 40  # in one path, as in path_resolution(7)
 
 
 class NamespaceView:
@@ -176,7 +174,9 @@ class NamespaceView:
                 return sock.connect_ex(file.path if is_usable else f"/proc/self/fd/{file.fd}")
         except pathpolicy.PathRefusedError:
             flags = os.O_PATH | os.O_CLOEXEC
-            fd = openat2(root_fd, path, flags, resolve=_IN_ROOT) if root else os.open(path, flags)
+            fd = (
+                openat2(root_fd, path, flags, resolve=WITHIN_ROOT) if root else os.open(path, flags)
+            )
             with closing_fd(fd):
                 status = os.fstat(fd)
                 if not S_ISSOCK(status.st_mode):

@@ -18,7 +18,7 @@ from stat import S_ISREG
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.native import lib, openat2
+from lowsuper.linux.native import RESOLVE_IN_ROOT, lib, openat2
 from lowsuper.process import envfile
 from lowsuper.process.plan import SpawnMount
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 CALL = "credential"
 MAX_BYTES = 1 << 20  # total per daemon, as in systemd
-RESOLVE_IN_ROOT = 0x10
 FILE_MODE, DIRECTORY_MODE = 0o400, 0o500
 
 

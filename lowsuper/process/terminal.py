@@ -19,6 +19,7 @@ import os
 import termios
 from select import POLLIN, poll
 
+from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.linux import native
 from lowsuper.linux.primitives import _signal, _socket
 
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from typing import Never
 
 HANG_UP_MS = 2000  # from SIGHUP to SIGKILL after the caller has exited
-EXIT_FAILED = 125
 _PACKET_SIZE = 64
 _STOPS = (_signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
 FORWARDED_SIGNALS = (

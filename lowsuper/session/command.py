@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.core.base.options import OPERAND, OptionParser, OptionSpec
 from lowsuper.core.base.units import parse_duration
 from lowsuper.linux import pathpolicy
@@ -39,7 +40,6 @@ The exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or:
   126  COMMAND cannot be executed
   127  COMMAND was not found
 """
-EXIT_USAGE = 125
 ATTACHED = "--attached"  # takes the socket of a client that replaces COMMAND: see run.attached
 _OPTIONS = (
     OptionSpec("timeout", "", "TIME"),
@@ -122,10 +122,10 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
                 pass  # only the directory is created
     except ValueError as error:
         sys.stderr.write(f"lowsuper: run: {error}\n")
-        return EXIT_USAGE
+        return EXIT_FAILED
     except OSError as error:
         sys.stderr.write(f"lowsuper: run: --keep-logs {options.log_directory}: {error.strerror}\n")
-        return EXIT_USAGE
+        return EXIT_FAILED
     resources = RunResources()
     try:
         code = _create_runner(options, resources, serve).run()

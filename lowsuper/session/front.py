@@ -13,7 +13,13 @@ from contextlib import suppress
 from select import POLLIN, poll
 from time import monotonic
 
-from lowsuper.core.base.errors import KernelError, assert_never
+from lowsuper.core.base.errors import (
+    EXIT_FAILED,
+    EXIT_NOT_EXECUTABLE,
+    EXIT_NOT_FOUND,
+    KernelError,
+    assert_never,
+)
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.linux import mount, native, pathpolicy, pidfd, unix
@@ -51,7 +57,6 @@ if TYPE_CHECKING:
     from lowsuper.sdnotify.send import NotifyRelay
     from lowsuper.session.state_machine import Action, Event
 
-EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
 READY_TIMER, STOP_TIMER = "late", "patience"
 READY_GRACE: Ns = 2 * SECOND
 """Added to the readiness timeout, so that the master can first report the unready daemons."""

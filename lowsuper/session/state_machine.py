@@ -7,7 +7,7 @@ supplies the events. The daemons are supervised by the master, a separate proces
 
 from __future__ import annotations
 
-from lowsuper.core.base.errors import assert_never
+from lowsuper.core.base.errors import EXIT_CONFIG, EXIT_FAILED, assert_never
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGKILL, SIGTERM
 from lowsuper.core.base.units import SECOND, Ns
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from typing import Final, Literal
 
 TERMINATION_SIGNALS = (SIGHUP, SIGINT, SIGTERM)
-EXIT_CONFIG, EXIT_FAILED = 78, 125
 STOP_TIMEOUT: Ns = 10 * SECOND
 """The time that the command gets between SIGTERM and SIGKILL."""
 

@@ -42,8 +42,13 @@ OK, DEGRADED, MISSING = "ok", "degraded", "missing"
 TIMEOUT_MS = 5000
 WORKS = "works"
 
-_RESOLVE = (("NO_XDEV", 1), ("NO_MAGICLINKS", 2), ("NO_SYMLINKS", 4), ("BENEATH", 8))
-_RESOLVE_IN_ROOT = 0x10
+_RESOLVE = (
+    ("NO_XDEV", native.RESOLVE_NO_XDEV),
+    ("NO_MAGICLINKS", native.RESOLVE_NO_MAGICLINKS),
+    ("NO_SYMLINKS", native.RESOLVE_NO_SYMLINKS),
+    ("BENEATH", native.RESOLVE_BENEATH),
+    ("IN_ROOT", native.RESOLVE_IN_ROOT),
+)
 _CONTAINER_ADVICE = (
     "give the container CAP_SYS_ADMIN and a seccomp profile that allows the call "
     "(Docker: --cap-add SYS_ADMIN --security-opt seccomp=unconfined --security-opt "
@@ -210,13 +215,12 @@ def _probe_openat2() -> ReportRow:
         effect = "reading pidfiles is slower; users and mount points in a jail cannot be resolved"
         advice = advice_for_errno(outcome.errno, "use Linux 5.6 or later")
         return ReportRow(name, DEGRADED, outcome.reason, effect, advice)
-    flags = (*_RESOLVE, ("IN_ROOT", _RESOLVE_IN_ROOT))
-    unsupported = [flag for flag, bit in flags if run_probe(partial(_try_openat2, bit)).errno]
+    unsupported = [flag for flag, bit in _RESOLVE if run_probe(partial(_try_openat2, bit)).errno]
     if unsupported:
         observed = f"unsupported flags: RESOLVE_{', RESOLVE_'.join(unsupported)}"
         effect = "operations that need these flags fail"
         return ReportRow(name, DEGRADED, observed, effect, _KERNEL_ADVICE)
-    return ReportRow(name, OK, f"works, with RESOLVE_ {', '.join(flag for flag, _ in flags)}")
+    return ReportRow(name, OK, f"works, with RESOLVE_ {', '.join(flag for flag, _ in _RESOLVE)}")
 
 
 def _try_openat2(resolve: int) -> None:

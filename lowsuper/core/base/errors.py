@@ -16,17 +16,17 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.spec.values import ConfigProblem
 
-EXIT_INTERNAL_ERROR = 125
-EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127  # for a command, as in env(1)
+EXIT_FAILED = 125  # lowsuper itself failed, not a daemon or command; as in env(1)
+EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 126, 127  # for a command
 ERROR, WARNING, INFO = 3, 4, 6  # the priorities of log messages; see syslog(3)
 
 EXIT_CONFIG = 78
 
 
 class LowsuperError(Exception):
-    """The base class of all lowsuper errors; never raised directly."""
+    """The base class of all lowsuper errors."""
 
-    exit_code = EXIT_INTERNAL_ERROR
+    exit_code = EXIT_FAILED
 
 
 class ConfigError(LowsuperError):

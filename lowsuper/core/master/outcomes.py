@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.errors import assert_never
+from lowsuper.core.base.errors import EXIT_FAILED, assert_never
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.daemon import Finished
 from lowsuper.core.events import (
@@ -58,7 +58,6 @@ if TYPE_CHECKING:
 NOTIFICATIONS = (
     StartOutcome, RunFailed, DaemonDown, DaemonFinished, AwaitDependencies, DaemonStateChanged,
 )  # fmt: skip
-EXIT_ABANDONED = 125
 
 
 def handle_notification(
@@ -80,7 +79,7 @@ def _handle(spec: MasterSpec, state: MasterState, event: Notification, daemons: 
             return recovery.on_run_failed(spec, state, event, daemons)
         case DaemonDown():
             if event.abandoned:
-                state = state.replace(code=state.code or EXIT_ABANDONED)
+                state = state.replace(code=state.code or EXIT_FAILED)
             # The exit of a predecessor frees daemons that do not depend on it.
             affects_others = bool(state.order.waits)
             state, actions = _on_down(spec, state, event.name)

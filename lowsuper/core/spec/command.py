@@ -335,18 +335,6 @@ def find_program_name(text: str) -> str:
     return ""
 
 
-def find_program(command: Command) -> str:
-    """Return the program that a command runs, or "" if that depends on the shell."""
-    if not command.shell:
-        return command.argv[0]
-    if command.compound:
-        return ""
-    word = _find_command_word(
-        _simple_words(list(_ShellTokenizer(command.text).scan())), command.text
-    )
-    return "" if word is None or word.expands else word.value
-
-
 def ends_with_exec(command: Command) -> bool:
     """Return whether a shell command ends with `; exec PROGRAM` or `&& exec PROGRAM`."""
     words = list(_ShellTokenizer(command.text).scan())

@@ -12,7 +12,7 @@ from errno import ECONNRESET, EPIPE
 
 from lowsuper.check import jail as jail_check
 from lowsuper.control.disabled_record import find_record
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import EXIT_FAILED, KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import (
@@ -36,7 +36,7 @@ from lowsuper.core.spec import hook as hook_actions
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.jail import cgroups, ids, lifecycle, resolver, setns
-from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send
+from lowsuper.jail.channel import InnerChannel, receive, send
 from lowsuper.jail.inside import run_jail
 from lowsuper.jail.process import JailProcess
 from lowsuper.jail.root import CreatedMountPoint, locate_sources
