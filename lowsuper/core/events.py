@@ -53,7 +53,7 @@ class CheckHealth(Record):
     """Run the health check now. Failures do not count before `health_grace` has passed."""
 
     ready_at: Ns  # when the daemon became ready
-    failures: int = 0  # these still count, because later responses may be those of other processes
+    series: int = 0  # the number of probes in this check, if other processes may answer them
 
 
 class Terminate(Record):

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
 
+SERIES_FAILURES = 6  # the failed probes that fail a series; see `core.master.trials`
+
 
 def step(  # noqa: C901, PLR0911  # one case per event
     spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns
@@ -77,8 +79,7 @@ def step(  # noqa: C901, PLR0911  # one case per event
             return _on_health_event(spec, state, event, now)
         case CheckHealth() if state.ready and spec.health is not None:
             checked_from = max(1, event.ready_at + health_grace(spec))
-            failed = max(state.failed_checks, event.failures)
-            state = state.replace(checked_from=checked_from, failed_checks=failed)
+            state = _set_series(state.replace(checked_from=checked_from, detail=""), event.series)
             return state, (ScheduleHealthCheck(state.run, now),)
         case WatchdogMissed():
             log_event = WatchdogExpired(spec.name, state.pid, event.silence)
@@ -124,6 +125,13 @@ def _on_health_event(
     if spec.health is None or isinstance(event, PolicyChanged):
         return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
     detail = event.detail
+    if state.series:
+        probes, failed = state.probes + 1, state.failed_probes + bool(detail)
+        if failed < SERIES_FAILURES and probes < state.series:
+            state = state.replace(probes=probes, failed_probes=failed)
+            return state, (ScheduleHealthCheck(state.run, now),)
+        detail = f"{detail} ({failed} of {probes} probes)" if failed == SERIES_FAILURES else ""
+        state = _set_series(state, state.series)
     at = now + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
     if not detail:
         return _reset_failed_checks(state), (
@@ -141,10 +149,14 @@ def _on_health_event(
     return _stop_faulty(spec, state, None, UNREADY, log_event, reason="health", now=now)
 
 
+def _set_series(state: Up, length: int) -> Up:
+    return state.replace(series=length, probes=0, failed_probes=0)
+
+
 def _reset_failed_checks(state: Up) -> Up:
     if not (state.failed_checks or state.checked_from):
         return state
-    return state.replace(failed_checks=0, detail="", checked_from=0)
+    return _set_series(state.replace(failed_checks=0, detail="", checked_from=0), 0)
 
 
 def _on_start_timeout(spec: DaemonSpec, state: Up, now: Ns) -> Result:

@@ -210,6 +210,9 @@ class Up(Record):
     checked_from: Ns = 0  # until a requested health check passes: when its failures begin to count
     notified_until: Ns = 0  # as in Down
     notified_with: int = 0
+    series: int = 0  # the number of probes in the requested check; 0: it is a single one
+    probes: int = 0  # how many of them have a result
+    failed_probes: int = 0
 
 
 class Stopping(Record):

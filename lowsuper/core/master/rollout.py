@@ -351,7 +351,7 @@ def _replace(
     actions: Actions = ()
     if change and change.method == IN_PLACE and isinstance(current, Up):
         if change.has_trial:
-            state, actions = trials.check_in_place(state, name, current)
+            state, actions = trials.check_in_place(spec, state, name, current, daemons)
     else:
         state = start_order.replace_unsupervised(
             spec, trials.begin(state, (name,)), {name}, daemons

@@ -108,8 +108,8 @@ class Trial(Record):
     name: str
     ready_at: Ns = 0  # when it became ready; 0: it is not ready
     is_checked: bool = False  # the health check has been requested
-    passes: int = 0  # how many times in a row it has succeeded
-    failures: int = 0  # how many times in all it has failed, after `health_grace`
+    passes: int = 0  # only in the saved state of 0.6.0
+    failures: int = 0  # likewise
 
 
 class Deployment(Record):

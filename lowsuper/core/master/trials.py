@@ -30,8 +30,10 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
-# If all processes on a socket answer equally often, about 1 series in 4,096 misses the new one.
-_CHECKS_PER_PROCESS, _MAX_EXTRA_CHECKS = 12, 200
+# A series fails at its sixth failed probe, which is 40% of the new process's share. If all answer
+# equally often, at most 1 series in 500 misses a broken process, in a set of up to six. The maximum
+# keeps errors in 5% of the responses from failing a larger set, whose next trials find the fault.
+_PROBES_PER_PROCESS, _MAX_PROBES = 15, 100
 
 
 def find_names(state: MasterState) -> set[str]:
@@ -47,11 +49,13 @@ def begin(state: MasterState, names: Collection[str]) -> MasterState:
     return state.with_deployment(trials=(*state.deployment.trials, *map(Trial, sorted(names))))
 
 
-def check_in_place(state: MasterState, name: str, current: Up) -> Result:
+def check_in_place(
+    spec: MasterSpec, state: MasterState, name: str, current: Up, daemons: Daemons
+) -> Result:
     """Let the trial of a running process consist of its health check alone."""
     trial = Trial(name, current.since or -1, is_checked=True)
     state = state.with_deployment(trials=(*end(state, (name,)).deployment.trials, trial))
-    return state, (Dispatch(name, CheckHealth(trial.ready_at)),)
+    return state, (_request_check(spec, state, trial, daemons),)
 
 
 def end(state: MasterState, names: Collection[str]) -> MasterState:
@@ -117,24 +121,24 @@ def judge(
             pass  # the daemon's own timer measures `min_uptime`
         elif daemon.health is not None and not trial.is_checked:
             trial = trial.replace(is_checked=True)
-            actions.append(Dispatch(name, CheckHealth(trial.ready_at)))
-        elif current.checked_from or current.failed_checks:
-            trial = (
-                trial.replace(passes=0, failures=current.failed_checks) if current.detail else trial
-            )
-        elif trial.passes < _count_extra_checks(spec, state, daemon, daemons):
-            trial = trial.replace(passes=trial.passes + 1)
-            actions.append(Dispatch(name, CheckHealth(trial.ready_at, trial.failures)))
-        else:
+            actions.append(_request_check(spec, state, trial, daemons))
+        elif not (current.checked_from or current.failed_checks):  # its latest check has passed
             passed.add(name)
         trials.append(trial)
     return state.with_deployment(trials=tuple(trials)), tuple(actions), passed
 
 
-def _count_extra_checks(
+def _request_check(
+    spec: MasterSpec, state: MasterState, trial: Trial, daemons: Daemons
+) -> Dispatch:
+    series = _measure_series(spec, state, index_of(spec).by_name[trial.name], daemons)
+    return Dispatch(trial.name, CheckHealth(trial.ready_at, series))
+
+
+def _measure_series(
     spec: MasterSpec, state: MasterState, daemon: DaemonSpec, daemons: Daemons
 ) -> int:
-    """Return how often a check must be repeated because other processes may have answered it.
+    """Return the number of probes in a check that other processes may answer, or else 0.
 
     If one of those is unhealthy itself, a series would fail the release that is to replace it.
     A revert has to expect that.
@@ -145,9 +149,9 @@ def _count_extra_checks(
     sharing = {n for n in index.siblings(name) if index.by_name[n].health == daemon.health}
     sharing.update(alias for owner, alias in state.deployment.old_instances if owner == name)
     others = {each for each in sharing - {name} if is_serving(daemons.get(each))}
-    if not all(is_healthy(daemons[each]) for each in others - find_names(state)):
+    if not others or not all(is_healthy(daemons[each]) for each in others - find_names(state)):
         return 0
-    return min(_CHECKS_PER_PROCESS * len(others), _MAX_EXTRA_CHECKS)
+    return min(_PROBES_PER_PROCESS * (len(others) + 1), _MAX_PROBES)
 
 
 def _default_uptime(daemon: DaemonSpec) -> Ns:
