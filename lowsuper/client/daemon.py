@@ -64,6 +64,7 @@ class Daemon(_JsonObject):
     failed_checks: int = 0  # consecutive failed health checks
     rollout: str | None = None  # in a rolling restart: queued, active, failed or skipped
     deployed: str | None = None  # with `rollout`: pending, old, new, failed or rejected
+    rejection: str | None = None  # "checking" whether there is an "outage"; see `deployed`
     standby: str | None = None  # the daemon's legion, if this node is not its lord
     disabled: bool = False  # stays stopped until it is enabled
     smart: bool = False  # has a pidfile

@@ -17,7 +17,7 @@ from lowsuper.client.startup import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable
     from typing import Any
 
     from lowsuper.client.daemon import Daemon
@@ -30,7 +30,7 @@ _GROUPS = {
     "new": "on the new version",
     "old": "on the old version",
     "down": "down or failing",
-    "pending": "still being deployed",
+    "pending": "still being deployed (pending)",
 }
 
 
@@ -43,8 +43,8 @@ def await_deployment(
 ) -> None:
     """Wait until the daemons of an `apply` are up; see `startup.await_up`.
 
-    `on_failure` gets the message of the first failure. The error is raised when the deployment has
-    come to rest, and its `answer` lists the daemons of each group in `result`.
+    `on_failure` gets the message of the first failure. The error is raised when the reverts and
+    trials are over, and its `answer` lists the daemons of each group in `result`.
     """
     changes, runs = response.get("changes", {}), response.get("runs", {})
     rejoins = any(key.startswith("legion") for key in changes.get("master", ()))
@@ -58,9 +58,6 @@ def await_deployment(
             raise
         plan = changes.get("plan", {}).get("daemons", {})
         answer, message = error.answer, error.message
-        if answer.get("failed_step") in (None, "pre_start", "listen"):  # may need a lock or port
-            with suppress(ClientError):  # the failure itself matters more
-                message += _suggest_stop_first(master.status().values(), plan, runs)
         if on_failure is not None:
             on_failure(message)
         with suppress(ClientError):
@@ -68,29 +65,6 @@ def await_deployment(
             texts = (f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names)
             answer = {"lines": [], **answer, "result": result, "outlook": "; ".join(texts)}
         raise type(error)(error.code, message, answer) from None
-
-
-def _suggest_stop_first(daemons: Collection[Daemon], plan: Plan, runs: Collection[str]) -> str:
-    """Name the remedy if a migration or a new daemon is stuck beside one that requires it."""
-    # What a substitute may lack is held by the daemon that it replaces.
-    started = {*runs}.difference(*(each.get("substitutes", ()) for each in plan.values()))
-    stuck = {
-        each.name
-        for each in daemons
-        if each.name in started and not (each.ready or each.state in ("done", "waiting", "stopped"))
-        if each.type == "oneshot" or plan.get(each.name, {}).get("method") == "add"
-    }
-    nodes = stuck.union(map(name_set, stuck))
-    holders = {
-        name_set(each.name.partition("~")[0])
-        for each in daemons
-        if each.is_active and each.ready
-        if nodes.intersection((*each.requires, *plan.get(each.name, {}).get("awaits", ())))
-    }
-    if not holders:
-        return ""
-    names = abridge(sorted(holders))
-    return f"; if it needs a lock or port that {names} still holds, set stop_first = true there"
 
 
 class _Aftermath:
@@ -103,13 +77,26 @@ class _Aftermath:
     def wait(
         self, master: MasterClient, end: float | None, on_progress: ProgressCallback | None
     ) -> dict[str, list[str]]:
-        """Return the groups once no daemon is pending, or at the deadline."""
+        """Return the groups once no revert or trial is pending, or at the deadline."""
         end = monotonic() + RECOVERY_TIMEOUT if end is None else end
         with EventWaiter(master, end, on_progress, "in time") as waiter:
-            while (result := self._sort(master.status()))["pending"] and monotonic() < end:
+            while True:
+                result = self._sort(daemons := master.status())
+                awaited = [name for name in result["pending"] if self._is_awaited(daemons[name])]
+                if not awaited or monotonic() >= end:
+                    return result
                 with suppress(WaitTimeoutError, UnknownNameError):  # query the status again
-                    waiter.wait(result["pending"])
-        return result
+                    waiter.wait(awaited)
+
+    def _is_awaited(self, daemon: Daemon) -> bool:
+        """Return whether a pending daemon is on trial or takes part in a revert.
+
+        Any other may need the daemon that has failed, and so would delay the caller's rollback.
+        """
+        if daemon.rollout == "queued":  # the replicas of a reverted set return one at a time
+            return name_set(daemon.name) == name_set(self._failed)
+        is_exchanged = "substitutes" in self._plan.get(daemon.name, {})
+        return is_exchanged or daemon.rollout in ("active", "failed")
 
     def _sort(self, daemons: dict[str, Daemon]) -> dict[str, list[str]]:
         covered = {name.partition("~")[0] for name, x in daemons.items() if "~" in name and x.ready}
@@ -126,7 +113,7 @@ class _Aftermath:
             self._broken.add(name)
         group = daemon.deployed or self._infer(daemon, fields)
         is_returning = daemon.state == "stopped" and self._failed in fields.get("substitutes", ())
-        if daemon.state == "stopping" or is_returning:
+        if daemon.state == "stopping" or is_returning or daemon.rejection == "checking":
             return "pending"
         if group in ("failed", "rejected") or (daemon.state == "waiting" and daemon.blocked_by):
             return "down"

@@ -55,6 +55,8 @@ INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listenin
 _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
+_CHECK_TIMEOUT = 15.0  # seconds; a probe takes up to 10, but that of a paused daemon is postponed
+_OUTAGE = "the health check fails without it too; lowsuper will retry when that passes again"
 
 
 def abridge(texts: Sequence[str], separator: str = ", ") -> str:
@@ -109,12 +111,23 @@ def start_and_wait(
 
 
 def await_rejected(master: MasterClient, error: ClientError, end: float | None) -> None:
-    """If a start was rejected, wait for the exit of its process, which may still get requests."""
-    if error.answer.get("deployed") == "rejected":
-        name = error.answer["name"]
-        with suppress(ClientError), EventWaiter(master, end, None, "") as waiter:
+    """If a start was rejected, wait for the exit of its process, which may still get requests.
+
+    Then wait for the check without it, and add the result to the error.
+    """
+    if error.answer.get("deployed") != "rejected":
+        return
+    name = error.answer["name"]
+    with suppress(ClientError):
+        with EventWaiter(master, end, None, "") as waiter:
             while master.status([name])[name].state == "stopping":
                 waiter.wait([])
+        limit = monotonic() + _CHECK_TIMEOUT
+        with EventWaiter(master, min(limit, end or limit), None, "") as waiter:
+            while (daemon := master.status([name])[name]).rejection == "checking":
+                waiter.wait([])
+        if daemon.rejection == "outage" or daemon.deployed != "rejected":
+            error.answer["outlook"] = f"{name}: {_OUTAGE}"
 
 
 def await_up(

@@ -65,20 +65,28 @@ def is_ready(call: Invocation) -> int:
 
 def is_failed(call: Invocation) -> int:
     """Print the daemons' states; return 0 if at least one has failed."""
-    return _test_states(call, lambda daemon: daemon.state == "failed", any)
+    return _test_states(call, lambda x: _name_failure(x) == "failed", any, _name_failure)
+
+
+def _name_failure(daemon: Daemon) -> str:
+    """Return the state of a daemon, or "failed" if a failed trial keeps it down."""
+    return "failed" if daemon.deployed == "rejected" else daemon.state
 
 
 def _test_states(
-    call: Invocation, predicate: Callable[[Daemon], bool], combine: Callable[[Iterable[bool]], bool]
+    call: Invocation,
+    predicate: Callable[[Daemon], bool],
+    combine: Callable[[Iterable[bool]], bool],
+    state_of: Callable[[Daemon], str] = lambda daemon: daemon.state,
 ) -> int:
     with call.connect() as master:
         listed = [vars(each) for each in master.status(call.names).values()]
         add_old_instances(master, listed)
     daemons = prefer_old_instances([*map(Daemon, listed)])
     if call.has("json"):
-        print_json({"states": {name: daemon.state for name, daemon in daemons.items()}})
+        print_json({"states": {name: state_of(daemon) for name, daemon in daemons.items()}})
     elif not call.has("quiet"):
-        screen.write("".join(f"{screen.escape(each.state)}\n" for each in daemons.values()))
+        screen.write("".join(f"{screen.escape(state_of(each))}\n" for each in daemons.values()))
     return 0 if combine(map(predicate, daemons.values())) else STATUS_NOT_RUNNING
 
 

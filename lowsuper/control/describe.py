@@ -381,14 +381,20 @@ def name_stage(stage: str | None) -> str | None:
 def name_deployed(name: str, stage: str, master: MasterState, *, is_current: bool) -> str:
     """Return the `deployed` field. `is_current`: the daemon has the settings of the file."""
     deployment = master.deployment
-    if name in deployment.rejected:
-        return "rejected"
     if stage == "failed":
         return stage
     is_returning = stage == "reverted" and any(each.name == name for each in deployment.trials)
     if is_returning or stage in ("queued", "active"):
         return "pending"
     return "old" if name in deployment.pinned and not is_current else "new"
+
+
+def describe_rejection(name: str, master: MasterState) -> dict[str, object]:
+    """Return the fields of a daemon that is kept off its socket."""
+    for each in master.deployment.inquiries:
+        if each.name == name:
+            return {"deployed": "rejected", "rejection": "outage" if each.is_outage else "checking"}
+    return {"deployed": "rejected"}
 
 
 def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | None:
@@ -402,6 +408,8 @@ def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | 
     advice = f"; fix or revert the release, then run lowsuper {command}"
     if stage == "failed" and old and any(each.name == name for each in deployment.trials):
         advice = "; a retry that succeeds will replace it"
+    if any(each.name == name and each.is_outage for each in deployment.inquiries):
+        return f"the health check fails without it too; it starts when that passes again{serves}"
     if name in deployment.rejected:
         stage, serves = "failed", f", and stays down while its socket is served{serves}"
     texts = {

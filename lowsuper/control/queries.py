@@ -322,13 +322,16 @@ class QueryHandler:
 
     def _describe_deployed(self, name: str) -> dict[str, object]:
         """Return the fields that say which version of a daemon runs during a deployment."""
-        if (stage := self._find_rollout_stage(name)) is None:
-            return {}
         master, table = self._supervisor.master, self._supervisor.table
+        is_rejected = name in master.deployment.rejected  # also after `reset-failed`
+        rejection = describe.describe_rejection(name, master) if is_rejected else {}
+        if (stage := self._find_rollout_stage(name)) is None:
+            return rejection
         spec = table.specs[self._context.find_stand_in(name)]
         is_current = spec == table.configured[name]
         deployed = describe.name_deployed(name, stage, master, is_current=is_current)
-        return {"deployed": deployed} | ({"release": spec.chdir} if spec.release else {})
+        release = {"release": spec.chdir} if spec.release else {}
+        return {"deployed": deployed, **rejection, **release}
 
     def _find_rollout_stage(self, name: str) -> str | None:
         master = self._supervisor.master

@@ -118,20 +118,24 @@ def handle_command(
 def _on_health_event(
     spec: DaemonSpec, state: Up, event: HealthCheckResult | PolicyChanged, now: Ns
 ) -> Result:
-    """Count consecutive failed health checks, and stop the daemon at the limit."""
+    """Handle a changed health check, or the result of one of its probes."""
     is_unknown = isinstance(event, HealthCheckResult) and not event.could_run
     if not state.ready or (is_unknown and not state.checked_from):
         return state, ()
     if spec.health is None or isinstance(event, PolicyChanged):
         return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
-    detail = event.detail
-    if state.series:
-        probes, failed = state.probes + 1, state.failed_probes + bool(detail)
-        if failed < SERIES_FAILURES and probes < state.series:
-            state = state.replace(probes=probes, failed_probes=failed)
-            return state, (ScheduleHealthCheck(state.run, now),)
-        detail = f"{detail} ({failed} of {probes} probes)" if failed == SERIES_FAILURES else ""
-        state = _set_series(state, state.series)
+    if not state.series:
+        return _on_check_result(spec, state, event.detail, now)
+    probes, failed = state.probes + 1, state.failed_probes + bool(event.detail)
+    if failed < SERIES_FAILURES and probes < state.series:
+        state = state.replace(probes=probes, failed_probes=failed)
+        return state, (ScheduleHealthCheck(state.run, now),)
+    detail = f"{event.detail} ({failed} of {probes} probes)" if failed == SERIES_FAILURES else ""
+    return _on_check_result(spec, _set_series(state, state.series), detail, now)
+
+
+def _on_check_result(spec: DaemonSpec, state: Up, detail: str, now: Ns) -> Result:
+    """Count consecutive failed health checks, and stop the daemon at the limit."""
     at = now + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
     if not detail:
         return _reset_failed_checks(state), (

@@ -612,8 +612,8 @@ def _shut_down(
             waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, waits=()
         ),
         reload=Reloading(),
-        deployment=state.deployment.replace(
-            replacements=(), removals=(), undone=NONE, rejected=NONE, rollouts=(), trials=()
+        deployment=state.with_rejected(NONE).deployment.replace(
+            replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
         ),
         files=FileChanges(),
         stop_requested=requested,

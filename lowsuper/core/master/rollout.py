@@ -93,9 +93,8 @@ def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
     names = frozenset(names)
     state = trials.set_outcome(trials.end(dequeue(state, names), names), names, None)
     state = state.with_plan(lambda name: name not in names)
-    return state.with_deployment(
-        pinned=state.deployment.pinned - names, rejected=state.deployment.rejected - names
-    )
+    state = state.with_rejected(state.deployment.rejected - names)
+    return state.with_deployment(pinned=state.deployment.pinned - names)
 
 
 def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
@@ -144,7 +143,7 @@ def suspend_all(state: MasterState) -> MasterState:
     state = trials.set_outcome(state, unproven, UNCONFIRMED)
     state = trials.set_outcome(state, (n for x in deployment.rollouts for n in x.queue), SKIPPED)
     state = state.with_plan(lambda name: name in deployment.pinned)
-    return state.with_deployment(rollouts=(), trials=(), rejected=frozenset())
+    return state.with_rejected(frozenset()).with_deployment(rollouts=(), trials=())
 
 
 def release_all(state: MasterState) -> MasterState:

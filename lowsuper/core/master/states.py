@@ -112,6 +112,16 @@ class Trial(Record):
     failures: int = 0  # likewise
 
 
+class Inquiry(Record):
+    """The question of whether a rejected daemon was at fault; see `rejected`."""
+
+    wire_name = "Inquiry"
+
+    name: str
+    witness: str = ""  # the other process that has been asked to check its health, if any
+    is_outage: bool = False  # that check has failed without the rejected daemon too
+
+
 class Deployment(Record):
     """The daemons that are between two releases."""
 
@@ -127,6 +137,7 @@ class Deployment(Record):
     removals: tuple[Removal, ...] = ()  # the rest of the plan
     undone: NameSet = NONE  # sent back to `Replacement.previous`
     rejected: NameSet = NONE  # kept down after a failed health check; see `rejected`
+    inquiries: tuple[Inquiry, ...] = ()  # about some of those
 
     def find(self, *outcomes: Outcome) -> NameSet:
         """Return the daemons that have one of these outcomes."""
@@ -141,9 +152,10 @@ class Deployment(Record):
 
     @property
     def in_progress(self) -> NameSet:
-        """The daemons that are on trial or are waiting for their turn."""
+        """The daemons that are on trial, or are waiting for their turn or for a witness."""
         queued = (each.queue for each in self.rollouts)
-        return frozenset(each.name for each in self.trials).union(*queued)
+        undecided = (each.name for each in self.inquiries if not each.is_outage)
+        return frozenset(each.name for each in self.trials).union(undecided, *queued)
 
     @property
     def unproven(self) -> NameSet:
@@ -219,6 +231,11 @@ class MasterState(Record):
             removals=tuple(each for each in deployment.removals if is_kept(each.name)),
             undone=frozenset(filter(is_kept, deployment.undone)),
         )
+
+    def with_rejected(self, names: NameSet) -> MasterState:
+        """Return a copy in which only these daemons are still rejected."""
+        inquiries = tuple(each for each in self.deployment.inquiries if each.name in names)
+        return self.with_deployment(rejected=names, inquiries=inquiries)
 
     def with_deployment(self, **changes: object) -> MasterState:
         """Return a copy with some fields of `deployment` changed."""

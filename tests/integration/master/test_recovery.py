@@ -118,7 +118,7 @@ def test_exchanged_dependency_makes_room_or_comes_back(masters):
         assert (serving(client)["web"], client.diff()["changed"]) == (before["web"], {})
 
 
-def test_failure_names_stop_first_which_then_repairs_it(masters):
+def test_stop_first_repairs_a_migration_that_needs_a_lock(masters):
     def text(version, keys=""):
         lock = f"flock -Fn {masters.directory}/lock"
         return (
@@ -130,8 +130,9 @@ def test_failure_names_stop_first_which_then_repairs_it(masters):
     masters.start(text(1))
     with connect(masters) as client:
         client.wait("web", "ready", timeout=DEADLINE)
-        with pytest.raises(ClientError, match="stop_first"):
+        with pytest.raises(ClientError, match="migrate") as failure:
             apply(client, masters, text(2))
+        assert "stop_first" not in str(failure.value)  # after any other fault, it causes an outage
         apply(client, masters, text(2, "stop_first = true"))
         apply(client, masters, text(3, "stop_first = true"))
         assert not client.diff()["changed"]
@@ -242,3 +243,28 @@ def test_output_stays_short_and_an_interrupt_leaves_the_deployment_running(maste
     assert len(output) < 2000
     with connect(masters) as client:
         assert client.status("gate")["gate"].state == "running"
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_replica_that_fails_its_check_is_held_unless_the_other_fails_too(masters, is_outage):
+    faults = masters.directory / "faults"
+    faults.write_text("")
+    masters.start(
+        f"[daemon:web]\n{SLEEP}{QUICK}replicas = 2\nlisten = {masters.directory}/web.sock\n"
+        f"health = exec:! grep -q $REPLICA {faults}\n"
+        "health_grace = 0.1s\nhealth_every = 1s\nhealth_fails = 2\n"
+    )
+    with connect(masters) as client:
+        client.start("web", timeout=DEADLINE)
+        with client.paused("web-2"):  # postpones its checks, so that they cannot get it restarted
+            faults.write_text("1 2" if is_outage else "1")
+            arguments = command(masters, "restart", "--rolling", "web-1")
+            restart = subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True)
+            wait_until(lambda: client.status()["web-1"].rejection == "checking")
+        assert ("will not retry" in restart.communicate(timeout=DEADLINE)[1]) != is_outage
+        faults.write_text("")
+        if is_outage:
+            wait_until(lambda: run(masters, "is-ready", "web")[0] == 0)
+        else:
+            client.reset_failed("web-1")
+        assert (run(masters, "is-failed", "web")[0] == 0) != is_outage

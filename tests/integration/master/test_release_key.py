@@ -10,7 +10,7 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.integration.master.test_generations import serving, wait_replaced
-from tests.integration.master.test_recovery import run
+from tests.integration.master.test_recovery import QUICK, run
 from tests.integration.master.test_replicas import SLEEP, connect
 from tests.support.control import socket_of
 from tests.support.masters import DEADLINE, needs_root, read_environ, wait_file
@@ -96,7 +96,7 @@ def test_users_link_to_a_directory_of_root_fails_only_its_daemon(open_masters):
 @pytest.mark.parametrize("log", ["ring", "web.log"])
 def test_failure_reports_the_end_and_the_output_of_the_failed_run(masters, log):
     others = "".join(f"[daemon:{name}]\nrelease = current\n{SLEEP}" for name in ("a", "b"))
-    text = f"{WEB}log = {log}\n{others}auto_revert = false\n[daemon:a]\nmin_uptime = 1s\n"
+    text = f"{WEB}log = {log}\n{others}auto_revert = false\n{QUICK}[daemon:a]\nmin_uptime = 1s\n"
     with start(masters, text, f"seq 100; {GOOD}") as client:
         switch(masters, "v2", BAD)
         answer = apply_badly(masters)
@@ -106,10 +106,19 @@ def test_failure_reports_the_end_and_the_output_of_the_failed_run(masters, log):
         assert f"{masters.directory}/current" in run(masters, "apply", "-q")[1]
 
 
-@pytest.mark.timing
-def test_wait_after_a_failure_ends_at_the_timeout(masters):
+def test_failure_does_not_wait_for_a_daemon_without_a_trial(masters):
     with start(masters, WEB):
         masters.write(f"{EDITION}{WEB}[daemon:slow]\n{SLEEP}ready = fd:4\n")
+        switch(masters, "v2", BAD)
+        answer = apply_badly(masters, "--timeout", "1000")
+        assert answer["result"] == {"old": ["web"], "pending": ["slow"]}
+
+
+@pytest.mark.timing
+def test_wait_after_a_failure_ends_at_the_timeout(masters):
+    slow = f"[daemon:slow]\n{SLEEP}"
+    with start(masters, WEB + slow):
+        masters.write(f"{EDITION}{WEB}{slow}ready = fd:4\n")
         switch(masters, "v2", "exit 0")
         answer = apply_badly(masters, "--timeout", "5")
         assert answer["result"] == {"old": ["web"], "pending": ["slow"]}
@@ -165,7 +174,7 @@ def test_restart_needs_the_directory_of_a_log_unless_it_is_rotated(masters, keys
 
 
 @pytest.mark.parametrize("missing", ["env", "app", ""])
-def test_migration_that_was_not_executed_gets_neither_output_nor_advice(masters, missing):
+def test_migration_that_was_not_executed_gets_no_output(masters, missing):
     migrate = "type = oneshot\nrestart = never\ncommand = ./app\nenvfile = env\nlog = log\n"
     text = f"[daemon:*]\nrelease = current\n[daemon:web]\nrequires = migrate\n{SLEEP}"
     with start(masters, f"{text}[daemon:migrate]\n{migrate}", "echo migrated"):
@@ -173,7 +182,7 @@ def test_migration_that_was_not_executed_gets_neither_output_nor_advice(masters,
         if missing:
             os.unlink(f"{release}/{missing}")
         answer = apply_badly(masters)
-        assert bool(answer["lines"]) == ("stop_first" in answer["message"]) == (not missing)
+        assert bool(answer["lines"]) == (not missing)
 
 
 def test_restart_notes_a_changed_file_and_needs_no_waiting_client(masters):

@@ -270,6 +270,7 @@ class Step:
 
     def fail_check(self, name: str) -> None:
         process = self._update(name, phase=SICK, is_check_due=False)
+        self.rejected.clear()  # they were not the cause
         self.supervisor.post_daemon(name, events.HealthCheckResult(process.run, "sick"))
 
     def pass_check(self, name: str) -> None:

@@ -16,7 +16,7 @@ recovery
     renamed, or is a removed dependency.
 rejection
     A release that has failed the health check of its trial does not start on a socket that another
-    process serves, unless a command asks for that.
+    process serves, unless a command asks for that or the check fails without it too.
 diff
     `diff` is empty exactly when every daemon is on the current file.
 """
