@@ -18,6 +18,7 @@ from lowsuper.log.streams import RUN_SEPARATOR, STDERR_SUFFIX, daemon_of
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.log.logger import LoggerClient
+    from lowsuper.log.logger_stream import LoggerStream
     from lowsuper.log.streams import LogStream
 
 POLL_SECONDS = 0.0001
@@ -29,31 +30,29 @@ class RunFifos:
 
     def __init__(self, logger: LoggerClient) -> None:
         self.logger = logger
-        self._idle: set[str] = set()  # streams that were found idle in this loop iteration
+        self._idle: set[LoggerStream] = set()  # found idle in this loop iteration
         self._stalled_until = 0.0
         self._serial = int.from_bytes(os.urandom(4))  # unlike those of earlier masters
 
-    def acquire(self, log: LogStream) -> str:
-        """Return the name of an unused stream for a log. Call `flush` first.
+    def acquire(self, log: LogStream) -> LoggerStream:
+        """Return an unused stream for a log. Call `flush` first.
 
         Raises:
             OSError: The logger cannot take the log.
         """
         logger, kept = self.logger, None
-        for name in logger.runs.get(log.name, ()):
-            if name in self._idle and logger.serves(log.replace(name=name)):
-                kept = name
-        if kept is None or logger.has_moved(kept):
+        for each in logger.runs.get(log.name, ()):
+            if each in self._idle and each.serves(log.replace(name=each.name)):
+                kept = each
+        if kept is None or kept.has_moved():
             # The name must be new, because the logger removes a dropped FIFO at some later time.
             self._serial = (self._serial + 1) % SERIAL_LIMIT
             name = f"{log.name}{RUN_SEPARATOR}{self._serial:x}"
             try:
-                logger.add_run(log.replace(name=name))
+                return logger.add_run(log.replace(name=name))
             except OSError:
                 if kept is None or not log.is_rotated:  # a rotated log keeps its previous file
                     raise
-            else:
-                return name
         self._idle.remove(kept)
         return kept
 
@@ -62,7 +61,7 @@ class RunFifos:
         daemon, runs = daemon_of(name), self.logger.runs
         for each in (*runs.get(daemon, ()), *runs.get(daemon + STDERR_SUFFIX, ())):
             with suppress(OSError):  # the FIFO was deleted
-                if each not in self._idle and self.logger.inspect_fifo(each, self._wait_idle):
+                if each not in self._idle and each.inspect_fifo(self._wait_idle):
                     self._idle.add(each)
 
     def _wait_idle(self, fd: int) -> bool:
@@ -84,7 +83,7 @@ class RunFifos:
         """Close the logs that no restart has taken, which would keep their file systems busy."""
         logger = self.logger
         while self._idle:
-            name = self._idle.pop()
-            log = name.partition(RUN_SEPARATOR)[0]
-            if not (logger.has(log) and logger.runs.get(log) == [name]):  # rotation continues
-                logger.drop(name)
+            stream = self._idle.pop()
+            log = stream.name.partition(RUN_SEPARATOR)[0]
+            if not (logger.has(log) and logger.runs.get(log) == [stream]):  # rotation continues
+                logger.drop(stream.name)

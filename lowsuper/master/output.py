@@ -72,12 +72,11 @@ class OutputPlanner:
         return self._plan(partial(self._acquire_fifo, None if by_path else opened))
 
     def _acquire_fifo(self, opened: list[int] | None, log: LogStream) -> FdSource:
-        fifos = self._logs.get_run_fifos()
-        logger, name = fifos.logger, fifos.acquire(log)
+        stream = self._logs.get_run_fifos().acquire(log)
         if opened is None:
-            logger.expect_writer(name)
-            return _fifo_source(1, logger.fifo_of(name))
-        opened.append(os.open(logger.fifo_of(name), streams.WRITER_FLAGS))
+            stream.expect_writer()
+            return _fifo_source(1, stream.fifo)
+        opened.append(os.open(stream.fifo, streams.WRITER_FLAGS))
         return shared_fd_source(1, opened[-1])
 
     def predict(self) -> OutputPlan:
@@ -88,7 +87,7 @@ class OutputPlanner:
         logger = self._logs.logger
         if logger is None or log.name not in logger.runs:
             raise FileNotFoundError(log.name)
-        return _fifo_source(1, logger.fifo_of(logger.runs[log.name][-1]))
+        return _fifo_source(1, logger.runs[log.name][-1].fifo)
 
     def add_relays(
         self, plan: SpawnPlan, output: OutputPlan, opened: list[int], run: RunId = 0

@@ -3,8 +3,8 @@
  * It outlives the master, and the next master reconnects to it. It receives every file and
  * directory as a descriptor and resolves no paths.
  *
- * The logger holds a flock on its directory; see log/logger.py. It removes that directory and
- * exits when no master is connected and no FIFO has a writer.
+ * The logger holds a flock on its directory; see log/logger_process.py. It removes that directory
+ * and exits when no master is connected and no FIFO has a writer.
  *
  * In the plan, fds[0] is the locked FIFO directory, fds[1] its parent and fds[2] a listening
  * socket. programs[0] is the name of the directory and programs[1] the name of the socket.
