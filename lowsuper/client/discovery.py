@@ -18,6 +18,7 @@ from lowsuper.control.discovery import (
     SOCKET_VARIABLE,
     RunningMaster,
 )
+from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.linux import proc
 
 TYPE_CHECKING = False
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 STARTUP_GRACE = 3.0  # seconds during which a new master may not have a control socket yet
 QUERY_TIMEOUT = 2.0  # seconds
 RETRY_INTERVAL = 0.03  # seconds between connection attempts
+MAX_FOREIGN_MASTERS = 20  # in one message
 
 
 def connect(
@@ -87,14 +89,11 @@ def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[R
     if not target:
         found = _consider_parent(_omit_other_projects(found), names)
         if not found:
-            raise NoMasterError(
-                "no-master", f"no master is running{_suggest_sudo() or _how_to_start()}"
-            )
+            raise _report_absence("no master is running")
         return found
     named = [each for each in found if each.name == target]
     if not named:
-        problem = f"master {target} is not running{'' if _suggest_sudo() else _how_to_start()}"
-        raise NoMasterError("no-master", problem + _alternatives(target))
+        raise _report_absence(f"master {target} is not running", name=target)
     return named[:1]
 
 
@@ -109,17 +108,11 @@ def list_instances() -> list[RunningMaster]:
 def _list_root_instances() -> list[RunningMaster]:
     if not os.geteuid() or os.environ.get(discovery.RUNTIME_DIR_VARIABLE):
         return []
-    return discovery.search([discovery.ROOT_RUNTIME_DIR])
+    return discovery.search(filter(discovery.is_reserved, [discovery.ROOT_RUNTIME_DIR]))
 
 
 def _is_accessible(instance: RunningMaster) -> bool:
     return bool(instance.socket) and os.access(instance.socket, os.W_OK)
-
-
-def _suggest_sudo() -> str:
-    """Return a suffix that names root's masters which this user may not access, or ""."""
-    names = ", ".join(x.name for x in _list_root_instances() if not _is_accessible(x))
-    return names and f" as this user; root runs {names}: use sudo, or set control-allow"
 
 
 def _omit_other_projects(found: list[RunningMaster]) -> list[RunningMaster]:
@@ -225,10 +218,8 @@ def _find_by_path(path: str) -> list[RunningMaster]:
     queried = list(map(_add_file, instances))
     if found := discovery.select([each for each in queried if each is not None], path):
         return found
-    problem = f"no master is running {path}{'' if _suggest_sudo() else _how_to_start(path)}"
-    if None in queried:
-        problem = f"cannot determine whether a master is running {path}; use -n NAME"
-    raise NoMasterError("no-master", problem + _alternatives(""))
+    problem = "cannot determine whether a master is" if None in queried else "no master is"
+    raise _report_absence(f"{problem} running {path}", path=path)
 
 
 def _add_file(instance: RunningMaster) -> RunningMaster | None:
@@ -359,21 +350,58 @@ def _is_new(pid: int) -> bool:
     return clock_gettime(CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK") < STARTUP_GRACE
 
 
-def _how_to_start(path: str = DEFAULT_FILE) -> str:
+def _report_absence(problem: str, *, name: str = "", path: str = DEFAULT_FILE) -> NoMasterError:
+    """Return an error that names the other masters, or else says how to start one."""
     from shlex import quote
 
-    return f"; start one with lowsuper run {quote(path) if os.path.isfile(path) else 'FILE'}"
-
-
-def _alternatives(target: str) -> str:
-    found = list_instances()
-    if not found:
-        return _suggest_sudo() or "; no other master was found"
     from lowsuper.core.base.suggest import nearest_name
 
-    nearest = nearest_name(target, [each.name for each in found])
-    hint = f"; did you mean {nearest}?" if nearest else "; running masters:"
-    return f"{_suggest_sudo()}{hint}\n{_format_instances(found)}"
+    if found := list_instances():
+        nearest = nearest_name(name, [each.name for each in found])
+        hint = f"did you mean {nearest}?" if nearest else "select another with -n NAME:"
+        lines = [f"{problem}; {hint}", _format_instances(found)]
+    else:
+        lines = [problem]
+    known = {each.socket for each in found}
+    if foreign := [each for each in _list_foreign_sockets() if each not in known]:
+        if not found:
+            lines[0] += " as this user"
+        lines += ["masters of other users:", *map(_describe_foreign, foreign)]
+    elif not found:
+        file = quote(path) if os.path.isfile(path) else "FILE"
+        lines[0] += f"; start one with lowsuper run {file}"
+    return NoMasterError("no-master", "\n".join(lines))
+
+
+def _list_foreign_sockets() -> list[str]:
+    """Return the control sockets in the default runtime directories of other users."""
+    if os.environ.get(discovery.RUNTIME_DIR_VARIABLE):
+        return []
+    paths = {each.socket for each in _list_root_instances() if each.socket}
+    with suppress(OSError):
+        for path in proc.list_unix_listeners():
+            directory = os.path.basename(os.path.dirname(path)).rstrip("-0123456789")
+            if directory == "lowsuper" and path.endswith(".sock") and not _is_missing(path):
+                paths.add(path)
+    return sorted(paths)[:MAX_FOREIGN_MASTERS]
+
+
+def _is_missing(path: str) -> bool:
+    """Return whether a file certainly does not exist, as in another mount namespace."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return False
+
+
+def _describe_foreign(socket: str) -> str:
+    from shlex import quote
+
+    option = f"  -n {escape_unprintable(quote(socket))}"
+    if os.access(socket, os.W_OK):
+        return option
+    return f"{option}  (permission denied; use sudo, or set control-allow)"
 
 
 def _format_instances(instances: list[RunningMaster]) -> str:

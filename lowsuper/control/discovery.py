@@ -48,7 +48,7 @@ FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 def list_directories(environ: Mapping[str, str], configured: str | None = None) -> list[str]:
     """Return this user's runtime directories: `configured`, LOWSUPER_RUNTIME_DIR or the defaults.
 
-    A new master uses the first that works. Both masters and clients search them all.
+    A new master uses the first that works.
     """
     if directory := configured or environ.get(RUNTIME_DIR_VARIABLE):
         return [directory]
@@ -65,14 +65,27 @@ def is_last_resort(directory: str) -> bool:
     return parent in ("/tmp", "/dev/shm") and name == f"lowsuper-{os.geteuid()}"  # noqa: S108
 
 
-def _is_private(directory: str) -> bool:
-    """Return whether a directory is this user's, and no other user can write to it."""
+def list_searched(environ: Mapping[str, str], configured: str | None = None) -> list[str]:
+    """Return the runtime directories to search: a named one, or the defaults that are safe."""
+    directories = list_directories(environ, configured)
+    if configured or environ.get(RUNTIME_DIR_VARIABLE):
+        return directories
+    return list(filter(_is_own if os.geteuid() else is_reserved, directories))
+
+
+def is_reserved(directory: str) -> bool:
+    """Return whether root's runtime directory is closed to all but the user whom root chose."""
     try:
-        status = os.lstat(directory)
+        return not os.stat(directory).st_mode & stat.S_IWOTH
     except OSError:
-        return False
-    is_ours = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
-    return is_ours and not status.st_mode & 0o022
+        return True  # the search reports the error
+
+
+def _is_own(directory: str) -> bool:
+    """Return whether a master of this user would accept an existing runtime directory."""
+    from lowsuper.linux import statedir
+
+    return statedir.is_private(directory)
 
 
 # Locks.
@@ -163,10 +176,8 @@ def find_instances(directory: str | None = None) -> list[RunningMaster]:
         KernelError: The directory exists but cannot be read.
     """
     if directory is None:
-        first, *others = list_directories(os.environ)
-        return search((first, *others)) if others else find_instances(first)
-    if is_last_resort(directory) and not _is_private(directory):
-        return []
+        directories = list_searched(os.environ)
+        return find_instances(*directories) if len(directories) == 1 else search(directories)
     try:
         dir_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -30,6 +30,7 @@ from lowsuper.control.discovery import (
     find_unresolved_path,
     is_last_resort,
     list_directories,
+    list_searched,
     normalize_config_path,
     read_holder,
     search,
@@ -41,7 +42,7 @@ from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from lowsuper.core.saved_state import SavedInstance
     from lowsuper.core.spec.model import MasterSpec
@@ -96,10 +97,10 @@ class InstanceLock:
         self.problem = ""  # a message to log, such as why the directory is unavailable
         self._fds: dict[str, int] = {}  # lock descriptors by file name
 
-    def acquire(self, directory: str, others: Sequence[str] = ()) -> None:
+    def acquire(self, directory: str, list_others: Callable[[], Sequence[str]] = tuple) -> None:
         """Create the runtime directory if necessary and acquire the locks.
 
-        `others` lists further runtime directories to check for a conflicting master.
+        `list_others` returns the runtime directories to check for a conflicting master.
 
         Raises:
             AlreadyRunningError: Another master holds the locks.
@@ -123,6 +124,7 @@ class InstanceLock:
                 self._lock_or_raise(f"{self.name}.lock", f"instance {self.name}")
         self.write_holder()
         # Only now, so that two masters that start simultaneously cannot both miss the other.
+        others = [each for each in list_others() if each != directory]
         for each in (each for each in search(others) if each.pid != os.getpid()):
             if self._has_explicit_name and each.name == self.name:
                 raise _already_running(f"instance {self.name}", each.pid)
@@ -297,7 +299,7 @@ class InstanceLock:
                 continue
             # Race: the previous holder may have unlinked the file after it was opened here.
             if safepath.is_named(fd, name, self.directory_fd):
-                self._fds[name] = _move_high(fd)
+                self._fds[name] = move_high(fd)
                 return True
             os.close(fd)
 
@@ -356,11 +358,10 @@ def lock_instance(
     lock = InstanceLock(
         spec.name, file, has_explicit_name=has_explicit_name, unresolved_path=unresolved_path
     )
-    directories = list_directories(environ, spec.runtime_dir)
     problem = ""
-    for directory in directories:
+    for directory in list_directories(environ, spec.runtime_dir):
         try:
-            lock.acquire(directory, [each for each in directories if each != directory])
+            lock.acquire(directory, lambda: list_searched(environ, spec.runtime_dir))
         except (OSError, safepath.UntrustedPathError) as error:
             text = error.strerror if isinstance(error, OSError) else str(error)
             problem = problem or f"{directory}: {text}"
@@ -406,10 +407,6 @@ def _open_directory(path: str) -> int:
             else f"owned by another user (uid {status.st_uid})"
         )
         raise safepath.UntrustedPathError(reason)
-    return _move_high(fd)
-
-
-def _move_high(fd: int) -> int:
     return move_high(fd)
 
 

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 MOUNTINFO = "/proc/self/mountinfo"
+_ACCEPTS = "00010000"  # __SO_ACCEPTCON; see proc_pid_net(5)
 
 
 class ProcessStat(Record):
@@ -100,6 +101,12 @@ def caught_signals(pid: int) -> set[int]:
     """Return the signals for which a process has installed a handler."""
     mask = int(status(pid)["SigCgt"], 16)
     return {bit + 1 for bit in range(mask.bit_length()) if mask >> bit & 1}
+
+
+def list_unix_listeners() -> list[str]:
+    """Return the paths of the listening Unix sockets in this network namespace."""
+    rows = (line.split(None, 7) for line in read_file("/proc/net/unix").split("\n"))
+    return [row[7] for row in rows if len(row) == 8 and row[3] == _ACCEPTS and row[7][0] == "/"]
 
 
 def mounts(fstype: str = "") -> Iterator[MountInfo]:

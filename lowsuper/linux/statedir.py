@@ -91,6 +91,20 @@ def _session_directory(base: str) -> str:
     return path if base.startswith("/") and (owner == os.geteuid() or is_shared) else ""
 
 
+def is_private(path: str) -> bool:
+    """Return whether a directory is this user's, and no other user can change or replace it."""
+    parent, _, name = path.rpartition("/")
+    try:
+        with (
+            closing_fd(safepath.open_trusted(parent or "/", sticky=True)) as parent_fd,
+            closing_fd(os.open(name, DIRECTORY, dir_fd=parent_fd)) as fd,
+        ):
+            status = os.fstat(fd)
+            return status.st_uid == os.geteuid() and safepath.is_owned(fd, status)
+    except (OSError, safepath.UntrustedPathError):
+        return False
+
+
 def default_directory(uid: int) -> str:
     """Return the default state directory for a master that runs as `uid`."""
     if uid == 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import socket
@@ -317,6 +318,35 @@ def test_unprivileged_user_has_private_runtime_directory(open_masters, login):
     assert run_cli("list") == "web\ndb\n"
     assert run_cli("shutdown") == ""
     assert run_cli("status").startswith("lowsuper: no master is running")
+
+
+TWO_USERS = """mount -t tmpfs tmpfs /tmp && mkdir -p $PWD && mount -c --bind . $PWD; cd /tmp
+    unset LOWSUPER_RUNTIME_DIR
+    as() { setpriv --reuid=$1 --regid=$1 --clear-groups env -i XDG_RUNTIME_DIR=/tmp "${@:2}"; }
+    l=$(type -p lowsuper); web="$l --instance web --kill-domain shim --attach-daemon2"
+    as 54321 $web 'name=first,cmd=/bin/sleep 1000' >first 2>&1 &"""
+
+
+@needs_root
+def test_users_who_share_xdg_runtime_dir_reach_only_their_own_master(tmp_path):
+    with Shell(tmp_path, {}) as shell:
+        shell.run(TWO_USERS)
+        shell.check(Step("as 54321 $l -n web list", "first", retry=True))
+        shell.run("as 54322 $web 'name=second,cmd=/bin/sleep 1000' >second 2>&1 &")
+        shell.check(Step("as 54322 $l -n web list", "second", retry=True))
+        shell.check(Step("LOWSUPER_RUNTIME_DIR=/tmp/lowsuper $l list", "first"))
+
+
+@needs_root
+def test_error_names_the_master_of_another_user_and_advises_no_start(tmp_path):
+    with Shell(tmp_path, {}) as shell:
+        shell.run(TWO_USERS)
+        shell.check(Step("as 54321 $l list", "first", retry=True))
+        status, text = shell.run("$l status")
+        assert status != 0
+        assert "lowsuper run" not in text
+        shell.check(Step(f"$l {re.search(r'-n /.*', text)[0]} list", "first"))
+        assert "permission denied" in shell.run("as 54322 $l status")[1]
 
 
 @needs_root
