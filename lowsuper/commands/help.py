@@ -16,7 +16,7 @@ from lowsuper.commands.subcommands import (
     SEE_ALSO,
     print_error,
 )
-from lowsuper.config.advice.hints import find_advice
+from lowsuper.config.advice.hints import ADVICE, find_name
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.base.record import Record
@@ -89,11 +89,11 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
 
 def _suggest(word: str) -> str:
     """Suggest similar names, and settings whose description mentions the word."""
-    if advice := find_advice(word, keys.NAMES):  # a setting of another supervisor
-        return advice
+    advice = ADVICE.get(keys.normalize(word.lower()), "")  # for another supervisor's setting
     entries = load_entries()
     known = [name for entry in entries for name in entry.names]
     names = [
+        find_name(word, keys.NAMES),
         nearest_name(keys.normalize(word), known),
         nearest_name(options.normalize(word), (*known, *SUBCOMMANDS, *LOCAL_SUBCOMMANDS)),
     ]
@@ -105,9 +105,9 @@ def _suggest(word: str) -> str:
         names += [entry.names[0] for entry, words in keywords if wanted <= words]
     found = list(dict.fromkeys(filter(None, names)))
     if not found:
-        return "see the index in lowsuper.conf(5)"
+        return advice or "see the index in lowsuper.conf(5)"
     shown = ", ".join(found[:_MAX_SUGGESTIONS]) + ", ..." * (len(found) > _MAX_SUGGESTIONS)
-    return f"did you mean {shown}?"
+    return f"{advice}; related settings: {shown}" if advice else f"did you mean {shown}?"
 
 
 def _split_words(lines: Sequence[str]) -> set[str]:

@@ -7,6 +7,7 @@ import pytest
 from lowsuper import cli
 from lowsuper.commands import help as entry
 from lowsuper.commands import usage
+from lowsuper.config.advice.hints import ADVICE
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import machine, options
 from lowsuper.core.verbs import SUBCOMMANDS
@@ -63,6 +64,12 @@ def test_unknown_topic_gets_suggestions(capfd, word, near):
     status, text, error = run_cli(capfd, "help", word)
     assert (status, text) == (1, "")
     assert near in error.partition("did you mean ")[2]
+
+
+@pytest.mark.parametrize(("word", "related"), [("port", "namespace-publish"), ("volume", "mounts")])
+def test_setting_of_another_supervisor_gets_its_hint_and_the_related_settings(capfd, word, related):
+    _, _, error = run_cli(capfd, "help", word)
+    assert related in error.partition(ADVICE[word])[2]
 
 
 def test_examples_are_listed_and_printed(capfd):
