@@ -26,7 +26,7 @@ import lowsuper
 from tests.support.events import PREFIX
 from tests.support.masters import ROOT, Master, Pattern, need
 
-RELEASES = ("d3a341e", "22378cb", "e581b87", "443500bb", "d323444e")
+RELEASES = ("d3a341e", "22378cb", "e581b87", "443500bb", "d323444e", "9f2e0f3f")
 """The commits of all supported releases, oldest first."""
 
 REEXEC_RELEASES = RELEASES[1:]
