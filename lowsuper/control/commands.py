@@ -88,6 +88,8 @@ class CommandHandler:
             spec, master = self._supervisor.spec, self._supervisor.master
             for each in find_stopped_smart(spec, master, names, states):
                 runs[each.name] += 1
+        elif command == "reset-failed":  # "*" also covers removed daemons and shared logs
+            self._master.forget_losses(None if "*" in request.names else set(names))
         self._context.post(connection, command, *targets)
         yield LATER
         fields = self._describe_outlook(command, connection)

@@ -151,6 +151,9 @@ if TYPE_CHECKING:
         def notices(self) -> list[str]:
             """The recoveries from failures during this boot, and losses of output, as text."""
 
+        def forget_losses(self, names: set[str] | None) -> None:
+            """Clear the notices of past kills and dropped output. None selects all of them."""
+
         @property
         def has_pending_daemons(self) -> bool:
             """Whether a jailed master has received daemon specifications to apply."""

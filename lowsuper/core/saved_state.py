@@ -202,6 +202,7 @@ if TYPE_CHECKING:
         came: Ns
         failures: NotRequired[int]
         origin: NotRequired[str]
+        reset: NotRequired[Ns]
         exit: Plain
         failure: Plain
         notes: list[tuple[Ns, Plain]]

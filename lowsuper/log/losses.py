@@ -27,6 +27,11 @@ class OutputLosses:
         """Withdraw the report of a failure that has cost no output."""
         self._reports.pop(destination, None)
 
+    def forget_past(self, is_selected: Callable[[str], bool]) -> None:
+        """Withdraw the reports about the selected destinations, unless the loss continues."""
+        for destination in filter(is_selected, self._reports.keys() - self.list_ongoing()):
+            self.forget(destination)
+
     def list_ongoing(self) -> list[str]:
         """Return the destinations that are still dropping output."""
         return [destination for destination, (_, end) in self._reports.items() if end is None]

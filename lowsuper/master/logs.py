@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.logger import LoggerClient
+    from lowsuper.log.losses import OutputLosses
     from lowsuper.log.relay import OutputRelays
     from lowsuper.log.run_fifos import RunFifos
     from lowsuper.log.tail import LogFollower, RingBufferSource
@@ -159,10 +160,14 @@ class LogManager:
         if self._run_fifos is not None:
             self._run_fifos.flush(name)
 
+    def list_losses(self) -> list[OutputLosses]:
+        """Return the reports of dropped output of each process that writes logs."""
+        writers = (self.tee, self.logger, *self._list_relays())
+        return [each.losses for each in writers if each is not None]
+
     def describe_losses(self) -> list[str]:
         """Return a message for each destination that drops output or has done so recently."""
-        writers = (self.tee, self.logger, *self._list_relays())
-        texts = [text for each in writers if each is not None for text in each.losses.describe()]
+        texts = [text for each in self.list_losses() for text in each.describe()]
         if len(texts) > MAX_LOSS_REPORTS:
             texts[MAX_LOSS_REPORTS:] = [f"logs that have dropped output: {len(texts)} in total"]
         return [*filter(None, (self._log.describe_loss(), *texts))]

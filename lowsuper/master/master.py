@@ -271,6 +271,16 @@ class MasterProcess:
         init = self.context.init_channel
         return [*(() if init is None else init.notices), *self.logs.describe_losses()]
 
+    def forget_losses(self, names: set[str] | None) -> None:
+        """Clear the notices of past kills and dropped output. None selects all of them."""
+
+        def is_selected(name: str) -> bool:
+            return names is None or name.partition("~")[0] in names
+
+        self.context.report.forget_losses(is_selected, self.context.loop.now())
+        for each in self.logs.list_losses():
+            each.forget_past(is_selected)
+
     # The configuration.
 
     def _validate_change(self, spec: MasterSpec) -> None:

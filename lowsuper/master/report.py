@@ -53,7 +53,16 @@ class EventReporter:
         self._histories = histories
         for history in histories.values():
             for at, event in history.events:
-                self._record_loss(at, event)
+                if at > history.reset_at:
+                    self._record_loss(at, event)
+
+    def forget_losses(self, is_selected: Callable[[str], bool], now: Ns) -> None:
+        """Forget the kills of the selected daemons, also for the next program."""
+        for key in [key for key in self.losses if is_selected(key[0])]:
+            del self.losses[key]
+        for name, history in self.histories.items():
+            if is_selected(name):
+                history.reset_at = now
 
     def _record_loss(self, at: Ns, event: LogEvent) -> None:
         if isinstance(event, DaemonKilled) and event.waited:

@@ -58,6 +58,7 @@ class DaemonHistory:
         "gid",
         "origin",
         "pid",
+        "reset_at",
         "restarts",
         "uid",
     )
@@ -74,6 +75,7 @@ class DaemonHistory:
         self.first_started_at = self.first_ready_at = (
             0  # 0: not yet; a completed oneshot counts as ready
         )
+        self.reset_at = 0  # `reset-failed` has acknowledged the kills until then
         self.events: list[tuple[Ns, LogEvent]] = []  # a deque would need ten times the memory
 
     def split_off(self, name: str) -> DaemonHistory:

@@ -25,6 +25,7 @@ def save_histories(histories: Mapping[str, history.DaemonHistory]) -> dict[str, 
             "came": entry.first_ready_at,
             "failures": entry.failures,
             "origin": entry.origin,
+            "reset": entry.reset_at,
             "exit": to_plain(entry.exit),
             "failure": to_plain(entry.failure),
             "notes": [(at, to_plain(event)) for at, event in entry.events],
@@ -52,6 +53,7 @@ def load_histories(saved: Mapping[str, SavedHistory]) -> dict[str, history.Daemo
         entry.first_ready_at = fields["came"]
         entry.failures = fields.get("failures", 0)
         entry.origin = fields.get("origin", "")
+        entry.reset_at = fields.get("reset", 0)
         entry.exit = from_plain(fields["exit"], classes)
         entry.failure = from_plain(fields["failure"], classes)
         for at, event in fields["notes"]:

@@ -64,7 +64,8 @@ def test_stop_that_needs_sigkill_is_reported_and_succeeds(shell, command):
         Step(f"echo 'env = A=1' >>app.ini; lowsuper {command}", "...a:...needed SIGKILL...")
     )
     shell.check(Step("lowsuper reexec -q && lowsuper why", "a:...SIGKILL..."))
-    shell.check(Step("lowsuper start -q a"))
+    shell.check(Step("lowsuper start -q a && lowsuper reset-failed a && lowsuper why --json", ""))
+    shell.check(Step("lowsuper reexec -q && lowsuper why", "no problems found..."))
 
 
 def test_only_problems_get_a_priority_and_only_in_the_journal(shell):
