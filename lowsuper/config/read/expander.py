@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from lowsuper.config.edition.reader import EditionReader
-    from lowsuper.config.read.option import Option, OptionList
+    from lowsuper.config.read.option import Option
+    from lowsuper.config.read.option_list import OptionList
     from lowsuper.config.read.report import ReadReport
     from lowsuper.config.read.requests import RequestGenerator
 

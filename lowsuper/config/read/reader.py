@@ -34,7 +34,8 @@ from lowsuper.config.read.ini import (
     may_set_edition,
     parse_lines,
 )
-from lowsuper.config.read.option import ConfigFile, Option, OptionList, RawConfig
+from lowsuper.config.read.option import ConfigFile, Option, RawConfig
+from lowsuper.config.read.option_list import OptionList
 from lowsuper.config.read.report import ReadReport
 from lowsuper.config.read.requests import (
     UNKNOWN,
