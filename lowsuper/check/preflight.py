@@ -108,7 +108,9 @@ class Preflight:
             *self._check_new_mounts(active, spec, new.directory),
         ]
         refused = {each.daemon for each in found if each.is_error}
-        for daemon in {x.release: x for x in differences.switched if x.name in refused}.values():
+        proven = {x.chdir for x in self._started.values() if is_serving(self._states.get(x.name))}
+        rejected = (x for x in differences.switched if x.name in refused and x.chdir not in proven)
+        for daemon in {each.release: each for each in rejected}.values():
             origin = daemon.origin.of_key("release", "").replace(key="")
             reason = (
                 f"{daemon.release} still names the rejected release, which a reboot would start"

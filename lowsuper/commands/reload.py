@@ -145,11 +145,7 @@ def _report_failure(
     result = "apply timed out; the deployment continues"
     removed, plan = changes.get("removed", ()), changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
-        accepted = {*error.answer.get("result", {}).get("new", ())}
-        links = {
-            x["link"]: x["release"] for n, x in plan.items() if "link" in x and n not in accepted
-        }
-        for link, release in links.items():
+        for link, release in _find_rejected_links(master, error, plan).items():
             print_error(
                 f"{link} still names the rejected release {release}, which a reload or reboot "
                 "would start; switch it back and apply again"
@@ -169,6 +165,22 @@ def _report_failure(
             )
     print_error(result)
     return exit_code(call, error)
+
+
+def _find_rejected_links(
+    master: Client, error: ClientError, plan: dict[str, dict[str, Any]]
+) -> dict[str, str]:
+    """Map links to the releases that have failed, except one that was serving, as in a rollback."""
+    accepted = {*error.answer.get("result", {}).get("new", ())}
+    switched = {name: each for name, each in plan.items() if "link" in each}
+    links = {x["link"]: x["release"] for name, x in switched.items() if name not in accepted}
+    proven = set[str | None]()
+    with suppress(ClientError):
+        for each in master.status().values() if links else ():
+            is_new = each.name in switched or plan.get(each.name, {}).get("method") == "add"
+            if each.is_active and each.ready and not is_new:
+                proven.add(each.release)
+    return {link: release for link, release in links.items() if release not in proven}
 
 
 def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> str:

@@ -164,7 +164,9 @@ class CommandHandler:
         serving = (
             x.name for x in index.select(names) if not x.overlap and is_serving(states[x.name])
         )
-        for name, unmet in find_unmet(spec, self._supervisor.master, serving, states).items():
+        # Unlike one after a crash, a requested restart may be meant to load the new code.
+        master = self._supervisor.master.with_deployment(spared=frozenset())
+        for name, unmet in find_unmet(spec, master, serving, states).items():
             for oneshot in index.in_file_order(failed.intersection(unmet.lost)):
                 text = f"{name} requires {oneshot}, which has failed; start it first"
                 raise RequestError(FAILED, text)

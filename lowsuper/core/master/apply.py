@@ -16,6 +16,7 @@ from lowsuper.core.master import (
     trials,
 )
 from lowsuper.core.master.conditions import is_broken, is_serving
+from lowsuper.core.master.dependencies import find_unfinished_oneshots
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
@@ -59,9 +60,10 @@ def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
         n for n in changed if plan[n].method != IN_PLACE or plan[n].has_trial or plan[n].awaited
     )
     state = _store(spec, state, event, moving, daemons)
+    names = tuple(name for name, each in plan.items() if each.method != IN_PLACE)
+    state = _spare(spec, state, moving.union(names), daemons)
     state, handled = _queue(spec, state, plan, moving, daemons)
     state, stops = _remove(spec, state, [n for n in removed if n not in handled], daemons)
-    names = tuple(name for name, each in plan.items() if each.method != IN_PLACE)
     state, updates = _update(spec, state, tuple(n for n in names if n not in handled), daemons)
     discarded = reloading.remove_unconfigured(spec, state, daemons)
     return state, (log, *discarded, *stops, *updates)
@@ -98,6 +100,20 @@ def _store(
         undone=state.deployment.undone.difference(new),
         pinned=state.deployment.pinned & aliases,
     )
+
+
+def _spare(spec: MasterSpec, state: MasterState, touched: NameSet, daemons: Daemons) -> MasterState:
+    """Let the untouched daemons restart after a crash, whatever becomes of their oneshots.
+
+    After a rollback, for example, the old migration may refuse the newer schema.
+    """
+    index, spared = index_of(spec), set[str]()
+    repeated = index.oneshots & touched
+    for cohort in {*index.cohort_of.values()} if index.oneshots else ():
+        is_repeated = not repeated.isdisjoint(index.expand(cohort.requires))
+        if is_repeated or find_unfinished_oneshots(index, cohort, daemons):
+            spared.update(n for n in cohort.names if not is_stopped(state, n, daemons))
+    return state.with_deployment(spared=frozenset(spared - touched - index.oneshots))
 
 
 def _queue(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.conditions import (
+    has_finished,
     is_coming_up,
     is_inactive,
     is_ready,
@@ -124,9 +125,10 @@ def applies(index: DaemonIndex, state: MasterState, name: str, node: str) -> boo
     """Return whether a dependency in the current configuration binds a daemon.
 
     A daemon on an earlier configuration needs neither the new dependencies nor the new migrations.
+    One that `apply` has left untouched does not need those migrations either.
     """
     if name not in state.deployment.pinned:
-        return True
+        return not (name in state.deployment.spared and index.members(node) <= index.oneshots)
     change = replacements_of(state).get(name)
     return not ((change and node in change.gained) or index.members(node) <= index.oneshots)
 
@@ -136,10 +138,17 @@ def select_unhindered(
 ) -> set[str]:
     """Return the daemons of one cohort to which none of its obstacles apply."""
     for node in obstacles:
-        names = {n for n in names & state.deployment.pinned if not applies(index, state, n, node)}
+        exempt = (names & state.deployment.pinned) | (names & state.deployment.spared)
+        names = {name for name in exempt if not applies(index, state, name, node)}
         if not names:
             break
     return names
+
+
+def find_unfinished_oneshots(index: DaemonIndex, cohort: Cohort, daemons: Daemons) -> set[str]:
+    """Return the oneshots that a cohort requires and that have not completed."""
+    required = index.oneshots.intersection(index.expand(cohort.requires))
+    return {name for name in required if not has_finished(daemons.get(name))}
 
 
 def find_unmet_devices(daemon: DaemonSpec, state: MasterState) -> Names:
@@ -209,9 +218,18 @@ def select_first(spec: MasterSpec, names: Names) -> Names:
 
 
 def with_dependents(
-    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+    spec: MasterSpec,
+    state: MasterState,
+    names: Iterable[str],
+    daemons: Daemons,
+    *,
+    is_stop: bool = False,
 ) -> Names:
-    """Return these daemons and those that lose a required dependency with them, in file order."""
+    """Return these daemons and those that lose a required dependency with them, in file order.
+
+    Args:
+        is_stop: Unlike a restart, a stop does not reach beyond a completed oneshot.
+    """
     index, found = index_of(spec), set(names)
     added, lost = set(found), set[str]()
     while added:
@@ -228,6 +246,8 @@ def with_dependents(
             for cohort in index.dependents(node):
                 if node in cohort.requires:
                     added.update(n for n in cohort.names - found if applies(index, state, n, node))
+        if is_stop:
+            added = {name for name in added if not has_finished(daemons.get(name))}
         found |= added
     return index.in_file_order(found)
 

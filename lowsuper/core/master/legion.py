@@ -205,7 +205,7 @@ def _on_leadership_lost(
         pending_starts=max(0, state.pending_starts - cancelled),
         order=state.order.replace(restarting=restarting),
     )
-    to_stop = dependencies.with_dependents(spec, state, names, daemons)
+    to_stop = dependencies.with_dependents(spec, state, names, daemons, is_stop=True)
     count = sum(not is_inactive(daemons.get(name)) for name in to_stop)
     log = Log(LeadershipLost(event.legion, event.reason, count))
     state, actions = stop_order.stop_with_dependents(spec, state, names, event.reason, daemons)

@@ -207,6 +207,8 @@ def _on_finished(
     given_up = _find_given_up(spec, state, event, daemons)
     if given_up is not None and given_up.on_give_up == "resign":
         state = legion.resign(state, given_up)
+    if state.deployment.spared:
+        state = _bind_spared(spec, state, name, daemons)
     fallback: Actions = ()
     if (
         name != event.name  # an old instance
@@ -222,13 +224,22 @@ def _on_finished(
     return state, (*actions, *more)
 
 
+def _bind_spared(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> MasterState:
+    """End the exemption of the dependents of a finished daemon, if their oneshots are complete."""
+    index, spared = index_of(spec), state.deployment.spared
+    for cohort in (each for node in index.nodes_of(name) for each in index.dependents(node)):
+        if not dependencies.find_unfinished_oneshots(index, cohort, daemons):
+            spared -= cohort.names
+    return state.with_deployment(spared=spared)
+
+
 def _stop_dependents(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
     """Stop the daemons that require a failed daemon, and report those that cannot start."""
     index = index_of(spec)
     lost = () if name in dependencies.find_non_propagating(spec, state, daemons) else (name,)
     running = [
         other
-        for other in dependencies.with_dependents(spec, state, lost, daemons)
+        for other in dependencies.with_dependents(spec, state, lost, daemons, is_stop=True)
         if other != name and not is_inactive(daemons.get(other))
     ]
     blocked = index.in_file_order(

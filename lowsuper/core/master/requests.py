@@ -88,6 +88,8 @@ def handle_command(
                 names = tuple(name for name in names if name not in idle)
             else:
                 state = _replace_started_by_hand(spec, state, names, daemons)
+                if not index_of(spec).oneshots.isdisjoint(names):  # they are to wait for it
+                    state = state.with_deployment(spared=state.deployment.spared.difference(names))
                 # A oneshot that was reset or interrupted would keep them from starting.
                 needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, names))
                 names += tuple(n for n in sorted(needed - {*names}) if type(daemons[n]) is Down)

@@ -94,12 +94,13 @@ def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
     state = trials.set_outcome(trials.end(dequeue(state, names), names), names, None)
     state = state.with_plan(lambda name: name not in names)
     state = state.with_rejected(state.deployment.rejected - names)
-    return state.with_deployment(pinned=state.deployment.pinned - names)
+    deployment = state.deployment
+    return state.with_deployment(pinned=deployment.pinned - names, spared=deployment.spared - names)
 
 
 def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
     """Withdraw daemons that an operator stops. Stopping the one on trial cancels its rollout."""
-    if not state.deployment.is_unfinished:
+    if not (state.deployment.is_unfinished or state.deployment.spared):
         return state, ()
     cancelled = trials.find_names(state).intersection(names)
     state, logs = withdraw(state, names), list[Log]()

@@ -138,6 +138,7 @@ class Deployment(Record):
     undone: NameSet = NONE  # sent back to `Replacement.previous`
     rejected: NameSet = NONE  # kept down after a failed health check; see `rejected`
     inquiries: tuple[Inquiry, ...] = ()  # about some of those
+    spared: NameSet = NONE  # untouched by `apply`, and exempt from the oneshots that it repeats
 
     def find(self, *outcomes: Outcome) -> NameSet:
         """Return the daemons that have one of these outcomes."""

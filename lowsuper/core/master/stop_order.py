@@ -63,7 +63,8 @@ def stop_unsupervised(
     """Stop the smart daemons that may be running unsupervised, among these and their dependents."""
     found = tuple(each.name for each in find_stopped_smart(spec, state, names, daemons))
     if state.order.waiting or START in state.tasks:
-        lost = with_dependents(spec, state, {*names} - index_of(spec).oneshots, daemons)
+        services = {*names} - index_of(spec).oneshots
+        lost = with_dependents(spec, state, services, daemons, is_stop=True)
         found += find_unsupervised(spec, state, (*names, *lost), daemons)
     if not found:
         return state, ()
@@ -91,7 +92,7 @@ def stop_with_dependents(
     excluded = state.order.waiting.union(names, spared)
     dependents = {
         name
-        for name in with_dependents(spec, state, names, daemons)
+        for name in with_dependents(spec, state, names, daemons, is_stop=True)
         if name not in excluded and not is_stopped(state, name, daemons)
     }
     if dependents and START not in state.tasks:  # otherwise the pending START task starts them

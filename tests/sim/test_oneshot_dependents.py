@@ -1,0 +1,136 @@
+"""What a required oneshot means to a daemon that is already running."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.report.log_events import DependencyUnavailable
+from lowsuper.core.spec.values import ProbeSpec
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+
+SUCCEEDS, FAILS, HANGS = Behaviour(lives=SECOND), Behaviour(lives=SECOND, status=256), Behaviour()
+DB = daemon("db", restart="never")
+MIGRATE = daemon("migrate", kind="oneshot", restart="never", requires=("db",))
+SMOKE = MIGRATE.replace(name="smoke", requires=("migrate",))
+WEB = daemon("web", requires=("migrate",))
+
+
+class Stack(SimulatedMaster):
+    def rule(self, holds, text):
+        """Accept a start without a oneshot, which is the subject of these tests."""
+        super().rule(holds or "was started without" in text, text)
+
+    def do(self, verb, *names):
+        self.steer(verb, names)
+        return self.run(20 * SECOND)
+
+    def deploy(self, *daemons):
+        self.apply(config(*daemons))
+        return self.run(20 * SECOND)
+
+    def crash(self, name):
+        self._end_main(self.live[name], 9)
+        return self.run(20 * SECOND)
+
+    @property
+    def web(self):
+        """The number of the serving run, or 0."""
+        return self.state("web").run if is_serving(self.state("web")) else 0
+
+
+def boot(*migrations, daemons=(DB, MIGRATE, WEB)):
+    scripts = {"migrate": [SUCCEEDS, *migrations], "smoke": [SUCCEEDS]}
+    return Stack(config(*daemons), 0, scripts).boot().run(60 * SECOND)
+
+
+def after_apply(*migrations):
+    return boot(*migrations).deploy(DB, MIGRATE.replace(nice=1), WEB)
+
+
+def test_stop_does_not_reach_beyond_a_completed_oneshot():
+    assert boot().do("stop", "db").web == 1
+
+
+def test_failure_does_not_either():
+    stack = boot().crash("db")
+    assert (stack.web, stack.logged(DependencyUnavailable)) == (1, [])
+
+
+def test_restart_does():
+    assert boot().do("restart", "db").web == 2
+
+
+def test_stop_of_the_oneshot_itself_stops_its_dependents():
+    assert boot().do("stop", "migrate").web == 0
+
+
+def test_stop_reaches_beyond_another_daemon():
+    stack = boot(daemons=(DB, daemon("api", requires=("db",)), WEB.replace(requires=("api",))))
+    assert stack.do("stop", "db").web == 0
+
+
+@pytest.mark.parametrize("migration", [FAILS, HANGS])
+def test_untouched_daemon_restarts_after_a_crash(migration):
+    assert after_apply(migration).crash("web").web == 2
+
+
+def test_it_still_waits_for_other_dependencies():
+    web = WEB.replace(requires=("migrate", "db"))
+    stack = boot(FAILS, daemons=(DB, MIGRATE, web)).deploy(DB, MIGRATE.replace(nice=1), web)
+    assert stack.do("stop", "db").web == 0
+    assert stack.do("start", "db").web == 2
+
+
+def test_rollback_with_a_smoke_test_behind_the_failed_migration():
+    old = MIGRATE, SMOKE, WEB.replace(requires=("smoke",), ready=ProbeSpec("notify"))
+    stack = boot(FAILS, daemons=(DB, *old))
+    stack.deploy(DB, *(each.replace(nice=1) for each in old)).deploy(DB, *old)
+    assert stack.crash("web").web == 2
+
+
+def test_later_apply_keeps_the_exemption():
+    stack = after_apply(FAILS).deploy(DB, MIGRATE.replace(nice=1), WEB, daemon("other"))
+    assert stack.crash("web").web == 2
+
+
+def test_exemption_outlasts_another_oneshot():
+    web = WEB.replace(requires=("migrate", "smoke"))
+    oneshots = MIGRATE, SMOKE.replace(requires=())
+    stack = boot(FAILS, daemons=(DB, *oneshots, web))
+    assert stack.deploy(DB, *(x.replace(nice=1) for x in oneshots), web).crash("web").web == 2
+
+
+def test_exemption_ends_when_the_oneshot_succeeds():
+    assert after_apply(SUCCEEDS, FAILS).do("restart", "migrate").crash("web").web == 0
+
+
+def test_apply_that_repeats_no_oneshot_exempts_nothing():
+    stack = boot(FAILS).deploy(DB, MIGRATE, WEB, daemon("other"))
+    assert stack.do("restart", "migrate").crash("web").web == 0
+
+
+def test_restart_together_with_the_oneshot_waits_for_it():
+    assert after_apply(FAILS).do("restart", "migrate", "web").web == 0
+
+
+def test_restart_alone_does_not_wait_for_a_oneshot_that_hangs():
+    assert after_apply(HANGS).do("restart", "web").web == 2
+
+
+def test_daemon_that_is_stopped_and_started_needs_the_oneshot():
+    assert after_apply(FAILS).do("stop", "web").do("start", "web").web == 0
+
+
+def test_daemon_that_was_stopped_before_needs_it_too():
+    stack = boot(FAILS).do("stop", "web").deploy(DB, MIGRATE.replace(nice=1), WEB)
+    assert stack.do("start", "web").web == 0
+
+
+def test_changed_daemon_that_is_not_serving_waits_for_the_oneshot():
+    stack = boot(FAILS)
+    stack._end_main(stack.live["web"], 9)
+    stack.scripts["web"] = [FAILS]
+    stack.run(5 * SECOND).deploy(DB, MIGRATE.replace(nice=1), WEB.replace(nice=1))
+    assert stack.live["web"].spec.nice is None
