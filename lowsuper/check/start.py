@@ -145,6 +145,7 @@ class _Start:
             launcher = Launcher(files, directory, user, environment)
             self._check_main_command(launcher, plan)
             self._check_lifecycle(launcher, plan)
+            self._check_release(values.get("PATH", ""))
             self._check_probes(launcher)
             if changes is not None:
                 self._check_expansion(values)
@@ -443,6 +444,23 @@ class _Start:
                 found.warn(origin, reason, advice)
             elif not found.problems[-1].advice:
                 found.problems[-1] = found.problems[-1].replace(advice=f"{reason}; {advice}")
+
+    def _check_release(self, search_path: str) -> None:
+        """Warn about programs that are found through the link, and not in the deployed release."""
+        daemon = self._daemon
+        if daemon.release is None or daemon.chdir in (None, daemon.release):
+            return
+        parent, name = os.path.split(daemon.release)
+        links = {os.path.normpath(daemon.release), os.path.join(self._files.resolve(parent), name)}
+        program = "".join(static_argv(daemon.command)[:1])
+        paths = [(self._at("command", daemon.command.text), program)] if "/" in program else []
+        paths += ((self._at("env", "PATH="), each) for each in search_path.split(":"))
+        for origin, text in paths:
+            path = os.path.normpath(os.path.join(daemon.chdir or "", text))
+            if link := next((each for each in links if is_below(path, [each])), None):
+                reason = f"{text} leads through the release link, so a revert cannot restore it"
+                relative = os.path.join(".", os.path.relpath(path, link)).removesuffix("/.")
+                self._found.warn(origin, reason, f"write {relative}, which is in the release")
 
     def _check_lifecycle(self, launcher: Launcher, plan: SpawnPlan) -> None:
         """Check the lifecycle commands. Only a `pre_start` can make the start fail."""

@@ -455,8 +455,8 @@ def _start_error(
     else:
         cause = daemon.words
     last = reasons.exit
-    is_early = daemon.rollout == "failed" and last and last.after is not None and last.code == 0
-    if is_early and daemon.type != "oneshot":
+    is_clean = last and last.after is not None and vars(reasons).get("clean_exit", last.code == 0)
+    if is_clean and daemon.rollout == "failed" and daemon.type != "oneshot":
         cause += "; any exit before min_uptime fails a trial, so lower that key if this is normal"
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
     service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)

@@ -116,8 +116,12 @@ def describe_note(daemon: Daemon, now: float) -> str:
     if daemon.next_run is not None and not daemon.pid:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
     loop = f"restart loop: {daemon.watch_loop}" if has_watch_loop(daemon, now) else ""
-    health = daemon.words.removeprefix("up, ") if daemon.failed_checks else ""
-    details = ("disabled" if daemon.disabled else "", loop, health, rollout, daemon.status_text)
+    probe = ""
+    if daemon.failed_checks or daemon.words.startswith("up, health check failing"):
+        probe = daemon.words.removeprefix("up, ")
+    elif daemon.rollout == "active":
+        probe = daemon.words.partition("up, not ready: ")[2]
+    details = ("disabled" if daemon.disabled else "", loop, probe, rollout, daemon.status_text)
     if detail := next(filter(None, details), ""):
         return escape(detail)
     if is_flapping(daemon, now):

@@ -155,6 +155,8 @@ def _describe_up(state: Up) -> str:
         return f"up, not ready: {state.detail}" if state.detail else "up, not ready"
     if state.failed_checks and state.detail:
         return f"up, health check failing ({state.failed_checks}x): {state.detail}"
+    if state.checked_from and state.detail:  # in a trial, during `health_grace`
+        return f"up, health check failing: {state.detail}"
     if state.confirm_at:
         return "up, waiting for min_uptime"
     return "up, in the background" if state.background else "up"

@@ -34,7 +34,7 @@ from lowsuper.core.master.pending import replacements_of
 from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import RecoveryStarted, StartFailed
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
+from lowsuper.core.spec.model import ON_DEMAND, has_succeeded, starts_with_master
 from lowsuper.log.master import format_rfc3339
 
 TYPE_CHECKING = False
@@ -144,12 +144,15 @@ class QueryHandler:
         notes = [] if history is None else list(history.events)
         stage = self._find_rollout_stage(name)
         fault = None if history is None else describe.find_failure(history, stage, state)
+        last = None if history is None else history.exit
+        configured = self._supervisor.table.configured.get(name, spec)  # before any revert
         yield success_response(
             **self._describe(name, spec, waiting),
             **self._describe_devices(),
             **self._describe_notices(),
             failure=describe.failure_text(fault),
             failed_step=fault.step if isinstance(fault, StartFailed) else None,
+            clean_exit=last is not None and has_succeeded(configured, last.status),
             lines=lines,
             no_lines=no_lines,
             history=[

@@ -31,6 +31,7 @@ BACKLOG = 4096
 """The usual value of net.core.somaxconn; the kernel uses the smaller of the two."""
 KEEP_OWNER = (-1, -1)
 FIRST_UNPRIVILEGED_PORT = 1024  # default of net.ipv4.ip_unprivileged_port_start
+_TWO_STEPS = "first apply listen with overlap = false, then apply overlap = true"
 
 
 def open_low_ports(daemons: Iterable[DaemonSpec]) -> None:
@@ -105,10 +106,21 @@ class ListenSockets:
         for each in daemon.listen:
             endpoint = each.endpoint
             if endpoint not in self._listeners:
-                self._listeners[endpoint] = self._open(endpoint, self._owner_of(daemon))
+                try:
+                    self._listeners[endpoint] = self._open(endpoint, self._owner_of(daemon))
+                except KernelError as error:
+                    if error.errno == EADDRINUSE and self._has_old_binder(daemon, endpoint):
+                        advice = f"{error.advice}; {_TWO_STEPS}"
+                        raise KernelError(OPTION, EADDRINUSE, endpoint.text, advice) from None
+                    raise
             if daemon.pidfile is not None:
                 self._persistent.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)
+
+    def _has_old_binder(self, daemon: DaemonSpec, endpoint: Endpoint) -> bool:
+        """Return whether an old process that may have bound an address itself is to overlap."""
+        old = (x for name, x in self._started().items() if name.startswith(f"{daemon.name}~"))
+        return any(all(each.endpoint != endpoint for each in x.listen) for x in old)
 
     def recover(self, daemon: DaemonSpec, pid: int, pidfd: int) -> None:
         """Take the sockets that the master lacks from a running daemon, if that is possible."""

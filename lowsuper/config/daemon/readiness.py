@@ -269,7 +269,10 @@ def _check_shared_health(daemons: Sequence[DaemonSpec]) -> Iterator[Finding]:
                     "the replicas share this address, so a faulty replica can get a healthy one "
                     "restarted"
                 )
-                advice = "use watchdog, or give each replica an address with %(replica)"
+                advice = (
+                    "give each replica an address with %(replica), or remove the check and try "
+                    'each release as in the guide "Deploying"'
+                )
                 yield daemon.name, "health", reason, advice, False
             seen.add(key)
 

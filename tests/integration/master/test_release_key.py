@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -13,8 +16,9 @@ from tests.integration.master.test_generations import serving, wait_replaced
 from tests.integration.master.test_recovery import QUICK, run
 from tests.integration.master.test_replicas import SLEEP, connect
 from tests.support.control import socket_of
-from tests.support.masters import DEADLINE, needs_root, read_environ, wait_file
+from tests.support.masters import DEADLINE, PROGRAM, needs_root, read_environ, wait_file
 from tests.support.polling import wait_until
+from tests.support.ports import free_port
 
 GOOD, BAD = "echo >&4; exec sleep 1000", "echo bad option; exit 1"
 APP = "command = ./app\nready = fd:4\nmin_uptime = 0.1s\n"
@@ -217,3 +221,76 @@ def test_plan_of_a_new_job_and_of_a_removed_smart_daemon(masters):
         plan = client.diff()["plan"]["daemons"]
         client.stop("cache")
     assert plan == {"purge": {"method": "add"}, "cache": {"method": "remove", "survives": True}}
+
+
+@pytest.mark.parametrize("keys", ["", "overlap = true\n"])
+def test_rollback_whose_migration_refuses_the_new_schema(masters, keys):
+    migrate = "[daemon:migrate]\ntype = oneshot\nrestart = never\nrelease = current\n"
+    migrate += "command = test ! -e ../schema && { test $V = v1 || touch ../schema; }\n"
+    with start(masters, f"{migrate}envfile = env\n{WEB}{keys}requires = migrate\n") as client:
+        switch(masters, "v2", BAD)
+        assert "rejected release" in run(masters, "apply", "-q")[1]
+        switch(masters, "v1")
+        code, output = run(masters, "apply", "-q")
+        assert (code, "rejected" in output) == (1, False)
+        [pid] = serving(client).values()
+        client.reexec()
+        assert keys or run(masters, "restart", "web")[0] == 1
+        os.kill(pid, 9)
+        wait_until(lambda: serving(client).get("web", pid) != pid)
+
+
+@pytest.mark.parametrize(("code", "is_named"), [(3, True), (1, False)])
+def test_early_exit_with_a_success_code_names_min_uptime(masters, code, is_named):
+    with start(masters, f"{WEB}success_codes = 0,3\n"):
+        switch(masters, "v2", f"exit {code}")
+        assert ("min_uptime" in apply_badly(masters)["message"]) == is_named
+
+
+@pytest.mark.parametrize(
+    ("keys", "result"),
+    [("ready = file:absent", "absent does not exist"), ("health = exec:exit 42", "42")],
+)
+def test_status_shows_the_probe_of_a_trial(masters, keys, result):
+    with start(masters, WEB) as client:
+        text = WEB.replace("ready = fd:4\n", "") if "ready" in keys else f"{WEB}health_grace = 1h\n"
+        masters.write(f"{EDITION}[daemon:web]\n{text.partition(']')[2]}{keys}\n")
+        switch(masters, "v2", "echo >&4; exec sleep 1000" if "health" in keys else "sleep 1000")
+        client.apply()
+        wait_until(lambda: result in run(masters, "status")[1].rsplit("  ", 1)[1])
+        assert client.status()["web"].rollout == "active"
+
+
+@pytest.mark.parametrize(
+    ("keys", "advised"),
+    [
+        ("command = %(here)/current/app", "command = ./app"),
+        ("command = ../current/app", "command = ./app"),
+        ("command = app\nenv = PATH=/bin:%(here)/current", "command = app\nenv = PATH=/bin:."),
+    ],
+)
+def test_check_warns_about_a_program_that_is_found_through_the_link(masters, keys, advised):
+    def check(lines):
+        file = masters.write(f"{EDITION}[daemon:web]\nrelease = current\n{lines}\n")
+        command = [*PROGRAM, "check", str(file)]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        return done.stdout + done.stderr
+
+    switch(masters, "v1", GOOD)
+    assert f"write {re.split('[ :]', advised)[-1]}," in check(keys)
+    assert "warning:" not in check(advised)
+
+
+def test_error_names_the_steps_that_move_a_port_to_listen(masters):
+    port = free_port()
+    bind = f"s = socket.create_server(('127.0.0.1', {port}))"
+    program = f"import socket, os, time; {bind}; os.write(4, b'\\n'); time.sleep(1000)"
+    with start(masters, WEB, f'exec {sys.executable} -c "{program}"') as client:
+        switch(masters, "v2", GOOD)
+        text = f"{EDITION}{WEB}listen = 127.0.0.1:{port}\n"
+        masters.write(f"{text}overlap = true\n")
+        assert "overlap = false" in apply_badly(masters)["message"]
+        for overlap in ("false", "true"):
+            masters.write(f"{text}overlap = {overlap}\n")
+            client.apply(wait=True, timeout=DEADLINE)
+        assert client.status()["web"].release.endswith("v2")
