@@ -56,7 +56,7 @@ DEFERRED = {
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
         *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),
-        *("apply", "plan", "recovery", "reloading", "rollout", "summary"),
+        *("apply", "plan", "recovery", "reloading", "rollout", "summary", "trials"),
     ),
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.report": ("priorities",),

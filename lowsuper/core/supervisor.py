@@ -13,8 +13,6 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, is_recycled
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
@@ -76,8 +74,8 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.master import legion, plan
-from lowsuper.core.master.conditions import can_share_check, has_run_failed, is_accompanied
+from lowsuper.core.master import legion, plan, trials
+from lowsuper.core.master.conditions import has_run_failed, is_accompanied
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import (
@@ -267,24 +265,6 @@ class Supervisor:
         is_down = is_due and type(self.states.get(name)) is machine.Down
         return is_down and self.specs[name].pidfile is not None
 
-    def limit_start(self, spec: DaemonSpec) -> DaemonSpec:
-        """Return the settings for a daemon's trial, or else `spec` itself.
-
-        One failed check is not enough if another process may have answered it. In a trial that can
-        be undone, there is no immediate retry, because the recovery would have to kill it. With
-        `auto_revert`, there is a default `start_timeout`, so that a hang is undone too.
-        """
-        is_hasty = spec.health_fails == 1 and can_share_check(spec)
-        if is_hasty and any(each.name == spec.name for each in self.master.deployment.trials):
-            interval = min(spec.health_every or SECOND, SECOND)  # the verdict must stay prompt
-            spec = spec.replace(health_fails=2, health_every=interval)
-        if not has_reversible_trial(self.spec, self.master, spec.name):
-            return spec
-        can_hang = spec.start_timeout is None and (spec.ready or spec.pidfile)
-        if can_hang and plan.has_auto_revert(spec, self.spec):
-            spec = spec.replace(start_timeout=commands.DEFAULT_START_TIMEOUT)
-        return spec.replace(backoff=spec.backoff or (SECOND, SECOND))
-
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table
         spec, before = table.specs[name], table.states[name]
@@ -293,7 +273,9 @@ class Supervisor:
         ):
             self._step_daemon(name, stop)
             spec, before = table.specs[name], table.states[name]
-        state, actions = machine.step(self.limit_start(spec), before, event, self._effects.now())
+        has_trials = self.master.deployment.trials  # otherwise that module need not be loaded
+        limited = trials.limit_start(self.spec, self.master, spec) if has_trials else spec
+        state, actions = machine.step(limited, before, event, self._effects.now())
         if state is not before:
             table.states[name] = state
             self._effects.on_state_changed(name, state)

@@ -37,6 +37,7 @@ from lowsuper.core.master import ENDED, MasterState, is_ready
 from lowsuper.core.master.dependencies import with_dependents
 from lowsuper.core.master.legion import find_reloading
 from lowsuper.core.master.states import START, STOPPING
+from lowsuper.core.master.trials import limit_start
 from lowsuper.core.reload.names import keep_names
 from lowsuper.core.report.log_events import (
     ApplyStarted,
@@ -270,7 +271,9 @@ class SimulatedMaster:
                 self.rule(False, f"{name} has no pending health check")
             if isinstance(state, Up):
                 doubting = state.pidfile_state in (PIDFILE_SUSPECT, PIDFILE_UNWRITABLE)
-                spec = self.supervisor.limit_start(self.supervisor.specs[name])
+                spec = limit_start(
+                    self.spec_now, self.supervisor.master, self.supervisor.specs[name]
+                )
                 limited = spec.start_timeout is not None
                 awaits = doubting or bool(state.confirm_at) or (limited and not state.ready)
                 self.rule(

@@ -78,14 +78,9 @@ def make_plan(  # noqa: PLR0917
     )
 
 
-def has_auto_revert(daemon: DaemonSpec, spec: MasterSpec) -> bool:
-    """Return whether `auto_revert` is set for a daemon, by its key or by the option."""
-    return spec.auto_revert if daemon.auto_revert is None else daemon.auto_revert
-
-
 def can_revert(daemon: DaemonSpec, spec: MasterSpec) -> bool:
     """Return whether `auto_revert` is in effect for a daemon (10)."""
-    return has_auto_revert(daemon, spec) and not daemon.stop_first and _is_reversible(daemon)
+    return trials.has_auto_revert(daemon, spec) and not daemon.stop_first and _is_reversible(daemon)
 
 
 def _is_reversible(daemon: DaemonSpec) -> bool:

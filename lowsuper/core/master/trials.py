@@ -6,7 +6,8 @@ restarts and overlapping restarts both wait for this result.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Up
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Up, commands
 from lowsuper.core.events import CheckHealth, Dispatch
 from lowsuper.core.master import throttle
 from lowsuper.core.master.conditions import (
@@ -16,6 +17,7 @@ from lowsuper.core.master.conditions import (
     is_inactive,
     is_serving,
 )
+from lowsuper.core.master.pending import has_reversible_trial
 from lowsuper.core.master.states import Trial
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
@@ -77,6 +79,30 @@ def may_pass_unattended(daemon: DaemonSpec) -> bool:
     Otherwise a broken release would pass as soon as one of its retries is slow enough to crash.
     """
     return daemon.ready is not None and daemon.ready.kind in _PER_PROCESS_READINESS
+
+
+def has_auto_revert(daemon: DaemonSpec, spec: MasterSpec) -> bool:
+    """Return whether `auto_revert` is set for a daemon, by its key or by the option."""
+    return spec.auto_revert if daemon.auto_revert is None else daemon.auto_revert
+
+
+def limit_start(spec: MasterSpec, state: MasterState, daemon: DaemonSpec) -> DaemonSpec:
+    """Return the settings for a daemon's trial, or else `daemon` itself.
+
+    One failed check is not enough if another process may have answered it. In a trial that can
+    be undone, there is no immediate retry, because the recovery would have to kill it. With
+    `auto_revert`, there is a default `start_timeout`, so that a hang is undone too.
+    """
+    is_hasty = daemon.health_fails == 1 and can_share_check(daemon)
+    if is_hasty and daemon.name in find_names(state):
+        interval = min(daemon.health_every or SECOND, SECOND)  # the verdict must stay prompt
+        daemon = daemon.replace(health_fails=2, health_every=interval)
+    if not has_reversible_trial(spec, state, daemon.name):
+        return daemon
+    can_hang = daemon.start_timeout is None and (daemon.ready or daemon.pidfile)
+    if can_hang and has_auto_revert(daemon, spec):
+        daemon = daemon.replace(start_timeout=commands.DEFAULT_START_TIMEOUT)
+    return daemon.replace(backoff=daemon.backoff or (SECOND, SECOND))
 
 
 def is_fit(state: MasterState, name: str, daemons: Daemons) -> bool:

@@ -110,7 +110,7 @@ class DaemonSpec(Record):
     kind: str = "simple"  # "oneshot": runs to completion, and is ready after a successful exit
     groups: tuple[str, ...] = ()  # names for addressing several daemons in one command
     ready: ProbeSpec | None = None  # None: ready as soon as the program is executed
-    start_timeout: Ns | None = None  # maximum time to become ready; see `Supervisor.limit_start`
+    start_timeout: Ns | None = None  # maximum time to become ready; see `trials.limit_start`
     min_uptime: Ns | None = None  # from readiness to a successful start; see `min_uptime_of`
     health: ProbeSpec | None = None  # None: no health checks
     health_every: Ns | None = None  # interval between health checks; None: 10 s
