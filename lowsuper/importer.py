@@ -33,7 +33,10 @@ _CACHE_SUFFIX = cache_from_source("x.py").rpartition("/x")[2]
 
 DEFERRED = {
     "lowsuper.cgroup": ("leaf", "limits", "paths", "tree"),
-    "lowsuper.check": ("changes", "expansion", "jail", "preflight", "problems", "users"),
+    "lowsuper.check": (
+        *("changes", "expansion", "jail", "networks"),
+        *("preflight", "problems", "users"),
+    ),
     "lowsuper.commands": (
         *("act", "attach", "completion", "errors", "execute", "legion", "logs"),
         *("plot", "power", "reload", "show", "status", "tree"),
@@ -48,7 +51,7 @@ DEFERRED = {
     ),
     "lowsuper.config.daemon": (
         *("activation", "cgroups", "cron", "devices", "hosts", "images"),
-        *("isolation", "logs", "readiness", "restart"),
+        *("isolation", "logs", "networks", "readiness", "restart"),
     ),
     "lowsuper.config.instance": ("control", "hooks", "stats"),
     "lowsuper.config.read": ("keyval", "shared"),

@@ -206,6 +206,7 @@ def _find_preceded(spec: MasterSpec, settled: Collection[str]) -> set[str]:
     """Return the daemons that wait, even indirectly, for something that can change files."""
     index = index_of(spec)
     preceded = {each.name for each in spec.daemons if each.devices}
+    settled = index.connectors.union(settled)
     todo = [each.name for each in spec.daemons if each.name not in settled and _works_first(each)]
     seen = set[str]()
     for name in todo:

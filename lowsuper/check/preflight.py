@@ -10,7 +10,9 @@ import os
 import stat
 from contextlib import closing
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, ENOENT, EREMOTE
+from functools import partial
 
+from lowsuper.check import networks
 from lowsuper.check.cgroups import check_new_limits
 from lowsuper.check.changes import judge_change
 from lowsuper.check.conditions import StartConditions
@@ -21,10 +23,17 @@ from lowsuper.config.paths import find_origin
 from lowsuper.core.daemon import Up
 from lowsuper.core.master.conditions import has_finished, is_serving
 from lowsuper.core.reload.changes import changes_legions, compare
-from lowsuper.core.reload.succession import addresses_conflict
+from lowsuper.core.reload.succession import addresses_conflict, find_port_waits
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import find_hooks, is_rotated, master_of, starts_with_master
+from lowsuper.core.spec.model import (
+    find_hooks,
+    is_connector,
+    is_rotated,
+    master_of,
+    outlives_master,
+    starts_with_master,
+)
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.hooks.file_actions import list_new_directories
 from lowsuper.linux import listener, procfs, sockdiag
@@ -42,6 +51,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.core.spec.values import Endpoint, OutputTarget
     from lowsuper.linux.netlink import NetlinkClient
     from lowsuper.linux.sockdiag import BoundSocket
@@ -103,6 +113,7 @@ class Preflight:
             *(_check_inherited_hooks(active, spec) if self._applies else ()),
             *self._check_legions(active, new, differences),
             *self._check_addresses(active, new),
+            *self._check_networks(spec, changed.union(differences.added)),
             *exposure.check_master(union),
             *exposure.check_daemons(union, stopped),
             *self._check_new_mounts(active, spec, new.directory),
@@ -203,6 +214,32 @@ class Preflight:
                     origin = daemon.origin.of_key("listen", endpoint.text)
                     yield ConfigProblem(origin, reason, daemon.name)
 
+    def _check_networks(
+        self, spec: MasterSpec, renewed: Collection[str]
+    ) -> Iterator[ConfigProblem]:
+        """Report why a connector that is new, or that would be restarted, could not start."""
+        for each in filter(is_connector, spec.daemons):
+            is_reloaded = not self._applies and is_serving(self._states.get(each.name))
+            if each.name in renewed or is_reloaded:
+                explain = partial(self._explain_busy, spec, each.name)
+                yield from networks.find_obstacles(spec, each, explain)
+
+    def _explain_busy(self, spec: MasterSpec, connector: str, port: PublishedPort) -> str | None:
+        """Return None if a port is handed over to a connector, and otherwise advice or ""."""
+        waits = find_port_waits(self._started, index_of(spec).by_name)
+        leaving = {connector, *(n for x in waits if connector in x.starts for n in x.exits)}
+        running = {n: x.pid for n, x in self._states.items() if isinstance(x, Up)}
+        for bound in query_sockets(None, lambda netlink: _find_published(netlink, port)):
+            if bound.inode in self._own_sockets:  # an obsolete `listen` socket
+                continue
+            pids = [pid for pid, _ in search_holders((bound.inode,), self._master_pid) if pid]
+            owners = (n for n, top in running.items() if any(_is_within(x, top) for x in pids))
+            if not (owner := next(owners, "")):
+                return ""
+            if owner not in leaving and (self._applies or outlives_master(self._started[owner])):
+                return f"the daemon {owner} uses the port; stop it first, or publish another port"
+        return None
+
     def _check_new_mounts(
         self, active: MasterSpec, spec: MasterSpec, directory: str
     ) -> Iterator[ConfigProblem]:
@@ -287,11 +324,28 @@ class Preflight:
         for bound in query_sockets(None, find):
             holders = (pid for pid, _ in search_holders((bound.inode,), self._master_pid) if pid)
             if bound.inode in self._own_sockets or any(
-                pid == top or procfs.is_descendant(pid, top) for pid in holders for top in own
+                _is_within(pid, top) for pid in holders for top in own
             ):
                 continue
             return True
         return False
+
+
+def _is_within(pid: int, top: int) -> bool:
+    return pid == top or procfs.is_descendant(pid, top)
+
+
+def _find_published(netlink: NetlinkClient, port: PublishedPort) -> tuple[BoundSocket, ...]:
+    """Return the sockets that keep a port from being published."""
+    return tuple(
+        bound
+        for family, size in ((_socket.AF_INET, 4), (_socket.AF_INET6, 16))
+        for address, is_v6_only, bound in sockdiag.list_bound(
+            netlink, family, port.host_port, port.protocol
+        )
+        if port.overlaps(_socket.inet_ntop(family, address[:size]))
+        or not (size == 4 or is_v6_only or any(address))  # it accepts IPv4 too
+    )
 
 
 def _omit_uncertain_logs(
@@ -421,5 +475,5 @@ def _find_tcp(netlink: NetlinkClient, endpoint: Endpoint) -> tuple[BoundSocket, 
     found = sockdiag.find_tcp(netlink, endpoint.host, endpoint.port)
     if endpoint.host in ("0.0.0.0", "::"):
         family = _socket.AF_INET6 if endpoint.kind == "tcp6" else _socket.AF_INET
-        found += tuple(bound for _, _, bound in sockdiag.list_tcp(netlink, family, endpoint.port))
+        found += tuple(bound for _, _, bound in sockdiag.list_bound(netlink, family, endpoint.port))
     return found

@@ -136,6 +136,7 @@ def _list_namespace_settings(daemon: DaemonSpec) -> Iterator[tuple[str, str]]:
     for key, value in (
         ("namespaces", " ".join(daemon.namespaces)),
         ("netns", daemon.netns),
+        ("network", daemon.network),
         ("image", daemon.image) if daemon.image else ("root", daemon.root),
         ("mounts", " ".join(f"{each.source}:{each.target}" for each in daemon.mounts)),
         *((key, str(getattr(daemon, key) or "").lower()) for key in PROTECTION_KEYS),

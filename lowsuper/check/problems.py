@@ -10,7 +10,7 @@ import stat
 from contextlib import suppress
 
 from lowsuper.cgroup import limits
-from lowsuper.check import host_support, smart
+from lowsuper.check import host_support, networks, smart
 from lowsuper.check.cgroups import restart_warnings
 from lowsuper.check.conditions import (
     Findings,
@@ -37,7 +37,7 @@ from lowsuper.config.paths import (
 )
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.hook import Exec
-from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, has_smart_daemons
+from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, has_smart_daemons, is_connector
 from lowsuper.core.spec.patterns import split_lists, split_pattern
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
@@ -245,6 +245,9 @@ def _check_legions(conditions: StartConditions, found: Findings) -> None:
 
 def check_settings(conditions: StartConditions, daemon: DaemonSpec) -> list[ConfigProblem]:
     """Return the problems of a daemon that `check_start` does not cover."""
+    if is_connector(daemon):  # for a running master, see `check.preflight`
+        obstacles = [] if conditions.is_master else networks.host_warnings(conditions.spec, daemon)
+        return obstacles + networks.fault_warnings(conditions.spec, daemon)
     found, at, jail = Findings(conditions, daemon.name), daemon.origin.of_key, conditions.spec.jail
     repair = conditions.find_late_repair(daemon)
     identity = _check_identity(conditions, daemon, found)

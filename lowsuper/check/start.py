@@ -35,7 +35,7 @@ from lowsuper.core.spec.lifecycle import (
     STOP_COMMAND,
     parse_lifecycle_command,
 )
-from lowsuper.core.spec.model import has_plain_environment, has_private_mounts
+from lowsuper.core.spec.model import has_plain_environment, has_private_mounts, is_connector
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import lib
@@ -68,6 +68,8 @@ _VOLUME_LITTER = {".lowsuper-copy", "lost+found"}  # see `image.volumes`
 
 def check_start(conditions: StartConditions, daemon: DaemonSpec) -> list[ConfigProblem]:
     """Return the problems with the files and programs that a daemon needs at each start."""
+    if is_connector(daemon):  # see `check.networks`
+        return []
     return _Start(conditions, daemon).check()
 
 

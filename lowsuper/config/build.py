@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.advice import diagnostics
-from lowsuper.config.daemon import cgroups, devices, images, keys, logs
+from lowsuper.config.daemon import cgroups, devices, images, keys, logs, networks
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
@@ -151,7 +151,7 @@ class SpecBuilder:
             self._draft.problems += explain_missing_daemons(self._config)
 
     def _add_subsystems(self, spec: MasterSpec) -> MasterSpec:
-        """Add the machine, jail, cgroup and legion settings, if configured."""
+        """Add the machine, jail, network, cgroup and legion settings, if configured."""
         if self._machine:
             spec = self._add_machine(spec)
         if self._draft.jail:
@@ -160,6 +160,11 @@ class SpecBuilder:
             spec = add_jail(spec, self._draft.jail, self._draft.problems)
         if uses_images(spec) or any(map(has_image_keys, spec.daemons)):
             spec = images.add_images(spec, self._draft.daemons.find_origin, self._draft.problems)
+        if any(each.network or each.publish for each in spec.daemons):
+            spec = networks.add_networks(
+                spec, self._draft.daemons.find_origin, self._draft.problems
+            )
+            self._draft.daemons.add_generated(spec.daemons)
         if self._draft.cgroup:
             spec = self._add_cgroup(spec)
         if self._draft.legions is not None or any(

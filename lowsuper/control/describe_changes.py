@@ -12,6 +12,7 @@ from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.signals import signal_name
 from lowsuper.core.base.units import NO_LIMIT, format_duration
 from lowsuper.core.reload.changes import ADD, START
+from lowsuper.core.spec.publish import PublishedPort
 from lowsuper.core.spec.values import (
     BindMount,
     CgroupSetting,
@@ -191,6 +192,8 @@ def _format_record(value: object) -> str | None:  # noqa: C901, PLR0911  # one c
             return f"{source}:{target}:{suffix}".removesuffix(":")
         case EnvChange(name=name):
             return name
+        case PublishedPort():
+            return str(value)
         case Credential(name=name, path=path):
             return f"{name}:{path}"
         case _:

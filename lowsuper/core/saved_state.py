@@ -185,6 +185,7 @@ if TYPE_CHECKING:
         commands: NotRequired[SavedCommands | None]
         images: NotRequired[SavedImages | None]
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
+        networks: NotRequired[dict[str, Fd]]  # see `master.daemons.networks`
         envfiles: NotRequired[dict[str, dict[str, int]]]  # see `process.envfile.find_checksums`
         inputs: NotRequired[dict[str, Fd]]  # see `process.input_pipes`
         directories: NotRequired[dict[str, Fd]]  # see `master.daemons.run_directories`

@@ -12,7 +12,7 @@ from contextlib import suppress
 from errno import EDQUOT, ENOENT, ENOSPC
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.container import list_host_entries
+from lowsuper.core.spec.container import list_host_entries, list_peers
 from lowsuper.image.cache import ImageCache, remove_scratch, unlock
 from lowsuper.image.directories import make_directories
 from lowsuper.image.filler import VolumeFiller
@@ -55,6 +55,7 @@ class OverlayManager:
         self.exposed = b""  # for the host paths of daemons; see `process.exposure`
         self.untrusted = b""  # likewise, for the environment files of "+" commands
         self.volumes = VolumeFiller()
+        self._peers: dict[str | None, set[str]] = {}  # the host names in each private network
 
     def configure(self, spec: MasterSpec) -> None:
         """Pin the images of a configuration, and unpin the others unless it may be undone."""
@@ -65,6 +66,7 @@ class OverlayManager:
         roots = {each.root for each in users if each is not None and each.image and each.root}
         self._roots = roots
         self.volumes.configure(spec.daemons)
+        self._update_peers(spec)
         previous = dict(self._pins)
         for root in roots:  # also those with a pin: a pull may have recreated the directory
             cache, digest = ImageCache.containing(root)
@@ -75,6 +77,18 @@ class OverlayManager:
         self._unpin_unused()
         with suppress(OSError):  # the pins still protect the images while this master runs
             record_usage(spec)
+
+    def _update_peers(self, spec: MasterSpec) -> None:
+        """Append the names of new members to the /etc/hosts of those that keep running."""
+        before, self._peers = self._peers, list_peers(spec.daemons)
+        added = {key: names - before.get(key, set()) for key, names in self._peers.items()}
+        members = {each.name: each for each in spec.daemons if added.get(each.network)}
+        for each in self._overlays:
+            if daemon := members.get(each.name):
+                lines = list_host_entries(daemon, sorted(added[daemon.network]))
+                new = (line for line in lines if line not in list_host_entries(daemon))
+                with suppress(OSError), open(f"{each.path}/hosts", "a", encoding="ascii") as file:
+                    file.writelines(f"{line}\n" for line in new)
 
     def _unpin_unused(self) -> None:
         if (unused := self._pins.keys() - self._roots) and not self.may_revert():
@@ -101,15 +115,16 @@ class OverlayManager:
         """
         name, root = daemon.name, daemon.root
         assert root is not None
+        peers = sorted(self._peers.get(daemon.network, ()))
         for each in self._overlays:
             if each.is_current and (each.name, each.root) == (name, root):
                 if not os.path.exists(f"{each.path}/hosts"):  # an earlier release has mounted it
-                    _write_hosts(f"{each.path}/hosts", daemon)
+                    _write_hosts(f"{each.path}/hosts", daemon, peers)
                 return f"{each.path}/merged"
         exposure.require_image(daemon, self.exposed)
         path = self.create_scratch(name, root)
         try:
-            _write_hosts(f"{path}/hosts", daemon)
+            _write_hosts(f"{path}/hosts", daemon, peers)
             _mount_overlay(root, path)
             make_directories(f"{path}/merged", daemon.chdir or "")  # as Docker does
         except OSError as error:
@@ -187,16 +202,16 @@ def _remove_all(paths: list[str], *, wait: bool) -> None:
             remove_scratch(path, wait=wait)
 
 
-def _write_hosts(path: str, daemon: DaemonSpec) -> None:
+def _write_hosts(path: str, daemon: DaemonSpec, peers: list[str]) -> None:
     """Write a daemon's /etc/hosts. On a full disk, one without `hosts` shares the host's file."""
     try:
         with open(path, "xb") as file:
             os.fchmod(file.fileno(), 0o644)
-            file.write(read_hosts(list_host_entries(daemon)))
+            file.write(read_hosts(list_host_entries(daemon, peers)))
     except OSError as error:
         with suppress(OSError):
             os.unlink(path)
-        if error.errno not in (EDQUOT, ENOSPC) or daemon.hosts:
+        if error.errno not in (EDQUOT, ENOSPC) or daemon.hosts or peers:
             raise
 
 

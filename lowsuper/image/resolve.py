@@ -291,8 +291,8 @@ class _Resolver:
         return tuple(EnvChange(x.name, values.get(x.name)) if x.expands else x for x in env)
 
     def check_ports(self) -> None:
-        """Warn about daemons on the host's network whose images listen on the same port."""
-        owners: dict[str, str] = {}
+        """Warn about daemons in one network whose images listen on the same port."""
+        owners: dict[tuple[str | None, str], str] = {}
         for daemon in self._spec.daemons:
             is_default = daemon.command == IMAGE_COMMAND and daemon.entrypoint is None
             is_shared = daemon.netns is None and "net" not in daemon.namespaces
@@ -300,7 +300,7 @@ class _Resolver:
             if not (found and daemon.image and is_default and is_shared) or daemon.replica > 1:
                 continue
             for port in found[1].ports:
-                if (other := owners.setdefault(port, daemon.name)) != daemon.name:
+                if (other := owners.setdefault((daemon.network, port), daemon.name)) != daemon.name:
                     reason = f"port {port} is also exposed by the image of {other}"
                     advice = "configure one of the two programs to use another port"
                     self._warn(daemon.image, reason, advice, daemon.name)

@@ -18,7 +18,7 @@ from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _signal
-from lowsuper.network.pasta_command import build_command, find_pasta, list_faults
+from lowsuper.network.pasta_command import build_command, find_pasta, list_faults, locate_namespace
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -186,13 +186,8 @@ def _execute(argv: list[str], netns_fd: int, output_fd: int, parent: int) -> Nev
 
 
 def _mount_namespace(netns_fd: int) -> str:
-    """Bind a network namespace to a path that only this process sees, and return the path.
-
-    pasta drops the capability to open /proc/PID/ns/net before it tries. Its AppArmor profile
-    allows namespaces in /run/user/UID/netns.
-    """
-    base = "/run/user" if os.path.isdir("/run/user") else "/tmp"  # noqa: S108  # overmounted
-    path = f"{base}/0/netns/jail"
+    """Bind a network namespace to a path that only this process sees, and return the path."""
+    base, path = locate_namespace("jail")
     mount.unshare(mount.NEWNS)
     mount.make_slave("/")
     mount.attach_at(mount.create_filesystem("tmpfs"), base)

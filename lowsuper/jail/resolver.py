@@ -1,7 +1,7 @@
-"""Keep a jail's /etc/resolv.conf up to date from the outer process.
+"""Keep the /etc/resolv.conf of a jail or of the members of private networks up to date.
 
 A bind mount of the host's file would become stale, because that file is usually replaced by a
-rename. The jail has a separate file instead, which is rewritten in place.
+rename. They have a separate file instead, which is rewritten in place.
 """
 
 from __future__ import annotations
@@ -25,10 +25,15 @@ UPSTREAM_FILE = "/run/systemd/resolve/resolv.conf"
 
 def resolv_conf(jail: JailSpec) -> bytes:
     """Return the resolver configuration for a jail, or raise OSError."""
-    text = _read(HOST_FILE)
     if not jail.net and jail.netns is None:
-        return text
-    if jail.published and forwarded_server():
+        return _read(HOST_FILE)
+    return private_resolv_conf(has_pasta=bool(jail.published))
+
+
+def private_resolv_conf(*, has_pasta: bool) -> bytes:
+    """Return the resolver configuration for another network namespace, or raise OSError."""
+    text = _read(HOST_FILE)
+    if has_pasta and forwarded_server():
         text = f"nameserver {NAME_SERVER}\n".encode() + text
     elif b"127.0.0.53" in text.split():
         text = _read(UPSTREAM_FILE) or text
@@ -61,18 +66,18 @@ def _is_local_server(line: bytes) -> bool:
 
 
 class ResolverFile:
-    """A jail's resolv.conf, which follows the host's until `close` is called."""
+    """A resolv.conf that follows the host's until `close` is called."""
 
     def __init__(
         self,
         loop: EventLoop,
-        jail: JailSpec,
+        build: Callable[[], bytes],
         fd: int,
         log_line: Callable[[str], None],
         on_change: Callable[[], None],
     ) -> None:
-        """Fill the file that the borrowed descriptor `fd` refers to."""
-        self._jail, self._fd, self._log_line = jail, fd, log_line
+        """Fill the file that the borrowed descriptor `fd` refers to with the result of `build`."""
+        self._build, self._fd, self._log_line = build, fd, log_line
         self._watcher = FileWatcher(loop)
         self._size = 0
         self._on_change = on_change
@@ -85,14 +90,14 @@ class ResolverFile:
 
     def _update(self) -> None:
         try:
-            text = resolv_conf(self._jail)
+            text = self._build()
             # Truncating first would show an empty file to a concurrent reader.
             os.pwrite(self._fd, text.ljust(self._size, b"\n"), 0)
             os.ftruncate(self._fd, len(text))
             self._size = len(text)
             self._on_change()
         except OSError as error:
-            self._log_line(f"cannot update the jail's {HOST_FILE}: {error.strerror}")
+            self._log_line(f"cannot update the private copy of {HOST_FILE}: {error.strerror}")
 
     def prepare_close(self) -> None:
         """Stop following the host's file because the jail is about to exit."""

@@ -29,7 +29,7 @@ def describe_tcp_holder(host: str, port: int) -> str:
             if host in ("", "0.0.0.0", "::"):  # compared, not bound
                 families = _socket.AF_INET, _socket.AF_INET6
                 found = [
-                    each for af in families for *_, each in sockdiag.list_tcp(netlink, af, port)
+                    each for af in families for *_, each in sockdiag.list_bound(netlink, af, port)
                 ]
             else:
                 found = list(sockdiag.find_tcp(netlink, host, port))

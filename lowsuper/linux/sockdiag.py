@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.netlink import NetlinkClient
 
 _BY_FAMILY = 20  # SOCK_DIAG_BY_FAMILY
-_TCP = 6
+_TCP, _UDP = 6, 17
 _CLOSE, _LISTEN = 1 << 7, 1 << 10  # TCPF_*, which unix sockets have, too
 _CONNECTED = 1 << 1 | 1 << 3 | 1 << 8  # established, being established, or closed by the other side
 _PORT = Struct("!H")
@@ -67,7 +67,7 @@ def find_tcp(netlink: NetlinkClient, host: str, port: int) -> tuple[BoundSocket,
     mapped = bytes(10) + b"\xff\xff" + target
     ranked: dict[int, list[BoundSocket]] = {}
     for family in (_socket.AF_INET, _socket.AF_INET6) if is_v4 else (_socket.AF_INET6,):
-        for address, is_v6_only, bound in list_tcp(netlink, family, port):
+        for address, is_v6_only, bound in list_bound(netlink, family, port):
             if family == _socket.AF_INET:
                 rank = {target: 4, bytes(4): 2}.get(address[:4], 0)
             elif is_v4:
@@ -79,11 +79,12 @@ def find_tcp(netlink: NetlinkClient, host: str, port: int) -> tuple[BoundSocket,
     return tuple(ranked[max(ranked)]) if ranked else ()
 
 
-def list_tcp(
-    netlink: NetlinkClient, family: int, port: int
+def list_bound(
+    netlink: NetlinkClient, family: int, port: int, protocol: str = "tcp"
 ) -> Iterator[tuple[bytes, bool, BoundSocket]]:
     """Yield the address, the IPV6_V6ONLY option and the socket of each listener on a port."""
-    request = _INET_REQUEST.pack(family, _TCP, 0, _LISTEN, _PORT.pack(port))
+    number, states = (_TCP, _LISTEN) if protocol == "tcp" else (_UDP, _CLOSE | _CONNECTED)
+    request = _INET_REQUEST.pack(family, number, 0, states, _PORT.pack(port))
     for response in netlink.query(_BY_FAMILY, DUMP, request):
         _, address, interface, uid, inode = _INET_RESPONSE.unpack_from(response)
         if interface not in (0, _LOOPBACK):

@@ -54,7 +54,7 @@ def _find_inodes(endpoint: Endpoint, file: tuple[int, int] | None) -> list[int]:
             return [each.inode for each in sockdiag.find_unix(netlink, name, file)]
         family = _socket.AF_INET6 if endpoint.kind == "tcp6" else _socket.AF_INET
         wanted = _socket.inet_pton(family, endpoint.host)
-        found = sockdiag.list_tcp(netlink, family, endpoint.port)
+        found = sockdiag.list_bound(netlink, family, endpoint.port)
         return [each.inode for address, _, each in found if address.startswith(wanted)]
 
 

@@ -98,6 +98,8 @@ class MasterEffects:
         self._master.context.report.forget(name)
         if self.runs.preparer.directories is not None:
             self.runs.preparer.directories.release(name)
+        if self.runs.preparer.networks is not None:
+            self.runs.preparer.networks.configure(self._master.context.supervisor.specs.values())
         if self._master.request_handler is not None:
             self._master.request_handler.on_daemon_removed(name)
 

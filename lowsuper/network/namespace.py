@@ -1,4 +1,4 @@
-"""Network namespace setup performed by a jail's first process, and interface lookup.
+"""Set up the network namespace of a jail or a private network, and look up interfaces.
 
 Links are created from outside the jail; see `network.links`.
 """
@@ -14,6 +14,7 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, pathpolicy
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.namespaces import visit_netns
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 _GET_FLAGS, _SET_FLAGS = 0x8913, 0x8914  # SIOCGIFFLAGS, SIOCSIFFLAGS
 _UP = 1  # IFF_UP
 _REQUEST = Struct("16sh22x")  # struct ifreq
+_OWN_NAMESPACE = "/proc/self/ns/net"
+_FIRST_PORT = "/proc/sys/net/ipv4/ip_unprivileged_port_start"
 _PING_GROUPS = "/proc/sys/net/ipv4/ping_group_range"
 
 
@@ -50,6 +53,17 @@ def join_netns(jail: JailSpec) -> None:
         raise KernelError("setns", error.errno or 0, jail.netns, advice) from None
     finally:
         os.close(fd)
+
+
+def create_netns() -> int:
+    """Return a descriptor of a new network namespace, or raise OSError. The caller stays put."""
+    with visit_netns(_OWN_NAMESPACE):
+        mount.unshare(mount.NEWNET)
+        bring_up_loopback()
+        allow_ping()
+        with suppress(OSError), open(_FIRST_PORT, "r+b", buffering=0) as file:
+            file.write(b"0")  # as under Docker, any user may listen on port 80
+        return os.open(_OWN_NAMESPACE, os.O_RDONLY)
 
 
 def bring_up_loopback() -> None:

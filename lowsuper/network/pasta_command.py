@@ -1,4 +1,4 @@
-"""Build the pasta(1) command for a jail, after checking what it needs on the host."""
+"""Build the pasta(1) command for a jail or private network, and check what it needs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from errno import EADDRINUSE, EADDRNOTAVAIL
 
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.spec import publish
+from lowsuper.core.spec.model import connector_name
 from lowsuper.linux import proc
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.plan import DEFAULT_PATH
@@ -16,8 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.publish import PublishedPort
+    from lowsuper.core.spec.values import EnvChange
 
 _BIND_ADVICE = {
     EADDRINUSE: "stop the program that uses the port, or publish another port",
@@ -80,12 +82,37 @@ def list_faults(path: str, spec: MasterSpec, *, forwards_dns: bool) -> list[str]
 
     `forwards_dns` means that the host's name server is on its loopback interface.
     """
-    ports = spec.jail.published if spec.jail else ()
+    assert spec.jail is not None
+    changes = (*spec.env, *(each for daemon in spec.daemons for each in daemon.env))
+    trusting = [] if _authenticates_loopback(changes) else [spec.jail.image_env]
+    return _list_faults(path, spec.jail.published, trusting, forwards_dns=forwards_dns)
+
+
+def list_network_faults(
+    path: str, spec: MasterSpec, connector: DaemonSpec, *, forwards_dns: bool
+) -> list[str]:
+    """Like `list_faults`, for a private network."""
+    trusting = [
+        each.image_env
+        for each in spec.daemons
+        if each.publish and connector_name(each.network or "") == connector.name
+        if not _authenticates_loopback((*each.env, *each.env_expand))
+    ]
+    return _list_faults(path, connector.publish, trusting, forwards_dns=forwards_dns)
+
+
+def _list_faults(
+    path: str,
+    ports: Sequence[PublishedPort],
+    trusting: Sequence[Sequence[EnvChange]],
+    *,
+    forwards_dns: bool,
+) -> list[str]:
+    """`trusting` has the image's variables for each server that may trust loopback addresses."""
     is_reachable = any(port.protocol == "tcp" and not port.is_loopback for port in ports)
-    is_postgres = spec.jail is not None and any(x.name == "PGDATA" for x in spec.jail.image_env)
-    alternative = _POSTGRES_REMEDY if is_postgres else ""
+    is_postgres = any(each.name == "PGDATA" for variables in trusting for each in variables)
     faults = (
-        (_OCTOBER_2024, not _authenticates_loopback(spec), _LOOPBACK_FAULT, alternative),
+        (_OCTOBER_2024, bool(trusting), _LOOPBACK_FAULT, _POSTGRES_REMEDY if is_postgres else ""),
         (_JUNE_2023, is_reachable, _GREETING_FAULT, ""),
         (_AUGUST_2024, forwards_dns, _DNS_FAULT, ""),
     )
@@ -97,9 +124,8 @@ def list_faults(path: str, spec: MasterSpec, *, forwards_dns: bool) -> list[str]
     ]
 
 
-def _authenticates_loopback(spec: MasterSpec) -> bool:
+def _authenticates_loopback(changes: Sequence[EnvChange]) -> bool:
     """Return whether the PostgreSQL image is configured to distrust loopback addresses."""
-    changes = (*spec.env, *(each for daemon in spec.daemons for each in daemon.env))
     text = " ".join(each.value or "" for each in changes if each.name == "POSTGRES_INITDB_ARGS")
     words = [word.strip("\"'") for word in text.replace("=", " ").split()]
     options = dict(zip(words, words[1:], strict=False))  # noqa: RUF007  # itertools is not pinned
@@ -113,32 +139,40 @@ def build_command(ports: Sequence[PublishedPort]) -> list[str]:
         LowsuperError: pasta is missing or a port cannot be published.
     """
     # As another user, pasta could not join a namespace that root created.
-    argv = [find_pasta(ports), "--foreground", "--quiet", "--stderr", "--runas", "0"]
+    argv = [find_pasta(ports), "--foreground", "--quiet", "--runas", "0"]
+    if _read_version(argv[0]) < _AUGUST_2024:  # later versions imply the option, and warn about it
+        argv.append("--stderr")
     argv += ["--pid", "/proc/self/fd/1", "--no-netns-quit"]
-    # By default, the jail could reach the host's loopback services in three ways.
+    # By default, the daemons could reach the host's loopback services in three ways.
     argv += ["--no-map-gw", "--tcp-ns", "none", "--udp-ns", "none"]
     # With explicit addresses, the host needs no default route and may change networks.
     argv += ["--config-net", "--ns-ifname", publish.INTERFACE, "--mac-addr", "02:00:c0:00:00:01"]
     argv += ["--address", publish.ADDRESS, "--netmask", str(publish.PREFIX_LENGTH)]
     argv += ["--gateway", publish.GATEWAY, "--dns-forward", publish.NAME_SERVER]
-    if interface := _find_ipv6_interface():
-        argv += ["--interface", interface]
-        argv += ["--address", publish.ADDRESS_IPV6, "--gateway", publish.GATEWAY_IPV6]
-    elif any(port.is_ipv6 for port in ports):
-        raise UnsupportedError("no interface other than loopback has IPv6; use an IPv4 address")
-    else:
-        argv += ["--interface", "lo", "--ipv4-only"]
+    argv += list_interface_options(ports)
     for port in ports:
-        _check_bind(port)
-    for protocol in ("tcp", "udp"):
-        mappings = [
-            f"{port.address}/{port.host_port}:{port.port}"
-            for port in ports
-            if port.protocol == protocol
-        ]
-        for mapping in mappings or ["none"]:
-            argv += [f"--{protocol}-ports", mapping]
-    return argv
+        check_bind(port)
+    return [*argv, *publish.list_port_options(ports)]
+
+
+def list_interface_options(ports: Sequence[PublishedPort]) -> list[str]:
+    """Return the arguments that enable or disable IPv6, or raise UnsupportedError."""
+    if interface := _find_ipv6_interface():
+        addresses = "--address", publish.ADDRESS_IPV6, "--gateway", publish.GATEWAY_IPV6
+        return ["--interface", interface, *addresses]
+    if any(port.is_ipv6 for port in ports):
+        raise UnsupportedError("no interface other than loopback has IPv6; use an IPv4 address")
+    return ["--interface", "lo", "--ipv4-only"]
+
+
+def locate_namespace(name: str) -> tuple[str, str]:
+    """Return a directory for a tmpfs that only pasta sees, and the path of a namespace in it.
+
+    pasta drops the capability to open /proc/PID/ns/net before it tries. Its AppArmor profile
+    allows namespaces in /run/user/UID/netns.
+    """
+    base = "/run/user" if os.path.isdir("/run/user") else "/tmp"  # noqa: S108  # overmounted
+    return base, f"{base}/0/netns/{name}"
 
 
 def check_replacement(current: JailSpec, ports: Sequence[PublishedPort]) -> None:
@@ -149,7 +183,7 @@ def check_replacement(current: JailSpec, ports: Sequence[PublishedPort]) -> None
         # On the host's network, any port may belong to one of the jail's daemons.
         may_be_held = not current.net or (port.host_port, port.protocol) in held
         try:
-            _check_bind(port)
+            check_bind(port)
         except KernelError as error:
             if error.errno != EADDRINUSE or not may_be_held:
                 raise
@@ -164,7 +198,7 @@ def _find_ipv6_interface() -> str:
     return next((line.split()[-1] for line in lines if line.startswith("fe80")), "")
 
 
-def _check_bind(port: PublishedPort) -> None:
+def check_bind(port: PublishedPort) -> None:
     """Raise KernelError if a port is unavailable; pasta does not always report that."""
     is_tcp = port.protocol == "tcp"
     family = _socket.AF_INET6 if port.is_ipv6 else _socket.AF_INET

@@ -17,6 +17,7 @@ from errno import EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROT
 from time import monotonic_ns
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.model import joins_network
 from lowsuper.linux import procfs, sockdiag
 from lowsuper.linux.holders import describe_process, link_target, read_link, search_holders
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
@@ -188,7 +189,7 @@ def record_listeners(conflicts: AddressConflicts, spec: DaemonSpec, ready: Probe
         conflicts.record_baseline(lambda: conflicts.list_unix(path))
     elif "net" in spec.namespaces:
         conflicts.record_baseline(tuple)  # a new network namespace has no listeners
-    elif spec.netns is not None:
+    elif joins_network(spec):
         return  # the daemon has not entered the namespace yet
     elif ready.kind == "unix":
         conflicts.record_baseline(lambda: conflicts.list_unix(target))
@@ -202,7 +203,7 @@ def record_listeners(conflicts: AddressConflicts, spec: DaemonSpec, ready: Probe
 def find_holder(spec: DaemonSpec, conflicts: AddressConflicts) -> str:
     """Describe the conflict on the readiness address of a run that has ended, or return ""."""
     ready = spec.ready
-    if ready is None or spec.netns is not None:
+    if ready is None or joins_network(spec):
         return ""
     conflicts.view = NamespaceView(spec, 0)
     with suppress(OSError):

@@ -24,7 +24,13 @@ from lowsuper.probes.runner import (
     ReadinessPipe,
 )
 from lowsuper.probes.sockets import TcpProbe, UnixProbe
-from lowsuper.process.namespaces import NamespaceView, current_directory, host_path, resolve
+from lowsuper.process.namespaces import (
+    NamespaceView,
+    current_directory,
+    host_path,
+    locate_probe,
+    resolve,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -280,9 +286,8 @@ class ProbeManager:
 
         def start() -> None:
             pid, launch = find_target()
-            probe = self._create_probe(
-                prober, NamespaceView(spec, pid), spec, probe_spec, baseline, launch
-            )
+            view = NamespaceView(locate_probe(spec, probe_spec), pid)
+            probe = self._create_probe(prober, view, spec, probe_spec, baseline, launch)
             if prober.is_closed:  # the first attempt gave the result
                 probe.close()
             else:
@@ -420,5 +425,5 @@ def take_baseline(spec: DaemonSpec) -> Baseline:
     if ready.kind not in ("tcp", "unix", "http"):
         return None, None
     conflicts = AddressConflicts(NamespaceView(spec, 0))
-    record_listeners(conflicts, spec, ready)
+    record_listeners(conflicts, locate_probe(spec, ready), ready)
     return None, conflicts

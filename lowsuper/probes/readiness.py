@@ -95,7 +95,7 @@ class ReadinessMonitor:
         """
         if not uses_notify(spec):
             return plan
-        variables = self.notifications.variables(spec)
+        variables = self.notifications.variables(spec, os.fsdecode(plan.netns or b""))
         kept = (each for each in plan.envp if not each.startswith(_NOTIFY_VARIABLES))
         return plan.replace(envp=(*kept, *variables))
 

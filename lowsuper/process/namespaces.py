@@ -12,12 +12,12 @@ namespace for the duration of one call, which is safe because the master is sing
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from errno import ECONNREFUSED, ELOOP, EPERM
 from stat import S_ISSOCK
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.model import has_private_mounts, uses_host_network
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import mount, pathpolicy, proc
 from lowsuper.linux.files import MAX_LINKS, closing_fd
@@ -29,10 +29,11 @@ from lowsuper.process.plan import MASTER_VARIABLES, NSINIT, SHIM, Environment, e
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from typing import Protocol
 
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ProbeSpec
     from lowsuper.process.plan import SpawnPlan
 
     class ProcessSet(Protocol):
@@ -197,17 +198,30 @@ class NamespaceView:
             OSError: The socket cannot be created, or the daemon has exited.
         """
         kind |= _socket.SOCK_NONBLOCK
-        if not (self.pid and ("net" in self._spec.namespaces or self._spec.netns is not None)):
+        if not self.pid or uses_host_network(self._spec):
             return _socket.socket(family, kind, protocol)
-        with (
-            open("/proc/self/ns/net", "rb", 0) as ours,
-            open(f"/proc/{self.pid}/ns/net", "rb", 0) as theirs,
-        ):
-            mount.setns(theirs.fileno(), NEWNET)
-            try:
-                return _socket.socket(family, kind, protocol)
-            finally:
-                mount.setns(ours.fileno(), NEWNET)
+        with visit_netns(f"/proc/{self.pid}/ns/net"):
+            return _socket.socket(family, kind, protocol)
+
+
+@contextmanager
+def visit_netns(path: str) -> Iterator[None]:
+    """Enter the network namespace at a path, and return to the current one afterwards."""
+    with open("/proc/self/ns/net", "rb", 0) as ours, open(path, "rb", 0) as theirs:
+        mount.setns(theirs.fileno(), NEWNET)
+        try:
+            yield
+        finally:
+            mount.setns(ours.fileno(), NEWNET)
+
+
+def locate_probe(spec: DaemonSpec, probe: ProbeSpec) -> DaemonSpec:
+    """Return a daemon without its private network if a probe is for one of its `listen` sockets."""
+    for each in spec.listen if spec.network else ():
+        is_abstract = each.endpoint.kind == "abstract" and probe.target == f"@{each.endpoint.host}"
+        if is_abstract or 0 < probe.port == each.endpoint.port:
+            return spec.replace(network=None)
+    return spec
 
 
 def find_reaper(spec: DaemonSpec, daemon_run: ProcessSet) -> int:

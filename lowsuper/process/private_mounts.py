@@ -1,4 +1,4 @@
-"""Plan the mounts for `private_tmp`, `private_devices`, `protect_*` and a daemon's image.
+"""Plan the mounts for `private_tmp`, `private_devices`, `protect_*`, `network` and `image`.
 
 The helper creates them in the daemon's mount namespace (csrc/helper/start/mounts.c), so the master
 holds no resources for them and has nothing to clean up.
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import SpawnPlan
 
+RESOLVER = "/etc/resolv.conf"
 _SYSTEM = ("/usr", "/boot", "/efi")
 _READ_ONLY_PATHS = {"": (), "true": _SYSTEM, "full": (*_SYSTEM, "/etc"), "strict": ("/",)}
 _DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
@@ -30,11 +31,17 @@ _OPTIONAL, _CREATE = lib.LOWSUPER_MOUNT_OPTIONAL, lib.LOWSUPER_MOUNT_CREATE
 _NEW, _SYMLINK = lib.LOWSUPER_MOUNT_NEW, lib.LOWSUPER_MOUNT_SYMLINK
 
 
-def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
-    """Return the plan with the daemon's private mounts merged into its bind mounts."""
+def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec, resolver: str = "") -> SpawnPlan:
+    """Return the plan with the daemon's private mounts merged into its bind mounts.
+
+    `resolver` is the resolv.conf for a member of a private network.
+    """
     overridden = {os.path.normpath(bind.target) for bind in plan.mounts}
     mounts = [
-        each for tree in _list_trees(spec) if tree[0].target not in overridden for each in tree
+        each
+        for tree in _list_trees(spec, resolver or RESOLVER)
+        if tree[0].target not in overridden
+        for each in tree
     ]
     for bind in plan.mounts:
         is_disposable = spec.standard_mounts or hides(spec, os.fsdecode(bind.target))
@@ -87,7 +94,7 @@ def _list_masks(targets: Iterable[str]) -> Iterator[SpawnMount]:
         yield _mount(source, path, flags | _OPTIONAL, read_only=True)
 
 
-def _list_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
+def _list_trees(spec: DaemonSpec, resolver: str) -> Iterator[list[SpawnMount]]:
     """Yield each private mount, followed by the mounts inside it."""
     for path in _READ_ONLY_PATHS[spec.protect_system]:
         yield [_protect(path)]
@@ -103,6 +110,10 @@ def _list_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
         yield [*_list_dev(spec)]
     if spec.standard_mounts:
         yield from _list_image_trees(spec)
+    has_own_etc = any(os.path.normpath(bind.target) == "/etc" for bind in spec.mounts)
+    if (spec.standard_mounts or spec.network) and not has_own_etc:
+        flags = _OPTIONAL | (_CREATE if spec.standard_mounts else 0)
+        yield [_mount(resolver, RESOLVER, flags, read_only=True)]
 
 
 def _list_image_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
@@ -121,7 +132,6 @@ def _list_image_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
             if os.path.exists(hosts)
             else _share("/etc/hosts", read_only=True)  # the disk is full
         ]
-        yield [_share("/etc/resolv.conf", read_only=True)]
 
 
 def _list_dev(spec: DaemonSpec) -> Iterator[SpawnMount]:

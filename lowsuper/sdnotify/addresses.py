@@ -14,10 +14,11 @@ from contextlib import suppress
 from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.model import has_private_mounts
+from lowsuper.core.spec.model import has_private_mounts, uses_host_network
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import discard
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.namespaces import visit_netns
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -101,13 +102,15 @@ class NotifySockets:
             return not hides(spec, self._path)
         return True
 
-    def address_for(self, spec: DaemonSpec) -> str:
+    def address_for(self, spec: DaemonSpec, netns: str = "") -> str:
         """Return a daemon's NOTIFY_SOCKET address, binding the socket if necessary.
+
+        `netns` is the path of the network namespace that the daemon joins.
 
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
-        has_net = "net" in spec.namespaces or spec.netns is not None
+        has_net = not uses_host_network(spec)
         if self._can_see_path(spec):
             error = self._try_path()
             if error is None:
@@ -116,6 +119,9 @@ class NotifySockets:
                 raise error
             self._log_line(f"{error}; an abstract socket is used instead")
             self._path = ""
+        if spec.network is not None:
+            with visit_netns(netns):  # the socket keeps the namespace, and so its number, in use
+                return self._open(f"@lowsuper/notify/net-{os.stat(netns).st_ino}")
         if has_net:
             advice = (
                 "a daemon in a separate network namespace needs access to the runtime directory"

@@ -140,13 +140,13 @@ class NotifyServer:
 
     # The sockets.
 
-    def variables(self, spec: DaemonSpec) -> tuple[bytes, ...]:
+    def variables(self, spec: DaemonSpec, netns: str = "") -> tuple[bytes, ...]:
         """Return the NOTIFY_SOCKET and watchdog variables for a daemon.
 
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
-        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._sockets.address_for(spec))]
+        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._sockets.address_for(spec, netns))]
         if spec.watchdog is not None:
             variables.append(b"WATCHDOG_USEC=%d" % max(1, spec.watchdog // 1000))
             if spec.notify_access != "all":

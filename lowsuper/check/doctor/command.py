@@ -127,6 +127,8 @@ def _daemon_features(daemon: DaemonSpec) -> set[str]:
         needs |= _capability_features("setpcap")
     if _has_filter(daemon.seccomp):
         needs.add("seccomp filters")
+    if daemon.network is not None:
+        needs |= {"namespace net", "program pasta", *_capability_features("net_admin")}
     if daemon.cgroup:
         needs |= {"cgroup v2", "cgroup controllers"}
     return needs

@@ -296,12 +296,12 @@ def _check_tiocsti() -> ReportRow:
 
 
 def check_pasta() -> ReportRow:
-    """Check for the program that `namespace-publish` requires."""
+    """Check for the program that `network` and `namespace-publish` require."""
     try:
         return ReportRow("program pasta", OK, find_pasta())
     except UnsupportedError as error:
         observed, _, advice = str(error).partition("; ")
-        return ReportRow("program pasta", DEGRADED, observed, "a jail cannot publish ports", advice)
+        return ReportRow("program pasta", DEGRADED, observed, "ports cannot be published", advice)
 
 
 def _check_runtime_directory() -> ReportRow:

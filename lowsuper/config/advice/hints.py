@@ -90,8 +90,8 @@ ADVICE = {
         ("volume", "volumes"), "use mounts = /SOURCE:/TARGET, and append :copy for an image's data"
     ),
     **dict.fromkeys(
-        ("port", "ports", "expose", "publish"),
-        "remove it, and set the port in the program's own options; daemons use the host's network",
+        ("port", "ports", "expose"),
+        "set the port in the program's own options, or use network = NAME and publish = 8080:80",
     ),
     "wantedby": "remove it; daemons start automatically",
     **dict.fromkeys(("numprocs", "instances", "scale"), "use replicas = N"),

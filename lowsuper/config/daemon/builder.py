@@ -38,6 +38,7 @@ _DEPENDENT_FIELDS = {
     **dict.fromkeys(("log", "log_stderr"), ("log_maxsize", "log_max_age", "log_backups")),
     "health": ("health_every", "health_fails", "health_grace"),
     "image": ("entrypoint", "hosts"),
+    "network": ("publish",),
     "listen": ("start", "idle_stop"),
     "start": ("idle_stop",),
 }
@@ -204,6 +205,11 @@ class DaemonBuilder:
         draft = self._by_name[name]
         row = keys.find_key(key)
         return draft.origins.get(row.field if row else "", draft.origin)
+
+    def add_generated(self, daemons: tuple[DaemonSpec, ...]) -> None:
+        """Let `find_origin` answer for those daemons that are derived from other settings."""
+        for each in daemons:
+            self._by_name.setdefault(each.name, _DaemonDraft(each.origin, each.name))
 
     def list_names(self) -> list[str]:
         """Return the names of all daemons, including those with invalid definitions."""

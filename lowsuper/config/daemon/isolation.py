@@ -126,6 +126,7 @@ def find_missing_caps(
         "ns_pid": (daemon.ns_pid or None, ("sys_admin",)),
         "namespaces": (daemon.namespaces or None, ("sys_admin",)),
         "netns": (daemon.netns, ("sys_admin",)),
+        "network": (daemon.network, ("sys_admin", "net_admin", "setuid", "setgid")),
         "root": (daemon.root, ("sys_admin", "sys_chroot")),
         "mounts": (daemon.mounts or None, ("sys_admin",)),
         **{key: (getattr(daemon, key) or None, ("sys_admin",)) for key in PROTECTION_KEYS},

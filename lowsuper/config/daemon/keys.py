@@ -16,6 +16,7 @@ from lowsuper.config.daemon import (
     images,
     isolation,
     logs,
+    networks,
     readiness,
     restart,
 )
@@ -423,6 +424,14 @@ KEYS = (
     ),
     KeyDefinition(
         ("netns",), lambda text: isolation.parse_netns(text), "netns", "NAME|PATH", path="own"
+    ),
+    KeyDefinition(("network",), lambda text: networks.parse_network(text), "network", values.NAME),
+    KeyDefinition(
+        ("publish",),
+        lambda text: networks.parse_publish(text),
+        "publish",
+        "[ADDRESS:]HOSTPORT:PORT[/udp]",
+        adds=True,
     ),
     KeyDefinition(
         ("image",), lambda text: images.parse_reference(text), "image", "REFERENCE", path="read"

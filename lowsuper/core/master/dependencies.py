@@ -231,7 +231,7 @@ def with_dependents(
         is_stop: Unlike a restart, a stop does not reach beyond a completed oneshot.
     """
     index, found = index_of(spec), set(names)
-    added, lost = set(found), set[str]()
+    added, lost = set(found), set(index.connectors)  # a network outlives its connector
     while added:
         nodes = {node for name in added for node in index.nodes_of(name)} - lost
         added = set()

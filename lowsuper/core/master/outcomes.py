@@ -25,7 +25,7 @@ from lowsuper.core.master import (
     stop_order,
     survivors,
 )
-from lowsuper.core.master.conditions import has_failed, is_inactive
+from lowsuper.core.master.conditions import has_failed, is_inactive, is_serving
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,
@@ -258,8 +258,9 @@ def _stop_dependents(spec: MasterSpec, state: MasterState, name: str, daemons: D
 
 
 def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
-    """Return whether no daemon is running and none will start automatically."""
-    is_busy = state.active_count or state.tasks or state.reload.loading
+    """Return whether no daemon but a connector is running, and none will start automatically."""
+    connected = {n for n in index_of(spec).connectors if is_serving(daemons.get(n))}
+    is_busy = state.active_count > len(connected) or state.tasks or state.reload.loading
     if state.phase != RUNNING or is_busy or not spec.daemons:
         return False
     if any(is_scheduled(each) or each.start == ON_DEMAND for each in spec.daemons):
@@ -276,6 +277,7 @@ def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
             and find_pending(state, each.name).start in ("", "blocked")
         )
         for each in spec.daemons
+        if each.name not in connected
     )
 
 

@@ -8,7 +8,7 @@ resource that the file shows to be shared: that of an `overlap` daemon, or of se
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.model import is_alias, is_scheduled
+from lowsuper.core.spec.model import is_alias, is_connector, is_scheduled, uses_host_network
 from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
@@ -51,6 +51,7 @@ def find_waits(
         {name: _relate_paths(each, "contains", "is") for name, each in acquired.items()},
     )
     waits += _find_displaced_sockets(started, configured)
+    waits += find_port_waits(started, configured, serving or {})
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     removed = tuple(name for name in started if name not in configured)
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
@@ -157,7 +158,7 @@ def _declared(daemon: DaemonSpec | None) -> object:
         return None
     return (
         *(daemon.command.argv, daemon.chdir, daemon.root, daemon.mounts),
-        *(daemon.listen, daemon.ready, daemon.pidfile, daemon.legion),
+        *(daemon.listen, daemon.ready, daemon.pidfile, daemon.legion, daemon.network),
     )
 
 
@@ -185,7 +186,8 @@ def _addresses_of(daemon: DaemonSpec) -> set[Resource]:
         (x.endpoint.kind, x.endpoint.host, x.endpoint.port) for x in daemon.listen
     }
     if (ready := daemon.ready) is not None and ready.kind in ("tcp", "unix", "http"):
-        found.add(ready.target.split("/")[2] if ready.kind == "http" else ready.target)
+        address = ready.target.split("/")[2] if ready.kind == "http" else ready.target
+        found.add((daemon.network, address) if daemon.network and ready.kind != "unix" else address)
     return {("address", each) for each in found}
 
 
@@ -264,6 +266,47 @@ def _find_socket_users(daemons: Mapping[str, DaemonSpec]) -> dict[Endpoint, list
         for each in daemon.listen:
             users.setdefault(each.endpoint, []).append(name)
     return users
+
+
+def find_port_waits(
+    started: Mapping[str, DaemonSpec],
+    configured: Mapping[str, DaemonSpec],
+    serving: Collection[str] = (),
+) -> list[Wait]:
+    """Return a wait for each published port that moves to or from a connector.
+
+    A daemon on the host that is added or removed, and declares no port, may use any.
+    """
+    both = {**started, **configured}
+    connectors = {name for name, each in both.items() if is_connector(each)}
+    released: dict[str, set[int]] = {}
+    acquired: dict[str, set[int]] = {}
+    for name in both if connectors else ():
+        old, new = started.get(name), configured.get(name)
+        before, after = _list_host_ports(old, new), _list_host_ports(new, old)
+        released[name], acquired[name] = before - after, after - before
+    freed, taken = ({x for n in connectors for x in each[n]} for each in (released, acquired))
+    for name, daemon in both.items() if connectors else ():
+        if name not in connectors and uses_host_network(daemon) and daemon.kind == "simple":
+            if name not in started:
+                acquired[name] = acquired[name] or freed
+            elif name not in configured and name not in serving and daemon.pidfile is None:
+                released[name] = released[name] or taken
+    return [x for x in _match(released, acquired) if connectors.intersection(x.exits + x.starts)]
+
+
+def _list_host_ports(daemon: DaemonSpec | None, counterpart: DaemonSpec | None) -> set[int]:
+    """Return a daemon's ports on the host, including those that its other version publishes."""
+    if daemon is None:
+        return set()
+    ports = {each.endpoint.port for each in daemon.listen if each.endpoint.port}
+    if uses_host_network(daemon):
+        ports.update(each.host_port for each in daemon.publish)
+        if counterpart is not None and counterpart.network:
+            ports.update(each.host_port for each in counterpart.publish)
+        if daemon.ready is not None and daemon.ready.port:
+            ports.add(daemon.ready.port)
+    return ports
 
 
 def _match(

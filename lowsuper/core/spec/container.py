@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from lowsuper.core.spec.model import is_alias
+from lowsuper.core.spec.replicas import replica_set_of
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -39,9 +42,22 @@ def name_loopback(hostname: str) -> str:
     return f"127.0.1.1 {hostname}"
 
 
-def list_host_entries(daemon: DaemonSpec) -> tuple[str, ...]:
-    """Return the entries that a daemon's keys add to /etc/hosts."""
-    return (*daemon.hosts, name_loopback(daemon.hostname)) if daemon.hostname else daemon.hosts
+def list_host_entries(daemon: DaemonSpec, peers: Iterable[str] = ()) -> tuple[str, ...]:
+    """Return what a daemon's keys and the names in its network add to /etc/hosts."""
+    own = (*daemon.hosts, name_loopback(daemon.hostname)) if daemon.hostname else daemon.hosts
+    taken = {name for line in daemon.hosts for name in line.split()}
+    return (*own, *(f"127.0.0.1 {name}" for name in peers if name not in taken))
+
+
+def list_peers(daemons: Iterable[DaemonSpec]) -> dict[str | None, set[str]]:
+    """Return the names of the daemons and replica sets in each private network."""
+    peers: dict[str | None, set[str]] = {}
+    for each in daemons:
+        if each.network is not None and not is_alias(each):
+            peers.setdefault(each.network, set()).update(
+                (each.name, replica_set_of(each) or each.name)
+            )
+    return peers
 
 
 def build_hosts(entries: Iterable[str], inherited: str, nodename: str) -> str:

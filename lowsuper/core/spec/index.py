@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from lowsuper.core.spec.model import MANUAL
+from lowsuper.core.spec.model import MANUAL, is_connector
 from lowsuper.core.spec.replicas import find_members
 
 TYPE_CHECKING = False
@@ -43,6 +43,7 @@ class DaemonIndex:
         self.has_overlap = any(each.overlap for each in daemons)
         self.has_devices = any(each.devices for each in daemons)
         self.oneshots = frozenset(each.name for each in daemons if each.kind == "oneshot")
+        self.connectors = frozenset(each.name for each in daemons if is_connector(each))
         self.manual_services = tuple(
             each.name for each in daemons if each.start == MANUAL and each.kind != "oneshot"
         )

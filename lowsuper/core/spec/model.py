@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.machine import MachineSpec
     from lowsuper.core.spec.paths import PathUse
+    from lowsuper.core.spec.publish import PublishedPort
 
 
 WITH_MASTER, EARLY, ON_DEMAND, MANUAL = "auto", "early", "on-demand", "manual"
@@ -195,6 +196,8 @@ class DaemonSpec(Record):
     devices: tuple[str, ...] = ()  # the dependencies that are mounts or links rather than daemons
     default_uptime: Ns | None = None  # stands in for `min_uptime`, but shortens no trial
     release: str | None = None  # the link from which `chdir` stems; see `process.release`
+    network: str | None = None  # the private network that the daemon is a member of
+    publish: tuple[PublishedPort, ...] = ()  # a connector has those of all members
     # Set only in the specification that a daemon was started with; see `core.daemon_table`.
     generation: Generation | None = None  # None: the master's current settings
     original: DaemonSpec | None = None  # as launched, if since renamed, or adopted after a change
@@ -316,7 +319,9 @@ def apply_defaults(spec: MasterSpec) -> MasterSpec:
     survives = spec.jail is None or "pid" not in spec.jail.namespaces
     return spec.replace(
         daemons=tuple(
-            daemon.replace(
+            daemon.replace(stop_timeout=spec.reload_mercy)
+            if is_connector(daemon)  # the limits and capabilities are meant for the user's programs
+            else daemon.replace(
                 limits=(*spec.limits, *daemon.limits),
                 survives=survives,
                 **{key: value for key, value in defaults.items() if getattr(daemon, key) is None},
@@ -423,6 +428,26 @@ def uses_images(spec: MasterSpec) -> bool:
     return bool(spec.jail and spec.jail.image) or any(daemon.image for daemon in spec.daemons)
 
 
+def connector_name(network: str) -> str:
+    """Return the name of a network's connector: the generated daemon that runs pasta."""
+    return f"net-{network}"
+
+
+def is_connector(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon connects a private network to the host, where it runs itself."""
+    return daemon.origin.key == "network"
+
+
+def joins_network(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon runs in a network namespace that exists before its start."""
+    return daemon.netns is not None or daemon.network is not None
+
+
+def uses_host_network(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon runs in the master's network namespace."""
+    return not (joins_network(daemon) or "net" in daemon.namespaces)
+
+
 def has_releases(spec: MasterSpec) -> bool:
     """Return whether any daemon has the `release` key."""
     return any(daemon.release for daemon in spec.daemons)
@@ -505,7 +530,7 @@ POLICY_FIELDS = (
     *("post_stop", "stop_command", "reload_command", "on_failure", "start_timeout", "min_uptime"),
     *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
     *("no_restart_codes", "overlap", "stop_first", "auto_revert", *HEALTH_FIELDS),
-    *("exponential_backoff", "default_uptime"),
+    *("exponential_backoff", "default_uptime", "publish"),
 )
 """The fields that only the master uses, so that `apply` changes them in place."""
 
@@ -516,7 +541,8 @@ PROTECTION_KEYS = ("private_tmp", "private_devices", "protect_system", "protect_
 def has_private_mounts(spec: DaemonSpec) -> bool:
     """Return whether a daemon needs `process.private_mounts`."""
     is_protected = spec.protect_system or spec.protect_home
-    return bool(is_protected or spec.private_tmp or spec.private_devices or spec.standard_mounts)
+    has_own_files = spec.private_tmp or spec.private_devices or spec.standard_mounts or spec.network
+    return bool(is_protected or has_own_files)
 
 
 def uses_notify(spec: DaemonSpec) -> bool:

@@ -1,8 +1,12 @@
-"""Published ports, and the network of a jail that has them."""
+"""Published ports, and the network that pasta(1) gives a jail or a group of daemons."""
 
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 OPTION = "namespace-publish"
 INTERFACE = "tap0"
@@ -13,7 +17,7 @@ GATEWAY_IPV6, ADDRESS_IPV6 = "fe80::1", "fd6c:6f77:7375::2"
 
 
 class PublishedPort(Record):
-    """A port on the host that is forwarded to a port in the jail."""
+    """A port on the host that is forwarded to a port in a jail or private network."""
 
     wire_name = "PublishedPort"
 
@@ -31,3 +35,24 @@ class PublishedPort(Record):
     def is_loopback(self) -> bool:
         """Whether only programs on the host can reach the port."""
         return self.address.startswith("127.") or self.address == "::1"
+
+    def overlaps(self, address: str) -> bool:
+        """Return whether a socket with the same port on another host address would conflict."""
+        wildcard = "::" if self.is_ipv6 else "0.0.0.0"
+        is_same_family = self.is_ipv6 == (":" in address)
+        return is_same_family and (self.address in (address, wildcard) or address == wildcard)
+
+    def __str__(self) -> str:
+        """Return the mapping as in the configuration."""
+        address = f"[{self.address}]" if self.is_ipv6 else self.address
+        return f"{address}:{self.host_port}:{self.port}/{self.protocol}".removesuffix("/tcp")
+
+
+def list_port_options(ports: Sequence[PublishedPort]) -> list[str]:
+    """Return the arguments with which pasta publishes these ports and no others."""
+    argv = []
+    for protocol in ("tcp", "udp"):
+        mappings = [f"{x.address}/{x.host_port}:{x.port}" for x in ports if x.protocol == protocol]
+        for mapping in mappings or ["none"]:
+            argv += [f"--{protocol}-ports", mapping]
+    return argv

@@ -109,6 +109,12 @@ class ProbeSpec(Record):
     kind: str  # exec, tcp, unix, http, file, log, pidfile, notify or fd
     target: str = ""  # command, HOST:PORT, //HOST:PORT/PATH, path, expression or descriptor
 
+    @property
+    def port(self) -> int:
+        """The TCP port that the probe connects to, or 0."""
+        address = self.target.removeprefix("//").partition("/")[0]
+        return int(address.rpartition(":")[2]) if self.kind in ("tcp", "http") else 0
+
 
 class OutputTarget(Record):
     """The destination of a daemon's standard output and standard error."""

@@ -18,7 +18,7 @@ from lowsuper.core.daemon.commands import CommandBatch, FailureHistory
 from lowsuper.core.events import CommandsFinished, PidfileChanged, RunCommands
 from lowsuper.core.report.log_events import DaemonCommandFailed
 from lowsuper.core.report.messages import format_status
-from lowsuper.core.spec import model, values
+from lowsuper.core.spec import model, publish, values
 from lowsuper.core.spec.command import find_program_name
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
@@ -447,7 +447,7 @@ class LifecycleCommands:
     def resume(self, saved: SavedCommands) -> None:
         """Take over the running commands, their deadlines and the rate limits of alerts."""
         self._planner.shared_tmp.resume(saved.get("tmp", {}))
-        classes = find_classes((commands, model, values))
+        classes = find_classes((commands, model, publish, values))
         for batch, error, saved_run in saved["jobs"]:
             job = self._add(from_plain(batch, classes))
             job.error = error

@@ -399,6 +399,7 @@ class DaemonRunner:
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
             "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
+            "networks": self.preparer.networks.save_state() if self.preparer.networks else {},
             "envfiles": self.starter.envfiles,
             "inputs": self.starter.inputs.save_state(),
             "directories": directories.save_state() if directories else {},
@@ -430,6 +431,8 @@ class DaemonRunner:
             self.preparer.get_directories().resume(directories)
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)
+        if networks := saved.get("networks"):
+            self.preparer.get_networks().resume(networks)
         if relays := saved.get("relays"):
             self._context.logs.get_relays().resume(relays)
         if saved["told"] is not None:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.image.overlays import OverlayManager
     from lowsuper.master.context import MasterContext
+    from lowsuper.master.daemons.networks import PrivateNetworks
     from lowsuper.master.daemons.run_directories import RunDirectories
     from lowsuper.process.listen import ListenSockets
     from lowsuper.process.plan import SpawnLimit, SpawnPlan
@@ -56,6 +57,7 @@ class StartPreparer:
     _sockets: ListenSockets | None = None  # created on first use
     overlays: OverlayManager | None = None  # created on first use
     directories: RunDirectories | None = None  # None while all daemons are in the master's
+    networks: PrivateNetworks | None = None  # created on first use
     shared_tmp: SharedTmp | None = None  # set if a daemon has lifecycle commands
 
     def __init__(self, context: MasterContext) -> None:
@@ -75,6 +77,8 @@ class StartPreparer:
             self.get_directories()
         if self.overlays is not None or any(daemon.image for daemon in daemons):
             self.get_overlays().configure(spec.replace(daemons=daemons))
+        if self.networks is not None:
+            self.networks.configure(daemons)
         if self._sockets is not None or any(daemon.listen for daemon in daemons):
             self.listen_sockets.configure(spec, daemons)
 
@@ -85,6 +89,14 @@ class StartPreparer:
 
             self.overlays = OverlayManager()
         return self.overlays
+
+    def get_networks(self) -> PrivateNetworks:
+        """Return the private networks, importing and creating their manager on first use."""
+        if self.networks is None:
+            from lowsuper.master.daemons.networks import PrivateNetworks
+
+            self.networks = PrivateNetworks(self._context)
+        return self.networks
 
     def get_directories(self) -> RunDirectories:
         """Return the directories of the runs, importing and creating them on first use."""
@@ -174,6 +186,8 @@ class StartPreparer:
             self.directories.close()
         if self.overlays is not None:
             self.overlays.close()
+        if self.networks is not None:
+            self.networks.close()
         if self._sockets is not None:
             self._sockets.close()
 
@@ -195,8 +209,8 @@ class StartPreparer:
     def _prepare(
         self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT, *, refresh: bool
     ) -> PreparedStart:
-        if spec.image is not None and spec.root is not None:
-            spec = spec.replace(root=self.get_overlays().mount(spec))
+        spec = self._locate(spec)
+        resolver = "" if spec.network is None else self.get_networks().find_resolver()
         cached = self._cache.get(spec.name)
         if (
             cached
@@ -230,7 +244,7 @@ class StartPreparer:
             plan = add_sockets(plan, self.listen_sockets.open(spec), names)
         if spec.tty is not None:
             plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
-        plan = _confine(plan, spec, master.jail, self.overlays)
+        plan = _confine(plan, spec, master.jail, self.overlays, resolver)
         if spec.credentials:
             runtime_dir = self._context.runtime_directory
             if not runtime_dir:
@@ -247,6 +261,14 @@ class StartPreparer:
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
         self._cache[spec.name] = spec, start
         return start
+
+    def _locate(self, spec: DaemonSpec) -> DaemonSpec:
+        """Return a daemon with the paths of its overlay and network, which this creates."""
+        if spec.image is not None and spec.root is not None:
+            spec = spec.replace(root=self.get_overlays().mount(spec))
+        if spec.network is not None:
+            spec = spec.replace(netns=self.get_networks().find_namespace(spec.network))
+        return spec
 
     def _name_credentials(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
         """Return CREDENTIALS_DIRECTORY, to which the daemon's variables may refer."""
@@ -317,7 +339,11 @@ class StartPreparer:
 
 
 def _confine(
-    plan: SpawnPlan, spec: DaemonSpec, jail: JailSpec | None, overlays: OverlayManager | None
+    plan: SpawnPlan,
+    spec: DaemonSpec,
+    jail: JailSpec | None,
+    overlays: OverlayManager | None,
+    resolver: str,
 ) -> SpawnPlan:
     """Return the plan with a daemon's namespaces, mounts, capabilities and seccomp filter."""
     plan = isolate(plan, spec)
@@ -332,7 +358,7 @@ def _confine(
         from lowsuper.process.private_mounts import add_private_mounts, protect_own_proc
 
         if has_private_mounts(spec):
-            plan = add_private_mounts(plan, spec)
+            plan = add_private_mounts(plan, spec, resolver)
         if plan.own_proc and protects_proc:
             plan = protect_own_proc(plan)
     if spec.seccomp is not None:

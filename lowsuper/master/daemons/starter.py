@@ -14,7 +14,7 @@ from lowsuper.core.events import (
     KillDomainEmpty,
     SpawnFailed,
 )
-from lowsuper.core.spec.model import EARLY, STDIN_PIPE
+from lowsuper.core.spec.model import EARLY, STDIN_PIPE, is_connector
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.master.output import OutputPlanner
 from lowsuper.process import input_pipes
@@ -148,6 +148,8 @@ class DaemonStarter:
         if spec.stdin == STDIN_PIPE:
             plan = self.inputs.add(plan, opened, survives=start.survives)
         plan = self._preparer.share_tmp(spec, plan, opened)
+        if is_connector(spec):
+            plan = self._preparer.get_networks().connect(spec, plan, opened)
         if spec.credentials:
             from lowsuper.process.secret_files import mount_credentials
 

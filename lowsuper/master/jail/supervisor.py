@@ -300,7 +300,7 @@ class JailSupervisor:
             case ["resolver"] if not jail_process.is_entered:
                 jail_process.resolver = resolver.ResolverFile(
                     self._loop,
-                    jail_process.jail,
+                    lambda: resolver.resolv_conf(jail_process.jail),
                     jail_process.lock_fds[-1],
                     self._log.put,
                     self._on_resolver_change,

@@ -174,6 +174,9 @@ class MasterRestorer:
         for daemon, state in self._snapshot.daemons:
             with self._step(daemon.name):
                 self._reactivate(daemon, state)
+        with self._step("the resolver of the private networks"):
+            if (networks := master.runs.preparer.networks) is not None:
+                networks.find_resolver()
         with self._step("the mounts and links"):
             master.subsystems.configure_devices(spec, is_resumed=True)
         with self._step("the legion deadlines"):

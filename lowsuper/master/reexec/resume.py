@@ -14,7 +14,7 @@ from lowsuper.core.daemon import states
 from lowsuper.core.master import states as master_states
 from lowsuper.core.reexec import ReexecSnapshot
 from lowsuper.core.reload import changes, succession
-from lowsuper.core.spec import command, hook, jail, legion, machine, model, values
+from lowsuper.core.spec import command, hook, jail, legion, machine, model, publish, values
 from lowsuper.linux import passwd
 from lowsuper.linux.inherited_fds import set_inheritable
 from lowsuper.linux.primitives import _socket
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     RestoreChannel = Callable[[SavedInit], ControllerChannel]
 
 MODULES = (
-    *(values, command, events, hook, jail, legion, machine, model),
+    *(values, command, events, hook, jail, legion, machine, model, publish),
     *(states, master_states, changes, succession, passwd),
 )
 """The modules that define the records in the saved state."""

@@ -129,6 +129,8 @@ PASSIVE_KEYS = {
     *(f"cgroup_{name}" for name in _CGROUP_FILES.split()),
 }
 """Labels, and values that are passed to the kernel once and never affect a decision."""
+NETWORK_KEYS = {"network", "publish"}
+"""To a daemon, these amount to `netns` and `requires`; see test_private_network.py."""
 
 SMART = {"forking", "pidfile", "daemonize", "notifypid"}
 TIMERS = {"every", "frequent", "at"}
@@ -182,7 +184,7 @@ VALID_PAIRS = {
 
 
 def unclassified(keys: Iterable[str]) -> set[str]:
-    return set(keys).difference(BASE_KEYS, PASSIVE_KEYS, *FEATURES.values())
+    return set(keys).difference(BASE_KEYS, PASSIVE_KEYS, NETWORK_KEYS, *FEATURES.values())
 
 
 def keys_of(features: set[str]) -> dict[str, str]:

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
-import socket
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -17,91 +14,34 @@ from lowsuper.client import Client, ClientError
 from lowsuper.config.read.files import load_config
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.linux import mount
 from lowsuper.network.pasta_command import list_faults
 from tests.support.events import Event
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (
-    DEADLINE,
     children_of,
-    need,
     needs_root,
     send,
     wait_file,
     wait_gone,
 )
-from tests.support.networks import Host
 from tests.support.polling import retry
+from tests.support.sites import TCP, UDP, Site, exchange
 
 pytestmark = needs_root
 
-TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
-UPLINK = (
-    "ip link add up0 type veth; ip link set veth0 up; ip link set up0 up;"
-    "ip addr add 10.9.0.1/24 dev up0; ip addr add fe80::9/64 dev up0"
-)
 
-
-class Site:
-    """A host with its own resolv.conf, and sockets on it and in its jail."""
-
-    def __init__(self, masters, directory, stack):
-        self.masters, self.stack, self.root = masters, stack, make_root(directory / "root")
-        self.host = Host()
-        stack.callback(self.host.close)
-        self.resolv_conf = directory / "resolv.conf"
-        self.resolv_conf.write_text("nameserver 127.0.0.9\n")
-
-    def add_uplink(self):
-        self.host.busybox("sh", "-ec", UPLINK)
-
+class JailSite(Site):
     def begin(self, *ports, extra=""):
-        lines = [f"namespace = {self.root}", "attach-daemon = sleep 1000", extra]
+        lines = [f"namespace = {self.directory}/root", "attach-daemon = sleep 1000", extra]
         lines += [f"namespace-publish = {port}" for port in ports]
-        script = f'mount --bind {self.resolv_conf} /etc/resolv.conf && exec "$@"'
-        prefix = (*self.host.prefix, "unshare", "--mount", "sh", "-c", script, "sh")
-        return self.masters.begin("\n".join([*lines, ""]), prefix=prefix)
-
-    def open(self, pid, address, kind):
-        def create():
-            with open(f"/proc/{pid}/ns/net") as namespace:
-                mount.setns(namespace.fileno(), mount.NEWNET)
-            return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
-
-        with ThreadPoolExecutor(1) as thread:
-            sock = self.stack.enter_context(thread.submit(create).result())
-        sock.settimeout(DEADLINE)
-        return sock
-
-    def listen(self, pid, address, port, kind=TCP):
-        sock = self.open(pid, address, kind)
-        sock.bind((address, port))
-        if kind == TCP:
-            sock.listen()
-        return sock
-
-    def connect(self, pid, address, port, kind=TCP):
-        sock = self.open(pid, address, kind)
-        sock.connect((address, port))
-        return sock
+        return self.masters.begin("\n".join([*lines, ""]), prefix=self.prefix)
 
 
 @pytest.fixture
 def site(masters, tmp_path):
-    need(shutil.which("pasta") is not None, "passt")
+    make_root(tmp_path / "root")
     with ExitStack() as stack:
-        yield Site(masters, tmp_path, stack)
-
-
-def exchange(client, server):
-    client.send(b"ping")
-    if server.type == UDP:
-        server.sendto(*server.recvfrom(4))
-    else:
-        with server.accept()[0] as connection:
-            connection.settimeout(DEADLINE)
-            connection.send(connection.recv(4))
-    assert client.recv(4) == b"ping"
+        yield JailSite(masters, tmp_path, stack)
 
 
 def find_pasta(master):

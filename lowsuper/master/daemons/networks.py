@@ -1,0 +1,144 @@
+"""The namespaces and the resolver file of private networks, and the starts of their connectors.
+
+A namespace has no name on the host. It exists as long as this process or a member refers to it.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from errno import EPERM
+
+from lowsuper.core.base.errors import KernelError, UnsupportedError
+from lowsuper.core.events import DaemonFileTouched
+from lowsuper.core.spec.model import connector_name, is_connector
+from lowsuper.jail import resolver
+from lowsuper.linux import mount
+from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.native import lib, move_high
+from lowsuper.network import pasta_command
+from lowsuper.network.namespace import create_netns
+from lowsuper.process.plan import SpawnMount, encode
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.context import MasterContext
+    from lowsuper.process.plan import SpawnPlan
+
+
+class PrivateNetworks:
+    """Creates the namespace of each network on first use, and keeps it while it has a daemon."""
+
+    def __init__(self, context: MasterContext) -> None:
+        self._context = context
+        self._namespaces: dict[str, int] = {}  # by connector
+        self._resolver: resolver.ResolverFile | None = None
+        self._resolver_path, self._resolver_fd = "", -1
+        self._name_server = resolver.forwarded_server()  # as the connectors have seen it
+        self._faults: set[str] = set()  # those that were logged
+
+    def configure(self, daemons: Iterable[DaemonSpec]) -> None:
+        """Release the networks that none of these daemons uses."""
+        used = {connector_name(x.network) if x.network else x.name for x in daemons}
+        for name in self._namespaces.keys() - used:
+            os.close(self._namespaces.pop(name))
+        if not self._namespaces:
+            self._remove_resolver()
+
+    def find_namespace(self, network: str) -> str:
+        """Return the path by which a child can join a network, or raise KernelError."""
+        return self._find_namespace(connector_name(network))
+
+    def _find_namespace(self, connector: str) -> str:
+        if connector not in self._namespaces:
+            try:
+                self._namespaces[connector] = move_high(create_netns())
+            except OSError as error:
+                advice = "the network key requires a root master" if error.errno == EPERM else ""
+                raise KernelError("network", error.errno or 0, "namespace", advice) from None
+        return f"/proc/{os.readlink('/proc/self')}/fd/{self._namespaces[connector]}"
+
+    def connect(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
+        """Return a connector's plan with the whole command. The caller closes `opened`.
+
+        Raises:
+            OSError: pasta is missing, or a port cannot be published.
+        """
+        namespace = self._find_namespace(spec.name)
+        try:
+            argv = pasta_command.build_command(spec.publish)
+        except UnsupportedError as error:
+            raise KernelError("network", 0, spec.origin.value, str(error)) from None
+        self._log_faults(argv[0], spec)
+        base, path = pasta_command.locate_namespace(f"{self._context.spec.name}.{spec.name}")
+        opened.append(mount.clone_tree(namespace))
+        os.set_inheritable(opened[-1], True)  # for the child that is spawned next
+        return plan.replace(
+            programs=(encode(argv[0]),),
+            argv=tuple(map(encode, (*argv, "--netns", path))),
+            namespaces=mount.NEWNS,
+            follows_mounts=True,
+            mounts=(
+                SpawnMount(b"tmpfs", encode(base), flags=lib.LOWSUPER_MOUNT_NEW),
+                SpawnMount(b"netns", encode(path), fd=opened[-1], flags=lib.LOWSUPER_MOUNT_CREATE),
+            ),
+        )
+
+    def _log_faults(self, path: str, connector: DaemonSpec) -> None:
+        forwards_dns = bool(self._name_server)
+        for fault in pasta_command.list_network_faults(
+            path, self._context.spec, connector, forwards_dns=forwards_dns
+        ):
+            if (line := f"warning: {connector.name}: {fault}") not in self._faults:
+                self._faults.add(line)
+                self._context.log_line(line)
+
+    def find_resolver(self) -> str:
+        """Return the path of the members' resolv.conf, creating it if necessary."""
+        lock = self._context.instance_lock
+        if lock is None or not lock.directory:
+            return resolver.HOST_FILE
+        if not os.path.exists(self._resolver_path):
+            self._remove_resolver()
+            path = f"{lock.directory}/{lock.name}.resolv.conf"
+            self._resolver_fd = move_high(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW))
+            os.fchmod(self._resolver_fd, 0o644)
+            self._resolver_path = path
+            self._resolver = resolver.ResolverFile(
+                self._context.loop,
+                lambda: resolver.private_resolv_conf(has_pasta=True),
+                self._resolver_fd,
+                self._context.log_line,
+                self._follow_name_server,
+            )
+        return self._resolver_path
+
+    def _follow_name_server(self) -> None:
+        """Restart the connectors if the host has a new local name server; pasta looks only once."""
+        before, self._name_server = self._name_server, resolver.forwarded_server()
+        names = tuple(each.name for each in self._context.spec.daemons if is_connector(each))
+        if names and self._name_server not in (b"", before):
+            self._context.post_master(DaemonFileTouched(resolver.HOST_FILE, names))
+
+    def _remove_resolver(self) -> None:
+        if self._resolver is not None:
+            self._resolver.close()
+            os.close(self._resolver_fd)
+            with suppress(OSError):
+                os.unlink(self._resolver_path)
+        self._resolver, self._resolver_path = None, ""
+
+    def close(self) -> None:
+        """Release all networks."""
+        self.configure(())
+
+    def save_state(self) -> dict[str, int]:
+        """Return the state for `resume` after a re-exec."""
+        return {name: InheritedFd(fd) for name, fd in self._namespaces.items()}
+
+    def resume(self, saved: Mapping[str, int]) -> None:
+        """Take over the namespaces. `find_resolver` takes over the file."""
+        self._namespaces = dict(saved)

@@ -1,0 +1,164 @@
+"""Test `network` and `publish` with the real pasta, on a host simulated by private namespaces."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lowsuper.client import Client, ClientError
+from tests.support.images import build_image, require
+from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone
+from tests.support.polling import retry, wait_until
+from tests.support.sites import TCP, UDP, Site, exchange
+
+pytestmark = needs_root
+
+MEMBER = "[daemon:web]\ncommand = sleep 1000\nnetwork = shop\n"
+SERVER = "[daemon:web]\ncommand = busybox httpd -f -h {T} -p "
+
+
+class Stack(Site):
+    def write(self, daemons):
+        options = "control-socket = {T}/control\nruntime-dir = {T}/run\nimage-dir = {T}/images\n"
+        return self.masters.write(f"[lowsuper]\n{options}{daemons}")
+
+    def start(self, daemons):
+        self.master = self.masters.launch(str(self.write(daemons)), prefix=self.prefix).wait_ready()
+        return self.stack.enter_context(Client(str(wait_file(self.directory / "control"))))
+
+    def run(self, *arguments):
+        command = [*self.prefix, sys.executable, "-m", "lowsuper", *map(str, arguments)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=True)
+
+    def get(self, port):
+        return self.host.busybox("wget", "-Yoff", "-qO-", f"http://127.0.0.1:{port}/resolv.conf")
+
+
+@pytest.fixture
+def site(masters, tmp_path):
+    with ExitStack() as stack:
+        yield Stack(masters, tmp_path, stack)
+
+
+def pid_of(client, name):
+    return client.status()[name].pid
+
+
+def test_members_share_a_network_that_only_published_ports_enter(site):
+    others = MEMBER.replace("web", "db") + MEMBER.replace("web", "far").replace("shop", "far")
+    client = site.start(f"{MEMBER}uid = 65534\npublish = 8080:80\n{others}")
+    host, (web, db, far) = site.host.pid, (pid_of(client, x) for x in ("web", "db", "far"))
+    exchange(site.connect(host, "127.0.0.1", 8080), site.listen(web, "", 80))
+    database = site.listen(db, "", 5432)
+    exchange(site.connect(web, "127.0.0.1", 5432), database)
+    site.listen(host, "127.0.0.1", 7000)
+    for pid, port in ((host, 5432), (far, 5432), (web, 7000)):
+        with pytest.raises(ConnectionRefusedError):
+            site.connect(pid, "127.0.0.1", port)
+    site.add_uplink()
+    server = site.listen(host, "10.9.0.1", 7001, TCP)
+    exchange(site.connect(db, "10.9.0.1", 7001), server)
+    resolver = site.listen(host, "127.0.0.9", 53, UDP)
+    _, address = Path(f"/proc/{web}/root/etc/resolv.conf").read_text().split()
+    exchange(site.connect(web, address, 53, UDP), resolver)
+
+
+def test_namespace_outlives_everything_but_the_master(site):
+    text = f"{MEMBER}publish = 8080:80\n"
+    client = site.start(text)
+    web, pasta = pid_of(client, "web"), pid_of(client, "net-shop")
+    namespace, server = os.readlink(f"/proc/{web}/ns/net"), site.listen(web, "", 80)
+    send(pasta, signal.SIGKILL)
+    wait_gone(pasta)
+    client.wait("net-shop")
+    client.restart("net-shop", wait=True)
+    client.reexec()
+    site.write(text.replace("8080", "8081"))
+    client.apply(wait=True)
+    exchange(site.connect(site.host.pid, "127.0.0.1", 8081), server)
+    site.resolv_conf.write_text("nameserver 10.9.0.53\n")
+    wait_until(lambda: "10.9.0.53" in Path(f"/proc/{web}/root/etc/resolv.conf").read_text())
+    assert pid_of(client, "web") == web
+    client.restart("web", wait=True)
+    assert os.readlink(f"/proc/{pid_of(client, 'web')}/ns/net") == namespace
+
+    pids = [each.pid for each in client.status().values()]
+    site.master.kill()
+    for pid in pids:
+        wait_gone(pid)
+    site.listen(site.host.pid, "127.0.0.2", 8081)
+    assert site.host.links() == {"lo"}
+    site.start(text)
+    assert site.master.stop() == 0
+    assert not [*(site.directory / "run").glob("*resolv*")]
+
+
+def test_no_member_starts_while_a_port_is_busy(site):
+    holder = site.listen(site.host.pid, "127.0.0.1", 8080)
+    client = site.start(f"{MEMBER}publish = 8080:80\n")
+    assert pid_of(client, "web") is None
+    assert "8080" in site.run("check", site.directory / "test.ini").stdout
+    holder.close()
+    site.master.wait_started("web")
+    assert "8080" not in site.run("check", site.directory / "test.ini").stdout
+
+
+@pytest.mark.parametrize(("kind", "suffix"), [(TCP, ""), (UDP, "/udp")])
+def test_apply_refuses_a_port_that_stays_in_use(site, kind, suffix):
+    site.listen(site.host.pid, "0.0.0.0", 8081, kind)
+    other = SERVER.replace("web", "other") + "127.0.0.1:8082\nready = tcp:8082\n"
+    client = site.start(f"{other}{MEMBER}publish = 8080:80\n")
+    before = pid_of(client, "net-shop")
+    for port in (f"8081:8081{suffix}", "8082:80"):
+        site.write(f"{other}{MEMBER}publish = {port}\n")
+        with pytest.raises(ClientError, match=port[:4]):
+            client.apply()
+    assert pid_of(client, "net-shop") == before
+
+
+def test_port_moves_between_the_host_and_a_network(site):
+    on_host = f"{SERVER}127.0.0.1:8080\n"
+    private = f"{SERVER}80\nready = tcp:80\nnetwork = shop\npublish = 8080:80\n"
+    client = site.start(on_host)
+    retry(lambda: site.get(8080), subprocess.CalledProcessError)
+    for text in (private, f"{MEMBER}listen = 127.0.0.1:8080\nready = tcp:8080\n", private, on_host):
+        site.write(text)
+        client.apply(wait=True, timeout=DEADLINE)
+        if "listen" not in text:
+            assert "nameserver" in retry(lambda: site.get(8080), subprocess.CalledProcessError)
+    assert not site.master.has_event("DaemonDied")
+    wait_file(site.directory / "run/test.resolv.conf", gone=True)
+
+
+def test_image_knows_its_peers_and_can_notify(site):
+    require("systemd-notify")
+    build_image(site.directory / "i.tar", "systemd-notify")
+    image = "image = oci-archive:{T}/i.tar\nready = notify\nnotify_access = all\n"
+    text = MEMBER.replace("sleep", "systemd-notify --ready; exec sleep") + image
+    client = site.start(text)
+    client.wait("web", timeout=DEADLINE)
+    web = pid_of(client, "web")
+    site.write(text + MEMBER.replace("web", "db"))
+    client.apply(wait=True)
+    hosts = client.exec("web", ["cat", "/etc/hosts"]).stdout.splitlines()
+    assert {"127.0.0.1 web", "127.0.0.1 db"} <= {*hosts}
+    assert pid_of(client, "web") == web
+
+
+def test_connector_does_not_keep_a_finished_master_running(site):
+    path = site.write(f"exit-when-done = true\n{MEMBER}type = oneshot\n".replace("1000", "0"))
+    assert site.masters.launch(str(path), prefix=site.prefix).wait() == 0
+
+
+def test_run_publishes_on_its_own_address(site):
+    keys = "ready = tcp:80\nnetwork = shop\npublish = %(run-address):5432:80\n"
+    path = site.write(f"run-env = URL=http://%(run-address):5432/resolv.conf\n{SERVER}80\n{keys}")
+    site.listen(site.host.pid, "127.0.0.1", 5432)
+    result = site.run("run", path, "--", "sh", "-c", "busybox wget -Yoff -qO- $URL")
+    assert "nameserver" in result.stdout

@@ -1,0 +1,72 @@
+"""A host for tests with the real pasta, simulated by private namespaces."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+from lowsuper.linux import mount
+from tests.support.masters import DEADLINE, need
+from tests.support.networks import Host
+
+TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
+UPLINK = (
+    "ip link add up0 type veth; ip link set veth0 up; ip link set up0 up;"
+    "ip addr add 10.9.0.1/24 dev up0; ip addr add fe80::9/64 dev up0"
+)
+
+
+class Site:
+    """A host with its own resolv.conf, and sockets on it and in the networks behind pasta."""
+
+    def __init__(self, masters, directory, stack):
+        need(shutil.which("pasta") is not None, "passt")
+        self.masters, self.directory, self.stack = masters, directory, stack
+        self.host = Host()
+        stack.callback(self.host.close)
+        self.resolv_conf = directory / "resolv.conf"
+        self.resolv_conf.write_text("nameserver 127.0.0.9\n")
+
+    def add_uplink(self):
+        self.host.busybox("sh", "-ec", UPLINK)
+
+    @property
+    def prefix(self):
+        """The command prefix that runs a program on this host."""
+        script = f'mount --bind {self.resolv_conf} /etc/resolv.conf && exec "$@"'
+        return (*self.host.prefix, "unshare", "--mount", "sh", "-c", script, "sh")
+
+    def open(self, pid, address, kind):
+        def create():
+            with open(f"/proc/{pid}/ns/net") as namespace:
+                mount.setns(namespace.fileno(), mount.NEWNET)
+            return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+
+        with ThreadPoolExecutor(1) as thread:
+            sock = self.stack.enter_context(thread.submit(create).result())
+        sock.settimeout(DEADLINE)
+        return sock
+
+    def listen(self, pid, address, port, kind=TCP):
+        sock = self.open(pid, address, kind)
+        sock.bind((address, port))
+        if kind == TCP:
+            sock.listen()
+        return sock
+
+    def connect(self, pid, address, port, kind=TCP):
+        sock = self.open(pid, address, kind)
+        sock.connect((address, port))
+        return sock
+
+
+def exchange(client, server):
+    client.send(b"ping")
+    if server.type == UDP:
+        server.sendto(*server.recvfrom(4))
+    else:
+        with server.accept()[0] as connection:
+            connection.settimeout(DEADLINE)
+            connection.send(connection.recv(4))
+    assert client.recv(4) == b"ping"
