@@ -5,6 +5,7 @@ from __future__ import annotations
 from lowsuper.check.problems import check_options, check_settings
 from lowsuper.check.start import check_start
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.machine import MEMORY_LOG
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -12,6 +13,8 @@ if TYPE_CHECKING:
 
     from lowsuper.check.conditions import StartConditions
     from lowsuper.core.spec.values import ConfigProblem
+
+_LOG_OPTIONS = ("logto", "logto2", "logger", "log-backupname")
 
 
 def select_new(
@@ -44,6 +47,9 @@ def judge_change(
     """
     problems = check_options(new)
     problems = problems and select_new(problems, check_options(old))
+    if old.spec.logto == MEMORY_LOG and _list_log_options(old) == _list_log_options(new):
+        # The master already runs without this log file, and goes on logging to memory.
+        problems = [each for each in problems if each.origin.key not in _LOG_OPTIONS]
     problems = _grade(problems, is_vital=restarts_master and bool(vital))
     previous = index_of(old.spec).by_name
     has_moved = (old.directory, old.spec.env) != (new.directory, new.spec.env)
@@ -60,6 +66,10 @@ def judge_change(
             found += [each for each in start if each.is_error]
         problems += _grade(found, is_vital=is_vital)
     return problems
+
+
+def _list_log_options(conditions: StartConditions) -> set[tuple[str, str]]:
+    return {(x.key, x.value) for x in conditions.spec.origins if x.key in _LOG_OPTIONS}
 
 
 def _grade(problems: list[ConfigProblem], *, is_vital: bool) -> list[ConfigProblem]:

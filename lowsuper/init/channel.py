@@ -17,12 +17,19 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master.states import ENDED, STOPPING
 from lowsuper.core.reexec import watchdog_risk
-from lowsuper.core.spec.machine import HALT, LEASE_SCRIPT, ON_CRASH, SHUTDOWN_MODES, MachineSpec
+from lowsuper.core.spec.machine import (
+    HALT,
+    LEASE_SCRIPT,
+    MEMORY_LOG,
+    ON_CRASH,
+    SHUTDOWN_MODES,
+    MachineSpec,
+)
 from lowsuper.init import recovery
 from lowsuper.init.clock import save_seed
 from lowsuper.init.devices import open_buttons, open_watchdog
 from lowsuper.init.hotplug import HotplugManager
-from lowsuper.init.log_file import MEMORY_LOG, follow_mounts, log_settings, replace_unwritable_logs
+from lowsuper.init.log_file import follow_mounts, log_settings, replace_unwritable_logs
 from lowsuper.init.startup import StartupMonitor
 from lowsuper.linux import unix
 from lowsuper.linux.inherited_fds import InheritedFd

@@ -8,7 +8,7 @@ from stat import S_ISFIFO
 from time import monotonic, sleep
 
 from lowsuper.core.spec.devices import is_within
-from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.core.spec.machine import MEMORY_LOG
 from lowsuper.linux import pathpolicy
 from lowsuper.log.directories import create_for_master
 from lowsuper.log.master import open_log
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.master import MasterProcess
 
-MEMORY_LOG = f"{RUNTIME_DIR}/fallback.log"
 MEMORY_LOG_BYTES = 512 << 10  # for the file, and again for its one backup
 _MEMORY_SETTINGS = {
     "logto": MEMORY_LOG,

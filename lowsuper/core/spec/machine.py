@@ -17,6 +17,8 @@ RUNTIME_DIR = "/run/lowsuper"
 FALLBACK = "/etc/lowsuper/fallback.ini"
 DEGRADED = f"{RUNTIME_DIR}/degraded"
 """Exists while the fallback configuration is in use, and contains the reasons as text."""
+MEMORY_LOG = f"{RUNTIME_DIR}/fallback.log"
+"""Takes the place of the master's log file while that cannot be opened."""
 LEASE_SCRIPT = f"{RUNTIME_DIR}/lease"
 """The event script for DHCP clients. This path plus `.NAME` exists while a lease is held."""
 

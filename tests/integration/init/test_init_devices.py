@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+from subprocess import CalledProcessError
 
 import pytest
 
+from lowsuper.init.channel import ALIVE
 from tests.support.machines import Machine
 from tests.support.masters import RUNTIME, needs_root
 
@@ -19,6 +21,10 @@ class RestartingMachine(Machine):
     """A machine whose master is started again after a failure, as lowsuper-init would do."""
 
     program = ("sh", "-c", '"$@" || exec "$@"', "sh", *Machine.program)
+
+
+class LoggingMachine(Machine):
+    """A machine whose log goes to a file, so that the test cannot wait for its events."""
 
 
 @pytest.fixture
@@ -65,6 +71,17 @@ def test_failed_mount_is_reported_and_refuses_writes(start):
     machine.run("mount", "-t", "tmpfs", "none", "/data")
     machine.wait_event("DeviceStateChanged", device="mount:/data/tmp", state="mounted")
     assert is_writable(machine)
+
+
+def test_reload_accepts_the_log_file_that_was_unavailable_at_boot(start, tmp_path):
+    log = "[lowsuper]\nlogto = /data/log\nlog-maxsize = 1000000"
+    machine = start("mount = /dev/absent:/data:ext4", log, LoggingMachine)
+    machine.receive(ALIVE)
+    ctl(machine, "reload")
+    config = tmp_path / "etc/lowsuper/init.ini"
+    config.write_text(config.read_text().replace("/data/log", "/typo/log"))
+    with pytest.raises(CalledProcessError):
+        ctl(machine, "reload")
 
 
 @pytest.mark.slow
