@@ -53,7 +53,7 @@ DEFERRED = {
         *("activation", "cgroups", "cron", "devices", "hosts", "images"),
         *("isolation", "logs", "networks", "readiness", "restart"),
     ),
-    "lowsuper.config.instance": ("control", "hooks", "stats"),
+    "lowsuper.config.instance": ("control", "hooks", "machine", "stats"),
     "lowsuper.config.read": ("keyval", "shared"),
     "lowsuper.control": ("default_file", "permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.check.problems import check_options, check_settings
 from lowsuper.check.start import check_start
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.machine import MEMORY_LOG
+from lowsuper.core.spec.machine import MEMORY_LOG, NOT_FOR_DATA_DISKS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,6 +51,8 @@ def judge_change(
         # The master already runs without this log file, and goes on logging to memory.
         problems = [each for each in problems if each.origin.key not in _LOG_OPTIONS]
     problems = _grade(problems, is_vital=restarts_master and bool(vital))
+    # These are repeated, because the master announces that [machine] changes at the next boot.
+    problems += (each for each in new.spec.notices if each.reason == NOT_FOR_DATA_DISKS)
     previous = index_of(old.spec).by_name
     has_moved = (old.directory, old.spec.env) != (new.directory, new.spec.env)
     for daemon in new.spec.daemons:

@@ -12,6 +12,7 @@ from time import monotonic_ns
 
 from lowsuper.core.base.errors import LowsuperError, assert_never
 from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
@@ -33,7 +34,6 @@ from lowsuper.init.steps import (
     ConfigureInterface,
     EnableControllers,
     FailStep,
-    FstabMount,
     LoadModules,
     LoadSeed,
     RunCommand,
@@ -80,7 +80,7 @@ class BootRunner:
 
     def __init__(self, log_line: Callable[[str], None], channel: InitChannel) -> None:
         """Initialize the runner; shutdown requests from lowsuper-init arrive on `channel`."""
-        self._log_line, self._channel = log_line, channel
+        self._log_line, self.channel = log_line, channel
         self.is_debug = False
         self.failures: list[str] = []  # logged error messages
         self._machine = MachineSpec()
@@ -217,8 +217,8 @@ class BootRunner:
         """
         if (pidfd := jobs.open_pidfd(key)) >= 0:
             with closing_fd(pidfd):
-                self._channel.extend_startup(timeout or UNLIMITED_STEP)
-                is_stopped = not wait_for_exit(pidfd, self._channel, timeout)
+                self.channel.extend_startup(timeout or UNLIMITED_STEP)
+                is_stopped = not wait_for_exit(pidfd, self.channel, timeout)
             if is_stopped:
                 raise BootInterruptedError(
                     f"{key}: interrupted by shutdown: {jobs.read(key).detail}"

@@ -11,6 +11,7 @@ from contextlib import suppress
 from errno import EAGAIN, EBADF, ENOTSOCK
 from struct import Struct
 
+from lowsuper.config.advice import diagnostics
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.units import SECOND, Ns
@@ -21,11 +22,12 @@ from lowsuper.core.spec.machine import (
     HALT,
     LEASE_SCRIPT,
     MEMORY_LOG,
+    NOT_FOR_DATA_DISKS,
     ON_CRASH,
     SHUTDOWN_MODES,
     MachineSpec,
 )
-from lowsuper.init import recovery
+from lowsuper.init import dhcp_names, recovery
 from lowsuper.init.clock import save_seed
 from lowsuper.init.devices import open_buttons, open_watchdog
 from lowsuper.init.hotplug import HotplugManager
@@ -222,6 +224,9 @@ class InitChannel:
         if self._machine is None:
             self.validate_startup(spec)
             self._machine = machine
+            # The console gets every warning. These concern the boot, so the log needs them too.
+            warnings = (each for each in spec.notices if each.reason == NOT_FOR_DATA_DISKS)
+            self.failures += map(diagnostics.format_problem, warnings)
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")
             if not os.path.exists(LEASE_SCRIPT):  # a new DHCP client is a daemon, and starts now
@@ -233,7 +238,7 @@ class InitChannel:
                 spec = replace_unwritable_logs(spec, self._report_failure, waits=True)
             elif self._supervisor.spec.logto == MEMORY_LOG:
                 spec = replace_unwritable_logs(spec, self._master.log_line)
-        return spec.replace(daemonize=None, daemonize2=None)
+        return dhcp_names.replace_clients(spec, machine).replace(daemonize=None, daemonize2=None)
 
     def _report_failure(self, line: str) -> None:
         """Write an error to the console before the log file is open; `attach` repeats it there."""

@@ -6,10 +6,10 @@ import os
 import sys
 
 from lowsuper.config.read.files import load_config
-from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.base.options import HELP, OPERAND, OptionParser, OptionSpec
-from lowsuper.core.spec.machine import FALLBACK, REBOOT, MachineSpec
-from lowsuper.init import recovery
+from lowsuper.core.spec.machine import DATA_DISK_FIELDS, FALLBACK, REBOOT, MachineSpec
+from lowsuper.init import dhcp_names, recovery
 from lowsuper.init.boot import (
     BootInterruptedError,
     BootRunner,
@@ -34,8 +34,15 @@ from lowsuper.init.roots import (
     is_trial_boot,
     record_trial_failure,
 )
-from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
+from lowsuper.init.steps import (
+    OVER,
+    parse_command_line,
+    plan_base_system,
+    plan_machine,
+    plan_network,
+)
 from lowsuper.log.master import MasterLog
+from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.reexec.execute import BOOT_REEXEC_VARIABLE
 from lowsuper.network.dhcp import install
 from lowsuper.process.plan import DEFAULT_PATH
@@ -227,11 +234,30 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
     boot.configure(machine, system)
     boot.run_steps(plan_machine(machine, system))
     if not system.progress.is_complete:
+        if machine.mounts or machine.fstab:
+            machine = add_data_disk_settings(machine, arguments, boot)
+        system = read_system_state(machine)
+        boot.configure(machine, system)
+        for name in {each.link.name for each in machine.links if each.replaces_dhcp}:
+            create_marker(dhcp_names.MARKER + name)
+        boot.run_steps(plan_network(machine, system))
         write_progress(OVER)
     try:
         install(machine.links)
     except OSError as error:  # the daemons that need no lease can still run
         boot.report_failure(f"dhcp: {error}")
+
+
+def add_data_disk_settings(
+    image: MachineSpec, arguments: Sequence[str], boot: BootRunner
+) -> MachineSpec:
+    """Read the configuration again, now that the disks are mounted, and use it if it is valid."""
+    try:
+        spec = ConfigLoader(list(arguments), "/", boot.channel).read(is_reload=False, fetch=False)
+    except (LowsuperError, OSError):
+        boot.report_failure("invalid configuration; using no [machine] keys from data disks")
+        return image
+    return image.replace(**{x: getattr(spec.machine or image, x) for x in DATA_DISK_FIELDS})
 
 
 def read_machine(arguments: Sequence[str]) -> MachineSpec:

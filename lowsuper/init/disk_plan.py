@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.devices import PENDING, DeviceStatus, is_within
+from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.init.steps import (
     DONE,
     FAILED,
     READ_ONLY,
-    FstabMount,
     device_arguments,
     is_standard_mount,
 )

@@ -8,6 +8,7 @@ from errno import EINVAL, ENOENT
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.report.messages import format_status
+from lowsuper.core.spec.fstab import FSTAB, FstabMount, parse_fstab
 from lowsuper.core.spec.hook import Mount, Unmount
 from lowsuper.hooks.file_actions import MNT_DETACH, perform_action
 from lowsuper.init import jobs, mount_points
@@ -28,10 +29,8 @@ from lowsuper.init.steps import (
     FAILED,
     READ_ONLY,
     REMOUNT,
-    FstabMount,
     list_devices,
     list_directories,
-    parse_fstab,
 )
 from lowsuper.linux import devices, native, proc
 
@@ -41,7 +40,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import Command
     from lowsuper.init.disk_plan import AnyMount
 
-FSTAB = "/etc/fstab"
 SHELL_ERRORS = (126, 127)  # the shell could not execute the program
 FSCK_CORRECTED, FSCK_REBOOT, FSCK_UNCORRECTED = 1, 2, 4  # bits of the exit status of fsck(8)
 

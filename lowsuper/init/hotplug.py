@@ -8,7 +8,7 @@ from lowsuper.core.base.signals import SIGUSR1
 from lowsuper.core.daemon import Up
 from lowsuper.core.spec.devices import LINK, MOUNT
 from lowsuper.core.spec.machine import LEASE_SCRIPT, dhcp_daemon_name
-from lowsuper.init import jobs, mount_points
+from lowsuper.init import dhcp_names, jobs, mount_points
 from lowsuper.init.disk_plan import DEFERRED, RUNNING, JobState
 from lowsuper.init.disks import DiskManager, read_fstab
 from lowsuper.init.steps import DONE, FAILED
@@ -36,6 +36,7 @@ def configure_link(link: NetworkLink, machine: MachineSpec, *, waits: bool) -> J
     try:
         index = find_index(link.name, TIMEOUT if waits else 0)
         configure(link, [each.link for each in machine.links])
+        dhcp_names.record_addresses(link)
     except OSError as error:
         job = JobState(FAILED, str(error))
     jobs.write(LINK + link.name, job.replace(media=str(index)))

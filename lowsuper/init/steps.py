@@ -1,11 +1,11 @@
 """Plans the boot steps and their order, without doing any I/O.
 
-`init.boot` collects the system state and executes the steps. Planning has two stages, because the
-configuration may be on a file system that the first stage mounts.
+`init.boot` collects the system state and executes the steps. Planning has three stages, because
+each one can mount a file system that holds configuration for the next.
 
-Steps of the second stage are logged in the boot record. If the master dies, its successor runs only
-the steps that were not reached. After an emergency shell, it also runs failed steps and steps that
-were added to the configuration.
+Steps of the last two stages are logged in the boot record. If the master dies, its successor runs
+only the steps that were not reached. After an emergency shell, it also runs failed steps and steps
+that were added to the configuration.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
 from lowsuper.core.spec.values import Command
@@ -72,17 +73,6 @@ class RunCommand(Record):
 
     command: Command
     is_fsck: bool = False  # interpret the exit status as fsck(8) defines it
-
-
-class FstabMount(Record):
-    """Mount an fstab(5) entry with mount(8), which handles labels, helpers and all options."""
-
-    wire_name = "FstabMount"
-
-    source: str
-    target: str
-    fstype: str = "auto"
-    data: str = "defaults"  # the options
 
 
 class LoadSeed(Record):
@@ -245,27 +235,6 @@ def parse_progress(text: str) -> BootProgress:
     )
 
 
-def parse_fstab(text: str) -> tuple[FstabMount, ...]:
-    """Return the entries of an fstab(5) file that are mounted at boot, with / first."""
-    entries = []
-    for line in text.split("\n"):
-        fields = [unescape(field) for field in line.split()[:4]]
-        if len(fields) < 2 or fields[0].startswith("#") or not fields[1].startswith("/"):
-            continue
-        entry = FstabMount(fields[0].replace('"', ""), fields[1].rstrip("/") or "/", *fields[2:])
-        is_manual = "noauto" in entry.data.split(",") and entry.target != "/"
-        if entry.fstype not in ("swap", "ignore") and not is_manual:
-            entries.append(entry)
-    return tuple(sorted(entries, key=lambda entry: entry.target != "/"))
-
-
-def unescape(field: str) -> str:
-    """Decode the escape sequences of getmntent(3)."""
-    for char in " \t\n\\":
-        field = field.replace(f"\\{ord(char):03o}", char)
-    return field
-
-
 def is_standard_mount(entry: MountedFileSystem) -> bool:
     """Return whether a mount is one of `FILE_SYSTEMS`, which a configured mount may cover."""
     return any((entry.target, entry.fstype) == (x.target, x.fstype) for x, _ in FILE_SYSTEMS)
@@ -290,18 +259,15 @@ def plan_base_system(system: SystemState) -> tuple[BootStep, ...]:
 
 
 def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, ...]:
-    """Return the configured steps that have not yet been attempted during this boot."""
+    """Return the steps before the network that have not yet been attempted during this boot."""
     if system.progress.is_complete:
         return ()
-    name = machine.hostname or ""
-    steps = [_recorded_step(f"hostname {name}".rstrip(), SetHostname(name))]
+    steps = [_plan_hostname(machine)]
     if machine.modules:
         steps.append(
             _recorded_step(f"modules {' '.join(machine.modules)}", LoadModules(machine.modules))
         )
-    steps += (
-        _recorded_step(f"sysctl {sysctl_name(write.path)}", write) for write in machine.sysctl
-    )
+    steps += map(_plan_sysctl, machine.sysctl)
     steps += (_plan_fsck(command, system) for command in machine.fsck)
     if machine.fstab:
         steps += _plan_fstab(system)
@@ -315,6 +281,12 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
         steps.append(
             _recorded_step(f"random seed {machine.random_seed}", LoadSeed(machine.random_seed))
         )
+    return tuple(step for step in steps if not _was_attempted(step, system))
+
+
+def plan_network(machine: MachineSpec, system: SystemState) -> tuple[BootStep, ...]:
+    """Return the steps that follow those of `plan_machine`, with the settings of the data disks."""
+    steps = [_plan_hostname(machine), *map(_plan_sysctl, machine.sysctl)]
     steps += (
         _recorded_step(f"link {entry.link.name}", ConfigureInterface(entry.link))
         for entry in machine.links
@@ -322,6 +294,15 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
     if machine.nameservers:
         steps.append(_recorded_step("nameserver", ConfigureDns(machine.nameservers)))
     return tuple(step for step in steps if not _was_attempted(step, system))
+
+
+def _plan_hostname(machine: MachineSpec) -> BootStep:
+    name = machine.hostname or ""
+    return _recorded_step(f"hostname {name}".rstrip(), SetHostname(name))
+
+
+def _plan_sysctl(write: WriteFile) -> BootStep:
+    return _recorded_step(f"sysctl {sysctl_name(write.path)}", write)
 
 
 def _recorded_step(title: str, action: BootAction) -> BootStep:

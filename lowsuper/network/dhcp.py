@@ -57,7 +57,7 @@ def install(interfaces: Sequence[HostInterface]) -> None:
     Raises:
         KernelError: The script cannot be written or made executable.
     """
-    order = [each.link.name for each in interfaces if each.dhcp]
+    order = [each.link.name for each in interfaces if each.dhcp or each.replaces_dhcp]
     if not order:
         return
     fixed_mtu = [each.link.name for each in interfaces if each.link.mtu is not None]

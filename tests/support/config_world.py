@@ -18,6 +18,7 @@ from lowsuper.config.read.requests import (
     ReadDirectory,
     ReadFile,
     RequestFailure,
+    ResolvePath,
     RunCommand,
 )
 from lowsuper.core.base.errors import ConfigError
@@ -59,6 +60,8 @@ class FakeEnvironment:
                 is_dir = any(name.startswith(full + "/") for name in self.files)
                 is_file = full in self.files
                 return {"file": is_file, "dir": is_dir, "exists": is_file or is_dir}[kind]
+            case ResolvePath(path):
+                return posixpath.join(CWD, path)
             case ReadDirectory(path):
                 found = self.files.get(posixpath.join(CWD, path))
                 if isinstance(found, dict):

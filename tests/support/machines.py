@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import select
 import socket
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init.channel import MESSAGE, SHUTDOWN, VARIABLE
-from tests.support.masters import DEADLINE, Master
+from tests.support.masters import DEADLINE, RUNTIME, Master
 
 BARE = Path(__file__).parent / "bare_machine.py"
 _NUMBERS = itertools.count()
@@ -101,3 +102,20 @@ class Machine(Master):
         return subprocess.run(
             command, check=True, timeout=DEADLINE, stdout=subprocess.PIPE, text=True
         ).stdout
+
+
+class RestartingMachine(Machine):
+    """A machine whose master is started again after a failure, as lowsuper-init would do."""
+
+    program = ("sh", "-c", '"$@" || exec "$@"', "sh", *Machine.program)
+
+
+def ctl(machine, *arguments):
+    """Run a subcommand in a machine whose runtime directory is /run/test."""
+    return machine.run("env", f"{RUNTIME}=/run/test", *machine.program, *arguments)
+
+
+def states(machine):
+    """Return the state of each daemon and device."""
+    response = json.loads(ctl(machine, "status", "--json"))
+    return {each["name"]: each["state"] for each in response["daemons"] + response["devices"]}

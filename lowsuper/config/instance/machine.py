@@ -11,11 +11,17 @@ from lowsuper.config.daemon.keys import KeyDefinition, normalize
 from lowsuper.config.instance.hooks import MOUNT_FLAGS, parse_mkdirs
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
+from lowsuper.config.read.ini import MACHINE
+from lowsuper.config.read.requests import FileContents, ReadFile, ResolvePath
 from lowsuper.core.base import units
 from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.fstab import FSTAB, parse_fstab
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import (
+    DATA_DISK_FIELDS,
     LEASE_SCRIPT,
+    NOT_FOR_DATA_DISKS,
     ON_CRASH,
     SHUTDOWN_MODES,
     HostInterface,
@@ -27,9 +33,10 @@ from lowsuper.core.spec.values import Command, ConfigProblem, ProbeSpec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from lowsuper.config.read.option import Option
+    from lowsuper.config.read.option import Option, RawConfig
+    from lowsuper.config.read.requests import RequestGenerator
     from lowsuper.core.spec.values import ConfigOrigin, NetworkLink
 
 SYSCTLS = "/proc/sys/"
@@ -202,14 +209,38 @@ MACHINE_KEYS = (
 NAMES = {name: key for key in MACHINE_KEYS for name in key.names}
 
 
+def find_data_files(config: RawConfig) -> RequestGenerator[frozenset[str]]:
+    """Return the files with machine keys that are on a data disk, named as in their origins.
+
+    A data disk is any file system that the section mounts, unless it holds the main file.
+    """
+    options = [each for each in config.options if each.daemon == MACHINE]
+    machine = read_machine(options)[0]
+    targets = [each.target for each in machine.mounts]
+    fstab = (yield ReadFile(FSTAB, is_trusted=True)) if machine.fstab else None
+    if isinstance(fstab, FileContents):
+        targets += (each.target for each in parse_fstab(fstab.text))
+    targets = [each for each in targets if not is_within(config.files[0], each)]
+    found = set()
+    for file in {each.origin.file for each in options}:
+        resolved = str((yield ResolvePath(file)))
+        if any(is_within(file, each) or is_within(resolved, each) for each in targets):
+            found.add(file)
+    return frozenset(found)
+
+
 def read_machine(
-    options: Sequence[Option],
+    options: Sequence[Option], data_files: Container[str] = ()
 ) -> tuple[MachineSpec, tuple[DaemonSpec, ...], list[ConfigProblem]]:
     """Parse the [machine] section into its settings, DHCP client daemons and problems."""
+
+    def overrides_image(option: Option) -> bool:
+        return option.origin.file in data_files and normalize(option.name) in ("hostname", "sysctl")
+
     fields: dict[str, object] = {}
     problems: list[ConfigProblem] = []
     origins: list[ConfigOrigin] = []  # one per network interface
-    for option in options:
+    for option in sorted(options, key=overrides_image):
         if is_block_line(option.name):
             continue
         key = NAMES.get(normalize(option.name))
@@ -233,12 +264,34 @@ def read_machine(
             else:
                 origins += [option.origin] * (key.field == "links")
     machine = MachineSpec().replace(**fields)
-    clients = (
-        create_dhcp_client(each.link, origin.replace(key="link"))
-        for each, origin in zip(machine.links, origins, strict=True)
-        if each.dhcp
-    )
-    return machine, tuple(clients), problems
+    problems += _find_misplaced(each for each in options if each.origin.file in data_files)
+    links = _replace_links([*zip(machine.links, origins, strict=True)], data_files)
+    # A replaced client stays defined, because only `init.dhcp_names` knows if it is still needed.
+    clients = {
+        each.link.name: create_dhcp_client(each.link, origin.replace(key="link"))
+        for each, origin in links
+        if each.dhcp or each.replaces_dhcp
+    }
+    return machine.replace(links=tuple(x for x, _ in links)), tuple(clients.values()), problems
+
+
+def _find_misplaced(options: Iterable[Option]) -> Iterator[ConfigProblem]:
+    """Warn about the keys of a data disk that are needed before it is mounted, or without it."""
+    advice = "move this key to the image"
+    for option in options:
+        key = NAMES.get(normalize(option.name))
+        if key is not None and key.field not in DATA_DISK_FIELDS:
+            yield ConfigProblem(option.origin, NOT_FOR_DATA_DISKS, advice=advice, is_error=False)
+
+
+def _replace_links(
+    lines: list[tuple[HostInterface, ConfigOrigin]], data_files: Container[str]
+) -> list[tuple[HostInterface, ConfigOrigin]]:
+    """Drop the image's link keys for each interface that has some on a data disk."""
+    replaced = {each.link.name for each, origin in lines if origin.file in data_files}
+    kept = [(x, at) for x, at in lines if at.file in data_files or x.link.name not in replaced]
+    had_dhcp, has_dhcp = ({x.link.name for x, _ in each if x.dhcp} for each in (lines, kept))
+    return [(x.replace(replaces_dhcp=x.link.name in had_dhcp - has_dhcp), at) for x, at in kept]
 
 
 def create_dhcp_client(link: NetworkLink, origin: ConfigOrigin) -> DaemonSpec:

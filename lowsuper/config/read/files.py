@@ -28,6 +28,7 @@ from lowsuper.config.read.requests import (
     ReadDirectory,
     ReadFile,
     RequestFailure,
+    ResolvePath,
     RunCommand,
 )
 from lowsuper.core.base.capabilities import CAPABILITIES
@@ -75,7 +76,7 @@ class RequestExecutor:
         self._is_reload = is_reload
         self.inputs: list[InputFile] = []  # see `load_config`
 
-    def execute(self, request: Request) -> Response:
+    def execute(self, request: Request) -> Response:  # noqa: C901  # dispatch table
         """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
         response: Response
         match request:
@@ -89,6 +90,8 @@ class RequestExecutor:
                 response = _list_glob(pattern, directory, self.inputs)
             case CheckPath(path, kind):
                 response = _test_path(path, kind)
+            case ResolvePath(path):
+                response = canonical_path(path)
             case ReadDirectory(path):
                 response = _read_directory(path, self.inputs)
             case GetHostInfo("directory"):

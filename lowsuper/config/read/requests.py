@@ -52,6 +52,12 @@ class CheckPath(Record):
     kind: str
 
 
+class ResolvePath(Record):
+    """Request to resolve the symbolic links in a path. The response is an absolute path."""
+
+    path: str
+
+
 class ReadDirectory(Record):
     """Request to read an envdir. The response is (name, text) pairs or `RequestFailure`."""
 
@@ -102,7 +108,14 @@ class RequestFailure(Record):
 
 if TYPE_CHECKING:
     Request: TypeAlias = (
-        ReadFile | RunCommand | ListGlob | CheckPath | ReadDirectory | GetHostInfo | FindPort
+        ReadFile
+        | RunCommand
+        | ListGlob
+        | CheckPath
+        | ResolvePath
+        | ReadDirectory
+        | GetHostInfo
+        | FindPort
     )
     Response: TypeAlias = (
         FileContents | RequestFailure | bool | str | tuple[str, ...] | tuple[tuple[str, str], ...]

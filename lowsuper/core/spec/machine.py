@@ -22,6 +22,11 @@ MEMORY_LOG = f"{RUNTIME_DIR}/fallback.log"
 LEASE_SCRIPT = f"{RUNTIME_DIR}/lease"
 """The event script for DHCP clients. This path plus `.NAME` exists while a lease is held."""
 
+DATA_DISK_FIELDS = ("hostname", "sysctl", "links", "nameservers")
+"""The settings that the boot reads again once the disks are mounted."""
+NOT_FOR_DATA_DISKS = "a file on a data disk should set only hostname, sysctl, link and nameserver"
+"""The warning about any other machine key in such a file."""
+
 HALT, POWEROFF, REBOOT, KEXEC = 1, 2, 3, 4
 SHUTDOWN_MODES = {"halt": HALT, "poweroff": POWEROFF, "reboot": REBOOT, "kexec": KEXEC}
 """The shutdown modes; the values match the C enum of lowsuper-init."""
@@ -38,6 +43,7 @@ class HostInterface(Record):
 
     link: NetworkLink
     dhcp: bool = False  # obtain addresses through DHCP
+    replaces_dhcp: bool = False  # comes from a data disk, and the image would have used DHCP
 
 
 class MachineSpec(Record):

@@ -336,7 +336,7 @@ def without_machine_section(spec: MasterSpec) -> MasterSpec:
     from lowsuper.core.spec.machine import dhcp_daemon_name
 
     assert spec.machine is not None
-    names = {dhcp_daemon_name(each.link) for each in spec.machine.links if each.dhcp}
+    names = {dhcp_daemon_name(each.link) for each in spec.machine.links}
     dhcp_daemons = {
         each.name for each in spec.daemons if each.name in names and each.origin.key == "link"
     }

@@ -9,18 +9,12 @@ from subprocess import CalledProcessError
 import pytest
 
 from lowsuper.init.channel import ALIVE
-from tests.support.machines import Machine
+from tests.support.machines import Machine, RestartingMachine, ctl, states
 from tests.support.masters import RUNTIME, needs_root
 
 pytestmark = needs_root
 
 DAEMONS = "[daemon:ssh]\ncommand = sleep 1000\n[daemon:app]\ncommand = sleep 1000\n"
-
-
-class RestartingMachine(Machine):
-    """A machine whose master is started again after a failure, as lowsuper-init would do."""
-
-    program = ("sh", "-c", '"$@" || exec "$@"', "sh", *Machine.program)
 
 
 class LoggingMachine(Machine):
@@ -46,15 +40,6 @@ def start(tmp_path):
     yield begin
     for machine in machines:
         machine.end()
-
-
-def ctl(machine, *arguments):
-    return machine.run("env", f"{RUNTIME}=/run/test", *machine.program, *arguments)
-
-
-def states(machine):
-    response = json.loads(ctl(machine, "status", "--json"))
-    return {each["name"]: each["state"] for each in response["daemons"] + response["devices"]}
 
 
 def is_writable(machine):

@@ -11,6 +11,7 @@ from lowsuper.config.load import load
 from lowsuper.config.read.requests import FileContents, ReadFile
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec import model
+from lowsuper.core.spec.fstab import parse_fstab
 from lowsuper.core.spec.hook import Mount, WriteFile
 from lowsuper.core.spec.machine import LEASE_SCRIPT, MachineSpec
 from lowsuper.core.spec.values import Command, NetworkLink, ProbeSpec
@@ -26,10 +27,10 @@ from lowsuper.init.steps import (
     SetClock,
     SystemState,
     parse_command_line,
-    parse_fstab,
     parse_progress,
     plan_base_system,
     plan_machine,
+    plan_network,
     sysctl_name,
 )
 
@@ -330,5 +331,5 @@ def test_boot_record_keys_match_those_of_earlier_releases():
         ),
         "SetClock(reads_rtc=True, witness='/seed')",
         "LoadSeed(path='/seed')",
-        "Resolve(servers=('::1',))",
     ]
+    assert plan_network(wanted, SystemState())[-1].key == "Resolve(servers=('::1',))"
