@@ -10,7 +10,7 @@ from lowsuper.config.advice import diagnostics
 from lowsuper.config.daemon import cgroups, devices, images, keys, logs, networks
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
-from lowsuper.config.instance import machine, options
+from lowsuper.config.instance import options
 from lowsuper.config.instance.parsers import UwsgiValueError
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
@@ -306,11 +306,13 @@ class SpecBuilder:
         return resolve_sockets(spec, self._sockets, self._draft.daemons, self._draft.problems)
 
     def _add_machine(self, spec: MasterSpec) -> MasterSpec:
-        settings, clients, problems = machine.read_machine(self._machine, self._config.data_files)
+        from lowsuper.config.instance.machine import read_machine  # lazy for fast startup
+
+        machine, clients, problems = read_machine(self._machine, self._config.data_files)
         self._draft.problems += problems
         names = self._draft.daemons.list_names()
         new_clients = (each for each in clients if each.name not in names)
-        return spec.replace(machine=settings, daemons=(*new_clients, *spec.daemons))
+        return spec.replace(machine=machine, daemons=(*new_clients, *spec.daemons))
 
     def _add_cgroup(self, spec: MasterSpec) -> MasterSpec:
         fields, problems = cgroups.read_cgroup(self._draft.cgroup)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from lowsuper.config import placeholders
 from lowsuper.config.build import build_spec
-from lowsuper.config.instance import machine
 from lowsuper.config.read.arguments import parse_arguments, parse_environment
 from lowsuper.config.read.ini import MACHINE
 from lowsuper.config.read.reader import ConfigReader
@@ -44,8 +43,10 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> RequestGenerat
     for option in config.options:
         if option.name == "envdir" and not option.daemon and option.value not in directories:
             directories[option.value] = yield from _read_directory(option, problems)
-    if len(config.files) > 1 and any(option.daemon == MACHINE for option in config.options):
-        config = config.replace(data_files=(yield from machine.find_data_files(config)))
+    if len(config.files) > 1 and (keys := [x for x in config.options if x.daemon == MACHINE]):
+        from lowsuper.config.instance.machine import find_data_files  # lazy for fast startup
+
+        config = config.replace(data_files=(yield from find_data_files(keys, config.files[0])))
     config = placeholders.mark_referenced(config.replace(problems=tuple(problems)))
     while True:
         try:

@@ -14,11 +14,19 @@ from lowsuper.core.base.errors import LowsuperError, assert_never
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
-from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
+from lowsuper.core.spec.machine import RUNTIME_DIR, FormatDisk, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.init import jobs, mount_points
 from lowsuper.init.clock import load_seed, set_clock
-from lowsuper.init.disk_plan import DAMAGED, NEEDS_REBOOT, RUNNING, JobState, check_key, mount_key
+from lowsuper.init.disk_plan import (
+    DAMAGED,
+    NEEDS_REBOOT,
+    RUNNING,
+    JobState,
+    check_key,
+    format_key,
+    mount_key,
+)
 from lowsuper.init.disks import DiskManager, read_fstab
 from lowsuper.init.hotplug import configure_link
 from lowsuper.init.kmod import load
@@ -147,7 +155,7 @@ class BootRunner:
             self._log_line(line)
         self._debug_lines.clear()
 
-    def _execute(self, action: BootAction) -> str:  # noqa: C901, PLR0911  # dispatch table
+    def _execute(self, action: BootAction) -> str:  # noqa: C901, PLR0911, PLR0912  # dispatch table
         """Execute a boot action and return a detail for the debug log, which may be empty."""
         match action:
             case Mount() | FstabMount():
@@ -166,6 +174,10 @@ class BootRunner:
             case LoadModules(names=names):
                 jobs.start(key := f"modules {' '.join(names)}", lambda: _load_modules(names))
                 return _result_of(self._wait(key, MODULES_TIMEOUT))
+            case FormatDisk():
+                assert self._disks is not None, "the base system has no mkfs step"
+                self._disks.start_format(action, self._disks.read_state())
+                return _result_of(self._wait(format_key(action), self._machine.disk_timeout))
             case RunCommand(command=command, is_fsck=True):
                 return self._check(command)
             case RunCommand(command=command):

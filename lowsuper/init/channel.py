@@ -11,7 +11,6 @@ from contextlib import suppress
 from errno import EAGAIN, EBADF, ENOTSOCK
 from struct import Struct
 
-from lowsuper.config.advice import diagnostics
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.base.units import SECOND, Ns
@@ -22,7 +21,6 @@ from lowsuper.core.spec.machine import (
     HALT,
     LEASE_SCRIPT,
     MEMORY_LOG,
-    NOT_FOR_DATA_DISKS,
     ON_CRASH,
     SHUTDOWN_MODES,
     MachineSpec,
@@ -224,9 +222,6 @@ class InitChannel:
         if self._machine is None:
             self.validate_startup(spec)
             self._machine = machine
-            # The console gets every warning. These concern the boot, so the log needs them too.
-            warnings = (each for each in spec.notices if each.reason == NOT_FOR_DATA_DISKS)
-            self.failures += map(diagnostics.format_problem, warnings)
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")
             if not os.path.exists(LEASE_SCRIPT):  # a new DHCP client is a daemon, and starts now
@@ -274,7 +269,7 @@ class InitChannel:
                 self.extend_startup,
                 has_alternative=self.has_alternative,
             )
-        if machine.mounts or machine.fstab or machine.links:
+        if machine.mounts or machine.fstab or machine.mkfs or machine.links:
             self._hotplug = master.subsystems.device_setup = HotplugManager(
                 machine, master, lambda: self.is_stopping, self._on_mounts
             )

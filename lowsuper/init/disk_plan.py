@@ -1,4 +1,4 @@
-"""Decides when a file system can be checked and mounted, without doing any I/O.
+"""Decides when a file system can be created, checked and mounted, without doing any I/O.
 
 The same rules apply during the boot and to disks that appear later. `init.disks` collects the facts
 and starts the jobs.
@@ -19,9 +19,10 @@ from lowsuper.init.steps import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from lowsuper.core.spec.hook import Mount
+    from lowsuper.core.spec.machine import FormatDisk
     from lowsuper.core.spec.values import Command
     from lowsuper.init.steps import MountedFileSystem
 
@@ -39,6 +40,11 @@ class JobState(Record):
     outcome: str = ""  # empty if the step is not part of this boot
     detail: str = ""  # for messages; while RUNNING, the pid and start time
     media: str = ""  # identifies the hardware; the step is repeated only if this changes
+
+
+def format_key(action: FormatDisk) -> str:
+    """Return the job key of an mkfs key."""
+    return f"mkfs {action.device}"
 
 
 def check_key(command: Command) -> str:
@@ -74,6 +80,8 @@ class DiskState(Record):
     media: Mapping[str, str]  # see `linux.devices.list_media`
     busy: frozenset[str]  # MAJOR:MINOR of all mounted devices
     reserved: frozenset[str] = frozenset()  # configured paths that refer to the boot record
+    formats: tuple[FormatDisk, ...] = ()
+    disks: Mapping[str, str] = {}  # with `formats`, the disk of each partition, as MAJOR:MINOR
 
     def job_of(self, mount: AnyMount) -> JobState:
         """Return the state of a mount's job."""
@@ -105,6 +113,30 @@ class DiskState(Record):
         named = set(device_arguments(check))
         is_unused = self.busy.isdisjoint(self.checked_devices(check))
         return bool(named) and named <= sources and is_unused
+
+    def media_of_format(self, action: FormatDisk) -> str:
+        """Identify the medium that an mkfs key would examine, or return "" if there is none."""
+        return self.media.get(self.numbers.get(action.device, ""), "")
+
+    def is_format_due(self, action: FormatDisk) -> bool:
+        """Return whether the device of an mkfs key has appeared since the last attempt."""
+        job = self.jobs[format_key(action)]
+        return job.outcome not in ("", RUNNING) and self.media_of_format(action) not in (
+            "",
+            job.media,
+        )
+
+    def find_formats(self, devices: Collection[str]) -> list[FormatDisk]:
+        """Return the mkfs keys for some devices, or for the disks that they are partitions of."""
+        wanted = {*devices, *map(self.disks.get, devices)} - {"", None}
+        return [x for x in self.formats if {ALL_DEVICES, self.numbers.get(x.device)} & wanted]
+
+    def format_obstacle(self, devices: Collection[str]) -> str:
+        """Return which mkfs key the checks and mounts of some devices must wait for, or ""."""
+        for each in self.find_formats(devices):
+            if self.jobs[format_key(each)].outcome == RUNNING or self.is_format_due(each):
+                return f"waiting for {format_key(each)}"
+        return ""
 
     def media_of_check(self, check: Command) -> str:
         """Identify the media that a check would examine."""
@@ -158,7 +190,7 @@ class DiskState(Record):
                 others = set(self.checked_devices(other))
                 if devices & others or ALL_DEVICES in devices | others:
                     return f"waiting for {other.text}"
-        return ""
+        return self.format_obstacle(devices)
 
     def mount_obstacle(self, mount: AnyMount) -> DeviceStatus | None:
         """Return why a file system cannot be mounted yet, or None."""
@@ -169,6 +201,9 @@ class DiskState(Record):
                 is_pending = self.describe(parent).state == PENDING
                 state = PENDING if is_pending else "missing"
                 return DeviceStatus(state, f"{parent.target} is not mounted")
+        device = self.device_of(mount) or (ALL_DEVICES if is_tagged(mount) else "")
+        if obstacle := self.format_obstacle([device]):
+            return DeviceStatus(PENDING, obstacle)
         for check in self.find_checks(mount):
             job = self.jobs[check_key(check)]
             if job.outcome == RUNNING or (job.outcome == DEFERRED and self._is_due(check, mount)):
@@ -214,7 +249,7 @@ class DiskState(Record):
         if job.outcome == RUNNING:
             return self.mount_obstacle(mount) or DeviceStatus(PENDING, f"mounting {mount.source}")
         if found is None:
-            failure = DeviceStatus(FAILED, job.detail) if job.outcome == FAILED else None
+            failure = DeviceStatus(FAILED, self._explain(mount)) if job.outcome == FAILED else None
             return self.mount_obstacle(mount) or failure or DeviceStatus("missing", "not mounted")
         if job.outcome == DAMAGED:
             is_available = found.is_writable or is_read_only(mount)
@@ -222,6 +257,12 @@ class DiskState(Record):
             detail = f"{mount.source} has uncorrected errors and is mounted {mode}"
             return DeviceStatus(DAMAGED, detail, is_available, found.device)
         return DeviceStatus("mounted", found.source, is_available=True, identity=found.device)
+
+    def _explain(self, mount: AnyMount) -> str:
+        """Return why a mount has failed, beginning with a failure to format its device."""
+        keys = map(format_key, self.find_formats([self.device_of(mount)]))
+        causes = [f"{x}: {self.jobs[x].detail}" for x in keys if self.jobs[x].outcome == FAILED]
+        return "; ".join((*causes, self.job_of(mount).detail))
 
 
 def _absent(mount: AnyMount) -> DeviceStatus:

@@ -1,9 +1,8 @@
-"""Checks, mounts and detaches the file systems of the [machine] section; see `init.disk_plan`."""
+"""Creates, checks, mounts and detaches the file systems of [machine]; see `init.disk_plan`."""
 
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from errno import EINVAL, ENOENT
 
 from lowsuper.core.base.errors import LowsuperError
@@ -11,7 +10,7 @@ from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.fstab import FSTAB, FstabMount, parse_fstab
 from lowsuper.core.spec.hook import Mount, Unmount
 from lowsuper.hooks.file_actions import MNT_DETACH, perform_action
-from lowsuper.init import jobs, mount_points
+from lowsuper.init import jobs, mkfs, mount_points
 from lowsuper.init.disk_plan import (
     ALL_DEVICES,
     DAMAGED,
@@ -20,6 +19,7 @@ from lowsuper.init.disk_plan import (
     DiskState,
     JobState,
     check_key,
+    format_key,
     is_read_only,
     is_tagged,
     mount_key,
@@ -36,7 +36,7 @@ from lowsuper.linux import devices, native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.core.spec.machine import FormatDisk, MachineSpec
     from lowsuper.core.spec.values import Command
     from lowsuper.init.disk_plan import AnyMount
 
@@ -58,8 +58,8 @@ class DiskManager:
 
     def read_state(self) -> DiskState:
         """Take a snapshot. Jobs are read first, so that a finished job's mount is included."""
-        checks = self._machine.fsck
-        keys = (*map(check_key, checks), *map(mount_key, self.mounts))
+        formats, checks = self._machine.mkfs, self._machine.fsck
+        keys = (*map(format_key, formats), *map(check_key, checks), *map(mount_key, self.mounts))
         states = {key: jobs.read(key) for key in keys}
         mounts = list(map(mount_points.describe_mount, proc.mounts()))
         table = {each.target: each for each in mounts}
@@ -83,9 +83,19 @@ class DiskManager:
         media.pop(record, None)
         numbers = {path: number if number in media else "" for path, number in numbers.items()}
         busy = {each.device for each in mounts} | {numbers.get(each.source, "") for each in mounts}
-        return DiskState(
+        state = DiskState(
             checks, self.mounts, states, mounted, numbers, media, frozenset(busy), reserved
         )
+        disks = {number: devices.find_disk(number) for number in media} if formats else {}
+        return state.replace(formats=formats, disks=disks)
+
+    def start_format(self, action: FormatDisk, state: DiskState) -> None:
+        """Start formatting a device if it is blank, or record that it has yet to appear."""
+        key = format_key(action)
+        if state.numbers.get(action.device) == "":
+            jobs.write(key, JobState(DEFERRED, f"{action.device} is not present"))
+        else:
+            jobs.start(key, lambda: mkfs.format_if_blank(action), state.media_of_format(action))
 
     def start_check(self, check: Command, state: DiskState) -> None:
         """Start an fsck command, or record that it has to wait."""
@@ -106,9 +116,17 @@ class DiskManager:
     def advance(self) -> DiskState:
         """Start the jobs for disks that came or went, and return the resulting state."""
         state = self.read_state()
-        while any(self._advance_mount(each, state) for each in self.mounts):
+        while self._advance_format(state) or any(
+            self._advance_mount(x, state) for x in self.mounts
+        ):
             state = self.read_state()
         return state
+
+    def _advance_format(self, state: DiskState) -> bool:
+        """Examine one device that has appeared; return whether there was one."""
+        if due := next(filter(state.is_format_due, state.formats), None):
+            self.start_format(due, state)
+        return due is not None
 
     def _advance_mount(self, mount: AnyMount, state: DiskState) -> bool:
         """Take the next step for one mount; return whether there was one."""
@@ -166,8 +184,7 @@ class DiskManager:
             try:
                 perform_action(each)
             except (LowsuperError, OSError) as error:
-                with suppress(OSError):
-                    os.write(2, os.fsencode(f"lowsuper: boot: directory {each.path}: {error}\n"))
+                jobs.report(f"directory {each.path}: {error}")
 
 
 def _check(command: Command) -> JobState:

@@ -75,11 +75,11 @@ class HotplugManager:
         """Set up new devices and return the state of all devices."""
         if not self._is_started:
             self._is_started, self._on_change = True, on_change
-            if self._disks.mounts:
+            if self._disks.mounts or self._machine.mkfs:
                 self._loop.call_guarded(self._subscribe)
         links = {each.link.name: each.link for each in self._machine.links}
         states = {LINK + name: self._update_link(link) for name, link in links.items()}
-        if self._disks.mounts:
+        if self._disks.mounts or self._machine.mkfs:
             self._loop.call_guarded(self._update_mounts)  # an error must not affect the links
         return states | {MOUNT + target: status for target, status in self._mounts.items()}
 

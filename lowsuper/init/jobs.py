@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+from contextlib import suppress
 from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
@@ -122,6 +123,12 @@ def _run(work: Callable[[], None], reader: int, writer: int) -> NoReturn:
             work()
     finally:
         os._exit(0)
+
+
+def report(text: str) -> None:
+    """Write a message from a job to the console or the log, unless that is on a faulty disk."""
+    with suppress(OSError):
+        os.write(2, os.fsencode(f"lowsuper: boot: {text}\n"))
 
 
 def execute(argv: Sequence[str], stdout: int = 1) -> int:

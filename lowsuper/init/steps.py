@@ -15,7 +15,7 @@ from lowsuper.core.base.serialize import field_names
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
-from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
+from lowsuper.core.spec.machine import RUNTIME_DIR, FormatDisk, MachineSpec
 from lowsuper.core.spec.values import Command
 
 TYPE_CHECKING = False
@@ -118,6 +118,7 @@ BootAction = (
     | EnableControllers
     | BringUpLoopback
     | FailStep
+    | FormatDisk
     | RunCommand
     | FstabMount
     | LoadSeed
@@ -268,6 +269,7 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
             _recorded_step(f"modules {' '.join(machine.modules)}", LoadModules(machine.modules))
         )
     steps += map(_plan_sysctl, machine.sysctl)
+    steps += (_recorded_step(f"mkfs {each.device}", each) for each in machine.mkfs)
     steps += (_plan_fsck(command, system) for command in machine.fsck)
     if machine.fstab:
         steps += _plan_fstab(system)
@@ -341,7 +343,8 @@ def list_directories(
 
 
 def list_devices(machine: MachineSpec) -> Iterable[str]:
-    """Yield the device paths named in the fsck commands."""
+    """Yield the device paths named in the mkfs keys and the fsck commands."""
+    yield from (each.device for each in machine.mkfs)
     for command in machine.fsck:
         yield from device_arguments(command)
 

@@ -86,9 +86,20 @@ def device_number(path: str) -> str:
     return f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
 
 
+def list_root_paths() -> list[str]:
+    """Return the paths in --roots=RECORD,A,B on the kernel command line, if it has that option."""
+    words = proc.read_file("/proc/cmdline").partition("--roots=")[2].split()
+    return words[0].split(",") if words else []
+
+
 def boot_record_path() -> str:
-    """Return RECORD from --roots=RECORD,A,B on the kernel command line, or ""."""
-    return proc.read_file("/proc/cmdline").partition("--roots=")[2].partition(",")[0]
+    """Return RECORD from `list_root_paths`, or ""."""
+    return next(iter(list_root_paths()), "")
+
+
+def find_disk(number: str) -> str:
+    """Return MAJOR:MINOR of the disk that holds a partition, or "" for any other device."""
+    return _attribute(number, "../dev") if _attribute(number, "partition") else ""
 
 
 def list_aborted_mounts() -> set[str]:

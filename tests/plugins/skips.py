@@ -28,6 +28,7 @@ ALLOWED = [
     r"needs: CONFIG_SCHED_AUTOGROUP",
     r"needs: idmapped mounts",
     r"needs: IPv6",
+    r"needs: loop devices",
     # Debian's Linux 6.1 cloud kernel has no driver for QEMU's watchdog.
     r"needs: .*kernel module i6300esb not found in 6\.1\.",
     # Kernel threads are invisible in a PID namespace.

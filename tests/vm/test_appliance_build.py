@@ -19,6 +19,8 @@ from target import ARCHITECTURES, HERE, HOST, Target
 
 CONFIG = """
 [machine]
+mkfs = /dev/vda mke2fs -t ext4 /dev/vda
+mkfs = /dev/vdb mkfs -t ext3 /dev/vdb
 fsck = fsck -p /dev/vda
 mount = /dev/vda:/data:ext4
 [lowsuper]
@@ -101,6 +103,7 @@ def test_image_is_complete():
     assert os.readlink(tree / "opt/app/link") == "/etc/hostname"
     expected = {"/opt/app/main": 42, "script": 43, "/opt/app/python": 0, "id daemon": 0}
     expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0, "mountpoint -V": 0}
+    expected |= {"/sbin/mke2fs -V": 0, "mkfs -t ext3 -q /tmp/disk 4096": 0}
     expected |= {"test -L /etc/passwd": 1, "test -L /opt/time": 1}
     assert {text: run_inside(tree, text) for text in expected} == expected
 

@@ -42,6 +42,9 @@ DISK_MODULES = ("virtio_pci", "virtio_blk", "ext4")
 MODULES = (*DISK_MODULES, "virtio_net", "button", "evdev", "i6300esb")
 """Kernel modules for QEMU's devices, included in addition to the configured ones."""
 
+FORMATTER = r"(?<![\w/.-])((?:/usr)?/sbin/)?(mke2fs|mkdosfs|mkswap|mkfs(?:\.\w+)?)(?=\s)"
+"""Matches the directory and the name of a standard program in an `mkfs` command."""
+
 VOLATILE = ("/dev", "/proc", "/run", "/sys", "/tmp")  # noqa: S108  # paths in the image
 """The file systems that lowsuper always mounts."""
 
@@ -110,6 +113,7 @@ class Image:
         for _, target, _ in collect("mounts"):
             self.archive.directory(target)  # the root may be read-only
         for needs in configs:
+            self._add_formatters(needs)
             self._add_programs(needs, list_mount_points(needs, configs))
         scripts = [*self.programs.python_scripts, *(s for each in collect("python") for s in each)]
         self._complete_added(collect("roots"))
@@ -127,6 +131,25 @@ class Image:
         add_accounts(self.archive, ["nobody", *collect("users")], collect("groups"))
         self._add_modules(collect("modules"), [kind for _, _, kind in collect("mounts")])
 
+    def _add_formatters(self, needs: Needs) -> None:
+        """Add the real programs for the `mkfs` keys. BusyBox's mke2fs can only create ext2."""
+        for command, has_shell in needs.formatters:
+            for directory, name in re.findall(FORMATTER, command):
+                names = [name]
+                if name == "mkfs":  # mkfs(8) runs mkfs.TYPE
+                    kinds = re.findall(r"\s(?:-t\s*|--type[=\s]+)(\w+)", command) or ["ext2"]
+                    names += (f"mkfs.{kind}" for kind in kinds)
+                for each in names:
+                    if not self.programs.add_real_program(each):
+                        raise self._not_found(needs, each)
+                if has_shell and not directory and self.programs.is_applet(name):
+                    problem = f"BusyBox's shell runs its own {name}; write /sbin/{name}"
+                    report(f"{needs.file}: warning: mkfs: {problem}")
+
+    def _not_found(self, needs: Needs, program: str) -> InvalidConfigError:
+        advice = "--add or --package" if self._target.is_foreign else "--add"
+        return InvalidConfigError(f"{needs.file}: program {program} not found; use {advice}")
+
     def _add_programs(self, needs: Needs, mount_points: Sequence[str]) -> None:
         required = list(needs.programs)
         for command in needs.checkers:
@@ -142,9 +165,7 @@ class Image:
             elif not self.programs.add_program(program, *search_path):
                 directories = ":".join(search_path).split(":")
                 if "/" in program or not any(is_below(f"{d}/.", mount_points) for d in directories):
-                    advice = "--add or --package" if self._target.is_foreign else "--add"
-                    message = f"{needs.file}: program {program} not found; use {advice}"
-                    raise InvalidConfigError(message)
+                    raise self._not_found(needs, program)
         for word in needs.words:
             if not is_below(word, mount_points):
                 self.programs.add_program(word)

@@ -105,6 +105,20 @@ class Programs:
             self.add_binary(*found)
         return found is not None
 
+    def is_applet(self, name: str) -> bool:
+        """Return whether BusyBox has a command of this name."""
+        return name in self._applets
+
+    def add_real_program(self, name: str) -> bool:
+        """Add a program so that it precedes the applet in PATH; return False if it is not found."""
+        busybox = self._archive.find("/bin/busybox")
+        paths = (f"{directory}/{name}" for directory in SEARCH_PATH.split(":"))
+        if next(filter(None, map(self._archive.find, paths)), busybox) is not busybox:
+            return self.add_program(name)  # it came with --add
+        if found := self._target.find_program(name):
+            self.add_binary(found[0], f"/usr/sbin/{name}")
+        return found is not None
+
     def add_dependencies(self, name: str, inherited: Sequence[Directory] = ()) -> None:
         """Add the interpreter and libraries of a file in the image.
 

@@ -8,6 +8,7 @@ The output has one object per file, followed by one for each nested master. Keys
     programs    [program, PATH] for each program that a command is certain to run
     words       the other words of shell commands, some of which may be programs
     python      the .py arguments of each Python command
+    formatters  the text of each `mkfs` command, and whether a shell may run it
     checkers    the text of each `fsck` command
     users, groups, modules, timezones, library_path
     mounts      [source, target, type] for each file system in [machine]
@@ -115,6 +116,11 @@ def describe_logs(spec: MasterSpec) -> dict[str, object]:
     return {"logs": [*filter(None, logs)], "directories": created}
 
 
+def describe_formatter(command: Command) -> tuple[str, bool]:
+    """Return the text of an `mkfs` command, and whether it involves BusyBox's shell."""
+    return command.text, any(os.path.basename(word) in ("sh", "ash") for word in command.argv)
+
+
 def runs_program(spec: MasterSpec, pattern: str) -> bool:
     """Return whether the command of a daemon has a word that ends in a pattern."""
     return any(re.search(rf"({pattern})(\s|$)", each.command.text) for each in spec.daemons)
@@ -129,6 +135,7 @@ def describe(file: str, spec: MasterSpec) -> dict[str, object]:
         **describe_commands(spec),
         **describe_accounts(spec),
         **describe_logs(spec),
+        "formatters": [describe_formatter(x.command) for x in machine.mkfs] if machine else (),
         "checkers": [command.text for command in machine.fsck] if machine else (),
         "modules": machine.modules if machine else (),
         "mounts": list(list_mounts(machine)) if machine else (),

@@ -11,6 +11,8 @@ from image import SITE, BuildError, compile_python, run_quietly
 from imports import list_imports, list_needed
 from target import HOST, PACKAGE
 
+from lowsuper.core.spec.devices import is_within
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 
 INTERPRETER = os.path.realpath(sys.executable)
 LIBRARY = Path(os.path.realpath(os.__file__)).parent
+SYSTEM_LIBRARIES = ("/usr/lib", "/usr/lib64", "/usr/local/lib")
 
 OPTIONAL_PARTS = ("pytest_", "legion/agent.py", "network/link_helper.py")
 """Path prefixes of the parts of lowsuper that an image gets only if it needs them."""
@@ -155,7 +158,13 @@ class Runtime:
                 raise BuildError(f"/{name}: module {top} not found; use --add PATH:{SITE}/{top}")
 
     def measure(self) -> int:
-        """Return the size of Python and lowsuper in bytes, excluding shared libraries."""
-        prefixes = (INTERPRETER, str(LIBRARY), SITE)
-        entries = self._archive.entries.items()
-        return sum(len(entry.data) for name, entry in entries if f"/{name}".startswith(prefixes))
+        """Return the size of Python and lowsuper in bytes, excluding the system's libraries."""
+        parts = [INTERPRETER, str(LIBRARY), SITE]
+        if str(LIBRARY.parent) not in SYSTEM_LIBRARIES:  # as with conda, which has its own OpenSSL
+            parts.append(str(LIBRARY.parent))
+        parts = [self._archive.resolve(each) for each in parts]
+        return sum(
+            len(entry.data)
+            for name, entry in self._archive.entries.items()
+            if "/libpython" in name or any(is_within(name, each) for each in parts)
+        )

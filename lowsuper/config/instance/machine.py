@@ -11,7 +11,6 @@ from lowsuper.config.daemon.keys import KeyDefinition, normalize
 from lowsuper.config.instance.hooks import MOUNT_FLAGS, parse_mkdirs
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
-from lowsuper.config.read.ini import MACHINE
 from lowsuper.config.read.requests import FileContents, ReadFile, ResolvePath
 from lowsuper.core.base import units
 from lowsuper.core.spec.command import parse_command
@@ -24,6 +23,7 @@ from lowsuper.core.spec.machine import (
     NOT_FOR_DATA_DISKS,
     ON_CRASH,
     SHUTDOWN_MODES,
+    FormatDisk,
     HostInterface,
     MachineSpec,
     dhcp_daemon_name,
@@ -35,7 +35,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
-    from lowsuper.config.read.option import Option, RawConfig
+    from lowsuper.config.read.option import Option
     from lowsuper.config.read.requests import RequestGenerator
     from lowsuper.core.spec.values import ConfigOrigin, NetworkLink
 
@@ -168,6 +168,14 @@ def parse_timeout(text: str) -> units.Ns:
     return time
 
 
+def parse_mkfs(text: str) -> tuple[FormatDisk, ...]:
+    """Parse `DEVICE COMMAND`."""
+    words = text.split(maxsplit=1)
+    if len(words) < 2 or not words[0].startswith("/dev/"):
+        raise ValueError("expected DEVICE COMMAND, such as /dev/vda2 mkfs.ext4 /dev/vda2")
+    return (FormatDisk(words[0], parse_command(words[1])),)
+
+
 def parse_fsck(text: str) -> tuple[Command, ...]:
     """Parse a filesystem check command."""
     return (parse_command(text),)
@@ -177,6 +185,7 @@ MACHINE_KEYS = (
     KeyDefinition(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
     KeyDefinition(("modules",), parse_modules, "modules", values.NAMES, adds=True),
     KeyDefinition(("sysctl",), parse_sysctl, "sysctl", "NAME=VALUE", adds=True),
+    KeyDefinition(("mkfs",), parse_mkfs, "mkfs", "DEVICE COMMAND", adds=True),
     KeyDefinition(("fsck",), parse_fsck, "fsck", values.COMMAND, adds=True),
     KeyDefinition(("on_fsck_error",), parse_on_fsck_error, "on_fsck_error", "read-only|read-write"),
     KeyDefinition(("disk_timeout",), parse_timeout, "disk_timeout", values.TIME),
@@ -209,18 +218,17 @@ MACHINE_KEYS = (
 NAMES = {name: key for key in MACHINE_KEYS for name in key.names}
 
 
-def find_data_files(config: RawConfig) -> RequestGenerator[frozenset[str]]:
+def find_data_files(options: Sequence[Option], main: str) -> RequestGenerator[frozenset[str]]:
     """Return the files with machine keys that are on a data disk, named as in their origins.
 
     A data disk is any file system that the section mounts, unless it holds the main file.
     """
-    options = [each for each in config.options if each.daemon == MACHINE]
     machine = read_machine(options)[0]
     targets = [each.target for each in machine.mounts]
     fstab = (yield ReadFile(FSTAB, is_trusted=True)) if machine.fstab else None
     if isinstance(fstab, FileContents):
         targets += (each.target for each in parse_fstab(fstab.text))
-    targets = [each for each in targets if not is_within(config.files[0], each)]
+    targets = [each for each in targets if not is_within(main, each)]
     found = set()
     for file in {each.origin.file for each in options}:
         resolved = str((yield ResolvePath(file)))

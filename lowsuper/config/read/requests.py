@@ -107,16 +107,8 @@ class RequestFailure(Record):
 
 
 if TYPE_CHECKING:
-    Request: TypeAlias = (
-        ReadFile
-        | RunCommand
-        | ListGlob
-        | CheckPath
-        | ResolvePath
-        | ReadDirectory
-        | GetHostInfo
-        | FindPort
-    )
+    PathRequest: TypeAlias = ReadFile | ListGlob | CheckPath | ResolvePath | ReadDirectory
+    Request: TypeAlias = PathRequest | RunCommand | GetHostInfo | FindPort
     Response: TypeAlias = (
         FileContents | RequestFailure | bool | str | tuple[str, ...] | tuple[tuple[str, str], ...]
     )

@@ -46,6 +46,15 @@ class HostInterface(Record):
     replaces_dhcp: bool = False  # comes from a data disk, and the image would have used DHCP
 
 
+class FormatDisk(Record):
+    """Run a command to format a block device, if that is blank."""
+
+    wire_name = "FormatDisk"
+
+    device: str
+    command: Command
+
+
 class MachineSpec(Record):
     """The host settings from the `[machine]` section."""
 
@@ -69,6 +78,7 @@ class MachineSpec(Record):
     disk_timeout: Ns = 30 * SECOND  # how long the boot waits for each check or mount
     hook_timeout: Ns | None = None  # for each startup hook; None: see `init.startup`
     directories: tuple[MakeDirectories, ...] = ()  # each is created once its disk is mounted
+    mkfs: tuple[FormatDisk, ...] = ()  # run before `fsck`
 
 
 def dhcp_daemon_name(link: NetworkLink) -> str:

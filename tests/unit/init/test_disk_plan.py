@@ -5,8 +5,18 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import Mount
-from lowsuper.init.disk_plan import DEFERRED, RUNNING, DiskState, JobState, check_key, mount_key
+from lowsuper.core.spec.machine import FormatDisk
+from lowsuper.init.disk_plan import (
+    DEFERRED,
+    RUNNING,
+    DiskState,
+    JobState,
+    check_key,
+    format_key,
+    mount_key,
+)
 from lowsuper.init.steps import DONE, FAILED
 
 DATA, OTHER = Mount("ext4", "/dev/a", "/data"), Mount("ext4", "/dev/b", "/other")
@@ -52,3 +62,35 @@ def test_new_disk_is_checked_unless_it_is_mounted_elsewhere():
 
 def test_check_may_run_without_its_device_because_it_may_create_it():
     assert not STATE.replace(numbers={"/dev/a": ""}).check_obstacle(CHECK)
+
+
+def with_format(job, device="/dev/a", **changes):
+    action = FormatDisk(device, parse_command("mkfs"))
+    return STATE.replace(formats=(action,), jobs=STATE.jobs | {format_key(action): job}, **changes)
+
+
+@pytest.mark.parametrize(
+    ("job", "is_due", "waits"),
+    [
+        (JobState(), False, False),  # the key was not part of this boot
+        (JobState(DEFERRED), True, True),
+        (JobState(RUNNING, media="8:0@2"), False, True),
+        (JobState(DONE, media="8:0@2"), False, False),
+        (JobState(FAILED, media="8:0@2"), False, False),
+        (JobState(DONE, media="8:0@1"), True, True),
+    ],
+)
+def test_each_medium_is_formatted_once_before_its_check_and_mount(job, is_due, waits):
+    state = with_format(job)
+    assert state.is_format_due(state.formats[0]) == is_due
+    assert bool(state.check_obstacle(CHECK)) == bool(state.mount_obstacle(DATA)) == waits
+    assert state.mount_obstacle(OTHER) is None
+
+
+def test_partitions_and_labels_wait_for_the_formatting_of_a_disk():
+    numbers = {"/dev/disk": "8:0", "/dev/a": "8:1", "/dev/b": "8:16"}
+    state = with_format(JobState(RUNNING), "/dev/disk", numbers=numbers, disks={"8:1": "8:0"})
+    assert state.check_obstacle(CHECK)
+    assert state.mount_obstacle(DATA)
+    assert state.mount_obstacle(FstabMount("LABEL=data", "/labeled"))
+    assert state.mount_obstacle(OTHER) is None

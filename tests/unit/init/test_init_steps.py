@@ -310,6 +310,7 @@ def test_clock_comes_before_the_seed_whose_time_it_may_need():
         ("power_button", "none", ["off"]),
         ("modules", "virtio_net 8021q,ip6t-nat", ["", "../x", "a b/c"]),
         ("nameserver", "1.1.1.1 127.0.0.1", ["dns.example", "0.0.0.0", ""]),
+        ("mkfs", "/dev/a mkfs /dev/a", ["", "/dev/a", "mkfs /dev/a", "/dev/a '"]),
         ("random_seed", "/data/seed", ["seed"]),
     ],
 )
