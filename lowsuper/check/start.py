@@ -136,6 +136,7 @@ class _Start:
                 repair = self._repair if daemon.envfile else ""
                 self._found.fail(self._at("env", f"{error.subject}="), error.advice, "", repair)
             plan, changes = self._build_plan(()), None
+        self._check_variables(plan)
         plan = isolate(plan, daemon)
         files = self._mount(
             add_private_mounts(plan, daemon) if has_private_mounts(daemon) else plan
@@ -258,7 +259,8 @@ class _Start:
         envfile.parse(data, host)
         if lines := ", ".join(map(str, envfile.find_comments(data))):
             reason = f"trailing comment is treated as part of the value on line {lines}"
-            self._found.warn(self._at(key, value), reason, "quote the value")
+            advice = "quote the value, or add envfile_syntax = compose"
+            self._found.warn(self._at(key, value), reason, advice)
         return (optional + host,)
 
     def _read_inputs(self, key: str, values: tuple[str, ...], syntax: str) -> tuple[str, ...]:
@@ -286,9 +288,36 @@ class _Start:
             else:
                 self._found.warn(origin, f"{conditions.locate(path)} does not exist", advice)
 
+    def _warn_about_skipped_files(self) -> None:
+        """Explain an optional `envfile` that is missing, but exists beside the configuration."""
+        daemon, conditions = self._daemon, self._conditions
+        lines = [each for each in daemon.origin.settings if each.key == "envfile"]
+        paths = [conditions.locate_output(each.removeprefix("-")) for each in daemon.envfile]
+        for line, path in zip(lines, paths, strict=False):
+            if not (line.value.startswith("-") and self._files.lacks(path)):
+                continue
+            file = os.path.join(conditions.start_directory, line.file)
+            beside = os.path.normpath(os.path.join(os.path.dirname(file), line.value[1:]))
+            if beside not in paths and os.path.isfile(beside) and not self._files.lacks(beside):
+                advice = f"write -{beside}, or -%(here)/{line.value[1:]} in edition 2"
+                self._found.warn(line, f"{path} does not exist", advice)
+
+    def _check_variables(self, plan: SpawnPlan) -> None:
+        """Refuse a variable that execve(2) would refuse. The limit includes a final NUL."""
+        limit = 32 * os.sysconf("SC_PAGE_SIZE")  # MAX_ARG_STRLEN
+        for name in (os.fsdecode(x.partition(b"=")[0]) for x in plan.envp if len(x) >= limit):
+            lines = (*self._conditions.spec.origins, *self._daemon.origin.settings)
+            found = [x for x in lines if x.key == "env" and x.value.startswith(f"{name}=")]
+            origin = found[-1] if found else self._daemon.origin
+            reason = f"variable {name[:64]} exceeds the kernel's limit of {limit >> 10} KiB"
+            self._found.fail(
+                origin, reason, "pass the data in a file", "" if found else self._repair
+            )
+
     def _read_environment(self) -> tuple[EnvChange, ...] | None:
         """Return the daemon's own variables, or None if they are unknown."""
         daemon, conditions = self._daemon, self._conditions
+        self._warn_about_skipped_files()
         is_read = daemon.expand_command or envfile.list_expanded(daemon)
         daemon = self._daemon = daemon.replace(
             envfile=self._read_inputs("envfile", daemon.envfile, daemon.envfile_syntax),

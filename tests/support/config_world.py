@@ -51,10 +51,11 @@ class FakeEnvironment:
                 return RequestFailure("No such file or directory")
             case RunCommand(text):
                 return FileContents(self.commands.get(text, UNKNOWN))
-            case ListGlob(pattern):
+            case ListGlob(pattern, _, may_be_empty):
                 full = posixpath.join(CWD, pattern)
                 names = sorted(name for name in self.files if fnmatch.fnmatch(name, full))
-                return tuple(name.removeprefix(CWD + "/") for name in names) or (pattern,)
+                found = tuple(name.removeprefix(CWD + "/") for name in names)
+                return found if found or may_be_empty else (pattern,)
             case CheckPath(path, kind):
                 full = posixpath.join(CWD, path)
                 is_dir = any(name.startswith(full + "/") for name in self.files)

@@ -9,8 +9,9 @@ from lowsuper.config.edition.syntax import join_lines
 from lowsuper.config.instance import options
 from lowsuper.config.read import expand
 from lowsuper.config.read.arguments import ENVIRONMENT
-from lowsuper.config.read.ini import FORMATS, INI, SECTIONS, is_daemon_or_machine
+from lowsuper.config.read.ini import FORMATS, INI, MACHINE, SECTIONS, is_daemon_or_machine
 from lowsuper.config.read.requests import (
+    PERCENT,
     CheckPath,
     GetHostInfo,
     ReadFile,
@@ -32,12 +33,13 @@ if TYPE_CHECKING:
 
 KEY = "edition"
 _STREAMS = ("/dev/fd/", "/dev/stdin", "/proc/self/fd/")
-_BUILT_IN = ("here", "replica", "run-address", "run-dir")
+_BUILT_IN = ("daemon", "here", "replica", "run-address", "run-dir")
 _OPERATORS = ("", "+", "-", "*", "/", "++", "--")
 _ADVICE = {
+    "daemon": "it is expanded only in a daemon section, such as [daemon:*]",
     "replica": "add the replicas key",
     "process_num": "write %(replica)",
-    "program_name": "write the daemon's name",
+    "program_name": "write %(daemon)",
 }
 _MAX_SUGGESTIONS = 20  # each takes milliseconds to compute
 
@@ -129,12 +131,14 @@ class EditionReader:
     def check_placeholders(
         self, option: Option, left: list[str], declared: Collection[str], names: Collection[str]
     ) -> None:
-        """Warn about the first `%(...)` that is `left` in a value but looks like a placeholder."""
+        """Warn about the first `%(...)` that is `left` in a path, or looks like a placeholder."""
         for key in [*dict.fromkeys(left)][:_MAX_SUGGESTIONS]:
             rest = option.value.partition(f"%({key})")[2].lstrip("-+#.0123456789")[:2]
             is_format = rest[:1] in tuple("sdfri") and not rest[1:].isalpha()
             name = next((x for x in key.split(" ") if not (_is_constant(x) or x in declared)), key)
             advice = _advise(name) or ("" if is_format else self._suggest(name, declared, names))
+            if not advice and any(f"%({key})" in each for each in settings.list_paths(option)):
+                advice = "for the daemon's name, write %(daemon); for a literal %(, write %%("
             if advice:
                 shown = secrets.quote(option.origin, key)
                 reason = f"undefined placeholder %({shown}) is left unexpanded"
@@ -148,6 +152,22 @@ class EditionReader:
             nearest = nearest_name(name, (*declared, *_BUILT_IN), 0.7)
             self._suggestions[name] = nearest and f"did you mean %({nearest})?"
         return self._suggestions.get(name, "")
+
+    @staticmethod
+    def name_daemon(option: Option) -> str | None:
+        """Return the value of `%(daemon)`, or None outside a daemon section."""
+        if option.daemon in ("", MACHINE):
+            return None
+        return f"{option.daemon}-{option.replica}" if option.replica else option.daemon
+
+    @staticmethod
+    def keep_formats(option: Option) -> Option:
+        """Escape `%(daemon)s` outside a path, because it belongs to a format string of Python."""
+        first, *rest = option.value.split("%(daemon)s")
+        if not rest or settings.list_paths(option):
+            return option
+        parts = (f"{'%' if each[:1].isalnum() else PERCENT}(daemon)s{each}" for each in rest)
+        return option.replace(value=first + "".join(parts))
 
     @staticmethod
     def index_placeholders(all_options: Sequence[Option]) -> dict[str, int]:

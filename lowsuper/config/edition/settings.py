@@ -94,6 +94,22 @@ def _takes_text(line: ConfigLine) -> bool:
     return options.takes_text(row) or bool(row.path)
 
 
+def list_paths(option: Option) -> list[str]:
+    """Return the value of a setting that has a path, or those of the items of `attach-daemon2`."""
+    paths: list[str] = []
+
+    def collect(name: str, value: str) -> str:
+        is_key = option.daemon or name != options.normalize(option.name)
+        row = keys.find_key(name) if is_key else options.find_row(name)
+        is_command = value.startswith(("exec:", "log:", "http:", "https:"))  # or another probe
+        if row is not None and row.path not in ("", "hook") and not is_command:
+            paths.append(value.partition(" ")[0] if "attach" in name else value)  # a pidfile
+        return value
+
+    _rewrite_settings(option.name, option.value, collect)
+    return paths
+
+
 def _rewrite_settings(name: str, value: str, rewrite: Callable[[str, str], str]) -> str:
     """Apply a function to a setting, or to each item of `attach-daemon2`."""
     if (name := options.normalize(name)) != "attach-daemon2":

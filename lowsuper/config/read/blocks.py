@@ -10,13 +10,15 @@ from functools import lru_cache
 
 from lowsuper.config.instance.options import find_reader_option, is_extension
 from lowsuper.config.read.expand import read_source
+from lowsuper.config.read.ini import is_daemon_or_machine
 from lowsuper.config.read.requests import CheckPath, GetHostInfo, ListGlob, RequestFailure
 from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
+    from lowsuper.config.read.ini import ConfigLine, ParsedFile
     from lowsuper.config.read.option import Option
     from lowsuper.config.read.report import ReadReport
     from lowsuper.config.read.requests import RequestGenerator
@@ -34,8 +36,12 @@ _ALIASES = {
     "ifdir": "if-dir",
     "if-directory": "if-dir",
 }
-_PATH_KINDS = {"exists": "exists", "file": "file", "dir": "dir"}
+_PATH_KINDS = ("exists", "file", "dir")
 _MAX_ITEMS = 100_000
+_OPTIONAL = (
+    "move the section to a file and include that in the block, or put the block inside the "
+    "section, as in the three lines if-not-env = NAME, start = manual and endif ="
+)
 
 
 class ControlBlock(Record):
@@ -119,14 +125,51 @@ def is_block_line(name: str) -> bool:
     return bool(name) and (is_opener(name) or name in END_MARKERS or name == "else")
 
 
+def takes_path(name: str) -> bool:
+    """Return whether the value of a normalized opening directive is a path or a pattern."""
+    word = _ALIASES.get(name, name).removeprefix("if-").removeprefix("not-")
+    return word in _PATH_KINDS or name in ("for-glob", "for-readline")
+
+
+def close_before_sections(
+    path: str, parsed: ParsedFile, wanted: Collection[str], report: ReadReport
+) -> ParsedFile:
+    """Report each block around a section, and end it early to avoid further errors."""
+    lines = list(parsed.lines)
+    openers: list[tuple[ConfigLine, int]] = []  # each with the length of `sections` at its line
+    sections = [""]  # so far, in order; "" stands for those with options
+    for index, line in enumerate(parsed.lines):
+        section = line.section if is_daemon_or_machine(line.section) else ""
+        if not section and line.section not in wanted:
+            continue
+        if section != sections[-1]:
+            sections.append(section)
+        keyword = find_reader_option(line.key) if is_block_line(line.key) else ""
+        if is_opener(keyword):
+            openers.append((line, len(sections)))
+        elif keyword and openers:
+            opener, count = openers[-1] if keyword == "else" else openers.pop()
+            # Edition 1 accepts a block that ends in a later part of its own section.
+            is_error = bool(opener.base) or section != sections[count - 1]
+            if count < len(sections) and is_error:
+                lines[index] = line.replace(section=opener.section)
+            if count < len(sections) and keyword != "else":
+                reason = f"a block cannot contain the section [{sections[count] or line.section}]"
+                (report.error if is_error else report.warn)(opener.locate(path), reason, _OPTIONAL)
+    return parsed.replace(lines=tuple(lines))
+
+
 def open_block(
-    name: str, value: str, environ: Mapping[str, str], find_option: Callable[[str], str | None]
+    name: str, option: Option, environ: Mapping[str, str], find_option: Callable[[str], str | None]
 ) -> RequestGenerator[ControlBlock | RequestFailure]:
     """Evaluate the opening line of a loop or conditional block.
 
     `name` must be normalized. `find_option` returns the first value of an option read so far, or
     None.
     """
+    value = option.value
+    if name == "for-glob":
+        return (yield from _open_glob(ListGlob(value, may_be_empty=bool(option.base))))
     if name in LOOP_OPENERS:
         return (yield from _open_loop(name, value))
     word = _ALIASES.get(name, name).removeprefix("if-")
@@ -149,8 +192,6 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
         if not 0 <= count <= _MAX_ITEMS:
             return RequestFailure(f"must be an integer between 0 and {_MAX_ITEMS}")
         return ControlBlock(tuple(str(number) for number in range(1, count + 1)), is_loop=True)
-    if name == "for-glob":
-        return (yield from _open_glob(value))
     response = yield from read_source(value)
     if isinstance(response, RequestFailure):
         return response
@@ -160,8 +201,8 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
     return ControlBlock(tuple(line.rstrip("\r") for line in lines), is_loop=True)
 
 
-def _open_glob(pattern: str) -> RequestGenerator[ControlBlock | RequestFailure]:
-    paths = yield ListGlob(pattern)
+def _open_glob(request: ListGlob) -> RequestGenerator[ControlBlock | RequestFailure]:
+    paths = yield request
     if isinstance(paths, RequestFailure):
         return paths
     assert isinstance(paths, tuple)
@@ -179,7 +220,7 @@ def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) 
 def _evaluate(kind: str, value: str) -> RequestGenerator[bool | RequestFailure]:
     """Evaluate a path, reload, user, plugin or hostname condition."""
     if kind in _PATH_KINDS:
-        response = yield CheckPath(value, _PATH_KINDS[kind])
+        response = yield CheckPath(value, kind)
         assert isinstance(response, bool)
         return response
     if kind == "reload":

@@ -24,7 +24,7 @@ _LOG_OPTIONS = ("log", "log-format", "log-maxsize", "log-max-age", "log-backups"
 
 
 class Expander:
-    """Expands a list of options in place. Single use."""
+    """Expands a list of options in place, or one path."""
 
     def __init__(
         self,
@@ -63,6 +63,26 @@ class Expander:
         declared = self._edition.index_placeholders(self._options.items) if self._edition else {}
         for index, option in enumerate(self._options.items):
             self._replace(index, self._expand_placeholders(option, indexes, declared))
+
+    def expand_path(self, option: Option) -> str:
+        """Expand the path of a condition or loop in edition 2, with what is known at its line."""
+        assert self._edition is not None
+        edition, option = self._edition, option.replace(fixed=False)
+        self._budget.charge(4 * len(self._options.items))
+        declared = edition.index_placeholders(self._options.items)
+
+        def look_up(name: str) -> str | None:
+            value = self._look_up(name, declared)
+            return value and expand.replace_references(value, "$", self._environ.get, self._budget)
+
+        option = option.replace(value=self._expand_references(option, "$", self._environ.get))
+        value = self._expand_references(option, "%", lambda key: edition.compute(key, look_up))
+        spans = [x for symbol in "%$@" for x in expand.find_references(value, symbol)]
+        if spans and not value.startswith("exec://"):
+            name = secrets.quote(option.origin, value[slice(*spans[0])])
+            advice = "use only placeholders from earlier lines and variables that are set"
+            self._report.warn(option.origin, f"{name} is left unexpanded", advice)
+        return value
 
     def _look_up(self, name: str, indexes: Mapping[str, int]) -> str | None:
         """Return the value of a built-in placeholder, or of an option that `indexes` has."""
@@ -113,6 +133,8 @@ class Expander:
         def look_up(name: str) -> str | None:
             if option.replica and name == "replica":
                 return str(option.replica)
+            if edition is not None and name == "daemon" and name not in declared:
+                return edition.name_daemon(option)
             return self._look_up(name, indexes if edition is None else declared)
 
         def find(key: str) -> str | None:
@@ -122,6 +144,8 @@ class Expander:
             (unknown if value is None else known).append(key)
             return value
 
+        if edition is not None and "daemon" not in declared:
+            option = edition.keep_formats(option)
         value = self._expand_references(option, "%", find)
         row = options.find_row(option.name)
         # uWSGI's request log format uses %(...) for its own variables.
@@ -132,20 +156,26 @@ class Expander:
         if edition is not None:
             edition.check_placeholders(option.replace(value=value), unknown, declared, indexes)
         else:
-            is_doubled = (option.origin.file, option.origin.line) in self._doubled
-            if unknown and not is_doubled:
-                name = secrets.quote(option.origin, unknown[0])
-                reason = f"undefined placeholder %({name}) is left unexpanded"
-                advice = self._report.suggest(unknown[0], indexes) or "for a literal %(, write %%("
-                self._report.warn(option.origin, reason, advice)
-            if known and is_doubled:
-                name = secrets.quote(option.origin, known[0])
-                reason = f"%%({name}) is expanded as a placeholder, as in uWSGI"
-                advice = f"in a command, write '%%''({name})'; for a variable, use envfile"
-                self._report.warn(option.origin, reason, advice)
+            self._check_placeholders(option, known, unknown, indexes)
         if "$(" in value and not option.fixed:
             self._warn_unset(option, value)
         return value
+
+    def _check_placeholders(
+        self, option: Option, known: list[str], unknown: list[str], names: Collection[str]
+    ) -> None:
+        """Warn about the first placeholder that edition 1 expands, or keeps, unexpectedly."""
+        is_doubled = (option.origin.file, option.origin.line) in self._doubled
+        if unknown and not is_doubled:
+            name = secrets.quote(option.origin, unknown[0])
+            reason = f"undefined placeholder %({name}) is left unexpanded"
+            advice = self._report.suggest(unknown[0], names) or "for a literal %(, write %%("
+            self._report.warn(option.origin, reason, advice)
+        if known and is_doubled:
+            name = secrets.quote(option.origin, known[0])
+            reason = f"%%({name}) is expanded as a placeholder, as in uWSGI"
+            advice = f"in a command, write '%%''({name})'; for a variable, use envfile"
+            self._report.warn(option.origin, reason, advice)
 
     def _warn_unset(self, option: Option, value: str) -> None:
         """Warn once about each unset environment variable that a value references."""

@@ -86,8 +86,8 @@ class RequestExecutor:
                 response = FileContents(UNKNOWN)
                 if self._runs_commands:
                     response = _try_read(lambda: FileContents(_run(request, self._environ)))
-            case ListGlob(pattern, directory):
-                response = _list_glob(pattern, directory, self.inputs)
+            case ListGlob():
+                response = _list_glob(request, self.inputs)
             case CheckPath(path, kind):
                 response = _test_path(path, kind)
             case ResolvePath(path):
@@ -357,12 +357,11 @@ def _test_path(path: str, kind: str) -> bool:
     return os.path.isdir(path) if kind == "dir" else os.path.isfile(path)
 
 
-def _list_glob(
-    written: str, base: str, inputs: list[InputFile]
-) -> tuple[str, ...] | RequestFailure:
-    """Expand a glob, adding a slash to directories; return the pattern if nothing matches."""
+def _list_glob(request: ListGlob, inputs: list[InputFile]) -> tuple[str, ...] | RequestFailure:
+    """Expand a glob, adding a slash to directories."""
     import glob
 
+    written, base = request.pattern, request.directory
     prefix = "" if written.startswith("/") else os.path.join(base, "")
     pattern = glob.escape(prefix) + written
     paths = sorted(glob.glob(pattern))
@@ -378,8 +377,27 @@ def _list_glob(
         return RequestFailure(_describe_error(error))
     except OSError:
         pass  # the directory has just been removed
+    if not paths and request.may_be_empty and glob.has_magic(written):
+        return _find_unreadable(pattern) or ()
     marked = (path + "/" if os.path.isdir(path) and path[-1:] != "/" else path for path in paths)
     return tuple(path.removeprefix(prefix) for path in marked) or (written,)
+
+
+def _find_unreadable(pattern: str) -> RequestFailure | None:
+    """Return the error that `glob` ignores if it cannot search a directory for a pattern."""
+    import glob
+
+    while pattern not in ("", "/"):
+        pattern, name = os.path.split(pattern.rstrip("/"))
+        for directory in glob.iglob(pattern):
+            try:
+                os.stat(f"{directory}/.")
+                if glob.has_magic(name):
+                    os.scandir(directory).close()
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ENOTDIR):
+                    return RequestFailure(f"cannot read {directory}: {_describe_error(error)}")
+    return None
 
 
 def _find_listed(pattern: str, paths: Sequence[str]) -> list[str]:

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
     from lowsuper.config.edition.reader import EditionReader
     from lowsuper.config.read.custom import CustomOptions
+    from lowsuper.config.read.expander import Expander
     from lowsuper.config.read.ini import ConfigLine, ParsedFile
     from lowsuper.config.read.requests import FileContents, RequestGenerator
 
@@ -215,7 +216,11 @@ class ConfigReader:
         if blocks.is_opener(keyword):
             yield from within(option.base, self._open_block(keyword, option, in_block=in_block))
         elif keyword in FORMATS and keyword != "inherit":
-            yield from self._load(option, is_template=keyword == "include")
+            try:
+                yield from self._load(option, is_template=keyword == "include")
+            except RecursionError:  # at a depth of about 190 files
+                place = f"{option.origin.file}:{option.origin.line}"
+                raise expand.LimitError(f"includes are nested too deeply at {place}") from None
         elif keyword in ("set", "set-ph", "set-placeholder"):
             yield from self._set(option, only_placeholder=keyword != "set", in_block=in_block)
         elif keyword == "strict":
@@ -235,8 +240,10 @@ class ConfigReader:
         if in_block:
             self._blocks.reject_nested(option)
             return
+        if option.base and "(" in option.value and blocks.takes_path(keyword):
+            option = option.replace(value=self._create_expander().expand_path(option))
         block = yield from blocks.open_block(
-            keyword, option.value, self._environ, self._options.find_first
+            keyword, option, self._environ, self._options.find_first
         )
         if isinstance(block, RequestFailure):
             if keyword == "for-readline":
@@ -402,6 +409,8 @@ class ConfigReader:
         with_daemons = with_daemons and file_section[0] not in self._daemon_files
         if with_daemons:
             self._daemon_files.add(file_section[0])
+            if len(parsed.headers) > 1 and any(blocks.is_block_line(x.key) for x in parsed.lines):
+                parsed = blocks.close_before_sections(path, parsed, wanted, self._report)
         # An included file may open blocks even if the include is inside a block.
         outer = self._blocks.suspend()
         yield from self._add_lines(path, parsed, wanted, with_daemons=with_daemons, fixed=fixed)
@@ -480,13 +489,14 @@ class ConfigReader:
 
     def _expand_all(self) -> RequestGenerator[None]:
         if any("(" in each.value or each.name == "listen" for each in self._options.items):
-            from lowsuper.config.read.expander import Expander  # lazy for fast startup
-
-            yield from Expander(
-                self._options, self._report, self._environ, self._edition, self._doubled
-            ).expand_all()
+            yield from self._create_expander().expand_all()
         else:
             self._options.replicate(self._options.find_first)
+
+    def _create_expander(self) -> Expander:
+        from lowsuper.config.read.expander import Expander  # lazy for fast startup
+
+        return Expander(self._options, self._report, self._environ, self._edition, self._doubled)
 
     def _inherit_all(self) -> RequestGenerator[None]:
         """Load the `inherit` files last, without expanding their values."""

@@ -39,10 +39,11 @@ class RunCommand(Record):
 
 
 class ListGlob(Record):
-    """Request to expand a glob pattern. The response is a sorted tuple of paths."""
+    """Request to expand a glob pattern. The response is sorted paths, or `RequestFailure`."""
 
     pattern: str
     directory: str = ""  # at which a relative pattern and its results start
+    may_be_empty: bool = False  # otherwise a pattern without a match is its own result
 
 
 class CheckPath(Record):
@@ -136,8 +137,8 @@ def within(directory: str, requests: RequestGenerator[T]) -> RequestGenerator[T]
                     request = request.replace(path=join_path(directory, path))
                 case RunCommand(text):
                     request = RunCommand(text.replace(PERCENT, "%"), directory)
-                case ListGlob(pattern):
-                    request = ListGlob(pattern, directory)
+                case ListGlob():
+                    request = request.replace(directory=directory)
             request = requests.send((yield request))
     except StopIteration as stop:
         result: T = stop.value

@@ -5,9 +5,12 @@ import threading
 
 import pytest
 
+from lowsuper.check.file_tree import acting_as
 from lowsuper.config.read import files
 from lowsuper.config.read.files import load_config
+from lowsuper.config.read.requests import ListGlob, RequestFailure
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.process.plan import UserIdentity
 
 
 @pytest.fixture
@@ -168,6 +171,25 @@ def test_glob_marks_directories(tmp_path, write):
     text = f"[uwsgi]\nfor-glob = {tmp_path}/x*\ntouch-reload = %(_)\nendfor\n"
     spec = load_config([write(text)], {})
     assert spec.touch_reload == (f"{tmp_path}/x1/", f"{tmp_path}/x2")
+
+
+@pytest.mark.parametrize("pattern", ["*.none", "missing/*.ini", "main.ini/*", "*/*.ini"])
+def test_glob_of_edition_2_may_match_nothing(write, pattern):
+    text = f"[lowsuper]\nedition = 2\nfor-glob = {pattern}\ninclude = %(_)\nendfor\n"
+    assert len(load_config([write(text)], {}).files) == 1
+
+
+@pytest.mark.parametrize("pattern", ["conf.d/*.ini", "conf.d/a/*.ini", "*.d/a.ini"])
+def test_glob_in_an_unreadable_directory_is_an_error(tmp_path, pattern, monkeypatch):
+    (tmp_path / "conf.d").mkdir(mode=0)
+    tmp_path.chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    executor = files.RequestExecutor({})
+    executor.execute(ListGlob("*"))  # imports glob
+    with acting_as(None if os.geteuid() else UserIdentity(65534, 65534, ())):
+        response = executor.execute(ListGlob(pattern, may_be_empty=True))
+    (tmp_path / "conf.d").rmdir()
+    assert isinstance(response, RequestFailure)
 
 
 def test_check_facts(write):

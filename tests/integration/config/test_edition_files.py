@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
 import stat
+import subprocess
+from contextlib import nullcontext
 
 import pytest
 
@@ -150,3 +153,37 @@ def test_crash_in_the_trial_is_reverted_despite_the_immediate_restart(masters):
     with Client(socket_of(masters)) as client:
         client.wait("ready", "web")
         assert client.daemon("web")["command"] == "sleep 1000"
+
+
+def check(masters, keys):
+    """Return the key of each problem with a daemon's keys, and whether it is an error."""
+    path = masters.write(f"{HEAD}[daemon:web]\ncommand = sleep 1000\n{keys}\n")
+    checker = masters.launch("check", "--json", str(path))
+    checker.wait()
+    problems = json.loads(checker.text)["problems"]
+    return [(each["key"], each["severity"] == "error") for each in problems]
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_warned"),
+    [
+        ("chdir = web\nenvfile = -.env", True),
+        ("release = web\nenvfile = -.env\nenvfile = -.missing", True),
+        ("chdir = web\nenvfile = -%(here)/.env\nenvfile = -.env", False),
+        ("envfile = -.env", False),
+    ],
+)
+def test_optional_envfile_beside_the_configuration_is_not_skipped_silently(
+    masters, keys, is_warned
+):
+    (masters.directory / "web").mkdir()
+    (masters.directory / ".env").write_text("A=1\n")
+    assert check(masters, keys) == [("envfile", False)] * is_warned
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_check_agrees_with_the_kernel_on_the_size_of_a_variable(masters, excess):
+    value = "x" * (32 * os.sysconf("SC_PAGE_SIZE") - len("A=\0") + excess)
+    assert check(masters, f"env = A={value}") == [("env", True)] * excess
+    with pytest.raises(OSError, match="too long") if excess else nullcontext():
+        subprocess.run(["/bin/true"], env={"A": value}, check=True)

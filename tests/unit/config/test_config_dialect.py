@@ -352,7 +352,7 @@ def test_block_must_end_in_its_daemon_section():
     with pytest.raises(ConfigError) as caught:
         load_text("[daemon:a]\nif-env = X\ncommand = a\n[uwsgi]\nendif =\n")
     lines = [(each.origin.line, each.reason) for each in caught.value.problems if each.is_error]
-    assert (2, "unterminated block at end of section") in lines
+    assert (2, "a block cannot contain the section [uwsgi]") in lines
 
 
 def test_daemons_come_in_the_order_of_the_file():

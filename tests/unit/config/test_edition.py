@@ -314,3 +314,86 @@ def test_command_runs_once_although_includes_are_read_twice():
 def test_unknown_edition_is_one_error():
     problems = problems_of(f"[lowsuper]\nedition = 3\n{WEB}")
     assert [(each.origin.line, each.is_error) for each in problems] == [(2, True)]
+
+
+def test_daemon_placeholder_is_the_name_of_each_daemon_and_replica():
+    shared = "[daemon:*]\nlog = log/%(daemon).log\n[daemon:db]\ncommand = db"
+    logs = [each.log.path for each in load(f"replicas = 2\n{shared}").daemons]
+    assert logs == ["log/web-1.log", "log/web-2.log", "log/db.log"]
+
+
+@pytest.mark.parametrize(
+    ("written", "options", "meant"),
+    [
+        ("web %(daemon) %(daemon)sock", "", "web web websock"),
+        ("web %(file)", "set-placeholder = file=%(daemon).db", "web web.db"),
+        ("web %(daemon) %(daemon)s", "set-placeholder = daemon=mine", "web mine mines"),
+        ("web '%(daemon)s %%(daemon)' %(daemon)", "", "web '%(daemon)s %(daemon)' web"),
+    ],
+)
+def test_daemon_placeholder_yields_to_definitions_and_formats(written, options, meant):
+    assert command(written, options) == meant
+
+
+def test_daemon_placeholder_is_not_part_of_edition_1():
+    assert load_text(f"{WEB}chdir = /%(daemon)\n").daemons[0].chdir == "/%(daemon)"
+
+
+@pytest.mark.parametrize(
+    ("keys", "options", "lines"),
+    [
+        ("log = log/%(name).log", "", [6]),
+        ("listen = /run/%(name)s", "", [6]),
+        ("", "log = log/%(daemon).log", [3]),
+        ("", "attach-daemon2 = cmd=db,pidfile=/run/%(name).pid", [3]),
+        ("log = log/%%(name).log\nready = exec:ping '%(name)'", "", []),
+        ("", "smart-attach-daemon = /run/db.pid db '%(name)s'", []),
+    ],
+)
+def test_undefined_placeholder_in_a_path_causes_a_warning(keys, options, lines):
+    assert find(keys, options) == [(line, False) for line in lines]
+
+
+def test_wildcard_without_a_match_runs_no_iteration():
+    assert daemon("for-glob = conf.d/*.env\nenvfile = %(_)\nendfor =").envfile == ()
+
+
+@pytest.mark.parametrize("opener", ["if-exists", "if-file", "for-glob"])
+def test_path_of_a_block_is_expanded(opener):
+    options = f"set-placeholder = base=$(ROOT)/etc\n{opener} = %(base)/$(FILE)\nini = %(_)\nendif ="
+    files = {"/opt/etc/db.ini": "[daemon:db]\ncommand = db\n"}
+    spec = load("", options, files, environ={"ROOT": "/opt", "FILE": "db.ini"})
+    assert [each.name for each in spec.daemons] == ["db", "web"]
+
+
+@pytest.mark.parametrize("path", ["%(later)/a", "$(UNSET)/a"])
+def test_path_of_a_block_that_cannot_be_expanded_causes_a_warning(path):
+    options = f"if-not-dir = {path}\nendif =\nset-placeholder = later=/"
+    assert find("chdir = %(later)", options) == [(3, False)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "options", "line"),
+    [
+        ("else =\nendif =", "if-env = A", 3),
+        ("[lowsuper]\nendif =", "if-env = A", 3),
+        ("if-env = B\nendif =\n[lowsuper]\nendif =", "if-env = A", 3),
+        ("if-env = A\n[daemon:db]\ncommand = db\nendif =", "", 6),
+    ],
+)
+def test_block_around_a_section_is_one_error(keys, options, line):
+    (problem,) = problems_of(f"{HEAD}{options}\n{WEB}{keys}\n")
+    assert (problem.origin.line, problem.is_error) == (line, True)
+    assert "start = manual" in problem.advice
+
+
+def test_edition_1_still_loads_a_block_that_ends_after_a_section():
+    spec = load_text(f"[uwsgi]\nif-env = A\n{WEB}[uwsgi]\nendif =\n")
+    assert [each.origin.line for each in spec.notices] == [2]
+
+
+@pytest.mark.parametrize(("depth", "is_error"), [(100, False), (400, True)])
+def test_chain_of_includes_that_is_too_deep_is_an_error(depth, is_error):
+    files = {f"{CWD}/{n}.ini": f"[lowsuper]\nini = {n + 1}.ini\n" for n in range(depth)}
+    files[f"{CWD}/{depth}.ini"] = "[lowsuper]\n"
+    assert [each for _, each in find("", "ini = 0.ini", files)] == [True] * is_error
