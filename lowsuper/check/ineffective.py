@@ -29,6 +29,7 @@ def effect_warnings(conditions: StartConditions, daemon: DaemonSpec) -> Iterator
         *_check_compound(daemon),
         *_check_oneshot(daemon),
         *_check_restart_policy(daemon),
+        *_check_zone(daemon, conditions),
         *_check_touch(daemon, conditions),
         *_check_watch(daemon, conditions),
     )
@@ -74,6 +75,13 @@ def _check_restart_policy(daemon: DaemonSpec) -> Iterator[Finding]:
     if daemon.on_give_up != "stop" and daemon.max_restarts is None and not daemon.control:
         reason = "has no effect, because the daemon is restarted without limit"
         yield "on_give_up", daemon.on_give_up, reason, "add max_restarts or restart = never"
+
+
+def _check_zone(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Finding]:
+    zones = [x for x in daemon.env if x.name == "TZ"] if daemon.at and not daemon.timezone else []
+    if zones and zones[-1].value not in (None, conditions.environment.variables.get("TZ")):
+        zone = "ZONE" if zones[-1].expands else zones[-1].value
+        yield "at", "", "the job's own TZ does not move its schedule", f"add timezone = {zone}"
 
 
 def _check_touch(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Finding]:

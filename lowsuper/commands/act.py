@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.client import Client, ClientError, WaitTimeoutError, list_instances
 from lowsuper.commands import screen
 from lowsuper.commands.dependents import Dependents
-from lowsuper.commands.losses import reporting_kills
+from lowsuper.commands.losses import reporting_kills, warn_of_kills
 from lowsuper.commands.output import print_daemons, print_json
 from lowsuper.commands.progress import ProgressLine, ShutdownReporter
 from lowsuper.commands.subcommands import FAILED, UsageError, print_error
@@ -195,6 +195,7 @@ def shutdown(call: Invocation) -> int:
             raise WaitTimeoutError(
                 "timeout", f"timed out after {call.timeout:g} s: {details}"
             ) from None
+    warn_of_kills(() if call.has("quiet") else reporter.killed)
     return report_success(call, {})
 
 

@@ -42,7 +42,7 @@ class Dependents:
             return
         edges = ((needed, x.name) for x in daemons.values() for needed in x.requires)
         found = _follow(edges, named).difference(named)
-        self._before = {name: x for name, x in daemons.items() if name in found and x.pid}
+        self._before = {n: x for n, x in daemons.items() if n in found and (x.pid or x.is_active)}
 
     def report_stopped(self) -> None:
         """Name the dependents that the request has taken down."""
@@ -51,8 +51,12 @@ class Dependents:
         # An interrupted request may have left the connection unusable.
         with suppress(ClientError), self._master.open_another() as master:
             after = master.status()
-            running = {(x.name, x.pid) for x in after.values() if x.state != "stopping"}
-            gone = [name for name, old in self._before.items() if (name, old.pid) not in running]
+            running = {
+                (x.name, x.pid or x.run)  # a program that has forked has no pid
+                for x in after.values()
+                if x.is_active or (x.pid and x.state != "stopping")
+            }
+            gone = [n for n, old in self._before.items() if (n, old.pid or old.run) not in running]
             # With --no-block, a daemon may still be waiting for its own dependents to stop.
             edges = ((x.name, needed) for x in self._before.values() for needed in x.requires)
             found = _follow(edges, gone) if self._call.has("no-block") else {*gone}

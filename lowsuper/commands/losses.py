@@ -11,7 +11,7 @@ from lowsuper.commands.subcommands import print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from typing import Any
 
     from lowsuper.client import Client
@@ -49,8 +49,15 @@ def reporting_kills(call: Invocation, master: Client) -> Iterator[None]:
 def _report_kills(master: Client, since: float) -> None:
     with suppress(ClientError):
         losses = master.request("status").get("losses", ())
-        if names := [x["name"] for x in losses if x["cause"] == "stop" and x["monotonic"] > since]:
-            print_error(
-                f"warning: {abridge(names, ', ')}: stop timed out and needed SIGKILL; "
-                "check stopsignal, stop_command and stop_timeout"
-            )
+        warn_of_kills(
+            [x["name"] for x in losses if x["cause"] == "stop" and x["monotonic"] > since]
+        )
+
+
+def warn_of_kills(names: Sequence[str]) -> None:
+    """Name the daemons whose stop needed SIGKILL, if any."""
+    if names:
+        print_error(
+            f"warning: {abridge(names, ', ')}: stop timed out and needed SIGKILL; "
+            "check stopsignal, stop_command and stop_timeout"
+        )

@@ -100,12 +100,14 @@ class ShutdownReporter:
         self._names: list[str] = []
         self._last_printed_at = 0.0
         self.waiting: list[str] = []
+        self.killed: list[str] = []  # the daemons whose stop has needed SIGKILL
 
     def update(self, response: dict[str, Any]) -> None:
         """Handle one progress report from the master."""
         pending = response.get("waiting")
         if pending is None:
             return
+        self.killed = response.get("killed", [])
         self.waiting = [describe_waiting(each, pids_visible=self._pids_visible) for each in pending]
         names = [str(each.get("name")) for each in pending]
         if self._call.has("json"):

@@ -127,7 +127,7 @@ def describe_note(daemon: Daemon, now: float) -> str:
     if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"
     if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:
-        return ""
+        return daemon.words.partition(", ")[2] if daemon.is_active and not daemon.pid else ""
     # The STATE column already shows "not ready".
     text = daemon.words.removeprefix("up, not ready: ")
     return escape(text) if text != daemon.state else ""

@@ -44,6 +44,11 @@ if TYPE_CHECKING:
 
 BATCH_SIZE = 100  # daemons checked before yielding to the event loop
 
+_FORKED = (
+    "MAINPID is not set because the program has forked into the background; "
+    "run it in the foreground, or set pidfile"
+)
+
 
 class CommandHandler:
     """Handles requests that start, stop or signal daemons or the master."""
@@ -235,7 +240,8 @@ class CommandHandler:
         while not results:
             yield PARK
         if results[0]:
-            raise RequestError(FAILED, f"{name}: reload_command: {results[0]}")
+            reason = f"; {_FORKED}" if state.background else ""
+            raise RequestError(FAILED, f"{name}: reload_command: {results[0]}{reason}")
 
     def attach(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Write to a daemon's input pipe, as far as that is possible without blocking."""
@@ -278,7 +284,7 @@ class CommandHandler:
             self._context.post(connection, command)
             yield LATER
         if request.wait:
-            yield from self._waiters.watch_shutdown(connection)
+            yield from self._waiters.watch_shutdown(connection, self._master.losses)
         else:
             yield success_response()
 

@@ -114,7 +114,11 @@ def run_of(state: State) -> RunId:
 
 
 def pid_of(state: State) -> int:
-    """Return the daemon's pid, or 0 if it is not running or the pid is not yet known."""
+    """Return the daemon's pid, or 0 if it is not running or the pid is not known."""
+    if isinstance(state, Up) and state.background:
+        return 0
+    if isinstance(state, Stopping) and state.main_exited:
+        return 0
     return state.pid if isinstance(state, Up | AwaitingPidfile | Stopping) else 0
 
 
@@ -196,7 +200,7 @@ def describe_daemon(
         "state": state_name(spec, state, waiting=info.waiting, idle_state=info.idle_state),
         "ready": (isinstance(state, Up) and state.ready)
         or (isinstance(state, Finished) and state.outcome == "done"),
-        **_describe_process(pid_of(state), history),
+        **_describe_process(state, history),
         "run": run_of(state),
         "since": None if since is None else seconds(since),
         "restarts": 0 if history is None else history.restarts,
@@ -222,9 +226,11 @@ def describe_daemon(
     }
 
 
-def _describe_process(pid: int, history: DaemonHistory | None) -> dict[str, object]:
-    """Return the fields that identify a daemon's main process, which is `pid` or 0."""
-    uid, gid = (history.uid, history.gid) if pid and history is not None else (-1, -1)
+def _describe_process(state: State, history: DaemonHistory | None) -> dict[str, object]:
+    """Return the fields that identify a daemon's main process."""
+    pid = pid_of(state)
+    is_running = pid or (isinstance(state, Up) and state.background)
+    uid, gid = (history.uid, history.gid) if is_running and history is not None else (-1, -1)
     return {
         "pid": pid or None,
         "uid": uid if uid >= 0 else None,

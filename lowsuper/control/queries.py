@@ -431,8 +431,8 @@ class QueryHandler:
 
 
 def format_time(time: Ns | None) -> str:
-    """Format a CLOCK_REALTIME value as local time; return "" for None."""
+    """Format a CLOCK_REALTIME value as local time with its zone; return "" for None."""
     if time is None:
         return ""
     when = localtime(time // SECOND)
-    return strftime("%Y-%m-%d %H:%M:%S" if when.tm_sec else "%Y-%m-%d %H:%M", when)
+    return strftime("%Y-%m-%d %H:%M:%S %Z" if when.tm_sec else "%Y-%m-%d %H:%M %Z", when)

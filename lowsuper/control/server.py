@@ -137,7 +137,7 @@ class ClientConnection:
         self.is_held = False  # the job has yielded HOLD
         self.is_woken = False  # `wake` was called while the job was not suspended
         self.is_queued = False  # the job is in the run queue or deferred
-        self.is_subscribed = False  # the job streams events
+        self.is_subscribed = False  # the job streams events or reports, which `close` delivers
         self.is_closing = False  # close the connection when all output is sent
         self.mask = READ
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.linux.loop import EventLoop
 
@@ -134,19 +135,26 @@ class WaitingClients:
         details += f"; and {len(pending) - 10} more" if len(pending) > 10 else ""
         return RequestError(TIMEOUT, f"timed out waiting for state {request.goal}: {details}")
 
-    def watch_shutdown(self, connection: ClientConnection) -> ResponseJob:
-        """Periodically report the daemons that are still running, until the master exits."""
+    def watch_shutdown(
+        self, connection: ClientConnection, losses: Mapping[tuple[str, str], tuple[Ns, LogEvent]]
+    ) -> ResponseJob:
+        """Periodically report the daemons that are still running, until the master exits.
+
+        A stop that needs SIGKILL, which `losses` records, is reported without delay.
+        """
         self._watchers.add(connection)
-        last: Ns = 0
+        connection.is_subscribed = True
+        since, last, reported = monotonic_ns(), 0, list[str]()
         try:
             while True:
                 now = monotonic_ns()
-                if now - last >= MIN_REPORT_INTERVAL:
-                    last = now
+                killed = [x for (x, why), (at, _) in losses.items() if why == "stop" and at > since]
+                if now - last >= MIN_REPORT_INTERVAL or killed != reported:
+                    last, reported = now, killed
                     self._loop.set_timer(
                         _timer_key(connection), now + MAX_REPORT_INTERVAL, connection.wake
                     )
-                    yield success_response(waiting=self._describe_remaining(now))
+                    yield success_response(waiting=self._describe_remaining(now), killed=killed)
                 else:
                     self._loop.set_timer(
                         _timer_key(connection), last + MIN_REPORT_INTERVAL, connection.wake

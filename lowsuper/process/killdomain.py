@@ -199,7 +199,9 @@ class KillDomainManager:
         except UnsupportedError as error:
             if spec.kill_domain == "cgroup":
                 raise
-            self._log_line(f"{error}; using one shim process per daemon instead")
+            is_normal = os.geteuid() and not any(daemon.cgroup for daemon in spec.daemons)
+            reason = "no cgroup is delegated to this user" if is_normal else error
+            self._log_line(f"{reason}; using one shim process per daemon instead")
             return
         if killed:
             self._log_line(

@@ -164,6 +164,8 @@ class JsonPage:
             details = describe_daemon(view.spec, view.state, view.history, view.info)
             command = details.pop("command")
             restarts, pid = details.pop("restarts"), details.pop("pid")
+            if isinstance(view.state, Up):  # even after a fork, because 0 means "not running"
+                pid = view.state.pid
             respawns = restarts_done(view)
             fields = {"cmd": command, "pid": pid or 0, "respawns": respawns, "restarts": restarts}
             fragment = self._cache.store(view, key, (self._format({**fields, **details}, 2),))

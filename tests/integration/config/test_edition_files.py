@@ -187,3 +187,10 @@ def test_check_agrees_with_the_kernel_on_the_size_of_a_variable(masters, excess)
     assert check(masters, f"env = A={value}") == [("env", True)] * excess
     with pytest.raises(OSError, match="too long") if excess else nullcontext():
         subprocess.run(["/bin/true"], env={"A": value}, check=True)
+
+
+@pytest.mark.parametrize(
+    ("keys", "count"), [("at = @daily", 1), ("at = @daily\ntimezone = UTC", 0), ("every = 1h", 0)]
+)
+def test_variable_of_a_job_is_not_its_time_zone(masters, keys, count):
+    assert check(masters, f"{keys}\nenv = TZ=Pacific/Fiji") == [("at", False)] * count

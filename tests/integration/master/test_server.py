@@ -68,6 +68,11 @@ def test_stop_that_needs_sigkill_is_reported_and_succeeds(shell, command):
     shell.check(Step("lowsuper reexec -q && lowsuper why", "no problems found..."))
 
 
+def test_shutdown_that_needs_sigkill_is_reported_and_succeeds(shell):
+    start(shell, f"[daemon:a]\n{STUBBORN}[daemon:b]\ncommand = sleep 1000\n")
+    shell.check(Step("lowsuper shutdown 2>&1 >/dev/null", "lowsuper: warning: a: ...SIGKILL..."))
+
+
 def test_only_problems_get_a_priority_and_only_in_the_journal(shell):
     text = f"{SLEEP}[daemon:b]\ncommand = /bin/false\nrestart = never\n"
     start(shell, text, "touch log; JOURNAL_STREAM=$(stat -c %d:%i log)")

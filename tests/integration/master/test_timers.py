@@ -113,7 +113,8 @@ def test_wait_ignores_scheduled_daemons(masters):
         file.write_text(file.read_text() + BACKUP.replace("backup", "other"))
         found = client.done("apply")
         assert (found["names"], found["runs"]) == (["other"], {})
-        assert client.done("why", name="other")["decision"].startswith("next run at 2")
+        when = time.localtime(client.daemon("other")["next_run"])
+        assert time.strftime("%H:%M %Z", when) in client.done("why", name="other")["decision"]
     assert master.stop() == 0
 
 

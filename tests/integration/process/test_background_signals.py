@@ -42,6 +42,21 @@ def test_signal_spares_the_workers_but_stop_does_not(masters, stop_group):
     wait_gone(worker)
 
 
+def test_forked_program_has_no_pid_and_a_failed_reload_says_why(masters):
+    master = masters.start(
+        "[daemon:db]\ncommand = sleep 1000\n[daemon:d]\ncommand = setsid --fork sleep 1000\n"
+        "reload_command = kill -HUP $MAINPID\nrequires = db\n"
+    )
+    master.wait_event("DaemonInBackground", name="d")
+    with Client(socket_of(masters)) as client:
+        status = client.daemon("d")
+    assert (status["state"], status["pid"], status["uid"]) == ("running", None, os.geteuid())
+    reload = masters.launch("reload", "-n", "test", "d")
+    assert (reload.wait(), "forked" in reload.text) == (1, True)
+    stop = masters.launch("stop", "-n", "test", "db")
+    assert (stop.wait(), "stopped too: d" in stop.text) == (0, True)
+
+
 @pytest.mark.parametrize("step", [1, -1])
 def test_older_processes_are_signalled_first(monkeypatch, step):
     """A parent that is signalled after its worker forks a replacement, which misses the signal."""

@@ -444,6 +444,7 @@ def test_master_without_root_uses_shims(open_masters):
     said = [line for line in master.lines if "cgroup" in line]
     assert len(said) == 1
     assert "one shim process per daemon" in said[0]
+    assert "denied" not in said[0]
     assert master.stop() == 0
     assert not master.family()
 
