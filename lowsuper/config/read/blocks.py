@@ -13,6 +13,7 @@ from lowsuper.config.read.expand import read_source
 from lowsuper.config.read.ini import is_daemon_or_machine
 from lowsuper.config.read.requests import CheckPath, GetHostInfo, ListGlob, RequestFailure
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
     from lowsuper.config.read.ini import ConfigLine, ParsedFile
     from lowsuper.config.read.option import Option
-    from lowsuper.config.read.report import ReadReport
     from lowsuper.config.read.requests import RequestGenerator
     from lowsuper.core.spec.values import ConfigOrigin
 
@@ -58,8 +58,8 @@ class ControlBlock(Record):
 class BlockState:
     """Tracks the open block while lines are read, and reports misplaced markers."""
 
-    def __init__(self, report: ReadReport) -> None:
-        self._report = report
+    def __init__(self, problems: list[ConfigProblem]) -> None:
+        self._problems = problems
         self._open: OpenBlock | None = None
         self._nested: ConfigOrigin | None = None  # the last nested block reported
         self._skips_end = False  # the next end marker belongs to a rejected block
@@ -72,7 +72,9 @@ class BlockState:
     def reject_nested(self, opener: Option) -> None:
         """Report a block inside another, only once inside a loop."""
         if self._nested != opener.origin:
-            self._report.error(opener.origin, "blocks cannot be nested, as in uWSGI")
+            self._problems.append(
+                ConfigProblem(opener.origin, "blocks cannot be nested, as in uWSGI")
+            )
         self._nested, self._skips_end = opener.origin, True
 
     def set_aside(self, keyword: str, option: Option) -> bool:
@@ -87,13 +89,13 @@ class BlockState:
         """Execute a line if it is `else` or an end marker; otherwise return the block around it."""
         if keyword in END_MARKERS:
             if self._open is None and not self._skips_end:
-                self._report.error(option.origin, "no open block to close")
+                self._problems.append(ConfigProblem(option.origin, "no open block to close"))
             elif self._open is None:
                 self._skips_end = False
             self._open = None
         elif keyword == "else":
             if self._open is None or self._open[0].is_loop:
-                self._report.error(option.origin, "no matching if block")
+                self._problems.append(ConfigProblem(option.origin, "no matching if block"))
             else:
                 block, origin = self._open
                 self._open = ControlBlock(() if block.items else (None,), is_loop=False), origin
@@ -109,7 +111,7 @@ class BlockState:
     def close(self, reason: str, advice: str = "", outer: OpenBlock | None = None) -> None:
         """Report a block that is still open as an error, and resume the `outer` one."""
         if self._open is not None:
-            self._report.error(self._open[1], reason, advice)
+            self._problems.append(ConfigProblem(self._open[1], reason, advice=advice))
         self._open = outer
 
 
@@ -132,7 +134,7 @@ def takes_path(name: str) -> bool:
 
 
 def close_before_sections(
-    path: str, parsed: ParsedFile, wanted: Collection[str], report: ReadReport
+    path: str, parsed: ParsedFile, wanted: Collection[str], problems: list[ConfigProblem]
 ) -> ParsedFile:
     """Report each block around a section, and end it early to avoid further errors."""
     lines = list(parsed.lines)
@@ -155,7 +157,7 @@ def close_before_sections(
                 lines[index] = line.replace(section=opener.section)
             if count < len(sections) and keyword != "else":
                 reason = f"a block cannot contain the section [{sections[count] or line.section}]"
-                (report.error if is_error else report.warn)(opener.locate(path), reason, _OPTIONAL)
+                problems.append(ConfigProblem(opener.locate(path), reason, "", _OPTIONAL, is_error))
     return parsed.replace(lines=tuple(lines))
 
 

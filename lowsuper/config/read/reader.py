@@ -83,7 +83,7 @@ class ConfigReader:
         self._budget = expand.SizeBudget()
         self._report = ReadReport()
         self._options = OptionList(self._budget)
-        self._blocks = blocks.BlockState(self._report)
+        self._blocks = blocks.BlockState(self._report.problems)
         self._files: dict[str, bool] = {}  # in read order; False: see `MasterSpec.empty`
         self._mentioned: set[str] = set()
         self._custom: CustomOptions | None = None  # created by the first `declare-option`
@@ -410,7 +410,7 @@ class ConfigReader:
         if with_daemons:
             self._daemon_files.add(file_section[0])
             if len(parsed.headers) > 1 and any(blocks.is_block_line(x.key) for x in parsed.lines):
-                parsed = blocks.close_before_sections(path, parsed, wanted, self._report)
+                parsed = blocks.close_before_sections(path, parsed, wanted, self._report.problems)
         # An included file may open blocks even if the include is inside a block.
         outer = self._blocks.suspend()
         yield from self._add_lines(path, parsed, wanted, with_daemons=with_daemons, fixed=fixed)
