@@ -108,9 +108,12 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
     try:
         import yaml  # optional dependency
     except ImportError:
-        advice = "apt install python3-yaml"
+        advice = "install the extra lowsuper[yaml], or run apt install python3-yaml"
         if sys.prefix != sys.base_prefix:  # a virtual environment does not see Debian's package
-            advice = f"{sys.prefix}/bin/python -m pip install PyYAML"
+            advice = (
+                "install lowsuper again with the extra lowsuper[yaml], or run "
+                f"{sys.prefix}/bin/python -m pip install PyYAML"
+            )
         raise FormatError(0, "YAML needs PyYAML, which is not installed", advice) from None
     try:
         text.encode()

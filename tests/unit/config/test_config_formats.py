@@ -187,7 +187,7 @@ def test_yaml_without_pyyaml_gives_one_error(monkeypatch):
         load("uwsgi:\n", "x.yaml")
     (problem,) = caught.value.problems
     assert problem.reason == "YAML needs PyYAML, which is not installed"
-    assert " install " in problem.advice
+    assert "lowsuper[yaml]" in problem.advice
 
 
 def test_compose_file_is_detected():
