@@ -19,30 +19,38 @@ def _list(verbs: Sequence[Verb]) -> str:
 
 
 USAGE = f"""\
-usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
-       lowsuper SUBCOMMAND [NAME]... [-n INSTANCE] [--OPTION]...
-       lowsuper help [KEY|OPTION|SUBCOMMAND]
-       lowsuper --version | --help
+usage: lowsuper SUBCOMMAND [ARGUMENT]...
 
-A process supervisor: starts, restarts and stops the daemons of a uWSGI-style
-configuration.
+A process supervisor. Describe the programs that it runs in ./lowsuper.ini:
+  [lowsuper]
+  edition = 2
+  [daemon:redis]
+  command = redis-server --bind 127.0.0.1 --port 6380 --save ''
+  ready = tcp:6380
+  [daemon:memcached]
+  command = memcached -l 127.0.0.1 -p 11311 -u nobody
+  requires = redis
 
-Everyday commands:
-  lowsuper FILE.ini                 supervise the daemons in the foreground
-  lowsuper check FILE.ini           validate a configuration; start nothing
+Then, in that directory:
+  lowsuper check                    validate the file; start nothing
+  lowsuper run                      supervise the daemons until Ctrl-C
+  lowsuper run -d master.log        the same, in the background
   lowsuper status [-w]              show the daemons; -w keeps updating
   lowsuper why NAME                 explain why a daemon is in its current state
   lowsuper logs [-f] NAME           show a daemon's output
   lowsuper start|stop|restart NAME  control a daemon
   lowsuper diff|apply               show or apply the changes in the file
+  lowsuper shutdown                 stop the daemons and the supervisor
+  lowsuper help KEY                 describe a setting, such as ready
 
-For a running supervisor (the master); see lowsuper SUBCOMMAND --help:
+For a running supervisor, which -n FILE selects; see lowsuper SUBCOMMAND --help:
   {_list(QUERY_VERBS)}
   {_list(DAEMON_VERBS)}
   {_list(MASTER_VERBS)}
   {_list(SYSTEM_VERBS)} (only if lowsuper-init is PID 1)
 
 Other commands, each of which has --help:
+  lowsuper [run] FILE.ini           supervise the daemons of another file
   lowsuper run FILE.ini -- COMMAND  run the daemons for as long as a command
   lowsuper example [NAME]           list or print the example configurations
   lowsuper convert FILE             convert another supervisor's configuration
@@ -59,7 +67,7 @@ daemons. SIGHUP reloads the configuration. SIGUSR1 logs the current state.
 Exit status: 0, or the status of a control daemon (128 + N for signal N); 1 if a
 hook failed; 78 if the configuration is invalid; 125 if lowsuper itself failed.
 
-See lowsuper(8) and lowsuper.conf(5).
+See lowsuper(8) and lowsuper.conf(5). lowsuper --version prints the version.
 """
 
 

@@ -21,10 +21,16 @@ if TYPE_CHECKING:
     from lowsuper.session.channel import RunnerChannel
 
 USAGE = """\
-usage: lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
+usage: lowsuper run [FILE] [-d LOGFILE] [--OPTION [VALUE]]...
+       lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
 
-Start the daemons, wait until all are ready, run COMMAND, and stop the daemons
-when COMMAND exits.
+The first form supervises the daemons of FILE, by default ./lowsuper.ini, until
+Ctrl-C or lowsuper shutdown. It accepts every option of the configuration.
+
+  -d LOGFILE       run in the background, and write the output to LOGFILE
+
+The second form starts the daemons, waits until all are ready, runs COMMAND, and
+stops the daemons when COMMAND exits. It has no default for FILE.
 
   --timeout TIME   maximum time for the daemons to become ready, such as 30s
   --strict         terminate COMMAND if a daemon fails permanently or the master
@@ -34,7 +40,7 @@ when COMMAND exits.
   --keep-logs DIR  save daemon output in DIR/NAME.log and failure reports in
                    DIR/NAME.why
 
-The exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or:
+Its exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or:
    78  the configuration is invalid
   125  a daemon did not become ready, could not be stopped, or failed (--strict)
   126  COMMAND cannot be executed

@@ -90,12 +90,7 @@ def _read_ratios(page: str, title: str) -> dict[str, dict[str, str]]:
 
 def replace_summary(readme: str, page: str) -> str:
     """Return the README with the ratios of the page's comparisons of supervisors in its table."""
-    plain, logged = _read_ratios(page, "Measurement"), _read_ratios(page, "With logs")
-    peers = [x for x in plain[SUMMARY_ROWS[0]] if all(plain[row][x] for row in SUMMARY_ROWS)]
-    rows = [["Measurement", *peers]]
-    for ratios, suffix in ((plain, ""), (logged, ", with logs")):
-        rows += (
-            [row + suffix, *(ratios[row].get(each) or "n/a" for each in peers)]
-            for row in filter(ratios.get, SUMMARY_ROWS)
-        )
+    ratios = _read_ratios(page, "Measurement")
+    peers = [x for x in ratios[SUMMARY_ROWS[0]] if all(ratios[row][x] for row in SUMMARY_ROWS)]
+    rows = [["Measurement", *peers], *([x, *map(ratios[x].get, peers)] for x in SUMMARY_ROWS)]
     return _TABLE.sub(_format_rows(rows) + "\n", readme, count=1)

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.guides import Shell, Step
 from tests.support.masters import (
     DEADLINE,
     ROOT,
@@ -47,6 +48,7 @@ PLACES = {
     "socket": "/run/app.sock",
     "nginx": "nginx -g",
     "gunicorn": "= gunicorn",
+    "uvicorn": "= uvicorn",
     "celery": "= celery -A",
     "state": "/var/lib/celery",
     "port_of_flower": "5555",
@@ -159,6 +161,40 @@ def test_gunicorn_restarts_without_downtime(open_masters):
         asking.join()
     assert set(seen) <= {str(old), str(new)}
     assert master.stop() == 0
+
+
+ASGI = """
+import os
+
+async def app(scope, receive, send):
+    if scope["type"] == "http":
+        await send({"type": "http.response.start", "status": 200})
+        await send({"type": "http.response.body", "body": str(os.getpid()).encode()})
+"""
+
+
+def test_uvicorn_serves_on_the_inherited_socket(open_masters):
+    directory, port = open_masters.directory, free_port()
+    (directory / "app.py").write_text(ASGI)
+    text = read_example(
+        "uvicorn",
+        app=str(directory),
+        address_of_tool=f"127.0.0.1:{port}",
+        uvicorn=f"= {find_own('uvicorn')}",
+        user=OWN_USER,
+    )
+    master = open_masters.start(text)
+    assert get(f"http://127.0.0.1:{port}/") == str(master.pid_of("api"))
+    assert master.stop() == 0
+
+
+def test_quickstart_serves_on_its_ports(tmp_path):
+    for program in ("memcached", "redis-server"):
+        find_program(program)
+    with Shell(tmp_path) as shell:
+        shell.check(Step("lowsuper example quickstart >lowsuper.ini"))
+        probes = "redis-cli -p 6380 ping && : </dev/tcp/127.0.0.1/11311"
+        shell.check(Step(f"lowsuper run lowsuper.ini -q -- bash -c '{probes}'", "PONG"))
 
 
 def test_tool_runs_only_while_in_use(open_masters):

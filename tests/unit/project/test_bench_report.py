@@ -30,4 +30,4 @@ def test_summary_has_the_ratios_of_the_fully_measured_peers():
     after = report.replace_summary(README.read_text(), page).splitlines()
     added = [line.split()[-1] for line in after if line not in before and line[0] != "="]
     assert added == ["peer", "1.5", "0.25", "1.5", "1.5", "1.5"]
-    assert len(after) == len([line for line in before if ", with logs" not in line])
+    assert len(after) == len(before)

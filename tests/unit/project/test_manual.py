@@ -8,12 +8,14 @@ import re
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 from docutils.core import publish_doctree, publish_file
 from docutils.writers import manpage
 
+from lowsuper.commands.usage import USAGE
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.daemon import transitions
@@ -179,6 +181,29 @@ def test_readme_shows_the_quickstart_example():
     settings = [f"    {line}" for line in lines if line and not line.startswith(";")]
     shown = (ROOT / "README.rst").read_text(encoding="utf-8").splitlines()
     assert "\n".join(settings) in "\n".join(filter(None, shown))
+
+
+def test_readme_is_short_and_links_to_every_page():
+    text = (ROOT / "README.rst").read_text(encoding="utf-8")
+    assert len(text.split()) <= 750
+    assert [x.name for x in ROOT.glob("docs/*.rst") if f"<docs/{x.name}>" not in text] == []
+
+
+def test_files_in_the_readme_are_valid():
+    text = (ROOT / "README.rst").read_text(encoding="utf-8")
+    blocks = re.findall(r"code-block:: ini\n\n((?:\n*    .*\n)+)", text)
+    assert len(blocks) == 5
+    for block in map(textwrap.dedent, blocks):
+        head = "" if block.startswith(("[lowsuper]", "[uwsgi]")) else "[lowsuper]\nedition = 2\n"
+        assert load_text(head + block).notices == ()
+
+
+def test_first_screen_of_the_usage_has_a_valid_file_and_the_first_commands():
+    screen = USAGE.splitlines()[:24]
+    spec = load_text("\n".join(x for x in screen if x.startswith("  [") or " = " in x))
+    assert [each.requires for each in spec.daemons] == [(), ("redis",)]
+    commands = {line.split()[1] for line in screen if line.startswith("  lowsuper ")}
+    assert {"check", "run", "status", "why", "logs", "shutdown"} <= commands
 
 
 def test_manual_page_prints_without_complaints(tmp_path):
