@@ -51,7 +51,7 @@ DEFERRED = {
     ),
     "lowsuper.config.daemon": (
         *("activation", "cgroups", "cron", "devices", "hosts", "images"),
-        *("isolation", "logs", "networks", "readiness", "restart"),
+        *("isolation", "logs", "networks", "pidfiles", "ports", "readiness", "replicas", "restart"),
     ),
     "lowsuper.config.instance": ("control", "hooks", "stats"),
     "lowsuper.config.read": ("keyval", "shared"),

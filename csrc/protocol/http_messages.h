@@ -18,7 +18,6 @@ enum lowsuper_http_outcome {
 	LOWSUPER_HTTP_ERROR		/* `code` is an errno value */
 };
 
-/* cffi:end */
 
 /* In its packet, this is followed by the bytes to send. The connected socket is attached. */
 struct lowsuper_http_request {
@@ -33,5 +32,6 @@ struct lowsuper_http_result {
 	int32_t code;
 	char line[LOWSUPER_HTTP_LINE_MAX];	/* start of the status line, padded with NUL */
 };
+/* cffi:end */
 
 #endif

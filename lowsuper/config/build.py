@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.advice import diagnostics
-from lowsuper.config.daemon import cgroups, devices, images, keys, logs, networks
+from lowsuper.config.daemon import cgroups, devices, images, keys, logs, networks, replicas
 from lowsuper.config.daemon.builder import NEED_PIDFILE, check_env, split_user
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.instance import options
@@ -121,8 +121,6 @@ class SpecBuilder:
     def _resolve_replicas(self, daemons: tuple[DaemonSpec, ...]) -> tuple[DaemonSpec, ...]:
         if not any(daemon.replica for daemon in daemons):
             return daemons
-        from lowsuper.config.daemon import replicas
-
         self._draft.problems += replicas.find_problems(daemons, self._draft.daemons.find_origin)
         return replicas.resolve_sets(daemons)
 
@@ -130,9 +128,7 @@ class SpecBuilder:
         """Return the warnings and then the errors, without duplicates."""
         problems = self._draft.problems
         if any(daemon.replica for daemon in daemons):
-            from lowsuper.config.daemon.replicas import merge_problems
-
-            problems = merge_problems(problems, daemons)
+            problems = replicas.merge_problems(problems, daemons)
         if len(problems) > 1:
             problems = diagnostics.merge_shared(problems, daemons)
         return sorted(problems, key=lambda problem: problem.is_error)

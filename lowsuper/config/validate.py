@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.config.daemon import activation, isolation, logs, readiness
+from lowsuper.config.daemon import activation, isolation, logs, pidfiles, readiness
 from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -215,9 +215,7 @@ class SpecValidator:
         """Reject a pidfile that is shared with another daemon or with the master."""
         if all(daemon.pidfile is None for daemon in self._spec.daemons):
             return
-        from lowsuper.config.daemon.pidfiles import find_conflicts
-
-        for name, reason in find_conflicts(self._spec):
+        for name, reason in pidfiles.find_conflicts(self._spec):
             origin = self._daemons.find_origin(name, "pidfile")
             advice = "use a separate pidfile for each daemon"
             self._problems.append(ConfigProblem(origin, reason, name, advice))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.control import permissions
 from lowsuper.control.discovery import NO_SOCKET
 from lowsuper.control.instance_lock import find_socket_path
 from lowsuper.core.base.errors import KernelError
@@ -30,9 +31,7 @@ def find_access(spec: MasterSpec, identity: UserIdentity | None) -> SocketAccess
     """Return the socket file's mode and owner. `identity` is the user that the master becomes."""
     owner = -1, -1
     if identity is not None or spec.control_owner is not None:
-        from lowsuper.control.permissions import resolve_owner
-
-        owner = resolve_owner(spec, identity)
+        owner = permissions.resolve_owner(spec, identity)
     mode = PUBLIC_MODE if spec.control_allow else MODE
     if spec.control_mode is not None:
         mode = spec.control_mode

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.config.advice import diagnostics
 from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, error_response
 from lowsuper.control.server import LATER, PARK
 from lowsuper.core.base.errors import ConfigError, LowsuperError, SpawnPlanError
@@ -306,12 +307,8 @@ def preview(read: Callable[[], MasterSpec]) -> MasterSpec:
     try:
         return read()
     except (ConfigError, SpawnPlanError) as error:
-        from lowsuper.config.advice.diagnostics import (
-            format_problem,  # already imported by the parser
-        )
-
         problems = error.problems if isinstance(error, ConfigError) else (error.problem,)
-        reason = "; ".join(format_problem(each) for each in problems if each.is_error)
+        reason = "; ".join(diagnostics.format_problem(each) for each in problems if each.is_error)
         raise RequestError(FAILED, reason) from None
     except (LowsuperError, OSError) as error:
         raise RequestError(FAILED, str(error)) from None

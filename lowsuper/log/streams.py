@@ -76,7 +76,7 @@ def needs_logger(spec: MasterSpec) -> bool:
 MASTER = ".master"
 """The stream name of the master's log. Daemon names cannot start with a dot."""
 DEFAULT_BACKUPS = 5
-_RING_HEAD = Struct("3Q")  # struct lowsuper_ring: size, reserved, total
+_RING_HEAD = Struct("4Q")  # struct lowsuper_ring: size, reserved, total, sent
 RING_HEADER_BYTES = lib.LOWSUPER_RING_HEAD
 
 
@@ -186,11 +186,11 @@ def read_ring(fd: int, start: int = 0, offset: int = 0) -> tuple[bytes, int]:
 
     Data that has been overwritten is omitted. The ring buffer begins at `offset` in `fd`.
     """
-    size, _, total = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
+    size, _, total, _ = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
     if not size:
         return b"", 0
     body = os.pread(fd, size, offset + RING_HEADER_BYTES)
-    _, reserved, _ = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
+    _, reserved, _, _ = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
     first = max(start, total - size, reserved - size, 0)
     if first >= total:
         return b"", total

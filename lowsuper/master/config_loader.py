@@ -8,6 +8,7 @@ from errno import ENOENT
 
 from lowsuper.config.advice import diagnostics
 from lowsuper.config.read.files import MAX_BYTES, load_config
+from lowsuper.control import permissions
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ERROR, WARNING, ConfigError, LowsuperError
 from lowsuper.core.reload import succession
@@ -215,9 +216,7 @@ class ConfigLoader:
         if spec.machine is not None and not (self._controller and self._controller.is_machine):
             spec = without_machine_section(spec)
         if spec.control_allow or spec.control_owner:
-            from lowsuper.control.permissions import resolve_permissions
-
-            resolve_permissions(spec)
+            permissions.resolve_permissions(spec)
         if uses_images(spec) or spec.jail is not None:
             from lowsuper.process.exposure import add_warnings
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.control import permissions
 from lowsuper.control import socket as control_socket
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import (
@@ -256,9 +257,9 @@ class MasterInterfaces:
     def _get_permissions(self) -> ControlPermissions:
         """Return the cached access rules of the control socket."""
         if self._permissions is None:
-            from lowsuper.control.permissions import resolve_permissions
-
-            self._permissions = resolve_permissions(self._master.spec, self._find_identity())
+            self._permissions = permissions.resolve_permissions(
+                self._master.spec, self._find_identity()
+            )
         return self._permissions
 
     def _find_identity(self) -> UserIdentity | None:

@@ -10,7 +10,7 @@ import os
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux import passwd
+from lowsuper.linux import capabilities, passwd
 from lowsuper.linux.native import set_user
 from lowsuper.linux.pinning import pin_modules
 from lowsuper.process.plan import UserIdentity
@@ -132,10 +132,8 @@ def require_capabilities(spec: MasterSpec) -> None:
         PlanError: The kernel or this process lacks one of them.
         UnsupportedError: python-prctl is unavailable.
     """
-    from lowsuper.linux.capabilities import find_unavailable, require_prctl
-
-    require_prctl()
-    missing = find_unavailable(spec.caps or ())
+    capabilities.require_prctl()
+    missing = capabilities.find_unavailable(spec.caps or ())
     if missing:
         raise SpawnPlanError(missing_caps_problem(spec, missing))
 
@@ -160,13 +158,11 @@ def drop_privileges(identity: UserIdentity | None, caps: tuple[int, ...] | None 
     """
     pin_modules()  # the new user may be unable to read them
     if caps is not None:
-        from lowsuper.linux.capabilities import finish, prepare
-
-        prepare(caps)
+        capabilities.prepare(caps)
     if identity is not None:
         _change_ids(identity)
     if caps is not None:
-        finish(caps)
+        capabilities.finish(caps)
 
 
 def _change_ids(identity: UserIdentity) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.config import secrets, values
 from lowsuper.config.advice import unknown_names, variables
-from lowsuper.config.daemon import images, keys
+from lowsuper.config.daemon import images, keys, pidfiles
 from lowsuper.config.read import keyval
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown
 from lowsuper.core.spec.command import find_program_name, parse_command
@@ -90,12 +90,10 @@ class DaemonBuilder:
         Raises:
             ValueError: The command is invalid.
         """
-        from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
-
         draft = _DaemonDraft(option.origin)
         try:
-            line = parse_smart(option.value)
-        except SmartDaemonSyntaxError as error:
+            line = pidfiles.parse_smart(option.value)
+        except pidfiles.SmartDaemonSyntaxError as error:
             self._error(draft, option.origin, error.reason, error.advice)
             return
         draft.fields |= {"pidfile": line.pidfile, "daemonize": daemonize}

@@ -6,6 +6,7 @@ This module decides what each name refers to; `expand` has the syntax.
 from __future__ import annotations
 
 from lowsuper.config import secrets
+from lowsuper.config.daemon import ports
 from lowsuper.config.instance import options
 from lowsuper.config.read import expand
 from lowsuper.config.read.requests import within
@@ -88,8 +89,6 @@ class Expander:
         """Return the value of a built-in placeholder, or of an option that `indexes` has."""
         position = indexes.get(name, indexes.get(options.normalize(name)))
         if position is None:
-            from lowsuper.config.daemon import ports  # lazy for fast startup
-
             position = indexes.get(ports.DEFAULT + name)
         if position is None:
             return ports.look_up(name, self._ports)
@@ -103,8 +102,6 @@ class Expander:
             is_socket = option.name == "listen" and option.daemon
             if not is_socket and "free-port:" not in option.value:
                 continue
-            from lowsuper.config.daemon import ports
-
             if failure := (yield from ports.find_free_ports(option.value, self._ports)):
                 self._report.error(option.origin, failure.reason)
             if not is_socket:

@@ -20,6 +20,7 @@ from lowsuper.core.spec.model import DaemonSpec, without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan, OutputPlanner
+from lowsuper.process import variables
 from lowsuper.process.namespaces import (
     DAEMON_ONLY_VARIABLES,
     NamespaceView,
@@ -92,9 +93,7 @@ class CommandPlanner:
         if batch.key == RELOAD_COMMAND:
             plan = plan.replace(spares_group=True)  # a successor may not have left the group yet
         if batch.spec.expand_command == "systemd" and batch.key != ON_FAILURE:
-            from lowsuper.process.variables import expand_command
-
-            plan = expand_command(plan, "systemd", line.command.text, {})
+            plan = variables.expand_command(plan, "systemd", line.command.text, {})
         if batch.key == ON_FAILURE:
             input_fd = self._open_last_output(batch.spec, plan.uid, stack)
             plan = plan.replace(fds=(FdSource(0, input_fd), *output.sources))

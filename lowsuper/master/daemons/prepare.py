@@ -20,7 +20,7 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
-from lowsuper.process import release
+from lowsuper.process import envfile, release, variables
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     EXEC,
@@ -279,11 +279,9 @@ class StartPreparer:
         )
 
     def _expand_command(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
-        from lowsuper.process.variables import expand_command, read_variables
-
         inherited = self._exec_context.environment_of(spec).variables
-        variables = read_variables(spec, inherited, self._users.uid_of(spec))
-        return expand_command(plan, spec.expand_command, spec.command.text, variables)
+        values = variables.read_variables(spec, inherited, self._users.uid_of(spec))
+        return variables.expand_command(plan, spec.expand_command, spec.command.text, values)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
@@ -301,20 +299,16 @@ class StartPreparer:
         """Return a daemon's environment changes, or those of its privileged command as `uid`."""
         if not (spec.envfile or spec.env_default or spec.env_expand):
             return spec.env
-        from lowsuper.process.envfile import for_privileged_command, read_envfiles
-
         if uid is None:
             uid = self._users.uid_of(spec)
         else:
             untrusted = b"" if self.overlays is None else self.overlays.untrusted
             is_other_user = uid != self._users.uid_of(spec)
-            spec = for_privileged_command(spec, untrusted, is_other_user=is_other_user)
+            spec = envfile.for_privileged_command(spec, untrusted, is_other_user=is_other_user)
         if has_plain_environment(spec):
-            return (*read_envfiles(spec, uid), *spec.env)
-        from lowsuper.process.variables import read_env_changes
-
+            return (*envfile.read_envfiles(spec, uid), *spec.env)
         inherited = self._exec_context.environment_of(spec).variables
-        return read_env_changes(
+        return variables.read_env_changes(
             spec, inherited, uid, f"{self._context.runtime_directory}/credentials"
         )
 

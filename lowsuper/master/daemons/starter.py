@@ -17,7 +17,7 @@ from lowsuper.core.events import (
 from lowsuper.core.spec.model import EARLY, STDIN_PIPE, is_connector
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.master.output import OutputPlanner
-from lowsuper.process import input_pipes
+from lowsuper.process import envfile, input_pipes, secret_files
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.launch import DaemonLauncher
 from lowsuper.process.plan import EXEC, SpawnPlan
@@ -151,9 +151,7 @@ class DaemonStarter:
         if is_connector(spec):
             plan = self._preparer.get_networks().connect(spec, plan, opened)
         if spec.credentials:
-            from lowsuper.process.secret_files import mount_credentials
-
-            plan, mount_fd = mount_credentials(plan)
+            plan, mount_fd = secret_files.mount_credentials(plan)
             opened.append(mount_fd)
         if spec.ready is not None:
             self._context.get_monitor().probes.record_baseline(spec)
@@ -261,9 +259,7 @@ class DaemonStarter:
         self._request_spare(spec, run)
 
     def _find_checksums(self, spec: DaemonSpec) -> dict[str, int]:
-        from lowsuper.process.envfile import find_checksums
-
-        return find_checksums(spec, self._context.users.uid_of(spec))
+        return envfile.find_checksums(spec, self._context.users.uid_of(spec))
 
     def find_changed_envfiles(self) -> dict[str, list[str]]:
         """Return the environment files that running daemons have not seen. For a worker."""
