@@ -108,7 +108,7 @@ def convert_capabilities(values: ServiceValues, service: Mapping, *, is_root: bo
     base = set() if "all" in dropped else {CAPABILITIES[number] for number in CONTAINER_CAPS}
     caps = set(CAPABILITIES) - dropped if "all" in added else base - dropped | added
     if caps & _NETWORK_CAPS and service.get("network_mode") not in ("host", "none"):
-        reason = "not granted, because the service would control the host's network, not its own"
+        reason = "not granted, because the service would control more than its own network"
         values.report("cap_add", ",".join(sorted(caps & _NETWORK_CAPS)), reason)
         caps -= _NETWORK_CAPS
     names = ",".join(sorted(caps))

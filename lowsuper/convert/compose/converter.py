@@ -11,11 +11,13 @@ from lowsuper.convert import order
 from lowsuper.convert.compose import command as compose_command
 from lowsuper.convert.compose import container as compose_container
 from lowsuper.convert.compose import network as compose_network
+from lowsuper.convert.compose import publish as compose_publish
 from lowsuper.convert.compose.project import ProjectReader, as_list, as_mapping
 from lowsuper.convert.compose.values import ServiceValues, format_value, locate
 from lowsuper.convert.compose.yaml_loader import Scalar
 from lowsuper.convert.model import UNSUPPORTED, ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.model import connector_name
 from lowsuper.process.variables import parse_dotenv
 
 TYPE_CHECKING = False
@@ -45,6 +47,11 @@ _IMAGE_CONVERTERS = {
 }
 _UNMERGED = "cannot read the referenced file; merge the files with docker compose config"
 _UNPUBLISHED = "unpublished ports become open on the host's network; listen on 127.0.0.1 only"
+_PRIVATE_NETWORK = (
+    "The services share one private network, which needs pasta from the package passt. To use the "
+    "host's network without pasta, delete the network and publish lines; every port that a daemon "
+    "listens on is then open on the host."
+)
 _REASONS = {
     "extends": _UNMERGED,
     "include": _UNMERGED,
@@ -117,6 +124,9 @@ class _Project:
         self.uses_images = images
         self.host_names = ""  # of all services, separated by spaces
         self.service_names: set[str] = set()
+        self.network = "default"
+        self.members: set[str] = set()  # the services in that private network
+        self.published: set[tuple[str, str]] = set()  # host port and protocol
         self.volume_owners: dict[str, str] = {}  # directory name -> volume
         self.oneshots: set[str] = set()
         self.probed: set[str] = set()  # services with a readiness probe
@@ -163,7 +173,8 @@ class _Project:
         for service in converters:
             service.add_dependencies()
         order.add_indirect(config)
-        _report_port_conflicts(converters)
+        _report_port_conflicts([each for each in converters if each.name in self.members])
+        _report_port_conflicts([each for each in converters if each.name not in self.members])
         return config
 
     def _report_definitions(self, document: Mapping) -> None:
@@ -184,7 +195,14 @@ class _Project:
         self.service_names.update(services)
         names = (compose_network.list_names(*each, variables) for each in services.items())
         self.host_names = " ".join(dict.fromkeys(name for each in names for name in each))
-        self.config.note("Every port that a daemon listens on is open on the host.")
+        if self.uses_images:
+            self.members = compose_network.find_members(services, variables)
+        while connector_name(self.network) in map(sanitize_name, services):
+            self.network += "_"
+        if self.members:
+            self.config.note(_PRIVATE_NETWORK)
+        else:
+            self.config.note("Every port that a daemon listens on is open on the host.")
         if self.uses_images:
             self.config.note("Files outside of mounts are deleted whenever a daemon exits.")
         else:
@@ -213,7 +231,8 @@ def _report_port_conflicts(services: list[_Service]) -> None:
     for *names, port in compose_network.find_conflicts(ports):
         for daemon, service in (daemons[name] for name in reversed(names)):
             locate(daemon.config, service.name)
-            daemon.comment_on("ports", port, "port conflict; give each daemon its own port")
+            reason = "port conflict; the services share a network, so give each its own port"
+            daemon.comment_on("ports", port, reason)
 
 
 class _Service:
@@ -278,6 +297,7 @@ class _Service:
         daemon, values = self._daemon, self._values
         if self._has_image:
             self._convert_image()
+        handled = (*_HANDLED_KEYS, *self._convert_network())
         self._convert_command()
         self._convert_user()
         self._convert_directory()
@@ -294,7 +314,7 @@ class _Service:
                 compose_command.convert_healthcheck(
                     values, value, is_restarted=is_restarted, has_image=self._has_image
                 )
-            elif value and key not in _HANDLED_KEYS:
+            elif value and key not in handled:
                 self._convert_key(key, value)
         if values.needs_dotenv:
             for directory in dict.fromkeys((values.directory, daemon.config.directory)):
@@ -315,6 +335,16 @@ class _Service:
         names = " ".join(x for x in self._project.host_names.split() if x not in overridden)
         if names and self._get("network_mode") != "none":
             daemon.set("hosts", f"{compose_network.LOOPBACK} {names}")
+
+    def _convert_network(self) -> tuple[str, ...]:
+        """Add a member to the private network; return the keys that this has converted."""
+        if self.name not in self._project.members:
+            return ()
+        self._daemon.set("network", self._project.network)
+        if mode := self._get("network_mode"):
+            self._values.report("network_mode", mode, "shares the network of all services")
+        compose_publish.convert_ports(self._values, self._get("ports"), self._project.published)
+        return "ports", "network_mode"
 
     def _convert_command(self) -> None:
         entrypoint, command = self._get("entrypoint"), self._get("command")
@@ -462,14 +492,16 @@ class _Service:
                 self._convert_key(f"{kind}.{name}", value)
 
     def add_daemons(self) -> None:
-        if compose_network.loses_privacy(self._service, self._values.variables):
+        is_private = self.name in self._project.members
+        if not is_private and compose_network.loses_privacy(self._service, self._values.variables):
             self._values.report("ports", None, _UNPUBLISHED)
         if self._daemon.get("ready"):
             self._project.probed.add(self.name)
         size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)
         for name in self._list_names():
             daemon = self._project.config.add_daemon(name, size + 50 * len(self.ports))
-            daemon.lines += dict.fromkeys(self._daemon.lines)
+            omitted = {*self._daemon.find("publish")} if self.replicas else ()  # it has one owner
+            daemon.lines += dict.fromkeys(x for x in self._daemon.lines if x not in omitted)
             daemon.disabled_by = self._daemon.disabled_by
             self.replicas.append(daemon)
             if daemon.starts_automatically:

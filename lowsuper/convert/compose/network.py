@@ -1,4 +1,4 @@
-"""The names and ports of Compose services, which all share the host's network."""
+"""The names and ports of Compose services, which share a private network or the host's."""
 
 from __future__ import annotations
 
@@ -50,6 +50,16 @@ def list_names(name: str, service: Mapping, variables: dict[str, str]) -> list[s
     return names
 
 
+def find_members(services: dict[str, Mapping], variables: dict[str, str]) -> set[str]:
+    """Return the services without `network_mode`, and those that share the network of one."""
+    modes = {
+        name: "".join(_interpolate([each.get("network_mode")], variables))
+        for name, each in services.items()
+    }
+    own = {name for name, each in services.items() if not each.get("network_mode")}
+    return own.union(name for name, mode in modes.items() if mode.partition("service:")[2] in own)
+
+
 def list_extra_hosts(service: Mapping) -> set[str]:
     """Return the names in `extra_hosts`, which take precedence over those of services."""
     with suppress(ValueError):  # the conversion reports an invalid value
@@ -64,6 +74,10 @@ def convert_extra_hosts(values: ServiceValues, value: Value) -> None:
         for address in as_list(addresses) or [None]:
             text = values.resolve("extra_hosts", name if address is None else f"{name}:{address}")
             host, _, ip = text.partition(":")
+            if ip == "host-gateway" and values.daemon.get("network"):
+                reason = "add hosts = ADDRESS NAME with an address of the host other than loopback"
+                values.report("extra_hosts", host, reason)
+                continue
             line = f"{LOOPBACK if ip == 'host-gateway' else ip.strip('[]')} {host}"
             try:
                 values.daemon.set("hosts", line if "\0" in line else parse_hosts(line)[0])

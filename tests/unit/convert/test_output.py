@@ -44,7 +44,7 @@ def test_defaults_are_not_restated(convert):
     text, _ = convert("a.yml", SERVICES, images=True)
     keys = {line.partition(" = ")[0] for line in text.splitlines()}
     assert not {key for key in keys if key.startswith(("stop", "restart", "health_"))}
-    assert not load_text(text).daemons[0].stop_group
+    assert not load_text(text).daemons[-1].stop_group
 
 
 @pytest.mark.parametrize(
@@ -149,9 +149,7 @@ def test_log_format_of_lowsuper_is_kept(convert):
 
 def test_shm_size_is_no_loss(convert):
     pytest.importorskip("yaml")
-    assert not convert(
-        "a.yml", "services: {a: {image: b, shm_size: 2gb, ports: [1]}}", images=True
-    )[1]
+    assert not convert("a.yml", "services: {a: {image: b, shm_size: 2gb}}", images=True)[1]
 
 
 @pytest.mark.parametrize("images", [False, True])
@@ -165,8 +163,8 @@ def test_services_whose_private_ports_become_open_are_one_loss(convert, images):
         "batch": "network_mode: none",
     }
     lines = (f"  {name}: {{image: a, command: a, {keys}}}\n" for name, keys in services.items())
-    _, [loss] = convert("a.yml", f"services:\n{''.join(lines)}", images=images)
-    assert loss.endswith("[db, admin]")
+    _, losses = convert("a.yml", f"services:\n{''.join(lines)}", images=images)
+    assert [loss.endswith("[db, admin]") for loss in losses] == ([] if images else [True])
 
 
 @pytest.mark.parametrize(("delay", "has_limit"), [(1, True), (5, False)])

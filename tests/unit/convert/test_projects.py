@@ -80,7 +80,7 @@ def test_dotenv_applies_to_every_key_but_secrets_are_not_copied(convert, tmp_pat
     files = service(*keys, "env_file: [$OUTER, $TOKEN]", "environment: [A=$PRIVATE]")
     files[".env"] = "TAG=v2\nDIR=./a\nPOLICY=on-failure\nTOKEN=classified\nPRIVATE=classified\n"
     spec, text, losses = convert(files, images=True)
-    [daemon] = spec.daemons
+    _, daemon = spec.daemons
     assert (daemon.image.rpartition("/")[2], daemon.restart) == ("app:v2", "on-failure")
     assert [each.source for each in daemon.mounts] == [f"{tmp_path}/a", f"{tmp_path}/b"]
     assert "classified" not in text
@@ -142,20 +142,20 @@ def test_image_reference(name, reference):
     assert image_reference(name) == f"docker://{reference}"
 
 
-def test_images_option_maps_volumes_and_reports_ports(convert, tmp_path):
+def test_images_option_maps_volumes(convert, tmp_path):
     volumes = "volumes: ['./a;b:/data/in:ro,z', 'db:/data', {type: bind, source: /x, target: /y}]"
     spec, _, losses = convert(service("image: redis", "ports: ['1:2']", volumes), images=True)
-    assert [(each.source, each.target, each.read_only) for each in spec.daemons[0].mounts] == [
+    assert [(each.source, each.target, each.read_only) for each in spec.daemons[-1].mounts] == [
         (f"{tmp_path}/.volumes/db", "/data", False),
         (f"{tmp_path}/a;b", "/data/in", True),
         ("/x", "/y", False),
     ]
-    assert losses == {"compose.yaml:5", "compose.yaml:6"}
+    assert losses == {"compose.yaml:6"}
 
 
 def test_extra_hosts_take_precedence_over_services(convert):
     text = "services: {web: {image: a, extra_hosts: ['db:10.0.0.1']}, db: {image: b}}"
-    web, _ = convert({"compose.yaml": text}, images=True)[0].daemons
+    _, web, _ = convert({"compose.yaml": text}, images=True)[0].daemons
     assert web.hosts == ("127.0.0.1 web", "10.0.0.1 db")
 
 
@@ -164,7 +164,7 @@ def test_named_volume_is_shared_with_an_included_file(convert):
         "compose.yaml": "include: [sub/c.yaml]\nservices: {a: {image: a, volumes: ['v:/v']}}",
         "sub/c.yaml": "services: {b: {image: b, volumes: ['v:/v']}}",
     }
-    first, second = convert(files, images=True)[0].daemons
+    _, first, second = convert(files, images=True)[0].daemons
     assert first.mounts == second.mounts != ()
 
 
@@ -181,7 +181,7 @@ def test_named_volume_is_shared_with_an_included_file(convert):
 def test_database_check_is_kept_behind_a_condition(convert, test):
     files = service("image: a", "restart: always", f"healthcheck:\n      test: {test}")
     spec, _, _ = convert(files, images=True)
-    (db,) = spec.daemons
+    _, db = spec.daemons
     assert db.ready.target.endswith(f" && {db.health.target}")
 
 
@@ -190,9 +190,11 @@ def test_services_with_images_get_each_others_names_and_new_volumes(convert):
       web: {image: a, links: ['db:sql'], extra_hosts: ['mail:10.0.0.1', 'host=host-gateway']}
       db: {image: b, networks: {back: {aliases: [pg]}}, volumes: ['a:/a:ro', 'b:/b:nocopy']}
     """
-    web, db = convert({"compose.yaml": text}, images=True)[0].daemons
+    spec, result, _ = convert({"compose.yaml": text}, images=True)
+    _, web, db = spec.daemons
+    assert "; extra_hosts = host:" in result  # the host has no address on the network's loopback
     assert db.hosts == ("127.0.0.1 web sql db pg",)
-    assert web.hosts == (*db.hosts, "10.0.0.1 mail", "127.0.0.1 host")
+    assert web.hosts == (*db.hosts, "10.0.0.1 mail")
     assert [(each.read_only, each.is_volume) for each in db.mounts] == [
         (True, True),
         (False, False),
@@ -215,6 +217,44 @@ def test_services_that_need_the_same_port_are_reported(convert, keys, conflicts)
         re.findall(r"(\d+/...): port conflict", convert({"compose.yaml": text}, images=True)[1])
         == conflicts
     )
+
+
+@pytest.mark.parametrize(
+    ("ports", "expected", "is_reported"),
+    [
+        ("'8081:80'", ["0.0.0.0:8081:80"], False),
+        ("'127.0.0.1:53:53/udp', '53:53'", ["127.0.0.1:53:53/udp", "0.0.0.0:53:53"], False),
+        ("'[::1]:81:80', '::1:82:80'", ["[::1]:81:80", "[::1]:82:80"], False),
+        ("{target: 80, published: '81', host_ip: 10.0.0.1}", ["10.0.0.1:81:80"], False),
+        ("'91-92:81-82'", ["0.0.0.0:91:81", "0.0.0.0:92:82"], False),
+        ("'${UNSET_PORT:-81}:80'", ["0.0.0.0:81:80"], False),
+        ("'91-99:80'", ["0.0.0.0:91:80"], True),
+        ("'81:80', '[::]:81:80'", ["0.0.0.0:81:80"], True),
+        *((x, [], True) for x in ("80", "'80-81'", "'127.0.0.1::80'", "'0:80'", "{target: 80}")),
+        *((x, [], True) for x in ("'1-999:1-999'", "'1-2:1-3'", "'2-1:2-1'", "'70000:80'")),
+        *((x, [], True) for x in ("'1:1/sctp'", "'localhost:1:1'", "'$UNSET_PORT'", "'a:b'")),
+    ],
+)
+def test_ports_are_published_or_reported(convert, ports, expected, is_reported):
+    spec, text, _ = convert(service("image: a", f"ports: [{ports}]"), images=True)
+    assert [*map(str, spec.daemons[-1].publish)] == expected
+    assert ("\n; ports = " in text) == is_reported
+
+
+def test_host_port_has_one_owner(convert):
+    text = "services: {a: {image: a, scale: 2, ports: ['1:1']}, b: {image: b, ports: ['1:2']}}"
+    spec, text, _ = convert({"compose.yaml": text}, images=True)
+    assert [each.name for each in spec.daemons if each.publish] == ["net-default", "a-1"]
+    assert "[a-1, a-2]" in text
+    assert "[b]" in text
+
+
+def test_network_mode_keeps_a_service_out_of_the_network(convert):
+    modes = {"a": "host", "b": "none", "c": "bridge", "d": "'service:net-default'"}
+    lines = "".join(f"  {name}: {{image: a, network_mode: {x}}}\n" for name, x in modes.items())
+    text = f"services:\n{lines}  net-default: {{image: a}}\n"
+    daemons = convert({"compose.yaml": text}, images=True)[0].daemons
+    assert [each.name for each in daemons if each.network] == ["d", "net-default"]
 
 
 def test_dotenv_lines_that_honcho_reads_differently_are_reported(convert):

@@ -1,0 +1,74 @@
+"""Convert the `ports` of a Compose service in a private network to `publish`."""
+
+from __future__ import annotations
+
+import re
+
+from lowsuper.config.instance.publish import parse_port
+from lowsuper.convert.compose.project import as_list
+from lowsuper.convert.compose.values import locate
+from lowsuper.convert.model import REFERENCE, display_text
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.convert.compose.values import ServiceValues
+    from lowsuper.convert.compose.yaml_loader import Value
+
+MAX_RANGE = 256  # each port takes a line, and a socket in pasta
+_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
+
+
+def convert_ports(values: ServiceValues, ports: Value, published: set[tuple[str, str]]) -> None:
+    """Convert `ports`. `published` collects the host ports and protocols of the project."""
+    for entry in as_list(ports):
+        locate(values.daemon.config, next(iter(entry), None) if isinstance(entry, dict) else entry)
+        address, host, target, protocol = _split_entry(values, entry)
+        text = display_text(f"{host}:{target}".lstrip(":"))
+        try:
+            pairs = _pair_ports(host, target)
+            known = "0.0.0.0" if "\0" in address else address  # a variable is checked at startup
+            for host_port, port in pairs:
+                parse_port(REFERENCE.sub("1", f"{known}:{host_port}:{port}/{protocol}"))
+        except ValueError as error:
+            values.report("ports", text, f"not published: {error}")
+            continue
+        if len(pairs) < len(_expand_range(host)):
+            values.report("ports", text, "published on the first port of the range")
+        for host_port, port in pairs:
+            if (host_port, protocol) in published:
+                values.report("ports", text, "a host port is published only once, for all services")
+                continue
+            if not values.daemon.disabled_by:
+                published.add((host_port, protocol))
+            mapping = f"{address}:{host_port}:{port}/{protocol}"
+            values.daemon.set("publish", mapping.removesuffix("/tcp"))
+
+
+def _split_entry(values: ServiceValues, entry: Value) -> tuple[str, str, str, str]:
+    """Return the address, host ports, container ports and protocol of an entry."""
+    if isinstance(entry, dict):
+        keys = "host_ip", "published", "target", "protocol"
+        address, host, target, protocol = (values.resolve("ports", entry.get(x)) for x in keys)
+    else:
+        mapping, _, protocol = values.resolve("ports", entry).partition("/")
+        address, host, target = ["", "", *mapping.rsplit(":", 2)][-3:]
+    address = address.strip("[]") or "0.0.0.0"  # Compose's default, unlike that of `publish`
+    return f"[{address}]" if ":" in address else address, host, target, protocol.lower() or "tcp"
+
+
+def _pair_ports(host: str, target: str) -> list[tuple[str, str]]:
+    """Return each host port with its container port, or raise ValueError."""
+    if host in ("", "0"):
+        raise ValueError("lowsuper selects no host port; add publish = 0.0.0.0:HOSTPORT:PORT")
+    hosts, targets = _expand_range(host), _expand_range(target)
+    if len(targets) > MAX_RANGE:
+        raise ValueError(f"a range is limited to {MAX_RANGE} ports")
+    if not (hosts and targets) or len(targets) not in (1, len(hosts)):
+        raise ValueError("the ranges do not match")
+    return [(str(one), str(other)) for one, other in zip(hosts, targets, strict=False)]
+
+
+def _expand_range(text: str) -> range | list[str]:
+    """Return the ports of FIRST[-LAST], or any other text as it is."""
+    match = _RANGE.fullmatch(text)
+    return range(int(match[1]), int(match[2] or match[1]) + 1) if match else [text]
