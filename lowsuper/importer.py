@@ -68,7 +68,7 @@ DEFERRED = {
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
     "lowsuper.linux": ("capabilities", "inotify", "listener", "pathpolicy", "statedir", "systemd"),
     "lowsuper.log": ("relay", "reopen", "smart_fifos", "streams"),
-    "lowsuper.master": ("poweroff", "shutdown", "relays"),
+    "lowsuper.master": ("poweroff", "relays"),
     "lowsuper.master.daemons": ("exec_commands", "oom_watch"),
     "lowsuper.sdnotify": ("send",),
     "lowsuper.process": (

@@ -435,6 +435,7 @@ class SignalReceived(Record):
 
     signal: int
     is_hangup: bool = False  # the terminal in whose foreground the master ran has hung up
+    reason: str = ""  # the request that the outer process of a jail passes on with this signal
 
 
 class FifoCommand(Record):
@@ -521,6 +522,13 @@ class DisabledChanged(Record):
     names: tuple[str, ...]  # of daemons and replica sets
 
 
+class SmartFateChanged(Record):
+    """It has become known what a shutdown must do with smart daemons; see `master.poweroff`."""
+
+    fate: str  # see `MasterState.smart_fate`
+    reason: str = ""  # if set, shut down for this reason, unless that has already begun
+
+
 class StartTriggered(Record):
     """A schedule or an incoming connection has triggered the start of these daemons."""
 
@@ -565,6 +573,7 @@ MasterEvent = (
     | DeviceChanged
     | StartTriggered
     | DisabledChanged
+    | SmartFateChanged
     | ControlCommand
 )
 

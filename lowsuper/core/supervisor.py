@@ -64,6 +64,7 @@ from lowsuper.core.events import (
     SelectFifo,
     SendSignal,
     SetTimer,
+    SmartFateChanged,
     Spawn,
     SpawnFailed,
     Start,
@@ -84,6 +85,7 @@ from lowsuper.core.master.pending import (
     find_substituted,
     has_reversible_trial,
 )
+from lowsuper.core.master.states import STOP
 from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ScheduledRunBlocked
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
@@ -115,7 +117,7 @@ EINVAL = 22
 MASTER_TIMER = ""
 """The name of the master's timer, which cannot be the name of a daemon."""
 
-_BASIC_EVENTS = (*NOTIFICATIONS, Boot, HookFinished, ControlDaemonExited)
+_BASIC_EVENTS = (*NOTIFICATIONS, Boot, HookFinished, ControlDaemonExited, SmartFateChanged)
 
 
 class PendingConfig(Record):
@@ -512,8 +514,11 @@ class Supervisor:
             self._perform_daemon(name, spec, ScheduleHealthCheck(run, at))
 
     def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
-        """Do not leave a smart daemon running if the new configuration cannot adopt it."""
+        """Do not leave a smart daemon running if nothing can adopt it."""
         pidfile, configured = self.table.specs[name].pidfile, self.table.configured.get(name)
+        is_last = self.master.phase == master.STOPPING and self.master.smart_fate == STOP
+        if is_last and pidfile is not None and isinstance(event, Stop):
+            return Terminate()
         if configured is None:
             if pidfile is None or not is_surplus(self.specs[name], self.table.configured):
                 return event

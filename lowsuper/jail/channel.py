@@ -9,9 +9,10 @@ keep open until the jail exits), `resolver` (the descriptor of its resolv.conf),
 `reloadable FLAG`, `reload`, `applied NUMBER`, `deployed` (it has reached every daemon),
 `stopped NAME FLAG`, `started NAME FLAG`, `failed CODE TEXT`, `finished CODE` and `front FIELDS`.
 
-The outer process sends `go`, `poweroff`, `log` (a reopened log file), `client` (a connection
-accepted by `jail.control`), `daemons NUMBER` (daemon specifications from a new configuration) and
-`diff` (a socket for the response, and daemon specifications to compare with).
+The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
+`jail.control`), `daemons NUMBER` (daemon specifications from a new configuration), `diff` (a socket
+for the response, and daemon specifications to compare with), `reason TEXT` (for the next stop
+signal) and `fate FATE REASON` (see `SmartFateChanged`).
 """
 
 from __future__ import annotations
@@ -22,18 +23,21 @@ import os
 from lowsuper.control import permissions
 from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.core.base.serialize import find_classes, from_plain
+from lowsuper.core.events import SmartFateChanged
 from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec import command, model, values
 from lowsuper.linux import discard, unix
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.control.server import ControlServer
+    from lowsuper.core.events import MasterEvent, SignalReceived
     from lowsuper.core.report.log_events import HookFailed
     from lowsuper.core.spec.model import MasterSpec
 
@@ -85,13 +89,14 @@ class InnerChannel:
         "_may_start",
         "_offer",
         "_previews",
+        "_reasons",
         "cgroup_fd",
         "disabled",
         "fd",
         "name",
-        "on_power_off",
         "on_redirect",
         "pid",
+        "post",
         "reload_failed",
         "server",
         "started",
@@ -103,7 +108,7 @@ class InnerChannel:
         self._channel, self.fd, self.name, self.pid = channel, channel.fileno(), name, pid
         self.server: Callable[[], ControlServer] | None = None  # returns the control server
         self.on_redirect: Callable[[], None] = lambda: None  # called after the log is replaced
-        self.on_power_off: Callable[[], object] = lambda: None  # see `master.poweroff`
+        self.post: Callable[[MasterEvent], None]  # set before the master reads any message
         self.cgroup_fd: int | None = None  # see `jail.cgroups`; -1 if needed but unavailable
         self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
@@ -111,6 +116,7 @@ class InnerChannel:
         self.reload_failed = False  # this jail replaces one whose configuration failed
         self._is_deploying = False
         self._previews: list[bytes] = []
+        self._reasons: list[str] = []
         self._may_start, self._daemons, self._offer = False, b"", ""
 
     def send(self, *fields: str, fds: tuple[int, ...] = ()) -> None:
@@ -154,16 +160,29 @@ class InnerChannel:
     def wait_for_start(self) -> None:
         """Block until the outer process allows the master to start."""
         while not self._may_start:
-            self.handle_message()
+            self._handle_message()
 
-    def handle_message(self) -> None:
+    def handle_pending(self) -> None:
+        """Handle the next message from the outer process, unless `post_stop` has taken it."""
+        if wait_readable(self.fd, 0):
+            self._handle_message()
+
+    def post_stop(self, signal: SignalReceived) -> None:
+        """Post a stop signal, after the messages that the outer process has sent before it."""
+        while wait_readable(self.fd, 0):
+            self._handle_message()
+        self.post(signal.replace(reason=self._reasons.pop(0)) if self._reasons else signal)
+
+    def _handle_message(self) -> None:
         """Wait for one message from the outer process and handle it."""
         fields, fds = receive(self._channel)
         match fields:
             case ["go"]:
                 self._may_start = True
-            case ["poweroff"]:
-                self.on_power_off()
+            case ["fate", fate, reason]:
+                self.post(SmartFateChanged(fate, reason))
+            case ["reason", reason]:
+                self._reasons.append(reason)
             case ["log"]:
                 os.dup2(fds[0], 1)
                 os.dup2(fds[0], 2)

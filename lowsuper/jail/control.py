@@ -40,9 +40,8 @@ from lowsuper.control.worker import (
     timeout_message,
 )
 from lowsuper.core.base.jsonline import decode, encode
-from lowsuper.core.base.signals import SIGHUP, SIGINT
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.events import SignalReceived
+from lowsuper.core.events import ControlCommand
 from lowsuper.core.reload import changes
 from lowsuper.core.reload.names import keep_names
 from lowsuper.core.spec.model import has_smart_daemons
@@ -104,7 +103,7 @@ if TYPE_CHECKING:
         def find_disabled_record(self) -> DisabledRecord:
             """Return the record of disabled daemons; raise an error if there is none."""
 
-        def post_master(self, event: SignalReceived) -> None:
+        def post_master(self, event: ControlCommand) -> None:
             """Queue an event for the jail's state machine."""
 
         def send(self, fields: list[str], fds: tuple[int, ...] = ()) -> None:
@@ -442,7 +441,7 @@ class OuterRequestHandler:
         # A reload that is requested while the jail is busy is deferred.
         result = yield from self._reload_waiters.wait(
             connection,
-            lambda: outer.post_master(SignalReceived(SIGHUP)),
+            lambda: outer.post_master(ControlCommand("reload", (), f"uid {connection.peer.uid}")),
             lambda: outer.phase == "stopping",
         )
         if result is None:
@@ -476,8 +475,8 @@ class OuterRequestHandler:
     def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Shut the jail down; the jailed master reports the progress."""
         if not request.watch:
-            for _ in range(2 if request.kill else 1):
-                self._outer.post_master(SignalReceived(SIGINT))
+            command = "kill" if request.kill else "shutdown"
+            self._outer.post_master(ControlCommand(command, (), f"uid {connection.peer.uid}"))
         yield LATER
         if not request.wait:
             yield success_response()

@@ -17,6 +17,7 @@ from lowsuper.core.events import (
     ConfigRejected,
     ConfigReloaded,
     ConfigRestored,
+    ControlCommand,
     ExitMaster,
     FifoCommand,
     HookFinished,
@@ -189,6 +190,7 @@ class JailState(Record):
     reloadable: bool = False  # a reload would not interrupt the jail's startup
     announced: bool = False
     stops: int = 0  # number of stop requests
+    reason: str = ""  # for the latest stop or reload, which the jailed master logs
     spawns: int = 0  # starts that count towards the restart delay
     creations: int = 0
     created_at: Ns = Ns(0)  # when the jail was last created
@@ -270,7 +272,7 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
         case Boot():
             state, actions = _prepare(spec, state, now)
             return state, (WritePidfiles(dropped=False), *actions)
-        case SignalReceived() | FifoCommand():
+        case SignalReceived() | FifoCommand() | ControlCommand():
             request = decode_request(spec, event, is_stopping=state.goal == STOP)
             return _on_request(spec, state, request, now)
         case ReloadFileTouched(path=path):
@@ -437,7 +439,7 @@ def _hook_failed(spec: MasterSpec, state: JailState, line: str, now: Ns) -> Resu
 
 
 def _on_request(spec: MasterSpec, state: JailState, request: Request | None, now: Ns) -> Result:
-    """Handle a signal or FIFO command."""
+    """Handle a signal, a FIFO command or a control command."""
     match request:
         case ReloadRequest(reason=reason, forced=forced):
             return _reload(spec, state, reason, forced, now)
@@ -473,7 +475,7 @@ def _stop(  # noqa: PLR0911
     if state.phase == ENDED:
         return state, ()
     previous_goal = state.goal
-    state = state.replace(goal=STOP, stops=state.stops + 1)
+    state = state.replace(goal=STOP, stops=state.stops + 1, reason=reason)
     if state.phase == ALIVE and not state.master_started and state.code is None:
         state = state.replace(code=0)  # no daemon has run, so none has failed
     if state.hook is not None:
@@ -512,7 +514,7 @@ def _reload(spec: MasterSpec, state: JailState, reason: str, forced: bool, now: 
             LogLine(format_log_event(admitted)),
             SetJailTimer(now + admitted.delay),
         )
-    state = state.replace(forced_reload=forced, deferred_reload="")
+    state = state.replace(forced_reload=forced, deferred_reload="", reason=reason)
     return state, (LogLine(f"{reason}: reloading"), LoadConfig())
 
 

@@ -5,21 +5,19 @@
 
 from __future__ import annotations
 
-import os
-
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.reload import changes
 from lowsuper.core.report.log_events import ReloadFailed
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
-from lowsuper.master import disabled, poweroff, shutdown
+from lowsuper.master import disabled
 from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
 from lowsuper.master.configure import ConfigApplier
 from lowsuper.master.context import MasterContext
 from lowsuper.master.daemons.manager import DaemonRunner
 from lowsuper.master.interfaces import MasterInterfaces
-from lowsuper.master.runtime import raise_file_limit, raise_priority
+from lowsuper.master.runtime import raise_file_limit, raise_priority, watch_for_power_off
 from lowsuper.master.subsystems import OptionalSubsystems
 
 TYPE_CHECKING = False
@@ -115,18 +113,11 @@ class MasterProcess:
         self.losses = context.report.losses
         self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
-        if context.jail_channel is not None:
-            context.jail_channel.on_power_off = self._stop_all
-        elif "INVOCATION_ID" in os.environ:
-            poweroff.PowerOffDetector(context, lambda: self.spec.daemons, self._stop_all)
-
-    def _stop_all(self) -> bool:
-        """Stop even the smart daemons and exit, unless a controlling process decides that."""
-        if self.observer is not None:
-            return False
-        self.log.inform("the system is shutting down: stopping all daemons")
-        self.observer = shutdown.OrderedShutdown(self.loop, self.supervisor, "system").poll
-        return True
+        if not isinstance(config_source, ConfigLoader):
+            config_source.post = supervisor.post
+            context.signals.post_stop = config_source.post_stop
+        elif not config_source.has_controller:  # which stops the smart daemons itself
+            watch_for_power_off(context, lambda: self.spec.daemons, supervisor.post)
 
     def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:
         """Apply the initial configuration. `early` holds the daemons started by lowsuper-init.
@@ -154,7 +145,7 @@ class MasterProcess:
         if jail_channel is not None:
             jail_channel.on_redirect = log.after_redirect
             jail_channel.server = self.interfaces.get_server
-            context.loop.watch(jail_channel.fd, READ, jail_channel.handle_message, run_last=True)
+            context.loop.watch(jail_channel.fd, READ, jail_channel.handle_pending, run_last=True)
 
     # Queries.
 

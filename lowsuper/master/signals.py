@@ -77,7 +77,8 @@ class SignalReceiver:
         self, post_master: Callable[[MasterEvent], None], on_sigchld: Callable[[], None]
     ) -> None:
         self._post_master, self._on_sigchld = post_master, on_sigchld
-        self.post_stop = post_master  # see `master.poweroff`
+        # replaced by `master.poweroff` and `jail.channel`
+        self.post_stop: Callable[[SignalReceived], None] = post_master
         self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
         group = _find_foreground_group()
         self._terminal = None if group is None else ControllingTerminal(group)

@@ -67,6 +67,8 @@ def decode_request(
         case SignalReceived(is_hangup=True):
             # It never counts as a second request: both the shell and the kernel report a hangup.
             return None if is_stopping else ShutdownRequest("terminal hangup", signal=SIGINT)
+        case SignalReceived(signal=signal, reason=reason) if reason:
+            return ShutdownRequest(reason, signal=signal)
         case SignalReceived(signal=signal):
             return _decode_signal(signal, stops_on_term=spec.die_on_term or is_stopping)
         case FifoCommand(command=command):

@@ -46,6 +46,7 @@ from lowsuper.core.events import (
     RunFailed,
     RunHook,
     SignalReceived,
+    SmartFateChanged,
     StartOutcome,
     StartTriggered,
     Stop,
@@ -89,6 +90,7 @@ from lowsuper.core.master.states import (
     STARTED,
     STOP,
     STOPPING,
+    UNDECIDED,
     FileChanges,
     MasterState,
     Reloading,
@@ -104,7 +106,7 @@ from lowsuper.core.report.log_events import (
     StartupCompleted,
 )
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import find_hooks
+from lowsuper.core.spec.model import find_hooks, outlives_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -254,11 +256,26 @@ def _handle_event(  # noqa: C901, PLR0912
             return state, (*actions, *more)
         case DisabledChanged(names=names):
             return disabled.keep_stopped(spec, state.replace(disabled=names)), ()
+        case SmartFateChanged():
+            return _on_fate_changed(spec, state, event, daemons, now)
         case StartTriggered(names=names):
             state = throttle.refund(state, map(throttle.on_demand_start, event.progressed))
             return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), ()
         case _:
             assert_never(event)
+
+
+def _on_fate_changed(
+    spec: MasterSpec, state: MasterState, event: SmartFateChanged, daemons: Daemons, now: Ns
+) -> Result:
+    is_awaited = state.phase == STOPPING and state.smart_fate == UNDECIDED
+    state = state.replace(smart_fate=event.fate)
+    if is_awaited:
+        smart = [each.name for each in spec.daemons if outlives_master(each)]
+        return stop_order.stop(spec, state, smart, STOP, daemons)
+    if event.reason and state.phase not in (STOPPING, ENDED):
+        return _shut_down(spec, state, event.reason, daemons, now)
+    return state, ()
 
 
 def _on_control_daemon_exited(
@@ -578,22 +595,19 @@ def _shut_down(
         )
     if state.phase == STOPPING:
         # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
-        stop = (Broadcast(Stop()),) if index_of(spec).has_order or state.order.stop_queue else ()
+        is_waiting = state.order.stop_queue or state.smart_fate == UNDECIDED
+        stop = (Broadcast(Stop()),) if index_of(spec).has_order or is_waiting else ()
         state = state.replace(forced_stop=True).with_order(stop_queue=NONE)
         return state, (Log(ShutdownForced(reason)), *stop, Broadcast(Kill()), *hook)
-    surviving = sum(
-        each.pidfile is not None
-        and each.legion is None
-        and each.survives
-        and not isinstance(daemons.get(each.name, Down()), Down | Finished | Backoff)
+    surviving = {
+        each.name
         for each in spec.daemons
-    )
-    smart = min(state.active_count - already_down, surviving)
+        if outlives_master(each) and state.smart_fate != STOP
+        if not isinstance(daemons.get(each.name, Down()), Down | Finished | Backoff)
+    }
+    smart = min(state.active_count - already_down, len(surviving))
     log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
-    if index_of(spec).has_order or state.order.former_dependencies:
-        state, stop_actions = stop_order.stop(spec, state, tuple(daemons), STOP, daemons)
-    else:
-        stop_actions = (Broadcast(Stop()),)
+    state, stop_actions = _stop_daemons(spec, state, surviving, daemons)
     shutdown_actions: Actions = (Log(log_event), *load, *stop_actions, *hook)
     # Hooks meant for the unprivileged user must not run if privileges were never dropped.
     exit_hooks = (
@@ -622,6 +636,23 @@ def _shut_down(
         return state, shutdown_actions
     state, actions = _advance(spec, state, daemons, now)
     return state, (*shutdown_actions, *actions)
+
+
+def _stop_daemons(
+    spec: MasterSpec, state: MasterState, surviving: set[str], daemons: Daemons
+) -> Result:
+    """Stop the daemons for a shutdown. Smart ones are released or terminated by the same event."""
+    names = tuple(daemons)
+    lookups: Actions = ()
+    if state.smart_fate == UNDECIDED:
+        names = tuple(name for name in names if name not in surviving)
+    elif state.smart_fate == STOP:  # a reload may have left some that are yet to be adopted
+        state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
+    has_order = index_of(spec).has_order or state.order.former_dependencies
+    if not (has_order or lookups or state.smart_fate == UNDECIDED):
+        return state, (Broadcast(Stop()),)
+    state, stops = stop_order.stop(spec, state, names, STOP, daemons)
+    return state, (*lookups, *stops)
 
 
 def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:

@@ -50,6 +50,9 @@ REVERTED: Final = "reverted"  # it has failed, and was sent back to its previous
 STOP, RELOAD, TERMINATE = "stop", "reload", "halt"
 """Stop modes: for a shutdown, for a reload, or at a request to stop this daemon."""
 
+LEAVE, UNDECIDED = "leave", "undecided"
+"""With STOP, the fates of smart daemons in a shutdown. UNDECIDED delays the master's exit."""
+
 NONE: Final[NameSet] = frozenset()
 
 
@@ -195,6 +198,7 @@ class MasterState(Record):
     dropped: bool = False  # the master has dropped its privileges permanently
     stop_requested: bool = False  # False if the master initiated the shutdown itself
     forced_stop: bool = False  # a second shutdown request has arrived
+    smart_fate: str = LEAVE  # what a shutdown does with the daemons that can outlive the master
     code: int = 0  # the master's exit code
     active_count: int = 0  # daemons that were sent Start and are not down yet
     pending_starts: int = 0  # daemons whose first start attempt has no outcome yet

@@ -30,8 +30,10 @@ from lowsuper.core.events import (
     RestoreConfig,
     RunHook,
     SelectFifo,
+    SmartFateChanged,
     WritePidfiles,
 )
+from lowsuper.core.master.states import LEAVE
 from lowsuper.core.spec import hook as hook_actions
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import EnvChange
@@ -43,12 +45,12 @@ from lowsuper.jail.root import CreatedMountPoint, locate_sources
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.safepath import absolute_path
-from lowsuper.master import poweroff
 from lowsuper.master.config_loader import ConfigReloader
 from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces
 from lowsuper.master.jail.output import JailOutput
-from lowsuper.master.runtime import ProcessRuntime, finish_startup
+from lowsuper.master.runtime import ProcessRuntime, finish_startup, watch_for_power_off
+from lowsuper.master.signals import STOP_SIGNALS
 from lowsuper.process import exposure
 from lowsuper.process.killdomain import (
     enter_master_cgroup,
@@ -101,6 +103,7 @@ class JailSupervisor:
     _cgroups: cgroups.OuterCgroups | None = None
     _handler: OuterRequestHandler | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
+    _fate = LEAVE  # of the smart daemons in a shutdown
     _reload_failed = False  # the next jail that comes up must raise an alert
 
     def __init__(
@@ -158,14 +161,15 @@ class JailSupervisor:
         self._configure(spec)
         self._interfaces.open(spec)
         self._cgroup = enter_master_cgroup(spec)
-        if "INVOCATION_ID" in os.environ:
-            poweroff.PowerOffDetector(self._runtime, lambda: self._spec.daemons, self._stop_all)
+        if not loader.has_controller:
+            watch_for_power_off(self._runtime, lambda: self._spec.daemons, self._post_fate)
 
-    def _stop_all(self) -> bool:
-        """Let the jailed master stop even its smart daemons; return whether it was told to."""
-        if self.is_open and self._state.goal == lifecycle.RUN and self.relay is None:
+    def _post_fate(self, event: SmartFateChanged) -> bool:
+        """Tell the jailed master what to do with smart daemons; return whether it was told."""
+        self._fate = event.fate
+        if self.is_open and self._state.goal != lifecycle.RELOAD:
             with suppress(OSError):
-                self.send(["poweroff"])
+                self.send(["fate", event.fate, event.reason])
                 return True
         return False
 
@@ -403,6 +407,8 @@ class JailSupervisor:
             case lifecycle.StartJailedMaster():
                 self._send_proceed()
             case lifecycle.SignalJail(signal=signal):
+                if signal in STOP_SIGNALS:
+                    self._explain_stop()
                 self._signal(signal)
             case lifecycle.KillJail() if self._joiner is not None:
                 self._joiner.close()
@@ -551,10 +557,17 @@ class JailSupervisor:
         self._log.flush()  # our log lines must precede those of the jailed master
         try:
             self.send(["go"])
+            self.send(["fate", self._fate, ""])
         except OSError as error:
             if error.errno not in (EPIPE, ECONNRESET):
                 raise
             return  # Race: the jail has exited; its pidfd reports that next.
+
+    def _explain_stop(self) -> None:
+        with suppress(OSError):
+            if self._state.goal == lifecycle.RELOAD:
+                self.send(["fate", LEAVE, ""])
+            self.send(["reason", self._state.reason])
 
     def _signal(self, signal: int) -> None:
         self._log.flush()  # our log lines must precede those of the jailed master

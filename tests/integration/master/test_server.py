@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.guides import Shell, Step
-from tests.support.masters import needs_root
+from tests.support.masters import ROOT, needs_root
 
 pytestmark = needs_root
 
@@ -36,7 +36,9 @@ def start(shell, text, prefix=""):
         ("echo stopping", "web db"),
         ("echo running", ""),
         ("exit 1", ""),
-        pytest.param("exec sleep 1000", "", marks=pytest.mark.slow),
+        ("test -e /run/asked && echo stopping; touch /run/asked", "web db"),
+        pytest.param("sleep 22; echo running", "", marks=pytest.mark.slow),
+        pytest.param("sleep 22; echo stopping", "web db", marks=pytest.mark.slow),
     ],
 )
 def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, stopped):
@@ -54,6 +56,26 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, st
     )
     shell.check(Step("kill $!; wait $! && cat stopped", stopped), timeout=150)
     assert (shell.run("kill -0 $(cat db.pid)")[0] == 0) == (not stopped)
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "stopped"),
+    [
+        ("", "db"),
+        (f"{ROOT}/lowsuper/lowsuper-init --", "db"),
+        (f"{ROOT}/lowsuper/lowsuper-init -- sh -c '(\"$@\" &); exec sleep 1000' -", ""),
+    ],
+    ids=["pid 1", "command of an init", "orphan"],
+)
+def test_master_whose_exit_ends_the_container_stops_smart_daemons(shell, wrapper, stopped):
+    text = "[daemon:db]\ncommand = sleep 1000\npidfile = /run/db.pid\ndaemonize = true\n"
+    container = f"touch stopped; unshare --pid --fork --mount-proc --kill-child {wrapper}"
+    start(shell, f"kill-domain = shim\n{text}post_stop = echo db >>stopped\n", container)
+    inside = "nsenter --pid=/proc/$!/ns/pid_for_children --mount=/proc/$!/ns/mnt lowsuper"
+    shell.check(Step(f"{inside} reload -q && {inside} reexec -q && cat stopped", ""))
+    shell.run(f"{inside} shutdown")
+    shell.check(Step("grep -q 'shutdown complete' log", retry=True))
+    assert shell.run("cat stopped")[1].strip() == stopped
 
 
 @pytest.mark.slow

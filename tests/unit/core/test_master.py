@@ -54,6 +54,7 @@ from lowsuper.core.events import (
     SelectFifo,
     SetTimer,
     SignalReceived,
+    SmartFateChanged,
     Start,
     StartOutcome,
     StartTriggered,
@@ -1480,6 +1481,7 @@ def test_master_with_a_scheduled_daemon_is_never_done():
 
 EVENTS = (
     DisabledChanged(("a",)),
+    SmartFateChanged("stop"),
     Boot(),
     SignalReceived(TERM),
     SignalReceived(HUP),
