@@ -174,6 +174,8 @@ if TYPE_CHECKING:
         discarded: list[str]
         seeds: NotRequired[dict[str, list[str]]]  # see `image.filler`
 
+    SavedIdentity = tuple[int, int, tuple[int, ...], str, str]  # uid, gid, groups, name, home
+
     class SavedRuns(TypedDict):
         """The processes of all daemons."""
 
@@ -184,6 +186,7 @@ if TYPE_CHECKING:
         smart: SavedSmart | None
         commands: NotRequired[SavedCommands | None]
         images: NotRequired[SavedImages | None]
+        identities: NotRequired[dict[str, SavedIdentity]]  # see `master.users`
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         networks: NotRequired[dict[str, Fd]]  # see `master.daemons.networks`
         envfiles: NotRequired[dict[str, dict[str, int]]]  # see `process.envfile.find_checksums`

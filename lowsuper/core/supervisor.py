@@ -285,16 +285,23 @@ class Supervisor:
                 self._queue_state_change(name)
                 self._report_failed_run(spec, before, event, state)
         for action in actions:
-            try:
-                self._perform_daemon(name, spec, action)
-            except Exception as error:  # one daemon's error must not affect the others
-                self._effects.on_action_failed(name, action, error)
-                failure = _daemon_failure_event(action, error)
-                if failure is not None:
-                    self._followups.append((name, failure))
+            self._attempt(name, spec, action)
         if spec.on_failure or self.spec.on_failure:
             self._check_failure(spec, actions)
         self._update_spec(spec, before, event, state)
+
+    def repeat(self, name: str, action: DaemonAction) -> None:
+        """Perform an action again that `Effects` has put off."""
+        self._attempt(name, self.table.specs[name], action)
+
+    def _attempt(self, name: str, spec: DaemonSpec, action: DaemonAction) -> None:
+        try:
+            self._perform_daemon(name, spec, action)
+        except Exception as error:  # one daemon's error must not affect the others
+            self._effects.on_action_failed(name, action, error)
+            failure = _daemon_failure_event(action, error)
+            if failure is not None:
+                self._followups.append((name, failure))
 
     def _report_failed_run(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux import native
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from typing import Any, TypeVar
 
     LookupCache = dict[tuple[object, ...], Any]
+    Signature = tuple[tuple[int, ...], ...]
     T = TypeVar("T")
 
 _MAX_FILE_SIZE = 1 << 22
@@ -68,12 +70,13 @@ class UserDatabase:
 
 
 _files: UserDatabase | None = None  # set when this process is in a jail
+_files_signature: Signature = ()
 
 
 def use_files(files: UserDatabase | None) -> None:
     """Use `files` for all further lookups, or NSS if it is None."""
-    global _files  # noqa: PLW0603  # a jail applies to the whole process
-    _files = files
+    global _files, _files_signature  # a jail applies to the whole process
+    _files, _files_signature = files, () if files is None else sign_files()
 
 
 _cache: LookupCache = {}
@@ -83,8 +86,30 @@ _is_caching = False  # whether new lookup results are cached
 def start_caching() -> LookupCache:
     """Clear the cache, start recording lookup results and return the new cache."""
     global _cache, _is_caching  # the cache is process-wide
-    _cache, _is_caching = {}, True
+    _cache, _is_caching = {("sign_files",): sign_files()}, True
     return _cache
+
+
+def sign_files() -> Signature:
+    """Return a value that changes whenever /etc/passwd or /etc/group does."""
+    signature = []
+    for path in ("/etc/passwd", "/etc/group"):
+        with suppress(OSError):
+            status = os.stat(path)
+            signature.append((status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns))
+    return tuple(signature)
+
+
+def loaded_signature() -> Signature:
+    """Return what `sign_files` returned when the cached users were read."""
+    return _cache.get(("sign_files",), ()) if _files is None else _files_signature
+
+
+def forget() -> None:
+    """Let later lookups see the current users and groups. They may block, so use a worker."""
+    start_caching()
+    if _files is not None:
+        use_files(read_files("/"))
 
 
 def load_cache(results: LookupCache) -> None:

@@ -51,6 +51,7 @@ class MasterEffects:
         """Set the master. It is created later, because its supervisor needs this object."""
         self._master = master
         self.runs = master.runs
+        self.runs.on_user_changed = self.update_resources
         self.on_state_changed = master.on_state_changed
         self.log_event, self.log_stats = (
             master.context.report.log_event,

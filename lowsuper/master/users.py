@@ -1,4 +1,8 @@
-"""Keeps the users and groups that the daemons run as."""
+"""Keeps the users and groups that the daemons run as.
+
+They are resolved when a configuration is loaded, and again before a start if /etc/passwd or
+/etc/group has changed; see `master.daemons.user_refresh`. A run keeps the identity of its start.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +12,31 @@ from errno import ENOENT
 
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.model import master_of
+from lowsuper.linux import passwd
+from lowsuper.process.plan import UserIdentity
 from lowsuper.process.user import resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from lowsuper.core.saved_state import SavedIdentity
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.process.plan import UserIdentity
+
+    UserKey = tuple[object, ...]  # the settings that select an identity
 
 
 class DaemonUsers:
     """The resolved user of each daemon."""
 
     def __init__(self, supervisor: Supervisor) -> None:
-        self._supervisor = supervisor
-        self.identities: Mapping[str, UserIdentity] = {}  # by daemon name
+        self._supervisor, self._spec = supervisor, supervisor.spec
+        self.identities: dict[str, UserIdentity] = {}  # by daemon name, as of the last `configure`
+        self._loaded: dict[str, UserIdentity] = {}  # likewise, without `_updated` and `_kept`
+        self._updated: dict[UserKey, UserIdentity] = {}  # since the configuration was loaded
+        self._kept: dict[str, tuple[UserKey, UserIdentity]] = {}  # of the current runs
+        self._loaded_signature = self._signature = passwd.loaded_signature()
         self._configured: dict[str, DaemonSpec] = {}  # the daemons that they were resolved for
 
     def configure(self, spec: MasterSpec, in_effect: MasterSpec) -> None:
@@ -42,7 +54,14 @@ class DaemonUsers:
                     identities.pop(daemon.name, None)
                     identities |= earlier
                     self._configured[daemon.name] = daemon
-        self.identities = identities
+        if (signature := passwd.loaded_signature()) != self._loaded_signature:
+            self._loaded_signature = self._signature = signature
+            self._updated.clear()
+        self._spec, self._loaded = spec, identities
+        self.identities = {
+            name: self._find_override(self._configured[name]) or identity
+            for name, identity in identities.items()
+        }
 
     def uid_of(self, spec: DaemonSpec) -> int:
         """Return the user that a daemon runs as."""
@@ -55,11 +74,13 @@ class DaemonUsers:
         Raises:
             KernelError: The user no longer exists.
         """
+        if identity := self._find_override(spec):
+            return identity
         configured = self._configured.get(spec.name)
         if configured is spec or (
             configured and _user_settings(configured) == _user_settings(spec)
         ):
-            return self.identities.get(spec.name)
+            return self._loaded.get(spec.name)
         # A daemon that a reload has removed or changed may restart before it is stopped. It must
         # run as its old user, and never fall back to root.
         try:
@@ -67,6 +88,86 @@ class DaemonUsers:
         except SpawnPlanError as error:
             subject = error.problem.origin.value
             raise KernelError("user", ENOENT, subject, error.problem.reason) from None
+
+    def _find_override(self, spec: DaemonSpec) -> UserIdentity | None:
+        if not (self._kept or self._updated):
+            return None
+        key, kept = self._key_of(spec), self._kept.get(spec.name)
+        return kept[1] if kept is not None and kept[0] == key else self._updated.get(key)
+
+    def _key_of(self, spec: DaemonSpec) -> UserKey:
+        """Return the settings that select a daemon's identity, or () if that never changes."""
+        if spec.image or (self._spec.jail and self._spec.jail.image):
+            return ()
+        if spec.user or spec.group:
+            key: UserKey = spec.user, spec.group
+        elif (master := master_of(spec, self._spec)).master_as_root:
+            key = master.user, master.group, master.add_groups, master.no_initgroups
+        else:
+            return ()
+        return key if os.geteuid() == 0 else ()
+
+    # Changes to the user database.
+
+    def is_outdated(self, spec: DaemonSpec) -> bool:
+        """Return whether a daemon's user must be resolved again before it starts."""
+        return bool(self._key_of(spec)) and passwd.sign_files() != self._signature
+
+    def look_up_all(self) -> tuple[dict[UserKey, SavedIdentity], list[str]]:
+        """Return the current identities, and the problems with the others. For a worker."""
+        passwd.forget()
+        found, problems = {}, []
+        daemons = (*self._spec.daemons, *self._supervisor.specs.values())
+        for key, daemon in {self._key_of(each): each for each in daemons}.items():
+            try:
+                if key and (identity := _resolve_alone(daemon, self._spec).get(daemon.name)):
+                    found[key] = _to_tuple(identity)
+            except SpawnPlanError as error:
+                problem = error.problem
+                problems.append(f"{daemon.name}: {problem.origin.value}: {problem.reason}")
+        return found, problems
+
+    def update(self, found: Mapping[UserKey, SavedIdentity], signature: passwd.Signature) -> None:
+        """Use the result of `look_up_all` for the next starts."""
+        self._updated |= {key: UserIdentity(*each) for key, each in found.items()}
+        self._signature = signature
+
+    def begin_run(self, spec: DaemonSpec) -> bool:
+        """Fix the identity of a new run; return whether `configure` has seen other IDs."""
+        self.release(spec.name)
+        self.keep(spec)
+        kept, known = self._kept.get(spec.name), self.identities.get(spec.name)
+        if kept is None or known is None or kept[0] != self._key_of(self._configured[spec.name]):
+            return False
+        return (known.uid, known.gid) != (kept[1].uid, kept[1].gid)
+
+    def keep(self, spec: DaemonSpec) -> None:
+        """Keep the identity of a daemon's run, even if the user database changes."""
+        if spec.name not in self._kept and (key := self._key_of(spec)):
+            with suppress(KernelError):  # the start reports it
+                if identity := self.find(spec):
+                    self._kept[spec.name] = key, identity
+
+    def release(self, name: str, new_name: str | None = None) -> None:
+        """Forget the identity of a finished run, or move that of a renamed one."""
+        if (kept := self._kept.pop(name, None)) and new_name is not None:
+            self._kept[new_name] = kept
+
+    def save_state(self) -> dict[str, SavedIdentity]:
+        """Return the identities of the current runs, for a re-exec."""
+        return {name: _to_tuple(identity) for name, (_, identity) in self._kept.items()}
+
+    def resume(self, saved: Mapping[str, SavedIdentity]) -> None:
+        """Restore the result of `save_state`. Call `configure` first."""
+        for name, (uid, gid, groups, user, home) in saved.items():
+            if (spec := self._supervisor.specs.get(name)) and (key := self._key_of(spec)):
+                self._kept[name] = key, UserIdentity(uid, gid, tuple(groups), user, home)
+                if name in self.identities:
+                    self.identities[name] = self._kept[name][1]
+
+
+def _to_tuple(identity: UserIdentity) -> SavedIdentity:
+    return identity.uid, identity.gid, identity.groups, identity.name, identity.home
 
 
 def _user_settings(daemon: DaemonSpec) -> tuple[object, ...]:

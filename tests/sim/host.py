@@ -517,6 +517,7 @@ class SimulatedSmartManager:
             or daemon_run.name
             in self.world.supervisor.master.manually_stopped  # an ordered stop may be delayed
             or self.is_changed(daemon_run.name, daemon_run.path)
+            or self.world.supervisor.master.smart_fate == "stop"
             or self.world.ended.get(daemon_run.name, -1) >= run_start_time(self.host, daemon_run)
         )
         self.world.rule(

@@ -9,14 +9,16 @@ from __future__ import annotations
 from time import monotonic_ns
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Up
+from lowsuper.core.daemon import Backoff, Down, Finished, Up
 from lowsuper.core.events import (
     LookupFailed,
+    Spawn,
     SpawnFailed,
     TimerExpired,
 )
 from lowsuper.core.master.pending import has_reversible_trial
 from lowsuper.core.report.log_events import ReadinessOverdue
+from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import (
     can_name_successor,
     has_lifecycle_commands,
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.commands import LifecycleCommands
     from lowsuper.master.daemons.smart import SmartDaemons
+    from lowsuper.master.daemons.user_refresh import UserRefresh
     from lowsuper.pidfile.smart_run import SmartDaemonRun
     from lowsuper.process.command_run import CommandRun
     from lowsuper.process.plan import SpawnPlan, UserIdentity
@@ -65,9 +68,11 @@ class DaemonRunner:
 
     # Created on first use.
     commands: LifecycleCommands | None = None
+    user_refresh: UserRefresh | None = None
     _smart: SmartDaemons | None = None
     _oom_watch: oom_watch.OomWatch | None = None
     _followed_at = -1  # `Supervisor.posted` when the working directory was last resolved
+    on_user_changed: Callable[[], None]  # logs and sockets must pass to a daemon's new IDs
 
     def __init__(self, context: MasterContext) -> None:
         self._context, self._loop = context, context.loop
@@ -123,10 +128,26 @@ class DaemonRunner:
             self._followed_at = handled
             self._directory.follow()
 
+    def _awaits_user(self, spec: DaemonSpec, action: Spawn | RunCommands) -> bool:
+        """Select the identity for a start, or put the action off and return True."""
+        users = self._context.users
+        if users.is_outdated(spec):
+            if self.user_refresh is None:
+                from lowsuper.master.daemons.user_refresh import UserRefresh
+
+                self.user_refresh = UserRefresh(self._context)
+            if self.user_refresh.hold(spec.name, action):
+                return True
+        if users.begin_run(spec):
+            self.on_user_changed()
+        return False
+
     # Actions of the daemon state machine.
 
     def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
         """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
+        if action.key == PRE_START and self._awaits_user(spec, action):
+            return
         self._follow_directory()
         self._directory.visit(spec, lambda: self.get_commands().run(spec, action))
 
@@ -141,6 +162,8 @@ class DaemonRunner:
 
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
+        if self._awaits_user(spec, Spawn(run)):
+            return None
         if spec.pidfile is None:  # otherwise it must start where `find_running` has looked
             self._follow_directory()
         if spec.generation is None:
@@ -160,12 +183,16 @@ class DaemonRunner:
     ) -> None:
         """Send a signal to a daemon: see `RunSignaller.signal`."""
         self.signaller.signal(name, run, signal, group=group, wakes=send_cont)
+        if self.user_refresh is not None:
+            self.user_refresh.cancel(name)
         if self.commands is not None:
             self.commands.interrupt_start(name, run, signal)
 
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""
         self.signaller.kill(name, run)
+        if self.user_refresh is not None:
+            self.user_refresh.cancel(name)
         if self.commands is not None:
             self.commands.kill(name)
 
@@ -315,7 +342,11 @@ class DaemonRunner:
             self._context.get_monitor().notifications.prepare()
 
     def on_state_change(self, name: str, state: State) -> None:
-        """Update a daemon's directory, checks and spare process after a state change."""
+        """Update a daemon's user, directory, checks and spare process after a state change."""
+        if isinstance(state, Up):  # it may have been adopted
+            self._context.users.keep(self._context.supervisor.specs[name])
+        elif isinstance(state, Down | Finished | Backoff) and not self._is_left_running(name):
+            self._context.users.release(name)
         if self.preparer.directories is not None:
             self.preparer.directories.on_state_change(name, state, self.table.current.get(name))
         if not isinstance(state, Up):
@@ -331,6 +362,10 @@ class DaemonRunner:
         if self.starter.spares is not None:
             self.starter.spares.on_state_change(name, state)
 
+    def _is_left_running(self, name: str) -> bool:
+        daemon_run = self.table.current.get(name)
+        return daemon_run is not None and not (daemon_run.over or daemon_run.is_plain)
+
     def rename(self, name: str, new_name: str) -> None:
         """Move a daemon's current run, spawn plan and timer to a new name."""
         self.table.reserve.release(name)  # the old process keeps its descriptors
@@ -338,6 +373,7 @@ class DaemonRunner:
         if self._context.monitor is not None:
             self._context.monitor.rename(name, new_name, daemon_run)
         self.preparer.move_plan(name, new_name)
+        self._context.users.release(name, new_name)
         if self.preparer.directories is not None:
             self.preparer.directories.rename(name, new_name)
         self.starter.inputs.rename(name, new_name)
@@ -404,6 +440,7 @@ class DaemonRunner:
             "inputs": self.starter.inputs.save_state(),
             "directories": directories.save_state() if directories else {},
             "checks": self._next_checks,
+            "identities": self._context.users.save_state(),
             "environments": self.preparer.save_state(),
             "lives": {
                 name: run.save_state() for name, run in launches.items() if run and not run.over
@@ -425,6 +462,7 @@ class DaemonRunner:
     def resume_readiness(self, saved: SavedRuns) -> None:
         """Take over the notification sockets and readiness pipes."""
         self.preparer.resume(saved.get("environments", {}))
+        self._context.users.resume(saved.get("identities", {}))
         self.starter.envfiles = saved.get("envfiles", {})
         self.starter.inputs.resume(saved.get("inputs", {}))
         if directories := saved.get("directories"):

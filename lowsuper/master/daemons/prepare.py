@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from lowsuper.master.daemons.networks import PrivateNetworks
     from lowsuper.master.daemons.run_directories import RunDirectories
     from lowsuper.process.listen import ListenSockets
-    from lowsuper.process.plan import SpawnLimit, SpawnPlan
+    from lowsuper.process.plan import SpawnLimit, SpawnPlan, UserIdentity
     from lowsuper.process.shared_tmp import SharedTmp
 
 
@@ -63,7 +63,7 @@ class StartPreparer:
     def __init__(self, context: MasterContext) -> None:
         self._context, self._logs, self._users = context, context.logs, context.users
         self._exec_context = context.exec_context
-        self._cache: dict[str, tuple[DaemonSpec, PreparedStart]] = {}
+        self._cache: dict[str, tuple[DaemonSpec, PreparedStart, UserIdentity | None]] = {}
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, list[str]] = {}
@@ -108,7 +108,7 @@ class StartPreparer:
 
     def invalidate(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
-        for name, (spec, _) in tuple(self._cache.items()):
+        for name, (spec, *_) in tuple(self._cache.items()):
             if legion is None or spec.legion == legion:
                 del self._cache[name]
 
@@ -211,11 +211,12 @@ class StartPreparer:
     ) -> PreparedStart:
         spec = self._locate(spec)
         resolver = "" if spec.network is None else self.get_networks().find_resolver()
-        cached = self._cache.get(spec.name)
+        cached, identity = self._cache.get(spec.name), self._users.find(spec)
         if (
             cached
             and cached[0] is spec
             and cached[1].plan.fds[1:3] == output.sources
+            and cached[2] == identity
             and not refresh
         ):
             return cached[1]
@@ -231,7 +232,7 @@ class StartPreparer:
             self._find_environment(spec),
             role=role,
             new_pid_ns=spec.ns_pid,
-            identity=self._users.find(spec),
+            identity=identity,
             chdir=spec.chdir,
             fds=(shared_fd_source(0, stdin), *output.sources),
             limits=self._find_limits(spec),
@@ -259,7 +260,7 @@ class StartPreparer:
             plan = self._context.get_monitor().add_notify_variables(spec, plan)
         plan = self._expand_command(spec, plan) if spec.expand_command else plan
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
-        self._cache[spec.name] = spec, start
+        self._cache[spec.name] = spec, start, identity
         return start
 
     def _locate(self, spec: DaemonSpec) -> DaemonSpec:

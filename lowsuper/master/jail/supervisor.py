@@ -407,8 +407,6 @@ class JailSupervisor:
             case lifecycle.StartJailedMaster():
                 self._send_proceed()
             case lifecycle.SignalJail(signal=signal):
-                if signal in STOP_SIGNALS:
-                    self._explain_stop()
                 self._signal(signal)
             case lifecycle.KillJail() if self._joiner is not None:
                 self._joiner.close()
@@ -571,6 +569,8 @@ class JailSupervisor:
 
     def _signal(self, signal: int) -> None:
         self._log.flush()  # our log lines must precede those of the jailed master
+        if signal in STOP_SIGNALS:
+            self._explain_stop()
         if self._jail_process is not None:
             pidfd.send_signal(self._jail_process.pidfd, signal)
 

@@ -145,6 +145,7 @@ class ReexecCoordinator:
             self._context.legions,
             self._context.init_channel,
             self._runs.commands,
+            self._runs.user_refresh,
         ):
             if not reason and part is not None:
                 reason = part.pending_operation()
