@@ -120,9 +120,7 @@ class _PhaseRunner:
 
     def _on_signal(self, _info: SignalInfo) -> None:
         while (pid := pidfd.peek_child()) != 0:
-            callback = self._context.children.pop(pid, None)
-            if callback is not None:
-                callback()
+            self._context.children.notify(pid)
             os.waitpid(pid, os.WNOHANG)
 
     def _on_result(self, result: HookFinished) -> None:

@@ -149,7 +149,7 @@ class HookRunner:
             self._finish(-1, str(error))
             return
         self._worker = Worker(self._context.loop, child, on_exit=self._on_worker_exit)
-        self._context.children[child.pid] = self._worker.check_exit
+        self._context.children.watch(child.pid, self._worker.check_exit)
 
     def _on_worker_exit(self, status: int) -> None:
         assert self._worker is not None, "an abandoned worker reports nothing"

@@ -39,11 +39,8 @@ class PastaSupervisor:
     """Runs pasta for one jail at a time, and restarts it without disturbing the daemons."""
 
     def __init__(self, context: ProcessContext) -> None:
-        self._loop, self._children, self._log_line = (
-            context.loop,
-            context.children,
-            context.log_line,
-        )
+        self._loop, self._log_line = context.loop, context.log_line
+        self._children = context.children
         self._ports: Sequence[PublishedPort] = ()  # empty while pasta should not run
         self._netns_fd = self._pid = self._pidfd = self._reader = -1
         self._output = self._name_server = b""
@@ -96,8 +93,7 @@ class PastaSupervisor:
             self._on_failure(str(error))
             return
         self._pidfd = native.pidfd_open(self._pid)
-        self._children[self._pid] = self._on_exit
-        self._loop.watch(self._pidfd, READ, self._on_exit)
+        self._children.watch(self._pid, self._on_exit, self._pidfd)
         self._loop.watch(self._reader, READ, self._on_output)
         self._loop.set_timer(TIMER, Ns(self._started_at + START_TIMEOUT), self._on_timeout)
 
@@ -119,11 +115,8 @@ class PastaSupervisor:
             self._finish("")
 
     def _on_exit(self) -> None:
-        if self._pidfd < 0 or pidfd.peek_status(self._pidfd) is None:
-            return
         self._on_output()
         self._loop.cancel_timer(TIMER)
-        self._children.pop(self._pid, None)
         status = pidfd.reap(self._pidfd)
         for fd in (self._pidfd, self._reader):
             self._loop.unwatch(fd)

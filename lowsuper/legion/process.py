@@ -83,7 +83,7 @@ class AgentProcess:
         self._on_message, self._on_exit = on_message, on_exit
         self.has_started, self._is_compatible = False, True
         daemon_run = self._run = self._spawn(spec, stop_timeouts)
-        self._context.children[daemon_run.pid] = daemon_run.on_exit
+        self._context.children.watch(daemon_run.pid, daemon_run.on_exit)
 
     def save_state(self) -> SavedAgent | None:
         """Return the state that `resume` needs after a re-exec, or None if no agent is running."""
@@ -113,7 +113,8 @@ class AgentProcess:
             self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
         )
         daemon_run.resume(saved["life"])
-        self._run, self._context.children[daemon_run.pid] = daemon_run, daemon_run.on_exit
+        self._run = daemon_run
+        self._context.children.watch(daemon_run.pid, daemon_run.on_exit)
         if saved["channel"] >= 0:
             self._channel = _socket.socket(fileno=saved["channel"])
             self._channel.setblocking(False)

@@ -115,9 +115,7 @@ class ProcessRuntime(ProcessContext):
             self._reap_child(self.exited.pop())
 
     def _reap_child(self, pid: int) -> None:
-        callback = self.children.pop(pid, None)
-        if callback is not None:
-            self.loop.call_guarded(callback)
+        self.children.notify(pid)
         self.exited.discard(pid)
         with suppress(ChildProcessError):  # the callback has reaped the child
             os.waitpid(pid, os.WNOHANG)

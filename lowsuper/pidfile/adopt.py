@@ -166,7 +166,7 @@ class Adopter:
         pidfd, process = opened
         daemon_run.watch_main(process.id, pidfd)
         if daemon_run.launched_pid != process.id.pid:
-            self._children[process.id.pid] = daemon_run.on_main_exit
+            self._children.watch(process.id.pid, daemon_run.on_main_exit)
         started_at = procfs.monotonic_start_time(process.id.start)
         return ProcessFound(
             daemon_run.run,

@@ -15,7 +15,7 @@ from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches, refu
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Generator, Iterator
+    from collections.abc import Callable, Container, Generator, Iterator
 
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
@@ -30,7 +30,7 @@ class ManualAdoptions:
         self,
         registry: PidfileRegistry,
         domain_finder: KillDomainFinder,
-        children: Collection[int],
+        children: Container[int],
         helper: tuple[int, int],
         find_other: Callable[[DaemonSpec, ProcessInfo], str],
     ) -> None:

@@ -20,14 +20,13 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedCommandFences
+    from lowsuper.process.children import Children
 
 
 class CommandFences:
     """The lease timers of all legions, and the `exec` commands that run under them."""
 
-    def __init__(
-        self, children: dict[int, Callable[[], None]], on_exit: Callable[[str], None]
-    ) -> None:
+    def __init__(self, children: Children, on_exit: Callable[[str], None]) -> None:
         """`on_exit` is called with the legion's name when an `exec` command is gone."""
         self._children, self._on_exit = children, on_exit
         self._deadlines: dict[str, Ns] = {}
@@ -62,7 +61,7 @@ class CommandFences:
     def track(self, legion: str, pid: int) -> None:
         """Make a handover wait for the shim of an `exec` command."""
         self._shims[pid] = legion
-        self._children[pid] = lambda: self._on_exit(self._shims.pop(pid))
+        self._children.watch(pid, lambda: self._on_exit(self._shims.pop(pid)))
 
     def is_busy(self, legion: str) -> bool:
         """Return whether an `exec` command of a legion is running."""

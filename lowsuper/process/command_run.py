@@ -141,7 +141,7 @@ class CommandRun:
         self._run = DaemonRun(
             loop, 1, plan, child=child, leaf=None, domain_type=domain_type, post=self._on_event
         )
-        self._context.children[child.pid] = self._run.on_exit
+        self._context.children.watch(child.pid, self._run.on_exit)
         if deadline:
             loop.set_timer(self._timer, deadline, self._on_deadline)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.process.children import Children
 from lowsuper.process.environment import ExecContext
 
 TYPE_CHECKING = False
@@ -38,8 +39,7 @@ class ProcessContext:
         self.loop, self.spawner, self.null_fd, self.limits = loop, spawner, null_fd, limits
         self.log_line, self.log_event = log_line, log_event
         self.exec_context = ExecContext(log_line)
-        self.children: dict[int, Callable[[], None]] = {}
-        """The exit callback of each child process, by PID. It is called before the reaping."""
+        self.children = Children(loop)
         self.exited: set[int] = set()
         """Children whose exit a pidfd has reported. They can be reaped without a search."""
         self.command_fences: CommandFences | None = None  # exists if a legion is configured
@@ -48,7 +48,7 @@ class ProcessContext:
     def note_exit(self, run: DaemonRun) -> None:
         """Add the child of a run to `exited` if the run is over."""
         # Without its callback, the child has been reaped and the PID may have been reused.
-        if run.over and self.children.get(run.pid) == run.on_exit:
+        if run.over and self.children.find_callback(run.pid) == run.on_exit:
             self.exited.add(run.pid)
 
     def defer_release(self, run: DaemonRun) -> None:
@@ -60,8 +60,8 @@ class ProcessContext:
         """Close the descriptors of finished commands; return whether there were any."""
         finished, self._finished = self._finished, []
         for run in finished:
-            if self.children.get(run.pid) == run.on_exit:
-                del self.children[run.pid]
+            if self.children.find_callback(run.pid) == run.on_exit:
+                self.children.forget(run.pid)
             try:
                 run.release()
             except OSError as error:

@@ -438,16 +438,12 @@ class KillDomainManager:
 
     def _watch_guard(self, guard: GuardProcess) -> None:
         self._guard = guard
-        self._children[guard.pid] = self._on_guard_exit
-        self._loop.watch(guard.pidfd, READ, self._on_guard_exit)
+        self._children.watch(guard.pid, lambda: self._on_guard_exit(guard), guard.pidfd)
         if self._fences is not None:
             self._loop.watch(guard.channel_fd, READ, self._on_guard_message)
             self._fences.renew_all(guard)
 
-    def _on_guard_exit(self) -> None:
-        guard = self._guard
-        if guard is None or process.peek_status(guard.pidfd) is None:
-            return
+    def _on_guard_exit(self, guard: GuardProcess) -> None:
         self._forget_guard(guard)
         self._log_line("the guard was killed; starting another guard process")
         self._restart_guard("")
@@ -475,7 +471,7 @@ class KillDomainManager:
 
     def _forget_guard(self, guard: GuardProcess) -> None:
         self._guard = None
-        self._loop.unwatch(guard.pidfd)
+        self._children.forget(guard.pid)
         if self._fences is not None:
             self._loop.unwatch(guard.channel_fd)
         guard.close()
@@ -521,10 +517,8 @@ class KillDomainManager:
         guard = self._guard
         if guard is None:
             return
-        self._loop.unwatch(guard.pidfd)
         guard.quit()
         _wait_and_reap(guard.pidfd)
-        self._children.pop(guard.pid, None)
         self._forget_guard(guard)
 
     def _leave(self) -> None:

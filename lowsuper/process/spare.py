@@ -113,7 +113,7 @@ class SpareProcessPool:
             return  # the next start runs without a spare and reports the error
         assert leaf is not None, "a cgroup kill domain must have a leaf"
         spare = self._waiting[spec.name] = SpareProcess(spec, run, start, files, child, leaf)
-        self._children[child.pid] = lambda: self._on_exit(spare)
+        self._children.watch(child.pid, lambda: self._on_exit(spare))
 
     def has(self, name: str) -> bool:
         """Return whether a spare is waiting to become this daemon."""
@@ -135,7 +135,8 @@ class SpareProcessPool:
         except OSError:
             return None  # the spare has just exited
         os.close(child.channel_fd)
-        del self._waiting[start.name], self._children[child.pid]
+        del self._waiting[start.name]
+        self._children.forget(child.pid)
         return ChildProcess(child.pid, child.pidfd, child.error_fd, -1), spare.leaf
 
     def on_state_change(self, name: str, state: State) -> None:
@@ -173,5 +174,5 @@ class SpareProcessPool:
         for pid, spare in tuple(self._exiting.items()):
             wait_readable(spare.child.pidfd, TIMEOUT_MS)
             if reap(spare.child.pidfd) is not None:
-                del self._children[pid]
+                self._children.forget(pid)
                 self._on_exit(spare)

@@ -79,7 +79,7 @@ class Worker:
             wake: The alternative for an owner that calls `read` at its own pace. It is called when
                 output is available, and again only after `read` has returned b"".
             on_exit: Receives the wait status once, even after `close`. The status is reliable only
-                if `check_exit` is in the table of exit callbacks.
+                if `check_exit` is the callback in `process.children`.
         """
         self._loop, self.pid, self._pidfd = loop, child.pid, child.pidfd
         self._channel = child.channel_fd

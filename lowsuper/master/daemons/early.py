@@ -8,6 +8,7 @@ the existing process is killed and replaced.
 from __future__ import annotations
 
 import os
+from functools import partial
 from struct import Struct
 from time import monotonic_ns
 
@@ -100,9 +101,9 @@ class EarlyBootDaemons:
 
     def attach(self, context: MasterContext) -> None:
         """Connect to the master, and record the exits of early daemons."""
-        self._context, children = context, context.children
+        self._context = context
         for daemon in self._daemons.values():
-            children[daemon.child.pid] = lambda child=daemon.child: _save_exit_status(child)  # type: ignore[misc]
+            context.children.watch(daemon.child.pid, partial(_save_exit_status, daemon.child))
 
     def has(self, name: str) -> bool:
         """Return whether a daemon was started early and has not been taken over yet."""
@@ -121,7 +122,7 @@ class EarlyBootDaemons:
             return None
         leaf = self._context.domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
         del self._daemons[start.name]
-        self._context.children.pop(daemon.child.pid, None)  # absent if the child was already reaped
+        self._context.children.forget(daemon.child.pid)
         tee, has_pipe = self._context.logs.tee, daemon.pipe_fds[0] >= 0
         needs_pipe = tee is not None and tee.has(start.name)
         if daemon.packed == pack_early(start.plan) and needs_pipe == has_pipe:
@@ -141,7 +142,7 @@ class EarlyBootDaemons:
         if daemon is not None:
             leaf = self._context.domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
             del self._daemons[name]
-            self._context.children.pop(daemon.child.pid, None)
+            self._context.children.forget(daemon.child.pid)
             send_signal(daemon.child.pidfd, SIGTERM, group=True)
             wait_readable(daemon.child.pidfd, STOP_TIMEOUT_MS)
             _kill(daemon, leaf)

@@ -148,7 +148,7 @@ class ExecCommand:
 
     def _keep_overlay(self, pid: int) -> None:
         """Keep the command's overlay until its shim exits; see also `uses_overlay`."""
-        name, previous = f"{OVERLAY_PREFIX}{pid}", self._context.children.get(pid)
+        name, previous = f"{OVERLAY_PREFIX}{pid}", self._context.children.find_callback(pid)
         self._preparer.get_overlays().rename(OVERLAY_PREFIX, name)
 
         def on_exit() -> None:
@@ -156,7 +156,7 @@ class ExecCommand:
             if previous is not None:
                 previous()
 
-        self._context.children[pid] = on_exit
+        self._context.children.watch(pid, on_exit)
 
     def _discard_overlay(self, name: str) -> None:
         if self._preparer.overlays is not None:

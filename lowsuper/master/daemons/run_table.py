@@ -113,9 +113,9 @@ class RunTable:
 
     def _release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         for pid in daemon_run.pids:
-            callback = self._context.children.get(pid)
+            callback = self._context.children.find_callback(pid)
             if callback is not None and daemon_run.owns(callback):
-                del self._context.children[pid]
+                self._context.children.forget(pid)
         self._on_release(daemon_run)
         try:
             daemon_run.release()

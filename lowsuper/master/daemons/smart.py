@@ -129,7 +129,7 @@ class SmartDaemons:
             domain_type=start.domain_type,
             post=smart.on_launch,
         )
-        self._context.children[child.pid] = launch.on_exit
+        self._context.children.watch(child.pid, launch.on_exit)
         smart.set_launch(launch)
         ready_file = self._ready_file(spec)
         if self._context.monitor is not None:

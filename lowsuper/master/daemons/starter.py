@@ -217,7 +217,7 @@ class DaemonStarter:
             self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
         )
         self._table.current[daemon_run.name] = daemon_run
-        self._context.children[child.pid] = daemon_run.on_exit
+        self._context.children.watch(child.pid, daemon_run.on_exit)
         return daemon_run
 
     def _request_spare(self, spec: DaemonSpec, run: RunId) -> None:

@@ -174,7 +174,7 @@ class Successors:
         daemon_run = self.create_run(spec, run) if launch is None else self._wrap(spec, launch)
         daemon_run.resume(saved)
         if daemon_run.pid not in (0, daemon_run.launched_pid) and not daemon_run.has_exited:
-            self._context.children[daemon_run.pid] = daemon_run.on_main_exit
+            self._context.children.watch(daemon_run.pid, daemon_run.on_main_exit)
         if launch is None and self._context.monitor is not None:
             self._context.monitor.track_run(spec, run, daemon_run, adopted=False)
 

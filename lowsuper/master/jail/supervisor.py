@@ -357,7 +357,7 @@ class JailSupervisor:
         self._on_packets()
         self._jail_process = None
         self._loop.cancel_timer(PROCEED_TIMER)
-        self._runtime.children.pop(jail_process.pid, None)
+        self._runtime.children.forget(jail_process.pid)
         self._loop.unwatch(jail_process.pidfd)
         self._loop.unwatch(jail_process.channel.fileno())
         exit_event = jail_process.reap()
@@ -535,7 +535,7 @@ class JailSupervisor:
             if ids_fd >= 0:
                 jail_process.lock_fds.append(ids_fd)
                 ids_fd = -1
-            self._runtime.children[jail_process.pid] = self._on_jail_exit
+            self._runtime.children.watch(jail_process.pid, self._on_jail_exit)
             self._loop.watch(jail_process.pidfd, READ, self._on_jail_exit)
             self._loop.watch(jail_process.channel.fileno(), READ, self._on_packets)
         finally:

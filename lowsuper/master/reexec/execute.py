@@ -24,7 +24,7 @@ from lowsuper.core.supervisor import MASTER_TIMER
 from lowsuper.linux import discard, listener, native, passwd, ports
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd, find_inherited_fds, set_inheritable
-from lowsuper.linux.loop import READ, format_traceback
+from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.native import lib, reap
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.master.background import StartupNotifier
@@ -190,8 +190,7 @@ class ReexecCoordinator:
                 self._exec(state_fd, saved["fds"])
             self._dry_run_started_at = self._loop.now()
             self._dry_run = dry_run = DryRunProcess(self._loader, state_fd)
-        self._children[dry_run.pid] = self._on_dry_run_exit
-        self._loop.watch(dry_run.pidfd, READ, self._on_dry_run_exit)
+        self._children.watch(dry_run.pid, self._on_dry_run_exit, dry_run.pidfd)
         self._loop.set_timer(TIMER, self._deadline, self._poll)
 
     def _save(self, *, force: bool) -> SavedState | None:
@@ -271,8 +270,6 @@ class ReexecCoordinator:
             raise KernelError("execve", error.errno or 0, program[0]) from None
 
     def _on_dry_run_exit(self) -> None:
-        if self._dry_run is None:
-            return
         reason = self._finish_dry_run() or self._pause_refusal_reason(
             self._loop.now() - self._dry_run_started_at
         )
@@ -285,9 +282,8 @@ class ReexecCoordinator:
     def _finish_dry_run(self) -> str:
         dry_run, self._dry_run = self._dry_run, None
         assert dry_run is not None
-        self._loop.unwatch(dry_run.pidfd)
         self._loop.cancel_timer(TIMER)
-        self._children.pop(dry_run.pid, None)
+        self._children.forget(dry_run.pid)
         return dry_run.finish()
 
     def _cancel(self, reason: str) -> None:

@@ -64,7 +64,7 @@ def test_unkillable_command_is_abandoned(loop, spawner, monkeypatch):
     owner = Owner(loop, spawner)
     runner, children = owner.runner, owner.context.children
     runner.run(hook_of(Exec(Command("sleep", ("/bin/sleep", "999")))), Environment({}))
-    ((pid, _),) = children.items()
+    (pid,) = children
     os.kill(pid, signal.SIGSTOP)
     runner.kill()
     run_until(loop, lambda: owner.ends)
@@ -91,10 +91,10 @@ def test_unkillable_action_is_abandoned(loop, spawner, monkeypatch, tmp_path):
     assert [(end.status, end.problem) for end in owner.ends] == [
         (256, "did not exit after SIGKILL")
     ]
-    ((pid, on_exit),) = children.items()
+    (pid,) = children
     assert (tmp_path / "fifo").read_text() == "x"  # the command can now exit
     os.waitpid(pid, 0)
-    on_exit()
+    children.notify(pid)
     assert len(owner.ends) == 1
 
 
@@ -103,7 +103,7 @@ def test_action_reported_twice_completes_once(loop, spawner, tmp_path):
     runner, children = owner.runner, owner.context.children
     runner.run(hook_of(MakeDirectory(str(tmp_path / "d"))), Environment({}))
     run_until(loop, lambda: owner.ends)
-    ((pid, on_exit),) = children.items()
-    on_exit()
+    (pid,) = children
+    children.notify(pid)
     os.waitpid(pid, 0)
     assert [(end.status, end.problem) for end in owner.ends] == [(0, "")]
