@@ -60,7 +60,7 @@ from lowsuper.core.spec.model import has_succeeded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.daemon.transitions import Result
+    from lowsuper.core.daemon.transitions import Actions, Result
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
 
@@ -87,28 +87,19 @@ def on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> 
 
 
 def _awaiting_state(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> AwaitingPidfile:
-    started_at = state.since
-    deadline = max(now, next_check(spec, started_at, now + spec.freq))
-    return AwaitingPidfile(
-        state.run,
-        started_at,
-        deadline,
-        started_at,
-        state.spawns,
-        pid,
-        first_attempt=state.first_attempt,
-        restart_times=state.restart_times,
-    )
+    deadline = max(now, next_check(spec, state.since, now + spec.freq))
+    waiting = AwaitingPidfile(state.run, state.since, deadline, state.since, state.spawns, pid)
+    return waiting.replace(first_attempt=state.first_attempt, restart_times=state.restart_times)
 
 
 def step_awaiting(  # noqa: C901, PLR0912
     spec: DaemonSpec, state: AwaitingPidfile, event: DaemonEvent, now: Ns
 ) -> Result:
     """Handle an event while waiting for a valid pidfile."""
-    if state.exited and state.empty and isinstance(event, Terminate | Restart | Reload):
+    has_nothing_to_stop = state.exited and state.empty
+    if has_nothing_to_stop and isinstance(event, Terminate | Restart | Reload):
         return _cancel_wait(spec, state, event, now)
-    result = running.handle_command(spec, state, event, now)
-    if result is not None:
+    if result := running.handle_command(spec, state, event, now):
         return result
     match event:
         case ProcessFound():
@@ -116,16 +107,15 @@ def step_awaiting(  # noqa: C901, PLR0912
         case ProcessNotFound():
             return _on_not_found(spec, state, event, now)
         case LookupFailed():
-            return _on_invalid_pidfile(
-                spec, state.replace(detail=event.detail), now, lookup_ok=False
-            )
+            state = state.replace(detail=event.detail)
+            return _on_invalid_pidfile(spec, state, now, lookup_ok=False)
         case PidfileWriteFailed():
             return _fail_run(spec, state.replace(detail=event.detail), now)
         case Exited():
             return _on_exited(spec, state, event)
         case KillDomainEmpty() if state.exited:
             return state.replace(empty=True), (FindRunning(state.run),)
-        case Reaped() if state.main_lost and state.exited:
+        case Reaped() if state.main_lost and state.exited:  # the old main process's status
             return state.replace(status=event.status), (FindRunning(state.run),)
         case PidfileChanged():
             return state, (FindRunning(state.run),)
@@ -146,7 +136,7 @@ def _on_not_found(
     spec: DaemonSpec, state: AwaitingPidfile, event: ProcessNotFound, now: Ns
 ) -> Result:
     state = state.replace(detail=event.detail)
-    if event.launcher_status is not None and not state.main_lost:
+    if event.launcher_status is not None and not state.main_lost:  # the later exit counts
         state = state.replace(status=event.launcher_status)
     if _has_launch_failed(spec, state, event, now):
         return _fail_run(spec, state, now)
@@ -156,11 +146,10 @@ def _on_not_found(
 def _on_exited(spec: DaemonSpec, state: AwaitingPidfile, event: Exited) -> Result:
     # Race: a new main process, found while the exit event of its predecessor was still
     # queued, may have exited too.
-    exited = state.replace(
-        exited=True, status=event.status, oom=event.oom, empty=not event.has_processes
-    )
-    is_early = not (state.main_lost or state.overdue)
-    if event.status == 0 and is_early and not (event.has_processes or spec.control):
+    empty, is_timely_launch = not event.has_processes, not (state.main_lost or state.overdue)
+    exited = state.replace(exited=True, status=event.status, oom=event.oom, empty=empty)
+    # A start command that succeeds and leaves no process may have called on another service.
+    if is_timely_launch and event.status == 0 and empty and not spec.control:
         exited = exited.replace(delegated=True)
     return exited, (FindRunning(state.run),)
 
@@ -172,7 +161,7 @@ def _has_launch_failed(
 
     A failed start command does not end the wait: pg_ctl, for example, fails if the server is slow.
     """
-    if state.main_lost or not state.exited:
+    if state.main_lost or not state.exited:  # the launch has succeeded, or is still running
         return False
     if event.main_exited and state.expired:  # the process in the new pidfile has exited
         return True
@@ -180,88 +169,69 @@ def _has_launch_failed(
     return has_failed and now >= state.since + max(spec.freq, spec.start_timeout or 0)
 
 
-def _cancel_wait(
-    spec: DaemonSpec, state: AwaitingPidfile, event: Terminate | Restart | Reload, now: Ns
-) -> Result:
+def _cancel_wait(spec: DaemonSpec, state: AwaitingPidfile, event: DaemonEvent, now: Ns) -> Result:
     """Stop waiting for the pidfile of a daemon that has no processes left."""
+    report = report_failed_start(spec, state.first_attempt)
     if isinstance(event, Restart):
         new_state, actions = start_afresh(spec, state, now)
-        return new_state, (CancelTimer(), *report_failed_start(spec, state.first_attempt), *actions)
+        return new_state, (CancelTimer(), *report, *actions)
     down, actions = enter_down(spec, state.run)
-    return down, (*report_failed_start(spec, state.first_attempt), *actions)
+    return down, (*report, *actions)
 
 
 def _on_valid_pidfile(
     spec: DaemonSpec, state: AwaitingPidfile, event: ProcessFound, now: Ns
 ) -> Result:
     """Enter the Up state now that the pidfile identifies a verified process."""
-    first_attempt, restart_times = state.first_attempt, state.restart_times
+    up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=state.restart_times)
+    was_ready = False
+    log: Actions
     if state.main_lost and event.pid == state.pid:
-        # Race: the main process was found while the start command's exit event was still queued.
-        up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
-        up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
-        return up, (CancelTimer(), *actions)
-    if state.main_lost and state.pid:
-        up = Up(
-            state.run,
-            min(event.started_at, now),
-            state.spawns,
-            event.pid,
-            restart_times=restart_times,
-        )
-        up, actions = enter_up(
-            spec, up, first_attempt=first_attempt, adopted=state.was_ready, now=now
-        )
-        pid_changed = MainPidChanged(spec.name, state.pid, event.pid, event.reason)
-        return up, (CancelTimer(), Log(pid_changed), *actions)
-    if state.logged and not state.pid:  # started by an earlier master
+        log = ()  # a race: it was found while the start command's exit event was still queued
+    elif state.main_lost and state.pid:  # the successor of a known main process
+        up, was_ready = up.replace(since=min(event.started_at, now)), state.was_ready
+        log = (Log(MainPidChanged(spec.name, state.pid, event.pid, event.reason)),)
+    elif state.logged and not state.pid:  # started by an earlier master
         new_state, actions = adopt(spec, state, event, now)
         return new_state, (CancelTimer(), *actions)
-    up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
-    up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
-    started = DaemonStarted(
-        spec.name, event.pid, event.uid, event.gid, event.domain_type, max(0, now - state.since)
-    )
-    return up, (CancelTimer(), Log(started), *actions)
+    else:
+        process = event.pid, event.uid, event.gid, event.domain_type
+        log = (Log(DaemonStarted(spec.name, *process, max(0, now - state.since))),)
+    up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=was_ready, now=now)
+    return up, (CancelTimer(), *log, *actions)
 
 
 def _on_invalid_pidfile(
     spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
 ) -> Result:
     """Keep waiting, or fail the run, after a pidfile check found no valid process."""
-    if state.main_lost and not state.pid:
+    if state.main_lost and not state.pid:  # it was lost before this master could adopt it
         return _await_unseen_successor(spec, state, now, lookup_ok=lookup_ok)
-    has_failed = state.main_lost and bool(state.status) and lookup_ok
-    owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
-    if is_due_to_reload(state) and (state.empty or owns_pidfile or state.expired):
+    has_crashed = state.main_lost and bool(state.status) and lookup_ok
+    # A successor needs a process, and a pidfile that is not written by lowsuper.
+    has_no_successor = state.empty or (spec.daemonize and lookup_ok)
+    if is_due_to_reload(state) and (has_no_successor or state.expired):
         return restart_notified(spec, state, now)
-    if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
-        # No CancelTimer is needed: every following state sets or cancels the timer itself.
+    if state.main_lost and (has_no_successor or (has_crashed and state.expired)):
+        # The daemon has exited. Every following state sets or cancels the timer itself.
         exited = Exited(state.run, state.status, not state.empty, state.oom)
         return handle_exit(spec, state, exited, now, lookup_ok=lookup_ok)
     if not state.main_lost and not state.empty:
         return _still_starting(spec, state, now, lookup_ok=lookup_ok)
-    if state.expired or (state.empty and not state.delegated):
+    if state.expired or (state.empty and not state.delegated):  # no process will write the file
         return _fail_run(spec, state, now)
-    deadline = min(state.deadline, now + SUCCESSOR_TIMEOUT) if has_failed else state.deadline
-    if state.logged and deadline == state.deadline:
+    deadline = min(state.deadline, now + SUCCESSOR_TIMEOUT) if has_crashed else state.deadline
+    if state.logged and deadline == state.deadline:  # the same wait continues
         return state, ()
-    timeout = max(0, deadline - now)
-    log_event = WaitingForPidfile(
-        spec.name, state.pid, state.status, state.detail, timeout, has_processes=not state.delegated
-    )
-    log = () if state.logged else (Log(log_event),)
-    waiting = state.replace(logged=True, deadline=deadline)
-    return waiting, (SetTimer(state.run, deadline), *log)
+    wait = state.pid, state.status, state.detail, max(0, deadline - now), not state.delegated
+    log = () if state.logged else (Log(WaitingForPidfile(spec.name, *wait)),)
+    return state.replace(logged=True, deadline=deadline), (SetTimer(state.run, deadline), *log)
 
 
 def _await_unseen_successor(
     spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
 ) -> Result:
-    """Wait for the successor of a main process that exited before the daemon could be adopted.
-
-    That exit does not count for the restart policy.
-    """
+    """Wait for the successor of an unknown main process, whose exit does not count as a crash."""
     if state.empty:
         return start_afresh(spec, state, now, first_attempt=state.first_attempt)
     if not state.expired:
@@ -276,30 +246,22 @@ def _still_starting(
     spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
 ) -> Result:
     """Keep waiting for the pidfile of a launch that has live processes."""
-    if not state.expired and (lookup_ok or not state.overdue):
-        return state, ()
-    deadline = start_deadline(spec, state.since)
-    if deadline is not None and now >= deadline and lookup_ok:
-        return _fail_run(spec, state, now)
-    waited = now - state.since
     # inotify normally reports the file, so the fallback checks back off. A failed lookup may have
     # used up that report, and is no evidence against the daemon: retry it after `freq`.
-    at = (
-        next_check(spec, state.since, now + max(spec.freq, waited))
-        if lookup_ok
-        else now + spec.freq
-    )
-    log_event = PidfileOverdue(spec.name, state.detail, waited)
-    warn = () if state.overdue else (Log(log_event),)
+    needs_earlier_check = state.overdue and not lookup_ok
+    if not (state.expired or needs_earlier_check):
+        return state, ()
+    deadline, waited = start_deadline(spec, state.since), now - state.since
+    if deadline is not None and now >= deadline and lookup_ok:  # `start_timeout` has expired
+        return _fail_run(spec, state, now)
+    later = next_check(spec, state.since, now + max(spec.freq, waited))
+    at = later if lookup_ok else now + spec.freq
+    warn = () if state.overdue else (Log(PidfileOverdue(spec.name, state.detail, waited)),)
     # An unlimited wait must not hold up the master's own start.
-    report_outcome = state.first_attempt and deadline is None
-    new_state = state.replace(
-        deadline=at,
-        expired=False,
-        overdue=True,
-        first_attempt=state.first_attempt and not report_outcome,
-    )
-    return new_state, (SetTimer(state.run, at), *warn, *report_failed_start(spec, report_outcome))
+    report = report_failed_start(spec, state.first_attempt and deadline is None)
+    state = state.replace(first_attempt=False) if report else state
+    state = state.replace(deadline=at, expired=False, overdue=True)
+    return state, (SetTimer(state.run, at), *warn, *report)
 
 
 def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
@@ -314,21 +276,18 @@ def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
     launcher = state.status if state.exited else None
     ended = ended_run(state, UNREADY, now).replace(spawns=spawns, status=launcher)
     report = report_failed_start(spec, state.first_attempt)
+    failure = PidfileWaitFailed(spec.name, state.detail, launcher, waited, not state.empty, None)
     if not state.empty:
-        ended = ended.replace(
-            started_at=started_at,
-            pid=state.pid,
-            main_exited=state.exited,
-            then=CRASHED if state.main_lost else UNREADY,
-        )
+        ended = ended.replace(started_at=started_at, pid=state.pid, main_exited=state.exited)
+        ended = ended.replace(then=CRASHED) if state.main_lost else ended
         new_state, actions = stop_remaining(spec, ended)
-        log = Log(PidfileWaitFailed(spec.name, state.detail, launcher, waited, True, None))
-        return new_state, (log, *actions, *report)
+        return new_state, (Log(failure), *actions, *report)
     decision = decide_restart(spec, ended, now)
-    delay = decision.delay
     if spec.control and launcher is not None:
         # The control daemon has exited completely, so the master exits with its status.
-        ended, delay = ended.replace(then=CRASHED), None
+        ended = ended.replace(then=CRASHED)
+    else:
+        failure = failure.replace(retry_delay=decision.delay)
     if spec.post_stop:
         new_state, actions = enter_post_stop(spec, ended, now)
         actions = (*actions, *report)
@@ -336,8 +295,5 @@ def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
         new_state, actions = complete_stop(spec, ended, now)
         actions = (*report, *actions)
     else:
-        new_state, actions = apply_decision(
-            spec, ended, decision, now, first_attempt=state.first_attempt
-        )
-    log = Log(PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, delay))
-    return new_state, (log, *remove_own_pidfile(spec, state.run), *actions)
+        new_state, actions = apply_decision(spec, ended, decision, now, first_attempt=bool(report))
+    return new_state, (Log(failure), *remove_own_pidfile(spec, state.run), *actions)

@@ -66,6 +66,7 @@ def make_plan(  # noqa: PLR0917
     planner.order_resources(resolve)
     planner.order_stop_first()
     replacements = planner.list_replacements(diff)
+    # An interval begins with a run, unless the job had a schedule already.
     jobs = {each.name for each in before.daemons if is_scheduled(each)}
     due = select_enabled(state, (x for x in after.daemons if x.every and x.name not in jobs))
     return diff.replace(
@@ -84,6 +85,7 @@ def can_revert(daemon: DaemonSpec, spec: MasterSpec) -> bool:
 
 
 def _is_reversible(daemon: DaemonSpec) -> bool:
+    """Return whether a failed run leaves nothing behind that the previous one could not use."""
     has_volume = (daemon.image or daemon.root) and find_writable_mounts(daemon)
     return daemon.kind == "simple" and not (daemon.pidfile or daemon.legion or has_volume)
 
@@ -120,6 +122,7 @@ class _Planner:
         self.waits: list[Wait] = []
 
     def _is_serving(self, name: str) -> bool:
+        """Return whether a daemon serves, and is not about to be stopped."""
         return is_serving(self._daemons.get(name)) and trials.is_settled(self._state, name)
 
     def _needs_start(self, name: str) -> bool:
@@ -135,12 +138,14 @@ class _Planner:
     def select_changed(self, diff: ConfigDiff) -> None:
         """Decide which of the added and changed daemons need a new process (2)."""
         self._changed.update(diff.added, (name for name, _ in diff.changed))
+        # An earlier plan may have removed a daemon that still serves. Adding it again keeps it.
         self._added.update(
             name
             for name in diff.added
             if is_inactive(self._daemons.get(name)) or not trials.is_settled(self._state, name)
         )
         in_place = self._index.select(diff.updated_in_place)
+        # A failed job waits for its next time, whereas any other failed daemon starts again.
         kept = {x.name for x in in_place if is_scheduled(x) or not self._needs_start(x.name)}
         self._starting.update(self._added, self._changed - kept)
         # The file is restored, but the previous settings have not worked in the meantime.
@@ -158,7 +163,7 @@ class _Planner:
                 names.append(old)
             elif runs_concurrently(daemon):
                 owners[old] = index.in_file_order(index.siblings(owner))
-            elif owner in self._starting and not is_scheduled(daemon):
+            elif owner in self._starting and not is_scheduled(daemon):  # it has lost `overlap`
                 names.append(old)
                 self.waits.append(Wait((old,), (owner,)))
         successors = owners | succession.find_successors(self._started, self._after, names)
@@ -203,6 +208,7 @@ class _Planner:
         return [
             name
             for members in map(index.members, gained)
+            # A process that serves during its trial, or after a failed one, proves nothing.
             if not any(self._is_serving(n) and n not in unproven for n in members)
             for name in members
         ]
@@ -210,11 +216,13 @@ class _Planner:
     def order_resources(self, resolve: Resolver) -> None:
         """Let each daemon wait for the exit of those whose resources it takes over (6)."""
         removals, fresh = self.removals, self._added | self._substitutes
+        # A new daemon holds nothing yet, and an old instance releases nothing unless it is removed.
         old = {
             name: each
             for name, each in self._started.items()
             if name in removals or not (name in fresh or is_alias(each))
         }
+        # These keep serving for a while, so they pass on only what cannot be shared.
         serving = {n: x.successors for n, x in removals.items() if x.successors or x.dependents}
         self.waits += succession.find_waits(old, self._after, resolve, serving)
         for name in [name for name, each in removals.items() if each.substitutes]:
@@ -225,7 +233,7 @@ class _Planner:
         """Let what a `stop_first` daemon requires wait for the exit of its old processes (9)."""
         sections: dict[str, list[str]] = {}
         for daemon in self._after.daemons:
-            if daemon.stop_first and not is_scheduled(daemon):
+            if daemon.stop_first and not is_scheduled(daemon):  # a job always finishes its run
                 sections.setdefault(section_of(daemon), []).append(daemon.name)
         for names in sections.values():
             if not (first := self._find_prerequisites(names)):
@@ -234,6 +242,7 @@ class _Planner:
             old = [*names, *(n for x in self.waits if names[0] in x.starts for n in x.exits)]
             old += (name for name, each in self.removals.items() if names[0] in each.successors)
             for owner, alias in self._state.deployment.old_instances:
+                # An old instance may hold the lock too, unless it is a daemon that is back.
                 if owner in names and alias not in self._index.by_name:
                     self.removals[alias] = Removal(alias)
                     old.append(alias)
@@ -252,6 +261,7 @@ class _Planner:
         self._revive(unfinished)
         is_new = any(name in self._starting or self._find_gained(name) for name in affected)
         first = self._index.in_file_order(self._starting.intersection(upstream).union(unfinished))
+        # The restart of a service alone is no reason to stop an unchanged dependent (1).
         return first if is_new or oneshots.intersection(first) else ()
 
     def _find_gained(self, name: str) -> Names:
@@ -265,7 +275,8 @@ class _Planner:
     def survives(self, name: str) -> bool:
         """Return whether a removed daemon is left running, as when the master exits (7)."""
         old = self._started[name]
-        if not outlives_master(old) or old.notify_pid or is_inactive(self._daemons.get(name)):
+        ends_with_master = old.notify_pid or not outlives_master(old)
+        if ends_with_master or is_inactive(self._daemons.get(name)):
             return False
         makes_room = self.removals[name].substitutes and any(name in x.exits for x in self.waits)
         return not (makes_room or is_surplus(old, self._index.by_name))
@@ -291,23 +302,25 @@ class _Planner:
         name = daemon.name
         if name in self._added:
             return ADD
-        if name not in self._starting and not must_exit:
+        needs_new_process = name in self._starting or must_exit
+        if not needs_new_process:
             return IN_PLACE
         if is_inactive(self._daemons.get(name)):
             return START
-        if must_exit or not runs_concurrently(daemon):
+        if must_exit or not runs_concurrently(daemon):  # no other process can cover for it
             return STOP_FIRST
-        if daemon.overlap and not self._started[name].pidfile:
+        if daemon.overlap and not self._started[name].pidfile:  # a smart one cannot be renamed
             return BESIDE
         return ONE_BY_ONE if daemon.replica else STOP_FIRST
 
     def _add_trial(self, daemon: DaemonSpec, new: Replacement) -> Replacement:
         """Decide whether a daemon gets a trial (5), and what it returns to if that fails (10)."""
         name, old = daemon.name, self._old[daemon.name]
-        reverts = can_revert(daemon, self._after) and _is_reversible(old)
+        reverts = can_revert(daemon, self._after) and _is_reversible(old)  # in both versions
         is_rolled = runs_concurrently(daemon) and (bool(daemon.replica) or new.method == BESIDE)
-        # A daemon that was not working before has nothing to return to.
-        if reverts and (self._is_serving(name) or daemon.replica or old is not self._started[name]):
+        # A single daemon that is down has nothing to return to, unless an earlier release worked.
+        has_worked = self._is_serving(name) or daemon.replica or old is not self._started[name]
+        if reverts and has_worked:
             new = new.replace(previous=old.replace(generation=old.generation or self._generation))
         return new.replace(has_trial=new.has_trial or reverts or is_rolled)
 
@@ -328,6 +341,7 @@ class _Planner:
             cohorts = (each for each in index.dependents(node) if node in each.requires)
             for name in (name for each in cohorts for name in each.names & waiting):
                 change = plan[name]
+                # A change in place needs no working dependency, unless it adds that dependency.
                 if change.method != IN_PLACE or node in change.gained:
                     plan[name] = change.replace(awaited=tuple(sorted((*change.awaited, node))))
                     todo += {*index.nodes_of(name)} - doubtful
@@ -338,5 +352,6 @@ class _Planner:
         name = change.name
         if name in self._index.oneshots:
             return change.method != IN_PLACE
+        # A replica that is added to a running set leaves that set as available as it was.
         is_first = self._index.siblings(name).isdisjoint(self._started)
         return change.has_trial or (change.method == ADD and is_first)
