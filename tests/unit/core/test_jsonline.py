@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import subprocess
 import sys
 
@@ -61,7 +62,9 @@ for text in {WRONG!r}:
     raise SystemExit(text)
 assert sys.version_info >= (3, 12) or "json" not in sys.modules  # they import it themselves
 """
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=20)
+    # coverage.py would follow the child, and import json there.
+    env = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE_")}
+    subprocess.run([sys.executable, "-c", code], env=env, check=True, timeout=20)
 
 
 def test_decode_when_too_deep_reports_it():
