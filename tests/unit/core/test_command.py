@@ -2,7 +2,13 @@
 
 import pytest
 
-from lowsuper.core.spec.command import find_program, find_program_name, parse_command, static_argv
+from lowsuper.core.spec.command import (
+    ends_with_exec,
+    find_program_name,
+    is_interactive,
+    parse_command,
+    static_argv,
+)
 
 
 @pytest.mark.parametrize(
@@ -21,6 +27,7 @@ from lowsuper.core.spec.command import find_program, find_program_name, parse_co
             ["celery", "worker", "--pidfile=path/smees.pid"],
         ),
         ("a x=1 --y=2", ["a", "x=1", "--y=2"]),
+        ("a ';'", ["a", ";"]),
         ("a b#c", ["a", "b#c"]),
         ("a b~ c!", ["a", "b~", "c!"]),
         ("a \u00a0b", ["a", "\u00a0b"]),
@@ -54,6 +61,14 @@ def test_command_without_shell_syntax_is_executed_directly(text, argv):
         ("cmd >x;", "exec cmd >x;"),
         ("./a=b c", "exec ./a=b c"),
         ('cmd "$x"', 'exec cmd "$x"'),
+        ('cmd $A"b"', 'exec cmd $A"b"'),
+        ("cmd $A\\ b", "exec cmd $A\\ b"),
+        ("cmd a\\", "exec cmd a\\"),
+        ("cmd a=~/x", "exec cmd a=~/x"),
+        ("cmd ${x:-'}'}", "exec cmd ${x:-'}'}"),
+        ("cmd \"$(a ')')\" $(b ')')", "exec cmd \"$(a ')')\" $(b ')')"),
+        ("\u00e9=1 $A", "exec \u00e9=1 $A"),
+        ("'if' $A", "exec 'if' $A"),
         ("cmd ${x:-y z}", "exec cmd ${x:-y z}"),
     ],
 )
@@ -99,6 +114,10 @@ def test_one_simple_command_with_shell_syntax_gets_exec(text, script):
         "$CMD a",
         '"$CMD" a',
         "> file",
+        "a >",
+        "a > ; b",
+        "a <<E",
+        "exec >log",
         "A=1 cd /",
         "time a",
         "'cd' /",
@@ -158,18 +177,12 @@ def test_program_name(text, name):
 
 
 @pytest.mark.parametrize(
-    ("text", "program"),
-    [("a/b c", "a/b"), ("A=1 x y", "x"), ("a | b", ""), ("$A/b c >d", ""), ("exec a $b", "")],
-)
-def test_first_program_is_known_without_a_shell(text, program):
-    assert find_program(parse_command(text)) == program
-
-
-@pytest.mark.parametrize(
     ("text", "words"),
     [
         ("a/b -c d", ("a/b", "-c", "d")),
         ("A=1 x 'y z' >log 2>&1", ("x", "y z")),
+        ("x 1 >a y>b '2'>c 3>d", ("x", "1", "y", "2")),
+        ("exec cd /", ()),
         ("exec x -y", ("x", "-y")),
         ("A=1 exec x", ()),  # taken for compound
         ("exec -a name x", ()),
@@ -184,3 +197,26 @@ def test_first_program_is_known_without_a_shell(text, program):
 )
 def test_arguments_are_known_without_a_shell(text, words):
     assert static_argv(parse_command(text)) == words
+
+
+@pytest.mark.parametrize(
+    ("text", "execs"),
+    [
+        ("cd /srv && exec a", True),
+        ("a; A=1 exec b ';' 2>&1", True),
+        ("a | exec b", False),
+        ("a; exec b | c", False),
+        ("a; exec >log", False),
+        ("a; b c", False),
+    ],
+)
+def test_shell_is_replaced_only_by_a_final_exec(text, execs):
+    assert ends_with_exec(parse_command(text)) == execs
+
+
+@pytest.mark.parametrize(
+    ("text", "interactive"),
+    [("/bin/busybox sh", True), ("agetty tty1", True), ("sh -c a", False), ("a | sh", False)],
+)
+def test_interactive_program_is_recognized(text, interactive):
+    assert is_interactive(parse_command(text)) == interactive

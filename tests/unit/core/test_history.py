@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import pytest
+
 from lowsuper.core.report.history import MAX_RECENT_EVENTS, DaemonHistory, LastExit
 from lowsuper.core.report.log_events import (
     DaemonAdopted,
     DaemonDied,
+    DaemonReady,
     DaemonReaped,
     DaemonStarted,
     DaemonStopped,
+    HealthCheckFailed,
     MainPidChanged,
     StartFailed,
 )
 
 STARTED = DaemonStarted("d", 7, 33, 34, "cgroup")
 DIED = DaemonDied("d", 7, 256, 50, False, 10, False)
+STOPPED, UNHEALTHY = DaemonStopped("d", 7, 15, 5), HealthCheckFailed("d", 7, 3, "500")
 
 
 def fold(*notes):
@@ -59,3 +64,36 @@ def test_history_keeps_the_most_recent_events():
     history = fold(*[STARTED] * (MAX_RECENT_EVENTS + 5), DIED)
     assert len(history.events) == MAX_RECENT_EVENTS
     assert history.events[-1] == (MAX_RECENT_EVENTS + 5, DIED)
+
+
+def test_status_and_stop_concern_only_their_own_process():
+    assert fold(DaemonReaped("d", 7, 9)).exit is None
+    assert fold(STARTED, DIED, DaemonReaped("d", 8, 9)).exit.status == 256
+    assert fold(STARTED, DIED, STARTED, DaemonStopped("d", 8, 15, 5)).exit.pid == 8
+
+
+def test_restart_after_a_failed_check_counts_even_if_an_earlier_run_crashed():
+    assert fold(STARTED, DIED, STARTED, UNHEALTHY, STOPPED.replace(retry_delay=0)).restarts == 2
+
+
+def test_startup_times_are_those_of_the_first_start_and_readiness():
+    ready = DaemonReady("d", 7, 1)
+    history = fold(DIED, STARTED, DIED, STARTED, ready, DIED, STARTED, ready)
+    assert (history.first_started_at, history.first_ready_at) == (1, 4)
+
+
+@pytest.mark.parametrize(
+    ("own", "old", "status"),
+    [
+        ((), (STARTED,), None),
+        ((), (STARTED, STOPPED), None),
+        ((), (STARTED, DIED), 256),
+        ((), (STARTED, UNHEALTHY, STOPPED), 15),
+        ((STOPPED,), (STARTED, DIED), 256),
+        ((STARTED, STARTED, STOPPED), (STARTED, DIED), 15),
+    ],
+)
+def test_exit_of_an_old_instance_is_shown_if_it_is_a_failure_and_the_latest(own, old, status):
+    history = fold(*own)
+    history.merge(fold(*old))
+    assert (history.exit and history.exit.status) == status

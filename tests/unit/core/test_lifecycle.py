@@ -8,7 +8,7 @@ import pytest
 
 from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Down, Up, step
+from lowsuper.core.daemon import Down, Up, commands, step
 from lowsuper.core.daemon.commands import FailureHistory, decide_alert
 from lowsuper.core.report.log_events import DaemonDied, DaemonStopping, HealthCheckFailed
 from lowsuper.core.spec.command import parse_command
@@ -124,3 +124,41 @@ def test_three_short_failed_runs_in_a_row_are_a_crash_loop(runs, expected):
         history, alert = decide_alert(SPEC, history, [events.Log(end)], now)
         alerts += [index] if alert else []
     assert alerts == expected
+
+
+@pytest.mark.parametrize(
+    ("key", "texts", "error", "options", "outcome"),
+    [
+        ("pre_start", "a b", "", {}, "next"),
+        ("pre_start", "a b", "exit 1", {}, "failed"),
+        ("pre_start", "-a b", "exit 1", {}, "next"),
+        ("pre_start", "-a", "no such user", {"is_set_up": False}, "done"),
+        ("pre_start", "a b", "killed", {"is_late": True}, "failed"),
+        ("stop_command", "-a", "exit 1", {}, "done"),
+        ("stop_command", "-a b", "no such user", {"is_set_up": False}, "next"),
+        ("stop_command", "-a", "no such user", {"is_set_up": False}, "failed"),
+        ("post_stop", "a b", "exit 1", {}, "failed"),
+        ("post_stop", "a b", "killed", {"is_late": True}, "next"),
+        ("post_stop", "a", "killed", {"is_late": True}, "failed"),
+    ],
+)
+def test_commands_run_in_order_until_one_fails(key, texts, error, options, outcome):
+    batch = commands.CommandBatch(SPEC, 1, key, tuple(texts.split()), 0)
+    rest, failure = commands.advance(batch, error, **options)
+    assert ("next" if rest else "failed" if failure else "done") == outcome
+
+
+def test_only_post_stop_and_alerts_of_a_legion_daemon_run_without_the_lease():
+    batch = commands.CommandBatch(SPEC.replace(legion="l"), 1, "pre_start", ("a",), 0)
+    assert commands.needs_lease(batch)
+    assert commands.check_lease(batch, is_held=False) is None
+    cleanup = commands.check_lease(batch.replace(key="post_stop"), is_held=False)
+    assert cleanup.variables == ("LOWSUPER_LEGION_LEASE=lost",)
+    exempt = cleanup, batch.replace(key="on_failure"), batch.replace(spec=SPEC)
+    assert not any(map(commands.needs_lease, exempt))
+
+
+@pytest.mark.parametrize(("status", "text"), [(3 << 8, "3"), (9, "137"), (None, "")])
+def test_alert_reports_the_exit_status_as_a_shell_does(status, text):
+    alert = commands.FailureAlert("failed", status, 0)
+    assert f"FAILED_EXIT_STATUS={text}" in commands.alert_variables("d", alert)

@@ -17,9 +17,15 @@ from lowsuper.core.daemon import (
     Stopping,
     Up,
 )
-from lowsuper.core.events import Exited, KillDomainEmpty, LookupFailed, ProcessNotFound
+from lowsuper.core.events import (
+    Exited,
+    KillDomainEmpty,
+    LookupFailed,
+    ProcessFound,
+    ProcessNotFound,
+)
 from lowsuper.core.master import RELOADING, RUNNING, MasterState
-from lowsuper.core.reexec import busy_reason, catch_up, watchdog_risk
+from lowsuper.core.reexec import busy_reason, catch_up, needs_probe, watchdog_risk
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec, Secret
 
@@ -27,6 +33,7 @@ PLAIN = DaemonSpec("web", Command("web", ("web",)), ConfigOrigin("f", 1, "comman
 SMART = PLAIN.replace(pidfile="/run/web.pid")
 BY_PIPE = PLAIN.replace(ready=ProbeSpec("fd", "3"))
 CALM = MasterState(phase=RUNNING)
+FOUND = ProcessFound(1, 4, 0, 0, "cgroup", 0, "")
 
 
 @pytest.mark.parametrize(
@@ -56,6 +63,13 @@ def test_busy_master_finishes_its_operation_first(state):
     assert "reloading" in busy_reason(state, {}, {})
 
 
+def test_probe_resumes_only_for_a_running_service_that_is_not_ready():
+    unready = Up(1, 2, 3, 4, ready=False)
+    assert needs_probe(BY_PIPE, unready)
+    assert not any(needs_probe(BY_PIPE, state) for state in (Up(1, 2, 3, 4), Starting(1, 2, 3)))
+    assert not needs_probe(PLAIN.replace(kind="oneshot"), unready)
+
+
 def test_legion_secret_is_handed_over():
     (secret,) = from_plain(json.loads(json.dumps(to_plain((Secret("caf\udce9"),)))), {})
     assert secret == Secret("caf\udce9")
@@ -80,6 +94,8 @@ def test_hardware_watchdog_does_not_expire_during_reexec(took, watchdog, is_risk
             False,
             KillDomainEmpty(1),
         ),
+        (AwaitingPidfile(1, 2, 3, 4, 5, 6), LookupFailed(1, ""), False, Exited(1, 9, False)),
+        (Up(1, 2, 3, 4), FOUND, True, FOUND),
         (CheckingPidfile(1, 2, locked=True), LookupFailed(1, ""), False, LookupFailed(1, "")),
     ],
 )

@@ -21,6 +21,7 @@ def wants(line="", run=3, *, is_awaited=False, others=0):
 
 def test_restarted_or_awaited_daemon_gets_a_spare():
     assert wants()
+    assert all(map(wants, ("private_tmp = true", "post_stop = true", "ready = notify")))
     assert not wants(run=2)
     assert wants(run=2, is_awaited=True)
 
@@ -36,6 +37,8 @@ def test_automatic_spares_are_limited():
     [
         "restart = never",
         "type = oneshot",
+        "stdin = pipe",
+        "private_tmp = true\npost_stop = true",
         "control = true",
         "pidfile = /run/web.pid",
         "ns_pid = true",

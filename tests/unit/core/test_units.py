@@ -143,3 +143,20 @@ def test_parse_int_keeps_its_bounds():
 def test_nearest_name_is_empty_without_a_close_match():
     assert nearest_name("pidflie", ["pidfile", "uid"]) == "pidfile"
     assert nearest_name("zzz", ["pidfile", "uid"]) == ""
+
+
+@pytest.mark.parametrize(
+    ("parse", "text", "reason"),
+    [
+        (parse_int, "\u0661", "must be an integer"),
+        (parse_int, "1" * 5000, "must be between"),
+        (parse_size, "1M1k", "invalid size"),
+        (parse_size, "1ib", "invalid size"),
+        (parse_signal, "\u0661", "unknown signal"),
+        (parse_signal, "RTMIN+x", "unknown signal"),
+    ],
+    ids=lambda value: str(value)[:12] if isinstance(value, str) else value.__name__,
+)
+def test_near_miss_gets_the_parsers_own_error(parse, text, reason):
+    with pytest.raises(ValueError, match=reason):
+        parse(text)
