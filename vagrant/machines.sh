@@ -162,8 +162,12 @@ if [ "${LOWSUPER_STATE:-}" ]; then
 fi
 # Only the on-demand tests need the packages for armhf.
 [ "$command" != test ] || export LOWSUPER_TIER=vm
-sh "$root/vagrant/provision.sh" setup
-mkdir -p "$logs"
+if [ "$command" = box ]; then
+  sh "$root/vagrant/provision.sh" box
+else
+  sh "$root/vagrant/provision.sh" setup
+  mkdir -p "$logs"
+fi
 case $command in
 test)
   sh "$root/vagrant/provision.sh" appliance rauc
@@ -184,6 +188,7 @@ server)
 box)
   build_box
   echo "$box: vagrant box add --name lowsuper $box; LOWSUPER_BOX=lowsuper vagrant up"
+  echo "For the project template, this is enough: LOWSUPER_BOX=$box vagrant up"
   ;;
 vagrant)
   # The box gets the wheels that the Vagrantfile installs. Building it takes less time than

@@ -22,6 +22,7 @@
 #                        supported Python versions. Requires an x86-64 host.
 #   kernel DIRECTORY PACKAGE
 #                        Unpack a Debian kernel, for use with LOWSUPER_VM_KERNEL=DIRECTORY.
+#   box                  Install the prerequisites of "machines.sh box".
 #   appliance [ARCH]     Install the prerequisites of appliance.sh, optionally for arm64 or armhf.
 #   appliance rauc       Also install those of the RAUC example.
 #
@@ -67,7 +68,7 @@ clean_up() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
-run | test | unit | setup | install) ;;
+run | test | unit | setup | install | box) ;;
 uninstall) [ $# -eq 0 ] || die 'uninstall takes no arguments' ;;
 examples)
   # shellcheck disable=SC2086
@@ -150,6 +151,11 @@ dist)
   [ "$(uname -m)" = x86_64 ] || die 'dist requires an x86-64 host; use "wheels" for this platform'
   install_packages $build_packages $cross_packages
   build_dist "$1"
+  ;;
+box)
+  install_packages $build_packages $box_tools
+  create_venv "$venv"
+  unpack_kernel "$venv/vm" $vm_kernels
   ;;
 appliance)
   install_packages $build_packages $example_packages $vm_packages $(list_arm_packages "${1:-}")

@@ -55,7 +55,7 @@ def write_initramfs(path: Path, modules: Path) -> None:
     archive = Archive()
     archive.skeleton()
     busybox = shutil.which("busybox")
-    assert busybox, "busybox not found; run sh vagrant/provision.sh setup"
+    assert busybox, "busybox not found; run sh vagrant/provision.sh box"
     archive.file("bin/busybox", Path(busybox).read_bytes(), 0o755)
     names = archive.modules(modules, ["virtio_pci", "virtio_blk"])
     archive.file("modules", "\n".join(names).encode())

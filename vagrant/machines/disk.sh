@@ -22,7 +22,7 @@ options='--quiet --mode=root --variant=minbase --format=tar --dpkgopt=force-unsa
 size=3G
 
 root=$(cd "$(dirname "$0")/../.." && pwd -P)
-kernel=${LOWSUPER_VM_KERNEL:-$root/.venv/vm}
+kernel=${LOWSUPER_VM_KERNEL:-${LOWSUPER_VENV:-$root/.venv}/vm}
 cache=${LOWSUPER_CACHE:-/var/cache/lowsuper}
 
 # shellcheck disable=SC1091
@@ -120,7 +120,7 @@ exec chroot "$1" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LOWSUPER_WHEELS=/mnt/
   exit 2
 }
 [ "$(id -u)" -eq 0 ] || die 'must be run as root'
-[ -d "$kernel/boot" ] || die "no kernel in $kernel; run sh vagrant/provision.sh setup"
+[ -d "$kernel/boot" ] || die "no kernel in $kernel; run sh vagrant/provision.sh box"
 mkdir -p "$1"
 directory=$(cd "$1" && pwd -P)
 work=$(mktemp -d "$directory/work.XXXXXX")
@@ -136,5 +136,5 @@ mkdir "$work/root"
 tar -C "$work/root" --numeric-owner -xf "$system"
 install_system "$work/root"
 truncate -s "$size" "$work/disk.img"
-mke2fs -q -F -t ext4 -O ^has_journal -L root -d "$work/root" "$work/disk.img"
+mke2fs -q -F -t ext4 -L root -d "$work/root" "$work/disk.img"
 mv "$work/disk.img" "$work/key" "$directory/"

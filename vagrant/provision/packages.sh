@@ -7,6 +7,7 @@ build_packages='gcc libc6-dev libcap-dev musl-tools'
 example_packages='memcached redis-server'
 cross_packages='gcc-aarch64-linux-gnu libc6-dev-arm64-cross'
 vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin e2fsprogs'
+box_tools='mmdebstrap e2fsprogs busybox-static openssh-client qemu-system-x86 qemu-utils'
 arm_packages='cmake make qemu-system-arm qemu-user'
 rauc_packages='rauc u-boot-qemu u-boot-tools libubootenv-tool squashfs-tools dbus-daemon fdisk
   openssl'
