@@ -37,6 +37,7 @@ LINES = 20
 TIMEOUT_HELP = "seconds to wait for all daemons to become ready"
 
 _parser: pytest.Parser
+_configs: list[pytest.Config] = []  # a test can run pytest within pytest
 _remote_masters: list[Launched] = []
 _services: list[Launched] = []  # the active values of the `services` fixture
 _monitors: dict[Launched, CrashMonitor] = {}
@@ -97,6 +98,8 @@ def pytest_cmdline_main(config: pytest.Config) -> int | None:
 def pytest_configure(config: pytest.Config) -> None:
     """Validate the settings, and accept the timeout as either a string or a number."""
     config.addinivalue_line("markers", f"{ON_CRASH}(action): {CRASH_HELP}")
+    _configs.append(config)
+    config.add_cleanup(lambda: _configs.remove(config))
     action = config.getini(ON_CRASH)
     if action not in CRASH_ACTIONS:
         raise pytest.UsageError(f"{ON_CRASH} = {action}: must be one of {', '.join(CRASH_ACTIONS)}")
@@ -114,6 +117,13 @@ def pytest_configure(config: pytest.Config) -> None:
         from lowsuper.pytest_remote.plugin import MachinePlugin
 
         config.pluginmanager.register(MachinePlugin(config, _remote_masters), MACHINE_PLUGIN)
+
+
+def create_directory(name: str) -> Path | None:
+    """Return a new directory beside those of `tmp_path`, or None outside a pytest session."""
+    # `lowsuper.launch` has no request from which to get the fixture `tmp_path_factory`.
+    factory = getattr(_configs[-1], "_tmp_path_factory", None) if _configs else None
+    return None if factory is None else Path(factory.mktemp(name))
 
 
 class IsolationPlugin:
@@ -205,6 +215,7 @@ def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
     launcher: Any = config.pluginmanager.get_plugin(MACHINE_PLUGIN) or lowsuper
     try:
         with launcher.launch(directory / config.getini(FILE), **options) as master:
+            master.project = str(config.rootpath)
             _report_startup_warnings(master)
             _update_monitors()
             _monitors[master].add_earlier_crashes()
@@ -324,7 +335,7 @@ def _update_monitors(*, marks: bool = True) -> None:
         if master not in _monitors:
             from lowsuper.client.crashes import CrashMonitor
 
-            _monitors[master] = CrashMonitor(master)
+            _monitors[master] = master.monitor = CrashMonitor(master)
             if marks:
                 master.mark_output()
 

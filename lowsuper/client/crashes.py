@@ -6,7 +6,7 @@ Only the control protocol is used, so the master can be behind a forwarded socke
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from signal import (
     SIGABRT,
     SIGBUS,
@@ -28,6 +28,7 @@ from lowsuper.core.base.errors import escape_output
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from collections.abc import Set as AbstractSet
 
     from lowsuper.client.daemon import Daemon, Fields
@@ -107,6 +108,31 @@ class CrashMonitor:
                 break
         crashes, self._crashes = self._crashes, []
         return crashes
+
+    @contextmanager
+    def excusing_error(self) -> Iterator[None]:
+        """Ignore the crashes in a block if it raises ClientError, which reports them already."""
+        earlier = self.poll()
+        try:
+            yield
+        except ClientError:
+            self.poll()
+            raise
+        finally:
+            self._crashes[:0] = earlier
+
+    @contextmanager
+    def replacing_master(self) -> Iterator[None]:
+        """Ignore the exits in a block, and then follow the master that it has started."""
+        self._crashes = self.poll()
+        self.close()
+        for by_process in (self._signals, self._recent, self.suspended, self._last_failure):
+            by_process.clear()
+        try:
+            yield
+        finally:
+            self._subscribe()
+        self.add_earlier_crashes()
 
     def settle_signals(self, *, waits_for_all: bool = False) -> list[str]:
         """Give signalled daemons time to exit. A later exit is not attributed to those signals.

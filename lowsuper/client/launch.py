@@ -12,12 +12,17 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+import sys
 import tempfile
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from shlex import join
+from shutil import rmtree
+from time import monotonic
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.master import Client, build_command
+from lowsuper.client.overrides import Overrides
+from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import escape_output
 from lowsuper.core.base.output_text import bound, split_lines
 from lowsuper.linux import unix
@@ -25,8 +30,11 @@ from lowsuper.linux import unix
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
-    from typing import TypeAlias
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+    from typing import TypeAlias, TypedDict
 
+    from lowsuper.client.crashes import CrashMonitor
     from lowsuper.client.daemon import Daemon, Fields
     from lowsuper.client.master import Names
 
@@ -43,11 +51,23 @@ if TYPE_CHECKING:
     """
     Configuration: TypeAlias = str | os.PathLike[str] | Sections
 
+    class RunState(TypedDict, total=False):
+        """What a launch takes over from the one before a reboot."""
+
+        parent: str  # of a new run directory
+        directory: str
+        owner: int  # of that directory
+        address: str
+        ports: list[tuple[str, str, int]]  # see `linux.ports.list_ports`
+        overrides: str  # the text of their file
+
+
 MAX_PACKET_SIZE = 8192
 COMMAND_KEYS = ("command", "cmd")
 MASTER_SECTIONS = ("lowsuper", "uwsgi", "machine")  # sections that do not define a daemon
 LOG_BYTES = 6000  # amount of the master's log to include in an error
 KEEP_FAILED = "--keep-failed"
+REBOOT_TIMEOUT = 300.0  # seconds; an emulated machine can need minutes
 MARK = "--- the test begins here ---"
 MARK_CONTEXT = 200  # lines that are compared to find the position of the mark
 FAILED_STATES = ("failed", "backoff")
@@ -86,6 +106,13 @@ class Launched(Client):
     """The warnings that the master printed at startup, as for an unknown section."""
     keep_directory: bool = False
     """Set this to keep `directory` after the exit."""
+    project: str = ""
+    """The directory at which the relative paths of `fetch` start."""
+    monitor: CrashMonitor | None = None
+    """Set by the pytest plugin, so that requested exits do not count as crashes."""
+    launcher: LauncherProcess
+    """The owner of a local master. Only for use within lowsuper."""
+    _overrides: Overrides
     _marks: Mapping[str, list[str]] = {}  # each daemon's last lines at the time of `mark_output`
     _marked_at = 0.0  # on the master's monotonic clock
 
@@ -102,6 +129,69 @@ class Launched(Client):
         """Send a signal to daemons. If they exit, their restart delay does not grow."""
         names = [names] if isinstance(names, str) else list(names)
         self.request("signal", names=names, signal=signal, reset_delay=True)
+
+    def override(self, name: str, **keys: Value) -> AbstractContextManager[None]:
+        """Return a context manager that runs a daemon with further keys at the end of its section.
+
+        The values are those of a dictionary for `launch`. Entering and leaving the block both
+        `apply` the configuration and wait until the daemon is ready.
+
+        Raises:
+            ClientError: The daemon cannot start with these keys. It runs without them again.
+            ValueError: A key or value cannot be represented.
+        """
+        section = write_sections({f"daemon:{name}": keys})
+        return self._overrides.hold(self, self.monitor, name, section, keys)
+
+    def expose(self, port: int) -> AbstractContextManager[None]:
+        """Return a context manager in which the daemons reach a TCP port of our 127.0.0.1.
+
+        Local daemons always can.
+        """
+        if not 0 < port < 65536:
+            raise ValueError(f"invalid port {port}")
+        return self._expose(port)
+
+    def _expose(self, _port: int) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def fetch(self, path: str | os.PathLike[str]) -> Path:
+        """Copy a file or directory of the daemons to a temporary directory, and return the copy.
+
+        A relative path starts at `project`.
+
+        Raises:
+            ClientError: The path cannot be read. If it is missing, also a FileNotFoundError.
+        """
+        from lowsuper.client.fetch import fetch
+
+        name = os.fspath(path)
+        return fetch(*self._locate(name), name)
+
+    def _locate(self, path: str) -> tuple[list[str], str]:
+        """Return the command that runs Python beside the daemons, and the absolute path there."""
+        return [sys.executable], os.path.join(self.project, path)
+
+    def reboot(self, crash: bool = False, timeout: float | None = REBOOT_TIMEOUT) -> None:
+        """Stop all daemons, and start them again with the same address, ports and directory.
+
+        If they run in another machine, it is rebooted in between. The host never is.
+
+        Args:
+            crash: Kill the daemons, or reset their machine, instead of stopping them in order.
+            timeout: Seconds until the daemons must be ready again, or None for no limit.
+
+        Raises:
+            LaunchError: The machine may not be rebooted (code `not-possible`), it has not come
+                back, or a daemon failed to start.
+        """
+        with nullcontext() if self.monitor is None else self.monitor.replacing_master():
+            self._reboot(crash, timeout)
+        self.close()  # the next request connects to the new master
+        self._marked_at = 0.0  # the machine's clock has started again
+
+    def _reboot(self, crash: bool, timeout: float | None) -> None:
+        self.launcher.restart(crash, timeout)
 
     def mark_output(self) -> None:
         """Make `describe` show where the output from now on begins."""
@@ -190,6 +280,7 @@ def launch(
     timeout: float | None = 60.0,
     options: Sequence[str] = (),
     keep_failed: bool = False,
+    _state: RunState | None = None,
 ) -> Iterator[Launched]:
     """Start a private master, and stop it when the `with` block exits.
 
@@ -199,6 +290,7 @@ def launch(
         timeout: Seconds to wait for all daemons to become ready, or None for no limit.
         options: Additional command-line options, such as `["--kill-domain=shim"]`.
         keep_failed: Keep the run directory if the daemons cannot be started or stopped.
+        _state: Only for the agent in another machine.
 
     Yields:
         A client connected to the master, once all daemons are ready.
@@ -209,9 +301,13 @@ def launch(
         ValueError: The dictionary cannot be represented as a configuration file.
     """
     __tracebackhide__ = True  # omit this frame from pytest tracebacks
-    launcher = _LauncherProcess(configuration, timeout, [*options, *[KEEP_FAILED] * keep_failed])
+    launcher = LauncherProcess(configuration, [*options, *[KEEP_FAILED] * keep_failed])
+    launcher.start(_state or {}, timeout)
+    _launchers.append(launcher)
     try:
-        with launcher.wait_ready() as launcher.master:
+        with Launched(launcher.wait_ready()) as launcher.master:
+            launcher.describe_run()
+            launcher.master._overrides = Overrides(launcher.write_overrides, timeout)
             yield launcher.master
     except BaseException as error:
         problem = launcher.stop()
@@ -228,49 +324,60 @@ def list_launched() -> list[Launched]:
     return [launcher.master for launcher in _launchers if launcher.master is not None]
 
 
-class _LauncherProcess:
+class LauncherProcess:
     """Handle for the `lowsuper run --attached` subprocess that owns a launched master."""
 
-    def __init__(
-        self, configuration: Configuration, timeout: float | None, options: Sequence[str]
-    ) -> None:
-        text = None
+    def __init__(self, configuration: Configuration, options: Sequence[str]) -> None:
+        """Record what every start needs, since a test may change its directory and variables."""
+        self._text, self._path = None, "-"
         if isinstance(configuration, str) and "\n" in configuration:
-            text = configuration
+            self._text = configuration
         elif isinstance(configuration, str | os.PathLike):
             path = os.fspath(configuration)
-            path = path if path.startswith("/") else f"./{path}"  # may start with a dash
+            self._path = path if path.startswith("/") else f"./{path}"  # may start with a dash
         else:
-            text = write_sections(configuration)
+            self._text = write_sections(configuration)
+        self._options, self._cwd = options, None
+        with suppress(FileNotFoundError):  # the master reports that
+            self._cwd = os.getcwd()
+        self._project = os.path.normpath(os.path.join(self._cwd or "/", self._path, ".."))
+        self._environ = {k: v for k, v in os.environ.items() if k not in EXCLUDED_VARIABLES}
         self.failed: dict[str, str] = {}
         self.master: Launched | None = None
         self._pid = os.getpid()
+        self._state: RunState = {}
+        self._exports: dict[str, str] = {}
+        self._overrides_file = ""
+        self._is_between_runs = False  # no subprocess is responsible for the run directory
+
+    def start(self, state: RunState, timeout: float | None) -> None:
+        """Start the subprocess."""
+        self._state, self.failed = {"ports": [], **state}, {}
         self._log = tempfile.TemporaryFile(prefix="lowsuper-")  # noqa: SIM115  # see close()
         self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._socket.settimeout(None)  # override socket.setdefaulttimeout()
         argv = ["run", f"--attached={child_socket.fileno()}"]
         argv += [] if timeout is None else [f"--timeout={max(1, round(timeout * 1000))}ms"]
-        argv += [*options, "-" if text is not None else path, "--"]
+        argv += [KEEP_FAILED] if "directory" in state else []
+        argv += [*self._options, self._path, "--"]
         try:
             with child_socket:
+                self._socket.send(jsonline.encode(state).encode())
                 self._process = subprocess.Popen(
                     build_command(*argv),
-                    stdin=subprocess.DEVNULL if text is None else subprocess.PIPE,
+                    stdin=subprocess.DEVNULL if self._text is None else subprocess.PIPE,
                     stdout=self._log,
                     stderr=self._log,
                     pass_fds=(child_socket.fileno(),),
-                    env={
-                        name: each
-                        for name, each in os.environ.items()
-                        if name not in EXCLUDED_VARIABLES
-                    },
+                    cwd=self._cwd if self.master else None,
+                    env=self._environ,
                     start_new_session=True,  # keep Ctrl-C from reaching the daemons
                 )
         except BaseException:
             self.close()
             raise
-        _launchers.append(self)
-        if text is not None:
-            self._send_config(text)
+        if self._text is not None:
+            self._send_config(self._text)
 
     def _send_config(self, text: str) -> None:
         assert self._process.stdin is not None
@@ -280,26 +387,34 @@ class _LauncherProcess:
         except BrokenPipeError:
             return  # the subprocess has exited; its log has the reason
 
-    def wait_ready(self) -> Launched:
-        """Wait until all daemons are ready and return a connected client."""
-        __tracebackhide__ = True
-        address = directory = ""
-        environ: dict[str, str] = {}
-        while packet := self._socket.recv(MAX_PACKET_SIZE):
+    def _receive(self, flags: int = 0) -> str:
+        """Handle messages until `ready`, and return its socket path; return "" at end of file."""
+        while packet := self._socket.recv(MAX_PACKET_SIZE, flags):
             match unix.decode_fields(packet):
-                case ["own", address, directory]:
-                    pass
+                case ["own", address, directory, overrides_file]:
+                    self._overrides_file = overrides_file
+                    self._state |= {"address": address, "directory": directory}
+                case ["port", key, endpoint]:
+                    host, _, port = endpoint.rpartition(":")
+                    self._state["ports"].append((key, host, int(port)))
                 case ["failed", name, reason]:
                     self.failed[name] = escape_output(reason)
                 case ["export", name, value]:
-                    environ[name] = value
+                    self._exports[name] = value
                 case ["ready", path]:
-                    master = Launched(path)
-                    master.address, master.directory = address, directory
-                    master.environ, master.warnings = environ, self._read_warnings()
-                    return master
-        code = self._process.wait()
+                    return path
+        return ""
+
+    def wait_ready(self) -> str:
+        """Wait until all daemons are ready and return the path of the control socket."""
+        __tracebackhide__ = True
+        self._exports = {}
+        with suppress(ConnectionResetError):  # the subprocess has exited without reading
+            if path := self._receive():
+                return path
+        code, directory = self._process.wait(), self._state.get("directory", "")
         kept = f"\nrun directory kept: {directory}" if os.path.isdir(directory) else ""
+        kept = kept if KEEP_FAILED in self._options else ""
         if self.failed:
             text = "\n".join(
                 f"{name} is not ready: {reason}" for name, reason in self.failed.items()
@@ -307,6 +422,45 @@ class _LauncherProcess:
             raise LaunchError("not-ready", text + kept, self.failed)
         kind = "bad-configuration" if code == 78 else "not-ready"
         raise LaunchError(kind, (self.read_log() or f"lowsuper exited with status {code}") + kept)
+
+    def describe_run(self) -> None:
+        """Set the attributes of `master` after a start."""
+        master = self.master
+        assert master is not None
+        master.address, master.directory = self._state["address"], self._state["directory"]
+        master.environ, master.warnings = self._exports, self._read_warnings()
+        master.launcher, master.project = self, master.project or self._project
+
+    def write_overrides(self, text: str) -> None:
+        """Replace the sections that the master reads after the configuration."""
+        if text and self._text is None:  # they are in edition 1, which lacks this placeholder
+            here = {"set-placeholder": f"default:here={self._project}"}
+            text = (write_sections({"lowsuper": here}) if "%(here)" in text else "") + text
+        self._state["overrides"] = text
+        with suppress(FileNotFoundError):  # the master has exited
+            fd = os.open(self._overrides_file, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
+            with open(fd, "w", encoding="utf-8", errors="surrogateescape") as file:
+                file.write(text)
+
+    def save_state(self) -> RunState:
+        """Return what the launch after a reboot needs."""
+        with suppress(OSError):
+            while self._receive(socket.MSG_DONTWAIT):  # `apply` may have selected more ports
+                pass
+        with suppress(FileNotFoundError):
+            self._state["owner"] = os.lstat(self._state["directory"]).st_uid
+        return self._state.copy()
+
+    def restart(self, crash: bool, timeout: float | None) -> None:
+        """Replace the subprocess; see `Launched.reboot`."""
+        assert self.master is not None
+        began, state = monotonic(), self.save_state()
+        self._is_between_runs = True
+        self._finish(b"crash" if crash else b"keep")  # what is left behind fails the next start
+        self.start(state, timeout and timeout - (monotonic() - began))
+        with Client(self.wait_ready()) as client:
+            self.master.pid, self._is_between_runs = client.pid, False
+        self.describe_run()
 
     def _read_warnings(self) -> list[str]:
         return [
@@ -326,9 +480,21 @@ class _LauncherProcess:
         if os.getpid() != self._pid:
             return ""  # a forked child does not own the subprocess
         _launchers.remove(self)
-        if self.master is not None and self.master.keep_directory:
+        is_kept = self.master is not None and self.master.keep_directory
+        problem = self._finish(b"keep" if is_kept else b"")
+        # After a reboot, the subprocess leaves the directory whenever it fails.
+        is_left = self._is_between_runs or (problem and KEEP_FAILED not in self._options)
+        if is_left and self.master is not None and not is_kept:
+            rmtree(self._state["directory"], ignore_errors=True)
+        return "" if self._is_between_runs else problem  # `restart` has reported its failure
+
+    def _finish(self, message: bytes) -> str:
+        """End the subprocess with a message or end of file, and return its error or ""."""
+        if self._log.closed:
+            return ""
+        if message:
             with suppress(OSError):
-                self._socket.send(b"keep")  # closing the socket with unread input would hide this
+                self._socket.send(message)  # closing the socket with unread input would hide this
         else:
             self._socket.close()
         try:
@@ -343,7 +509,7 @@ class _LauncherProcess:
         self._log.close()
 
 
-_launchers: list[_LauncherProcess] = []
+_launchers: list[LauncherProcess] = []
 
 
 def _close_after_fork() -> None:

@@ -491,7 +491,7 @@ class Client:
         is_text = not isinstance(input, bytes) if text is None else text
         try:
             done = subprocess.run(
-                self._build_exec(words, timeout),
+                self._build_exec(words),
                 input=input or ("" if is_text else b""),
                 errors="surrogateescape" if is_text else None,
                 capture_output=capture_output,
@@ -504,7 +504,7 @@ class Client:
         done.args = command
         return done
 
-    def _build_exec(self, words: list[str], _timeout: float | None) -> list[str]:
+    def _build_exec(self, words: list[str]) -> list[str]:
         """Return the command line that runs `lowsuper exec` with further arguments."""
         return build_command("exec", f"--instance={os.path.abspath(self.path)}", *words)
 

@@ -20,7 +20,7 @@ def add_default_file(args: list[str]) -> list[str]:
     Raises:
         LowsuperError: The file is needed, but is missing or belongs to another user.
     """
-    if _is_configured(args):
+    if is_configured(args):
         return args
     if not os.path.isfile(DEFAULT_FILE):
         raise LowsuperError(
@@ -35,7 +35,8 @@ def add_default_file(args: list[str]) -> list[str]:
     return [DEFAULT_FILE, *args]
 
 
-def _is_configured(args: list[str]) -> bool:
+def is_configured(args: list[str]) -> bool:
+    """Return whether the arguments or the environment take the place of the default file."""
     with suppress(ConfigError):  # reported when the configuration is loaded
         if all(each.name in _NEUTRAL for each in parse_arguments(args)):
             rows = (options.find_row(each.name) for each in parse_environment(os.environ))

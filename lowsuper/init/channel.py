@@ -102,6 +102,7 @@ class InitChannel:
     """The master's connection to lowsuper-init, used in place of a `FrontChannel`."""
 
     is_machine = True
+    extra_files = ()
 
     def __init__(self, channel: _socket.socket) -> None:
         """Take ownership of the socket."""

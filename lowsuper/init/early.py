@@ -48,6 +48,7 @@ class InitChannelStub:
     """Stand-in for `InitChannel` that makes the configuration load as it does at boot."""
 
     is_machine = True
+    extra_files = ()
 
     def adapt(self, spec: MasterSpec) -> MasterSpec:
         """Return the configuration unchanged."""

@@ -11,7 +11,7 @@ lies above the default ephemeral range, and an abstract socket hides it from oth
 from __future__ import annotations
 
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 from errno import EADDRINUSE, EINVAL
 
 from lowsuper.core.base.errors import KernelError
@@ -64,21 +64,35 @@ def reserve_port(key: str, host: str, port: int = 0) -> int:
     return _reserved[key, host]
 
 
+def reclaim(reservations: Iterable[tuple[str, str, int]]) -> None:
+    """Reserve the `list_ports` of a master that has exited. Raises like `reserve_port`."""
+    for key, host, port in reservations:
+        reserve_port(key, host, port)
+        if host == UNBOUND:
+            with suppress(OSError):  # if the port is in use, the daemon reports that
+                _hide_port(port)
+
+
 def _reserve_unbound() -> int:
     for _ in range(MAX_ATTEMPTS):
         port = UNBOUND_PORTS[int.from_bytes(os.urandom(4)) % len(UNBOUND_PORTS)]
-        reservation = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
         try:
-            reservation.bind(f"\0lowsuper/port/{port}".encode())
             _try_port(port)
+            _hide_port(port)
         except OSError as error:
-            reservation.close()
             if error.errno != EADDRINUSE:
                 raise
         else:
-            _sockets[port] = move_high(reservation.detach())
             return port
     raise KernelError("bind", EADDRINUSE, f"ports {UNBOUND_PORTS[0]} to {UNBOUND_PORTS[-1]}")
+
+
+def _hide_port(port: int) -> None:
+    """Keep other masters from selecting an unbound port. Raise OSError if one already has."""
+    reservation = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+    with closing(reservation):
+        reservation.bind(f"\0lowsuper/port/{port}".encode())
+        _sockets[port] = move_high(reservation.detach())
 
 
 def _try_port(port: int) -> None:

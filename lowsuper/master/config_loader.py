@@ -26,7 +26,7 @@ from lowsuper.process.user import resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from typing import Protocol
 
     from lowsuper.check.preflight import Preflight
@@ -45,6 +45,10 @@ if TYPE_CHECKING:
         @property
         def is_machine(self) -> bool:
             """Whether the master runs under lowsuper-init."""
+
+        @property
+        def extra_files(self) -> Sequence[str]:
+            """The files to read after those of the command line."""
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
             """Return the configuration with the controlling process's overrides applied."""
@@ -201,8 +205,9 @@ class ConfigLoader:
     def _read(self, *, is_reload: bool, fetch: bool) -> MasterSpec:
         inputs: list[InputFile] = []
         directory = self.start_directory
+        arguments = [*self.arguments, *(self._controller.extra_files if self._controller else ())]
         spec = load_config(
-            self.arguments, self.environ, is_reload=is_reload, inputs=inputs, directory=directory
+            arguments, self.environ, is_reload=is_reload, inputs=inputs, directory=directory
         )
         # A jailed master never learns of later versions of the files.
         spec = spec.replace(checksums=() if spec.jail else tuple(map(find_checksum, spec.files)))

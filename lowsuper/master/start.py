@@ -25,7 +25,7 @@ from lowsuper.master.master import MasterProcess
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from typing import Protocol
 
     from lowsuper.core.spec.model import MasterSpec
@@ -43,6 +43,10 @@ if TYPE_CHECKING:
         @property
         def early(self) -> EarlyBootDaemons | None:
             """Daemons that were started before the master."""
+
+        @property
+        def extra_files(self) -> Sequence[str]:
+            """The files to read after those of the command line."""
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
             """Return the configuration with the controlling process's overrides applied."""

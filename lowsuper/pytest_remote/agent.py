@@ -1,7 +1,7 @@
 """The program that launches the daemons in the guest.
 
 The host sends this file to the guest, whose lowsuper may be a different release. It must therefore
-use only the standard library and the public API.
+use only the standard library and the public API, and test for anything else.
 
 Requests and responses are JSON lines on standard input and output. A request names a method of
 `Agent`. At end of file, the agent stops the daemons and deletes its files.
@@ -9,6 +9,7 @@ Requests and responses are JSON lines on standard input and output. A request na
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import json
 import os
@@ -18,18 +19,19 @@ import socket
 import struct
 import subprocess
 import sys
-import tempfile
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from inspect import signature
 from pathlib import Path
 from queue import SimpleQueue
-from threading import Event, Thread, main_thread
-from typing import TYPE_CHECKING, Any, NamedTuple
+from stat import S_ISDIR
+from threading import Event, Lock, Thread, main_thread
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from lowsuper import ClientError, NoMasterError, connect, launch, list_instances
+from lowsuper import ClientError, NoMasterError, __version__, connect, launch, list_instances
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from lowsuper import Launched
 
@@ -38,6 +40,10 @@ SERVICE_DIRECTORIES = ("/vagrant", "/etc/lowsuper")
 LOCK_DIRECTORY = Path("/run/lowsuper-pytest")
 TCP_LISTEN, UNIX_LISTEN = "0A", ["00010000", "0001"]  # see proc_net(5)
 OWNER_SEARCHES = 3  # a single search can miss a daemon that is forking
+ON_DISK = "/var/tmp"  # noqa: S108  # unlike /tmp, it is rarely in memory or emptied at boot
+INITIAL_PID_NAMESPACE = "pid:[4026531836]"  # PROC_PID_INIT_INO in Linux
+RB_AUTOBOOT = 0x01234567  # see reboot(2)
+BOOT_TIMEOUT = 120  # seconds for systemd's remaining jobs, some of which may never finish
 
 
 class Listener(NamedTuple):
@@ -47,10 +53,23 @@ class Listener(NamedTuple):
     port: int = 0
 
 
+def read_boot_id() -> str:
+    """Return the identifier of the running kernel, which changes at each boot."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+
+
 def identify_namespace(kind: str) -> str:
     """Return a string that is equal for two processes only if they share the namespace."""
-    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
-    return boot_id + os.readlink(f"/proc/self/ns/{kind}")
+    return read_boot_id() + os.readlink(f"/proc/self/ns/{kind}")
+
+
+def find_reboot_obstacle(host_boot_id: str) -> str:
+    """Return why this machine must not be rebooted, or ""."""
+    if read_boot_id() == host_boot_id:
+        return "it shares its kernel with the host"
+    if os.readlink("/proc/self/ns/pid") != INITIAL_PID_NAMESPACE:
+        return "it is a container"
+    return "the login is not root and cannot use sudo" if os.geteuid() else ""
 
 
 def _read_table(name: str) -> list[str]:
@@ -137,37 +156,28 @@ class ListenerTracker:
         return {self._owned[inode] for inode in current.keys() & self._owned.keys()}
 
 
+def _start_thread(function: Callable[..., object], *arguments: object) -> Thread:
+    thread = Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
 @contextmanager
-def open_relay(path: str, target: str) -> Iterator[None]:
-    """Make a Unix socket accessible at `path` to the login user, as whom sshd connects."""
+def open_server(path: str, handle: Callable[[socket.socket], None]) -> Iterator[None]:
+    """Serve a Unix socket for the login user, as whom sshd connects, with a thread per client."""
+    Path(path).unlink(missing_ok=True)  # from before a reboot
     server = socket.socket(socket.AF_UNIX)
     server.bind(path)
     os.chmod(path, 0o600)
     os.chown(path, int(os.environ["LOGIN_UID"]), -1)
     server.listen()
 
-    def copy(source: socket.socket, destination: socket.socket) -> None:
-        with suppress(OSError):
-            while data := source.recv(1 << 16):
-                destination.sendall(data)
-        with suppress(OSError):
-            destination.shutdown(socket.SHUT_WR)
-
-    def relay(client: socket.socket) -> None:
-        with client, socket.socket(socket.AF_UNIX) as upstream, suppress(OSError):
-            upstream.connect(target)
-            responses = Thread(target=copy, args=(upstream, client), daemon=True)
-            responses.start()
-            copy(client, upstream)
-            responses.join()
-
     def accept() -> None:
         with suppress(OSError):
             while True:
-                Thread(target=relay, args=(server.accept()[0],), daemon=True).start()
+                _start_thread(handle, server.accept()[0])
 
-    acceptor = Thread(target=accept, daemon=True)
-    acceptor.start()
+    acceptor = _start_thread(accept)
     try:
         yield
     finally:
@@ -177,9 +187,76 @@ def open_relay(path: str, target: str) -> Iterator[None]:
         os.unlink(path)
 
 
+def relay(target: str, client: socket.socket) -> None:
+    """Connect a client to a Unix socket."""
+
+    def copy(source: socket.socket, destination: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                destination.sendall(data)
+        with suppress(OSError):
+            destination.shutdown(socket.SHUT_WR)
+
+    with client, socket.socket(socket.AF_UNIX) as upstream, suppress(OSError):
+        upstream.connect(target)
+        responses = _start_thread(copy, upstream, client)
+        copy(client, upstream)
+        responses.join()
+
+
+def run_command(client: socket.socket) -> None:
+    """Run a command for the program in `command.py`, and kill it if that disconnects.
+
+    The client sends the NUL-separated arguments and then the input, each after a line with its
+    size. It receives data after the lines `out SIZE` and `err SIZE`, and finally `exit STATUS`.
+    """
+    lock, pipe = Lock(), subprocess.PIPE
+
+    def copy(kind: bytes, stream: IO[bytes]) -> None:
+        with suppress(OSError), stream:
+            while data := os.read(stream.fileno(), 1 << 16):
+                with lock:
+                    client.sendall(b"%s %d\n%s" % (kind, len(data), data))
+
+    def feed(stream: IO[bytes], data: bytes) -> None:
+        with suppress(OSError), stream:
+            stream.write(data)
+
+    def watch(process: subprocess.Popen[bytes]) -> None:
+        with suppress(OSError):
+            client.recv(1)
+        process.kill()
+
+    with client, client.makefile("rb") as request, suppress(OSError, ValueError):
+        arguments, data = (request.read(int(request.readline())) for _ in range(2))
+        process = subprocess.Popen(
+            arguments.split(b"\0"), stdin=pipe, stdout=pipe, stderr=pipe, cwd="/"
+        )
+        _start_thread(feed, process.stdin, data)
+        _start_thread(watch, process)
+        streams = (b"out", process.stdout), (b"err", process.stderr)
+        for thread in [_start_thread(copy, *each) for each in streams]:
+            thread.join()
+        status = process.wait()
+        client.sendall(b"exit %d\n" % (status if status >= 0 else 128 - status))
+
+
 def _run(*command: str) -> bool:
     null = subprocess.DEVNULL
     return subprocess.call(command, stdin=null, stdout=null) == 0
+
+
+def _request_reboot() -> str:
+    """Ask PID 1 for an orderly reboot; return an error message or ""."""
+    is_ours = Path("/proc/1/exe").resolve().name == "lowsuper-init"
+    command = ["lowsuper", "reboot"] if is_ours else ["reboot"]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    except OSError as error:
+        return f"{command[0]}: {error.strerror}"
+    if done.returncode <= 0:  # a signal is part of the shutdown
+        return ""
+    return done.stderr.decode("utf-8", "replace").strip() or f"{command[0]} failed"
 
 
 def _stop_service(name: str, record: Path) -> None:
@@ -242,19 +319,17 @@ def suspend_service(name: str) -> Iterator[None]:
                 _resume_service(record)
 
 
+def _is_own_directory(path: str) -> bool:
+    status = os.lstat(path)
+    return S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+
+
 class Agent:
     """Handles the requests of one pytest process, which has at most one launch at a time."""
 
     def __init__(self, cleanup: ExitStack) -> None:
-        """Create the working directory. Closing `cleanup` undoes everything."""
-        # Unlike /tmp, /var/tmp is rarely in memory.
-        self._directory = tempfile.mkdtemp(prefix="lowsuper-", dir="/var/tmp")
-        cleanup.callback(shutil.rmtree, self._directory, ignore_errors=True)
-        os.chmod(self._directory, 0o711)  # noqa: S103  # daemons may run as different users
-        self._root = f"{self._directory}/host"
-        os.mkdir(self._root)
-        self._suspensions = cleanup.enter_context(ExitStack())
-        self._launch = cleanup.enter_context(ExitStack())
+        """Closing `cleanup` undoes everything."""
+        self._cleanup, self._launch = cleanup, ExitStack()
         self._suspended: set[str] = set()
         self._relays: dict[str, str] = {}
         self._running: tuple[Launched, ListenerTracker] | None = None
@@ -262,8 +337,35 @@ class Agent:
         self._disconnected = Event()
 
     def hello(self) -> dict[str, str]:
-        """Return the directory for the host's files, and the identities of the namespaces."""
-        return {"root": self._root, **{kind: identify_namespace(kind) for kind in ("net", "pid")}}
+        """Return the identities of the boot and the namespaces, and the path of Python."""
+        namespaces = {kind: identify_namespace(kind) for kind in ("net", "pid")}
+        return {"boot": read_boot_id(), "python": sys.executable, **namespaces}
+
+    def open(self, directory: str, host_boot_id: str) -> bool:
+        """Create the working directory, or return True if it is still there after a reboot.
+
+        The host's files go to its subdirectory `host`, and `commands.sock` is for `run_command`.
+        """
+        self._directory, self._root = directory, f"{directory}/host"
+        self._host_boot_id = host_boot_id
+        is_old = os.path.lexists(directory) and _is_own_directory(directory)
+        if not is_old:
+            os.mkdir(directory, 0o711)  # daemons may run as different users
+        self._cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
+        Path(self._root).mkdir(exist_ok=True)
+        self._cleanup.enter_context(open_server(f"{directory}/commands.sock", run_command))
+        self._suspensions = self._cleanup.enter_context(ExitStack())
+        self._cleanup.enter_context(self._launch)
+        return is_old
+
+    def await_boot(self) -> None:
+        """Wait until the guest's own master has started, so that it can be suspended."""
+        if os.path.isdir("/run/systemd/system"):
+            _run("timeout", str(BOOT_TIMEOUT), "systemctl", "is-system-running", "--wait")
+
+    def discard(self, directory: str) -> None:
+        """Delete the run directory of a launch that has ended in a reboot."""
+        shutil.rmtree(directory, ignore_errors=True)
 
     def delete(self, paths: list[str]) -> None:
         """Delete the copies of host files."""
@@ -288,6 +390,7 @@ class Agent:
         os.environ.update(environ)
         tracker = ListenerTracker()
         known = signature(launch).parameters  # an older release lacks some options
+        options = {"_state": {"parent": ON_DISK}, **options}
         options = {key: value for key, value in options.items() if key in known}
         self._is_starting = True
         try:
@@ -298,6 +401,8 @@ class Agent:
             os.environ.clear()
             os.environ.update(previous)
         self._running = master, tracker
+        if not find_reboot_obstacle(self._host_boot_id):
+            os.sync()  # a crash must not damage the project's copy, or a recent provisioning
         names = ("path", "pid", "address", "directory", "environ", "warnings")
         return {name: getattr(master, name) for name in names if hasattr(master, name)}
 
@@ -319,6 +424,43 @@ class Agent:
         self._relays.clear()
         self._launch.close()
 
+    def _find_launcher(self, method: str) -> Any:  # noqa: ANN401  # depends on the release
+        if self._running is None:
+            raise ClientError("no-master", "the daemons are not running")
+        if not hasattr(self._running[0], method):
+            text = f"lowsuper {__version__} in the machine is too old for {method}(); upgrade it"
+            raise ClientError("not-possible", text)
+        return self._running[0].launcher
+
+    def write_overrides(self, text: str) -> None:
+        """Replace the sections of `Launched.override`."""
+        self._find_launcher("override").write_overrides(text)
+
+    def save_state(self) -> Any:  # noqa: ANN401  # passed through
+        """Return the `_state` for the launch after a reboot, unless a reboot is not possible."""
+        launcher = self._find_launcher("reboot")
+        self._require_rebootable()
+        return launcher.save_state()
+
+    def _require_rebootable(self) -> None:
+        if obstacle := find_reboot_obstacle(self._host_boot_id):
+            raise ClientError("not-possible", f"cannot reboot the machine: {obstacle}")
+
+    def reboot(self, *, crash: bool) -> None:
+        """Reboot or reset the machine, and exit without cleaning up. Return only by an error."""
+        self._require_rebootable()
+        if crash:
+            libc = ctypes.CDLL(None, use_errno=True)
+            libc.reboot(RB_AUTOBOOT)
+            reason = os.strerror(ctypes.get_errno())
+        else:
+            previous = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            reason = _request_reboot()
+            if not reason:
+                os._exit(0)
+            signal.signal(signal.SIGTERM, previous)
+        raise ClientError("failed", f"cannot reboot the machine: {reason}")
+
     def listeners(self) -> list[tuple[str, int, str]]:
         """Return the address and port of each listening socket, and the relay of a Unix socket."""
         if self._running is None:
@@ -332,7 +474,7 @@ class Agent:
     def _find_relay(self, target: str) -> str:
         if target not in self._relays:
             path = f"{self._directory}/{len(self._relays)}.sock"
-            self._launch.enter_context(open_relay(path, target))
+            self._launch.enter_context(open_server(path, partial(relay, target)))
             self._relays[target] = path
         return self._relays[target]
 
@@ -353,7 +495,7 @@ def serve(handler: Any) -> None:  # noqa: ANN401  # its methods are called by na
         handler.on_disconnect()
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    Thread(target=read_requests, daemon=True).start()
+    _start_thread(read_requests)
     with suppress(ConnectionError), open(1, "wb", closefd=False) as responses:
         while line := requests.get():
             number, method, arguments = json.loads(line)

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from lowsuper.client.launch import Launched
+from lowsuper.client.launch import Launched, LaunchError
 from lowsuper.core.verbs import REQUESTS
+from lowsuper.pytest_remote import command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from lowsuper.client.daemon import Fields
     from lowsuper.client.master import Names
+    from lowsuper.client.overrides import Overrides
 
 
 class PidGuard:
@@ -36,13 +41,11 @@ class PidGuard:
 class RemoteRun(NamedTuple):
     """The state that all clients of one launch share."""
 
-    path: str  # the forwarded control socket
-    attributes: Fields  # the attributes of the agent's client
-    root: str  # the guest directory that contains the copy of the host's files
+    attributes: Fields  # the result of `Machine.start`, updated by a reboot
     guard: PidGuard
-    update_files: Callable[[], None]
-    update_forwards: Callable[[], None]
-    build_command: Callable[..., list[str]]  # see `Machine`
+    call: Callable[..., Any]  # calls a method of `Machine`
+    overrides: Overrides
+    is_shared: bool  # other pytest-xdist workers use the machine
 
 
 class RemoteClient(Launched):
@@ -50,16 +53,21 @@ class RemoteClient(Launched):
 
     def __init__(self, run: RemoteRun) -> None:
         """Connect through the forwarded control socket."""
-        attributes = run.attributes
-        super().__init__(run.path, attributes["path"].rpartition("/")[2].removesuffix(".sock"))
-        self._run = run
+        name = run.attributes["path"].rpartition("/")[2].removesuffix(".sock")
+        super().__init__(run.attributes["socket"], name)
+        self._run, self._overrides = run, run.overrides
+        self._describe_run()
+
+    def _describe_run(self) -> None:
+        attributes = self._run.attributes
+        self._root: str = attributes["root"]  # contains the copy of the host's files
         self.pid = attributes["pid"]  # the socket's peer is ssh
-        run.guard.pids.add(self.pid)
+        self._run.guard.pids.add(self.pid)
         self.address, self.directory = attributes["address"], attributes["directory"]
         self.environ = {
-            key: text.replace(run.root, "") for key, text in attributes["environ"].items()
+            key: text.replace(self._root, "") for key, text in attributes["environ"].items()
         }
-        self.warnings = [each.replace(run.root, "") for each in attributes.get("warnings", ())]
+        self.warnings = [each.replace(self._root, "") for each in attributes.get("warnings", ())]
 
     def sees(self, instance: object) -> bool:
         """Return False, because the master's PIDs are not valid on the host."""
@@ -71,27 +79,54 @@ class RemoteClient(Launched):
 
     def open_another(self) -> RemoteClient:
         """Open a new connection to the same master. The caller must close it."""
-        return RemoteClient(self._run)
+        other = RemoteClient(self._run)
+        other.project = self.project
+        return other
 
     def request(self, do: str, **fields: Any) -> Fields:  # noqa: ANN401  # passed through
         """Send a request and return the decoded response."""
         if do in REQUESTS and REQUESTS[do].uses_files:
-            self._run.update_files()
+            self._run.call("update_files")
         try:
             return super().request(do, **fields)
         finally:
-            self._run.update_forwards()
+            self._run.call("update_forwards")
 
-    def _build_exec(self, words: list[str], timeout: float | None) -> list[str]:
-        self._run.update_files()
-        # The guest does not notice that ssh is killed at the timeout.
-        limit = [] if timeout is None else [f"--timeout={timeout + 1:.3f}"]
+    def _build_command(self, *arguments: str) -> list[str]:
+        """Return the host's command line for a command in the guest."""
+        self._run.call("update_files")
+        program = [sys.executable, "-I", "-S", command.__file__]
+        return [*program, self._run.attributes["commands"], *arguments]
+
+    def _build_exec(self, words: list[str]) -> list[str]:
         instance = f"--instance={self._run.attributes['path']}"
-        return self._run.build_command(arguments=["exec", instance, *limit, *words])
+        return self._build_command("lowsuper", "exec", instance, *words)
+
+    @contextmanager
+    def _expose(self, port: int) -> Iterator[None]:
+        self._run.call("expose", port=port)
+        try:
+            yield
+        finally:
+            self._run.call("conceal", port=port)
+
+    def _locate(self, path: str) -> tuple[list[str], str]:
+        full = Path(self.project, path)
+        is_copied = full.is_relative_to(self.project) and not full.is_relative_to(self.directory)
+        python = self._build_command(self._run.attributes["python"])
+        return python, f"{self._root}{full}" if is_copied else str(full)
+
+    def _reboot(self, crash: bool, timeout: float | None) -> None:
+        if self._run.is_shared:
+            text = "cannot reboot the machine: other pytest-xdist workers use it; run without -n"
+            raise LaunchError("not-possible", text)
+        self._run.attributes.update(self._run.call("reboot", crash=crash, timeout=timeout))
+        self._run.guard.pids.clear()
+        self._describe_run()
 
     def parse(self, line: str) -> Fields:
         """Decode a response line, with the host's paths in place of those of the copy."""
-        response = super().parse(line.replace(self._run.root, ""))
+        response = super().parse(line.replace(self._root, ""))
         daemons = response.get("daemons")
         for each in (response, *(daemons if isinstance(daemons, list) else ())):
             if isinstance(each, dict) and each.get("pid"):
@@ -110,6 +145,6 @@ class RemoteClient(Launched):
 
     def _follow(self, stream: Iterator[Fields]) -> Iterator[Fields]:
         for item in stream:
-            self._run.update_forwards()
+            self._run.call("update_forwards")
             yield item
-        self._run.update_forwards()  # raises if the stream ended because the connection was lost
+        self._run.call("update_forwards")  # raises if a lost connection has ended the stream

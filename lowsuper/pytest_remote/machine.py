@@ -6,19 +6,29 @@ affected by anything that tests patch, and it cleans up even if pytest is killed
 
 from __future__ import annotations
 
+import os
 import tempfile
-from contextlib import ExitStack, closing, suppress
+from collections import Counter
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from threading import Event
+from time import monotonic
 from typing import Any
 
 from lowsuper.client.launch import LaunchError
-from lowsuper.pytest_remote.agent import identify_namespace, serve
+from lowsuper.pytest_remote.agent import ON_DISK, identify_namespace, read_boot_id, serve
 from lowsuper.pytest_remote.channel import MachineError
 from lowsuper.pytest_remote.forwards import EphemeralPortError, Forwards
-from lowsuper.pytest_remote.project import ProjectCopy
+from lowsuper.pytest_remote.project import ProjectCopy, Version
 from lowsuper.pytest_remote.ssh import Connection
 
 PORT_RETRIES = 2
+LOGIN_INTERVAL = 1.0  # seconds between attempts while the machine boots
+REQUEST_TIMEOUT = 5.0  # seconds to wait for an error after requesting a reboot
+
+
+def _find_remaining(end: float | None) -> float | None:
+    return None if end is None else max(0.0, end - monotonic())
 
 
 class Machine:
@@ -26,14 +36,25 @@ class Machine:
 
     def __init__(self, cleanup: ExitStack) -> None:
         """Create the working directory. Closing `cleanup` undoes everything."""
-        self._cleanup = cleanup
         # TMPDIR may be too long for a socket path.
         directory = tempfile.TemporaryDirectory(prefix="lowsuper-ssh-", dir="/tmp")
         self._directory = cleanup.enter_context(directory)
+        cleanup.callback(self._disconnect)
         self._connection: Connection | None = None
         self._forwards: Forwards | None = None
         self._files: list[Path] = []
-        self._is_disconnected = False
+        self._guest: dict[str, str] = {}  # the result of `Agent.hello`
+        self._synced: dict[Path, Version] = {}  # the copied files that survive a crash
+        self._exposed: Counter[int] = Counter()
+        self._arguments: dict[str, Any] = {}  # of `Agent.start`
+        self._run_directory = ""  # until the launch has been stopped
+        self._saved_state: object = None  # until the daemons are back after a reboot
+        self._has_given_up = False  # waiting for the machine has failed
+        self._disconnected = Event()
+
+    def _call(self, method: str, **arguments: object) -> Any:  # noqa: ANN401  # decoded JSON
+        assert self._connection is not None
+        return self._connection.call(method, **arguments)
 
     def save_config(self, text: str) -> str:
         """Store an ssh configuration and return its path."""
@@ -50,60 +71,176 @@ class Machine:
         for path in self._paths:
             if not path.exists():
                 raise MachineError(f"lowsuper_copy: {path} does not exist")
-        self._connection = connection = Connection(config, host, self._directory)
-        self._cleanup.enter_context(closing(connection))
-        self._cleanup.callback(self._close_forwards)
-        if self._is_disconnected:
-            connection.hang_up()
-        guest = connection.call("hello")
-        self._root: str = guest["root"]
-        self._needs_tcp = guest["net"] != identify_namespace("net")
-        self._copy = ProjectCopy(connection, self._root)
-        return bool(guest["pid"] != identify_namespace("pid"))
+        self._config, self._host = config, host
+        self._open(self._connect(None))
+        return self._guest["pid"] != identify_namespace("pid")
 
-    def start(self, file: str, **arguments: object) -> dict[str, Any]:
-        """Launch a host file; return the result of `Agent.start` with `root` and `socket` added."""
-        self._files = [*self._paths, Path(file)]
-        for _ in range(PORT_RETRIES):
-            with suppress(EphemeralPortError):
-                return self._start(file, arguments)
-        return self._start(file, arguments)
+    def _connect(self, timeout: float | None) -> dict[str, str]:
+        """Replace the connection, and return the result of `Agent.hello`."""
+        if self._connection is not None:
+            self._connection.cut()
+            self._disconnect()
+        self._connection = Connection(self._config, self._host, self._directory)
+        if self._disconnected.is_set():
+            self._connection.hang_up()
+        with self._connection.limit(timeout):
+            guest: dict[str, str] = self._call("hello")
+        return guest
 
-    def _start(self, file: str, arguments: dict[str, object]) -> dict[str, Any]:
+    def _disconnect(self) -> None:
+        self._close_forwards()
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _open(self, guest: dict[str, str]) -> None:
+        """Prepare a new agent. Only after a reboot can it take over its predecessor's files."""
         connection = self._connection
         assert connection is not None
+        if guest["boot"] == self._guest.get("boot", guest["boot"]):
+            self._workspace = f"{ON_DISK}/lowsuper-{os.urandom(6).hex()}"
+        else:
+            self._call("await_boot")
+        is_old = self._call("open", directory=self._workspace, host_boot_id=read_boot_id())
+        self._guest, self._root = guest, f"{self._workspace}/host"
+        self._needs_tcp = guest["net"] != identify_namespace("net")
+        self._copy = ProjectCopy(connection, self._root, self._synced if is_old else {})
+        self._commands = f"{connection.directory}/commands.sock"
+        forwarding = f"{self._commands}:{self._workspace}/commands.sock"
+        if reason := connection.control("forward", forwarding):
+            raise MachineError(f"cannot use machine {self._host}: {reason}")
+        for port in +self._exposed:
+            self._forward_back(port)
+
+    def _reconnect(self, end: float | None, old_boot: str = "") -> None:
+        """Log in again as soon as the machine is up, with a boot other than `old_boot`."""
+        problem = f"machine {self._host} has not rebooted"
+        while True:
+            try:
+                guest = self._connect(_find_remaining(end) or None)
+                if guest["boot"] != old_boot:
+                    assert self._connection is not None
+                    with self._connection.limit(_find_remaining(end) or None):
+                        return self._open(guest)
+            except MachineError as error:
+                problem = error.message
+            if self._disconnected.wait(LOGIN_INTERVAL) or _find_remaining(end) == 0:
+                assert self._connection is not None
+                self._connection.cut()
+                raise MachineError(f"timed out waiting for the machine: {problem}")
+
+    def _ensure_connection(self, timeout: float) -> None:
+        """Reconnect after a loss. Once the machine has stayed away, make only single attempts."""
+        try:
+            self._call("hello")
+        except MachineError:
+            boot, end = self._guest["boot"], monotonic() + timeout * (not self._has_given_up)
+            self._has_given_up = True
+            self._reconnect(end)
+            self._has_given_up = False
+            if self._run_directory and self._guest["boot"] != boot:
+                self._call("discard", directory=self._run_directory)
+
+    def start(self, file: str, options: dict[str, Any], **arguments: object) -> dict[str, Any]:
+        """Launch a host file; return the result of `Agent.start` with what a client needs."""
+        self._ensure_connection(options["timeout"])
+        self._files, self._saved_state = [*self._paths, Path(file)], None
+        self._arguments = {"file": file, "options": options, **arguments}
+        for _ in range(PORT_RETRIES):
+            with suppress(EphemeralPortError):
+                return self._start(options)
+        return self._start(options)
+
+    def _start(self, options: dict[str, Any]) -> dict[str, Any]:
+        assert self._connection is not None
         self.update_files()
         try:
-            attributes = connection.call("start", file=file, **arguments)
+            attributes = self._call("start", **self._arguments | {"options": options})
         except LaunchError as error:
             message = error.message.replace(self._root, "")
             raise LaunchError(error.code, message, error.daemons) from None
+        address, directory = attributes["address"], attributes["directory"]
+        self._synced, self._run_directory = self._copy.copied, directory
         try:
-            address, directory = attributes["address"], attributes["directory"]
             self._forwards = Forwards(
-                connection, self._root, address, directory, tcp=self._needs_tcp
+                self._connection, self._root, address, directory, tcp=self._needs_tcp
             )
             self._forwards.update()
         except LaunchError:
-            self.stop(keep=False)
+            self._stop(keep=self._saved_state is not None)
             raise
         socket = self._forwards.locate(attributes["path"]).address
-        return {**attributes, "root": self._root, "socket": socket}
+        paths = {"root": self._root, "socket": socket, "commands": self._commands}
+        return {**attributes, **paths, "python": self._guest["python"]}
 
     def stop(self, *, keep: bool) -> None:
         """Stop the launched daemons. `keep` preserves their run directory in the guest."""
-        assert self._connection is not None
+        if keep:
+            self._run_directory = ""
+        self._stop(keep=keep)
+        if self._saved_state is not None and not keep:
+            self._call("discard", directory=self._run_directory)
+        self._run_directory = ""
+
+    def _stop(self, *, keep: bool) -> None:
         forwards, self._forwards = self._forwards, None
         try:
             if forwards is not None:
                 forwards.close()
         finally:
-            self._connection.call("stop", keep=keep)
+            self._call("stop", keep=keep)
 
     def _close_forwards(self) -> None:
-        if self._forwards is not None:
+        forwards, self._forwards = self._forwards, None
+        if forwards is not None:
             with suppress(LaunchError):  # the forwardings end with ssh
-                self._forwards.close()
+                forwards.close()
+
+    def reboot(self, *, crash: bool, timeout: float | None) -> dict[str, Any]:
+        """Reboot the machine and launch the daemons again; return the same as `start`."""
+        assert self._connection is not None
+        end = None if timeout is None else monotonic() + timeout
+        self._saved_state = self._saved_state or self._call("save_state")
+        if crash:
+            self._close_forwards()  # nothing else may wait for the agent
+        else:
+            self._stop(keep=True)
+        try:
+            with self._connection.limit(REQUEST_TIMEOUT):
+                self._call("reboot", crash=crash)
+        except MachineError:
+            pass  # the connection has ended, as it should
+        self._reconnect(end, self._guest["boot"])
+        options = {"timeout": _find_remaining(end), "_state": self._saved_state}
+        attributes = self._start(self._arguments["options"] | options)
+        self._saved_state = None
+        return attributes
+
+    def write_overrides(self, text: str) -> None:
+        """Replace the sections of `Launched.override`."""
+        self._call("write_overrides", text=text)
+
+    def expose(self, port: int) -> None:
+        """Forward a port of the guest's 127.0.0.1 to the host's, until a call of `conceal`."""
+        if not self._exposed[port]:
+            self._forward_back(port)
+        self._exposed[port] += 1
+
+    def conceal(self, port: int) -> None:
+        """Undo one call of `expose`."""
+        assert self._connection is not None
+        self._exposed[port] -= 1
+        if self._needs_tcp and not self._exposed[port]:
+            self._connection.control("cancel", f"127.0.0.1:{port}:127.0.0.1:{port}", "-R")
+
+    def _forward_back(self, port: int) -> None:
+        assert self._connection is not None
+        forwarding = f"127.0.0.1:{port}:127.0.0.1:{port}"
+        if self._needs_tcp and (reason := self._connection.control("forward", forwarding, "-R")):
+            raise MachineError(
+                f"cannot expose port {port} in machine {self._host}: {reason}; it must be free "
+                "there, above 1023 unless the login is root, and allowed by AllowTcpForwarding"
+            )
 
     def update_files(self) -> None:
         """Copy the files that have changed."""
@@ -114,11 +251,6 @@ class Machine:
         if self._forwards is not None:
             self._forwards.update()
 
-    def build_command(self, arguments: list[str]) -> list[str]:
-        """Return the host's command line that runs lowsuper in the guest."""
-        assert self._connection is not None
-        return self._connection.build_command(arguments)
-
     def check(self) -> None:
         """Raise LaunchError if the launched daemons are not reachable from the host."""
         if self._forwards is not None:
@@ -126,9 +258,9 @@ class Machine:
 
     def on_disconnect(self) -> None:
         """Abort the request in progress, because pytest has exited. Runs in another thread."""
-        self._is_disconnected = True
-        if self._connection is not None:
-            self._connection.hang_up()
+        self._disconnected.set()
+        if connection := self._connection:
+            connection.hang_up()
 
 
 def main() -> None:

@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +15,7 @@ import pytest
 from lowsuper.client.connection import ClientError
 from lowsuper.client.launch import LaunchError, list_launched
 from lowsuper.client.master import find_package
+from lowsuper.client.overrides import Overrides
 from lowsuper.pytest_remote.channel import Channel, MachineError
 from lowsuper.pytest_remote.client import PidGuard, RemoteClient, RemoteRun
 
@@ -140,7 +140,7 @@ class MachinePlugin:
             self._process.wait()
 
     @contextmanager
-    def launch(self, file: Path, **options: object) -> Iterator[Launched]:
+    def launch(self, file: Path, **options: Any) -> Iterator[Launched]:  # noqa: ANN401
         """Run the daemons of a file in the machine; see `lowsuper.launch`."""
         guard = self._log_in()
         names = self._config.getini("lowsuper_env")
@@ -148,14 +148,11 @@ class MachinePlugin:
         attributes = self._call(
             "start", file=os.path.abspath(file), cwd=os.getcwd(), environ=environ, options=options
         )
-        calls = [
-            partial(self._call, x) for x in ("update_files", "update_forwards", "build_command")
-        ]
+        overrides = Overrides(lambda x: self._call("write_overrides", text=x), options["timeout"])
+        is_shared = getattr(self._config, "workerinput", {}).get("workercount", 1) > 1
         master = None
         try:
-            master = self._connect(
-                RemoteRun(attributes["socket"], attributes, attributes["root"], guard, *calls)
-            )
+            master = self._connect(RemoteRun(attributes, guard, self._call, overrides, is_shared))
             self._masters.append(master)
             with master:
                 yield master

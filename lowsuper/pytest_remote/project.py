@@ -86,27 +86,29 @@ def _add(archive: tarfile.TarFile, path: Path, version: Version, roots: Sequence
 class ProjectCopy:
     """Sends the files that have changed since the previous update."""
 
-    def __init__(self, connection: Connection, destination: str) -> None:
-        """Start with an empty copy in the guest directory `destination`."""
+    def __init__(
+        self, connection: Connection, destination: str, copied: dict[Path, Version]
+    ) -> None:
+        """Start with the files that the guest directory `destination` is known to have."""
         self._connection, self._destination = connection, destination
-        self._copied: dict[Path, Version] = {}
+        self.copied = copied  # replaced by `update`, but never changed
 
     def update(self, roots: Sequence[Path]) -> None:
         """Make the copy match the given absolute files and directories."""
         current = {path: version for root in roots for path, version in scan(root, roots)}
         obsolete = [
             str(path)
-            for path, old in self._copied.items()
+            for path, old in self.copied.items()
             if path not in current or stat.S_IFMT(old.mode) != stat.S_IFMT(current[path].mode)
         ]
         if obsolete:
             self._connection.call("delete", paths=obsolete)
-        if changed := sorted(current.items() - self._copied.items()):
+        if changed := sorted(current.items() - self.copied.items()):
             try:
                 self._send(changed, roots)
             except OSError as error:
                 raise MachineError(f"cannot copy the project: {error}; see lowsuper_copy") from None
-        self._copied = current
+        self.copied = current
 
     def _send(self, files: list[tuple[Path, Version]], roots: Sequence[Path]) -> None:
         with tempfile.TemporaryFile() as buffer:

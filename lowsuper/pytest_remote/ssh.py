@@ -5,12 +5,17 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
-from contextlib import suppress
+import tempfile
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any, Literal
+from threading import Timer
+from typing import IO, TYPE_CHECKING, Any, Literal
 
 from lowsuper.pytest_remote import agent
 from lowsuper.pytest_remote.channel import Channel, MachineError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 OPTIONS = (
     *("BatchMode=yes", "LogLevel=ERROR", "ConnectTimeout=60"),
@@ -47,9 +52,10 @@ def _shell(script: str, *arguments: str) -> str:
 class Connection:
     """An ssh process that runs the agent. Both exit when this process does."""
 
-    def __init__(self, config: str, host: str, directory: str) -> None:
-        """Start logging in, with private files in `directory`. The first `call` reports failure."""
-        self.host, self.directory = host, directory
+    def __init__(self, config: str, host: str, parent: str) -> None:
+        """Start logging in, with private files below `parent`. The first `call` reports failure."""
+        self.host = host
+        self.directory = directory = tempfile.mkdtemp(dir=parent)
         self._program = shutil.which("ssh") or ""
         if not self._program:
             raise MachineError("ssh not found; install the OpenSSH client")
@@ -86,14 +92,11 @@ class Connection:
         if error := self._run("--", self.host, command, stdin=archive):
             raise MachineError(f"cannot copy the project to machine {self.host}: {error}")
 
-    def control(self, operation: Literal["forward", "cancel"], forwarding: str) -> str:
-        """Add or remove a forwarding in the syntax of `ssh -L`; return an error message or ""."""
-        return self._run("-O", operation, "-L", forwarding, "--", self.host)
-
-    def build_command(self, arguments: list[str]) -> list[str]:
-        """Return the command line that runs lowsuper in the guest, as the agent's user."""
-        script = 'exec $sudo env PATH="$PATH" lowsuper "$@"'
-        return self._share("--", self.host, _shell(script, *arguments))
+    def control(
+        self, operation: Literal["forward", "cancel"], forwarding: str, option: str = "-L"
+    ) -> str:
+        """Add or remove a forwarding for `ssh -L` or `-R`; return an error message or ""."""
+        return self._run("-O", operation, option, forwarding, "--", self.host)
 
     def _share(self, *arguments: str) -> list[str]:
         # Without ProxyCommand, ssh would open a new connection if the shared one is closed.
@@ -110,6 +113,21 @@ class Connection:
         if result.returncode == 0:
             return ""
         return result.stderr.decode("utf-8", "replace").strip() or "ssh failed"
+
+    @contextmanager
+    def limit(self, timeout: float | None) -> Iterator[None]:
+        """Cut the connection if a block takes too long. A machine that is reset sends nothing."""
+        timer = Timer(timeout or 0, self.cut)
+        if timeout is not None:
+            timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def cut(self) -> None:
+        """End the connection without waiting for the agent."""
+        self._process.kill()
 
     def hang_up(self) -> None:
         """Make the agent clean up and exit, or abandon the login."""

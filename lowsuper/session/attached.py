@@ -1,10 +1,12 @@
 """The front process of a master launched by a Python program: see `client.launch`.
 
-This works like `run FILE -- COMMAND`, with the program in place of the command. The front process
-sends messages of NUL-separated fields over a socketpair: `own ADDRESS DIRECTORY`, `failed NAME
-REASON` for each daemon that is not ready or has failed, `export NAME VALUE` and `ready SOCKET`.
-When the program exits or closes its socket, all daemons are stopped. The message `keep`
-has the same effect, but preserves the run directory.
+This works like `run FILE -- COMMAND`, with the program in place of the command. Over a socketpair,
+the program first sends a `RunState` as JSON. The front process sends messages of NUL-separated
+fields: `own ADDRESS DIRECTORY OVERRIDES-FILE`, `port KEY HOST:PORT` for each port that the master
+has selected, `failed NAME REASON` for each daemon that is not ready or has failed, `export NAME
+VALUE` and `ready SOCKET`. When the program exits or closes its socket, all daemons are stopped. The
+message `keep` has the same effect, but preserves the run directory. So does `crash`, which kills
+the master and the daemons instead.
 """
 
 from __future__ import annotations
@@ -14,24 +16,71 @@ from contextlib import suppress
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.control.discovery import RUN_MASTER_VARIABLE
-from lowsuper.linux import unix
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux import ports, unix
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _signal, _socket
+from lowsuper.process.signals import list_descendants, signal_members
+from lowsuper.process.user import resolve_master
 from lowsuper.session.channel import RunnerChannel
-from lowsuper.session.front import CommandRunner
-from lowsuper.session.resources import make_world_writable
+from lowsuper.session.front import CommandRunner, is_helper
+from lowsuper.session.resources import make_shared_directory, write_new_file
 from lowsuper.session.state_machine import CommandExited, RunCommand, SignalCommand, SignalReceived
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Any
 
+    from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.session.resources import RunResources
     from lowsuper.session.state_machine import Action
 
 STDIN_NAME = "-"  # as a file name: read the configuration from standard input
 _SAVED_NAME = "services.ini"
+_MAX_STATE = 1 << 18  # bytes; the kernel's default limit for a packet is lower
+
+
+class AttachedChannel(RunnerChannel):
+    """Adds what `Launched.override` and `Launched.reboot` need from the master."""
+
+    def __init__(
+        self, channel_fd: int, timeout: Ns | None, logs: str, overrides_file: str, saved_config: str
+    ) -> None:
+        """`saved_config` is the file that `save_stdin_config` has created, or ""."""
+        super().__init__(channel_fd, timeout, logs)
+        self._overrides_file, self._saved_config = overrides_file, saved_config
+        self._pid, self._uid = os.getpid(), os.geteuid()
+        self._reported_ports = {*ports.list_ports()}  # those from before a reboot
+
+    @property
+    def extra_files(self) -> list[str]:
+        """The file with the overrides, while there are any."""
+        with suppress(OSError):
+            status = os.lstat(self._overrides_file)
+            if status.st_size and status.st_uid == self._uid:
+                return [self._overrides_file]
+        return []
+
+    def on_locked(self, spec: MasterSpec, instance_lock: InstanceLock) -> MasterSpec:
+        """Also keep the private files readable for a master that switches its user."""
+        if spec.jail is None and not os.geteuid() and (identity := resolve_master(spec)):
+            os.chown(self._overrides_file, -1, identity.gid)
+            os.chmod(self._overrides_file, 0o640)
+            if self._saved_config:
+                os.chown(self._saved_config, identity.uid, -1)
+        return super().on_locked(spec, instance_lock)
+
+    def adapt(self, spec: MasterSpec) -> MasterSpec:
+        """Also report the ports that were selected for this configuration."""
+        if os.getpid() == self._pid:  # a worker has no channel
+            for key, host, port in {*ports.list_ports()} - self._reported_ports:
+                self._reported_ports.add((key, host, port))
+                self._send("port", key, f"{host}:{port}")
+        return super().adapt(spec)
 
 
 class AttachedRunner(CommandRunner):
@@ -45,6 +94,7 @@ class AttachedRunner(CommandRunner):
         *,
         timeout: Ns | None,
         resources: RunResources,
+        state: dict[str, Any],
     ) -> None:
         """Create the log directory, and send the run's address and directory to the client.
 
@@ -53,19 +103,21 @@ class AttachedRunner(CommandRunner):
             arguments: The master's command line.
             serve: Runs the master in a child process and returns its exit code.
             timeout: Maximum time for the daemons to become ready, or None for no limit.
+            state: The result of `receive_state`.
         """
         directory = f"{resources.directory}/.lowsuper"
         name = f"{_instance_stem(arguments)}-{resources.directory.rpartition('-')[2]}"
         self._control_path = f"{directory}/{name}.sock"
         # Unlike ring buffers, files hold all the output and also work in a jail.
         logs = f"{resources.directory}/.logs"
-        os.mkdir(logs)
-        make_world_writable(logs)
+        make_shared_directory(logs, os.geteuid())
+        resources.create_private_file(state.get("overrides", ""))
+        ports.reclaim(state.get("ports", ()))
 
         def run_master(channel: RunnerChannel) -> int:
-            channel = RunnerChannel(channel.fd, timeout, logs)
-            if (saved := f"{resources.directory}/{_SAVED_NAME}") in arguments:
-                channel.private_config = saved
+            saved = f"{resources.directory}/{_SAVED_NAME}"
+            saved = saved if saved in arguments else ""
+            channel = AttachedChannel(channel.fd, timeout, logs, resources.private_file, saved)
             channel.overrides = {
                 "name": name,
                 "runtime_dir": directory,
@@ -77,7 +129,7 @@ class AttachedRunner(CommandRunner):
         super().__init__([], run_master, timeout=timeout, strict=False, log_directory=None)
         self._resources = resources
         self._client = _socket.socket(fileno=client_fd)
-        self._send("own", resources.address, resources.directory)
+        self._send("own", resources.address, resources.directory, resources.private_file)
 
     def run(self) -> int:
         """Run the daemons until the client disconnects, and return the exit code."""
@@ -93,7 +145,10 @@ class AttachedRunner(CommandRunner):
         """Stop the daemons because the client has exited or closed its socket."""
         self._loop.unwatch(self._client.fileno())
         with suppress(OSError):
-            self._resources.is_kept = self._client.recv(16) == b"keep"
+            message = self._client.recv(16)
+            self._resources.is_kept = message in (b"keep", b"crash")
+            if message == b"crash":
+                _kill_descendants()
         # The command's exit is ignored until all daemons are ready, so also post SIGTERM.
         self._queue += [SignalReceived(_signal.SIGTERM), CommandExited(0)]
 
@@ -105,6 +160,12 @@ class AttachedRunner(CommandRunner):
                 self._queue.append(CommandExited(0))
             case _:
                 super()._perform(action)
+
+    def _handle_message(self, fields: list[str]) -> None:
+        if fields[0] == "port":
+            self._send(*fields)
+        else:
+            super()._handle_message(fields)
 
     def _export(self, name: str, value: str) -> None:
         # The socket path is never reused, and the client may reach it through a proxy.
@@ -120,13 +181,33 @@ class AttachedRunner(CommandRunner):
             self._client.send(unix.encode_fields(fields))
 
 
+def _kill_descendants() -> None:
+    """Kill the master and the daemons that it has started, before any can react to another's exit.
+
+    The helpers remain, to finish the logs and clean up.
+    """
+
+    def list_members() -> list[int]:
+        return [pid for pid in list_descendants(os.getpid()) if not is_helper(pid)]
+
+    for signal in (_signal.SIGSTOP, _signal.SIGKILL):
+        with suppress(KernelError):  # the cleanup of leftover processes reports this
+            signal_members(list_members, signal, None)
+
+
+def receive_state(client_fd: int) -> dict[str, Any]:
+    """Return the client's first message."""
+    state: dict[str, Any] = jsonline.decode(os.read(client_fd, _MAX_STATE).decode())
+    return state
+
+
 def save_stdin_config(directory: str) -> str:
     """Save the configuration from standard input in `directory`, and return its path."""
     path = f"{directory}/{_SAVED_NAME}"
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)  # for `env`
-    with open(fd, "wb") as file, open(0, "rb", closefd=False) as source:
-        while data := source.read(1 << 16):
-            file.write(data)
+    with suppress(FileNotFoundError):
+        os.unlink(path)  # before a reboot, the master's user may have changed it
+    with open(0, "rb", closefd=False) as source:
+        write_new_file(path, source.read())
     return path
 
 

@@ -3,8 +3,8 @@
 Messages consist of NUL-separated fields and travel over a socketpair. The master first sends `up`
 (control it through the channel) or `jailed` (control it by signals). A failed startup sends
 `not-ready NAME REASON` for each affected daemon, then `refused`. The other messages are `export
-NAME=VALUE`, `ready`, `given-up NAME REASON` and `stopping`. The front process sends `stop` or
-`kill`; EOF counts as `stop`.
+NAME=VALUE`, `ready`, `given-up NAME REASON`, `stopping`, and for a launched master `port KEY
+HOST:PORT`. The front process sends `stop` or `kill`; EOF counts as `stop`.
 
 A jailed master sends its messages through the process outside the jail.
 """
@@ -34,7 +34,6 @@ from lowsuper.linux.loop import READ
 from lowsuper.log.tail import open_log
 from lowsuper.master.shutdown import OrderedShutdown
 from lowsuper.process.signals import list_descendants
-from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -90,9 +89,13 @@ class RunnerChannel:
         self._exports: tuple[str, ...] = ()  # variables for the command's environment
         self._selection: tuple[EnvChange, ...] = ()  # variables that select this master
         self.overrides: dict[str, object] = {}
-        self.private_config = ""  # a file of ours that only the master's user may read
         """MasterSpec fields that override the configuration."""
         self.directory = ""  # the run's temporary directory, if any
+
+    @property
+    def extra_files(self) -> list[str]:
+        """The files to read after those of the command line."""
+        return []
 
     def rename(self, spec: MasterSpec, holder: int) -> bool:
         """Append the PID to the instance name, so that one file can be run concurrently.
@@ -114,9 +117,6 @@ class RunnerChannel:
         The path alone is insufficient: another master may hold a configured `control-socket`, or
         take over the path after this one has exited.
         """
-        is_root = self.private_config and spec.jail is None and not os.geteuid()
-        if is_root and (identity := resolve_master(spec)):
-            os.chown(self.private_config, identity.uid, -1)  # for reloads after the switch
         path = find_socket_path(spec, instance_lock)
         if path != NO_SOCKET:
             path = os.path.abspath(path)

@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 import sys
 
-from lowsuper.core.base.errors import EXIT_FAILED
+from lowsuper.control.discovery import DEFAULT_FILE
+from lowsuper.core.base.errors import EXIT_FAILED, escape_controls
 from lowsuper.core.base.options import OPERAND, OptionParser, OptionSpec
 from lowsuper.core.base.units import parse_duration
 from lowsuper.linux import pathpolicy
 from lowsuper.session import attached
-from lowsuper.session.front import CommandRunner
+from lowsuper.session.front import CommandRunner, print_message
 from lowsuper.session.resources import RunResources
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from typing import Any
 
     from lowsuper.core.base.units import Ns
     from lowsuper.session.channel import RunnerChannel
@@ -132,9 +134,12 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
     except OSError as error:
         sys.stderr.write(f"lowsuper: run: --keep-logs {options.log_directory}: {error.strerror}\n")
         return EXIT_FAILED
-    resources = RunResources()
+    if options.client_fd is None:
+        _warn_about_default_file(options, argv)
+    state = {} if options.client_fd is None else attached.receive_state(options.client_fd)
+    resources = RunResources(state)
     try:
-        code = _create_runner(options, resources, serve).run()
+        code = _create_runner(options, resources, state, serve).run()
         resources.is_kept |= options.keep_failed and code != 0
         return code
     finally:
@@ -143,9 +148,23 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
             sys.stderr.write(f"lowsuper: run: cannot remove {cleanup_error}\n")
 
 
+def _warn_about_default_file(options: RunOptions, argv: Sequence[str]) -> None:
+    """Warn if ./lowsuper.ini is probably meant. Without a configuration, `run` is just an init."""
+    if not os.path.isfile(DEFAULT_FILE):
+        return
+    from shlex import join
+
+    from lowsuper.control.default_file import is_configured
+
+    if not is_configured(options.arguments):
+        command = escape_controls(join(["lowsuper", "run", DEFAULT_FILE, *argv]))
+        print_message(f"warning: ./{DEFAULT_FILE} is not used; to start its daemons: {command}")
+
+
 def _create_runner(
     options: RunOptions,
     resources: RunResources,
+    state: dict[str, Any],
     serve: Callable[[Sequence[str], RunnerChannel], int],
 ) -> CommandRunner:
     """Create the runner for a command or, with --attached, for a client program."""
@@ -168,7 +187,12 @@ def _create_runner(
                 resources.directory
             )
         return attached.AttachedRunner(
-            options.client_fd, arguments, run_master, timeout=options.timeout, resources=resources
+            options.client_fd,
+            arguments,
+            run_master,
+            timeout=options.timeout,
+            resources=resources,
+            state=state,
         )
     return CommandRunner(
         options.command,

@@ -8,12 +8,18 @@ belongs to the network namespace, and the kernel releases it when its last holde
 from __future__ import annotations
 
 import os
-from stat import S_IXOTH
+from contextlib import suppress
+from stat import S_ISDIR, S_IXOTH
 
 from lowsuper.config.daemon.ports import DEFAULT
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import canonical_path
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Any
 
 ADDRESS_PLACEHOLDER, DIRECTORY_PLACEHOLDER = "run-address", "run-dir"
 MAX_ATTEMPTS = 100
@@ -24,17 +30,21 @@ DEFAULT_PARENT = "/tmp"  # noqa: S108  # the directory's name is unpredictable
 class RunResources:
     """The loopback address and temporary directory of one run. Call `remove` when done."""
 
-    def __init__(self) -> None:
-        """Reserve an address and create a world-writable temporary directory."""
-        self._reservation, self.address = _reserve_address()
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        """Reserve an address and create a world-writable temporary directory.
+
+        `state` can name those of an earlier run; see `client.launch.RunState`.
+        """
+        self._reservation, self.address = _reserve_address(state.get("address", ""))
+        self.private_file = ""  # outside the directory, which a container may have mounted
         self.directory = ""
         # deferred, since most runs do not use the directory
         self.problem: KernelError | None = None
         self.is_kept = False  # `remove` leaves the directory
-        path = f"{_choose_parent()}/lowsuper-{os.urandom(6).hex()}"
+        parent = state.get("parent") or _choose_parent()
+        path = state.get("directory") or f"{parent}/lowsuper-{os.urandom(6).hex()}"
         try:
-            os.mkdir(path, 0o700)
-            make_world_writable(path)
+            make_shared_directory(path, state.get("owner", os.geteuid()))
         except OSError as error:
             advice = "set TMPDIR to a writable directory"
             self.problem = KernelError("mkdir", error.errno or 0, path, advice)
@@ -47,9 +57,17 @@ class RunResources:
         pairs = ((ADDRESS_PLACEHOLDER, self.address), (DIRECTORY_PLACEHOLDER, self.directory))
         return [f"--set-placeholder={DEFAULT}{name}={value}" for name, value in pairs if value]
 
+    def create_private_file(self, text: str) -> None:
+        """Create `private_file`, which is never kept."""
+        path = f"{os.path.dirname(self.directory)}/lowsuper-{os.urandom(6).hex()}.ini"
+        write_new_file(path, text.encode("utf-8", "surrogateescape"))
+        self.private_file = path
+
     def remove(self) -> str:
-        """Release the address and remove the directory; return an error message or ""."""
+        """Release the address and remove the files; return an error message or ""."""
         self._reservation.close()
+        with suppress(FileNotFoundError):
+            os.unlink(self.private_file)
         if not self.directory or self.is_kept:
             return ""
         try:
@@ -92,21 +110,34 @@ def _is_public(directory: str) -> bool:
     return True
 
 
-def make_world_writable(directory: str) -> None:
-    """Make a directory world-writable and sticky, like /tmp."""
-    os.chmod(directory, 0o1777)  # noqa: S103  # daemons may run as different users
+def make_shared_directory(path: str, owner: int) -> None:
+    """Create a directory like /tmp, unless an earlier run has left one that belongs to `owner`."""
+    try:
+        os.mkdir(path, 0o700)
+    except FileExistsError:
+        status = os.lstat(path)
+        if not S_ISDIR(status.st_mode) or status.st_uid != owner:
+            raise
+    else:
+        os.chmod(path, 0o1777)  # noqa: S103  # daemons may run as different users
 
 
-def _reserve_address() -> tuple[_socket.socket, str]:
-    """Reserve a loopback address; return the reserving socket and the address, or ""."""
+def write_new_file(path: str, data: bytes) -> None:
+    """Create a file that other users cannot read, since it may have secrets in `env`."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(data)
+
+
+def _reserve_address(wanted: str) -> tuple[_socket.socket, str]:
+    """Reserve a loopback address; return the reserving socket and the address, or `wanted`."""
     reservation = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     for _ in range(MAX_ATTEMPTS):
         second, third, fourth = os.urandom(3)
         # Avoid the commonly used 127.0.0.0/16, and network and broadcast addresses.
-        address = f"127.{max(1, second % 255)}.{third}.{min(254, max(1, fourth))}"
+        address = wanted or f"127.{max(1, second % 255)}.{third}.{min(254, max(1, fourth))}"
         try:
             reservation.bind(f"\0lowsuper/{address}".encode())
         except OSError:
             continue
         return reservation, address
-    return reservation, ""
+    return reservation, wanted

@@ -181,6 +181,79 @@ def test_api_is_the_same_in_both_places(project, user):
 
 
 @pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
+def test_override_expose_and_fetch(project, where):
+    project.write("services.ini", f"[lowsuper]\nedition = 2\n{WEB}".replace('"%d"', "."))
+    tests = """
+        def test_override(services):
+            with services.override("web", command="busybox httpd -f -p %(run-address):8080 -h /"):
+                with pytest.raises(OSError, match="404"):
+                    fetch(services.address)
+            with pytest.raises(lowsuper.ClientError):
+                with services.override("web", command="false"):
+                    pass
+            assert fetch(services.address) == b"current"
+
+        def test_expose(services):
+            call = ["busybox", "nc", "127.0.0.1", "9100", "-e", "echo", "called"]
+            with socket.create_server(("127.0.0.1", 9100)) as mock, services.expose(9100):
+                with services.expose(9100):
+                    pass
+                services.exec("web", call, check=True)
+                with mock.accept()[0] as client:
+                    assert client.recv(99) == b"called\\n"
+            assert services.exec("web", call).returncode
+
+        def test_fetch(services, tmp_path_factory):
+            script = f"mkdir out; echo 1 >out/a; echo 2 >{services.directory}/b"
+            services.exec("web", script, check=True)
+            for path in ("out", Path("out").absolute()):
+                assert (services.fetch(path) / "a").read_text() == "1\\n"
+            copy = services.fetch(f"{services.directory}/b")
+            assert copy.read_text() == "2\\n"
+            assert copy.is_relative_to(tmp_path_factory.getbasetemp())
+            with pytest.raises(FileNotFoundError):
+                services.fetch("missing")
+        """
+    project.run(tests, "--lowsuper-on-crash=fail", "--basetemp=../temporary", where=where)
+
+
+def test_exec_bypasses_the_login_shell(project):
+    shell = """printf '#!/bin/sh\\necho noise; exec sh "$@"\\n' >/run/guest/shell"""
+    project.guest.run(f"{shell}; chmod 755 /run/guest/shell; chsh -s /run/guest/shell vagrant")
+    project.ssh_config.write_text(project.guest.ssh_config(options="-o MaxSessions=2"))
+    tests = """
+        from concurrent.futures import ThreadPoolExecutor
+
+        def test_concurrent(services):
+            def meet(name):
+                script = f"touch {name}; until test -e a -a -e b -a -e c; do sleep .1; done; echo 1"
+                with services.open_another() as client:
+                    return client.exec("web", script).stdout
+
+            with ThreadPoolExecutor(3) as pool:
+                assert list(pool.map(meet, "abc")) == ["1\\n"] * 3
+        """
+    project.run(tests)
+
+
+def test_machine_on_the_same_kernel_is_not_rebooted(project):
+    project.guest.run("cd /run/guest/bin; echo 'touch /run/rebooted' >reboot; chmod 755 reboot")
+    tests = """
+        def test_refused(services):
+            pid = services.status()["web"].pid
+            with pytest.raises(lowsuper.ClientError) as refusal:
+                services.reboot()
+            assert refusal.value.code == "not-possible"
+            assert ("xdist" in refusal.value.message) == ("PYTEST_XDIST_WORKER" in os.environ)
+            assert services.status()["web"].pid == pid
+            assert fetch(services.address) == b"current"
+        """
+    project.run(tests)
+    project.run(tests, "-pxdist", "-n2")
+    project.guest.run("test ! -e /run/rebooted")
+
+
+@pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
 def test_misspelled_section_is_reported(project, where):
     misspelled = "[deamon:db]\ncommand = sleep 1000\n"
     project.write("services.ini", WEB + misspelled)
@@ -359,7 +432,7 @@ def test_faults_are_isolated(project, where):
         """
     options = "-olowsuper_isolate=true", "--lowsuper-keep-failed"
     output = project.run(tests, *options, where=where, status=1)
-    kept = re.findall(r"(?m)^kept.*: (/tmp/lowsuper-\w+)$", output)
+    kept = re.findall(r"(?m)^kept.*: ((?:/var)?/tmp/lowsuper-\w+)$", output)
     run = project.guest.run if where is None else lambda text: project.network.run("sh", "-c", text)
     assert "booted" in run(f"cat {kept[0]}/.logs/web.log && rm -r {kept[0]}")
     assert "1 failed, 4 passed in" in output
@@ -435,8 +508,12 @@ def test_lost_connection_is_not_mistaken_for_an_outage(project):
             os.kill(ssh.pid, signal.SIGKILL)
             with pytest.raises(OSError):
                 fetch(services.address)
+
+        def test_next_launch_reconnects(services):
+            assert fetch(services.address) == b"current"
+            services.exec("web", ["true"], check=True)
         """
-    assert "1 failed" in project.run(tests, status=1)
+    assert "1 failed, 1 passed" in project.run(tests, "-olowsuper_scope=function", status=1)
 
 
 @pytest.mark.parametrize("is_ready", [True, False])

@@ -671,3 +671,18 @@ def test_killed_front_of_a_jail_leaves_nothing(begin, tmp_path):
     front.wait_output("^up")
     front.kill()
     front.wait_family_gone()
+
+
+@pytest.mark.parametrize("arguments", [(), ("lowsuper.ini",)])
+def test_unused_default_file_is_reported(tmp_path, arguments):
+    (tmp_path / "lowsuper.ini").write_text("[daemon:a]\ntype = oneshot\ncommand = touch started\n")
+    done = subprocess.run(
+        [*RUN, *arguments, "--quiet", "--", "true"],
+        cwd=tmp_path,
+        env={**os.environ, "LOWSUPER_RUNTIME_DIR": str(tmp_path / "run")},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    is_reported = "lowsuper run lowsuper.ini --quiet -- true" in done.stderr
+    assert is_reported != (tmp_path / "started").exists() == bool(arguments)

@@ -1,0 +1,79 @@
+"""Deploy other settings for a daemon, and undo that; see `Launched.override`.
+
+The master reads the overrides as a last configuration file, whose sections continue the project's.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING
+
+from lowsuper.client.startup import EventWaiter
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+
+    from lowsuper.client.crashes import CrashMonitor
+    from lowsuper.client.master import Client
+
+TRIAL = "250ms"
+TRIAL_WITHOUT_PROBE = "1s"  # only an early exit reveals a failed start
+_DECIDE_TRIAL = frozenset(("min_uptime", "type", "at", "every"))
+
+
+class Overrides:
+    """The active overrides of one launch."""
+
+    def __init__(self, write: Callable[[str], None], timeout: float | None) -> None:
+        """`write` replaces the text of the file, and `timeout` limits each deployment."""
+        self._write, self._timeout = write, timeout
+        self._sections: dict[object, str] = {}
+
+    @contextmanager
+    def hold(
+        self,
+        master: Client,
+        monitor: CrashMonitor | None,
+        name: str,
+        section: str,
+        keys: Collection[str],
+    ) -> Iterator[None]:
+        """Add a section for the daemon `name`, with these keys, for the duration of a block."""
+        daemons = master.status(name).values()
+        self._write("".join(self._sections.values()))  # fails early in an old release
+        has_trial = all(each.type != "oneshot" for each in daemons)
+        has_probe = all(each.state == "ready" for each in daemons)
+        trial = TRIAL if has_probe else TRIAL_WITHOUT_PROBE
+        is_shortened = has_trial and _DECIDE_TRIAL.isdisjoint(keys)
+        token = object()
+
+        def undo() -> None:
+            del self._sections[token]
+            self._deploy(master, name, TRIAL if has_trial else "")
+
+        self._sections[token] = section
+        with nullcontext() if monitor is None else monitor.excusing_error():
+            try:
+                self._deploy(master, name, trial if is_shortened else "")
+            except BaseException:
+                undo()
+                raise
+        try:
+            yield
+        finally:
+            undo()
+
+    def _deploy(self, master: Client, name: str, trial: str) -> None:
+        """Apply the sections. A shortened trial needs a second `apply`, which restarts nothing."""
+        text = "".join(self._sections.values())
+        try:
+            if trial:
+                self._write(f"{text}[daemon:{name}]\nmin_uptime = {trial}\n")
+                master.apply(wait=True, timeout=self._timeout)
+        finally:
+            self._write(text)
+        master.apply(wait=True, timeout=self._timeout)
+        # With `overlap`, the old process could still answer a request.
+        with EventWaiter(master, None, None, "") as waiter:
+            while any("~" in x.name and x.state == "stopping" for x in master.status().values()):
+                waiter.wait([])

@@ -1,0 +1,137 @@
+"""`override` and `reboot` with local daemons. See also test_pytest_machine.py."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import lowsuper
+from lowsuper.client.crashes import CrashMonitor
+from tests.support.masters import DEADLINE, NOBODY, is_alive, needs_root
+from tests.support.polling import wait_until
+
+WEB = "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = sleep 1000\nenv = MODE=a\nenv = KEPT=yes\n"
+READY = "ready = exec:true\n"
+STATEFUL = """\
+[lowsuper]
+run-env = PORTS=%(port:web) %(free-port:other)
+[daemon:boots]
+type = oneshot
+command = echo boot >>%(run-dir)/events
+[daemon:web]
+command = sleep 1000
+listen = 127.0.0.1:0
+requires = boots
+post_stop = echo stop >>%(run-dir)/events
+[daemon:smart]
+command = sh -c 'echo $$ >%(run-dir)/pid; exec sleep 1000'
+pidfile = %(run-dir)/pid
+daemonize = true
+"""
+
+
+def read_env(master, name="web"):
+    text = master.exec(name, ["env"], check=True).stdout
+    return dict(line.split("=", 1) for line in text.splitlines() if "=" in line)
+
+
+def test_overrides_nest_and_are_undone_after_an_exception(tmp_path):
+    (tmp_path / "a.ini").write_text(WEB + READY)
+    text = "50% $HOME # 'x'"
+    with lowsuper.launch(tmp_path / "a.ini") as master:
+        with master.override("web", env={"MODE": text, "DIR": "%(here)"}):
+            with pytest.raises(KeyError), master.override("web", env=["MODE=c"]):
+                raise KeyError(seen := read_env(master))
+            assert (seen["MODE"], seen["KEPT"], seen["DIR"]) == ("c", "yes", str(tmp_path))
+            assert read_env(master)["MODE"] == text
+        assert read_env(master)["MODE"] == "a"
+        assert not master.diff()["changed"]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("keys", ["", "replicas = 2\n", "overlap = true\n"])
+def test_override_leaves_no_trial_to_wait_for(keys):
+    with lowsuper.launch(WEB + READY + keys) as master:
+        before, began = master.status(), time.monotonic()
+        with master.override("web", env="MODE=b"):
+            during = master.status()
+        assert time.monotonic() - began < 5
+        for daemons in (during, master.status()):
+            assert daemons.keys() == before.keys()
+            assert all(x.ready and not x.rollout for x in daemons.values())
+        assert all(x.pid != before[x.name].pid for x in during.values())
+
+
+@pytest.mark.parametrize("edition", [1, 2])
+def test_failed_override_leaves_the_original_running(edition):
+    with lowsuper.launch(WEB.replace("= 2", f"= {edition}")) as master:
+        for keys in ({"command": "false"}, {"no_such_key": 1}):
+            with pytest.raises(lowsuper.ClientError), master.override("web", **keys):
+                pytest.fail("the block was entered")
+            web = master.status()["web"]
+            assert (web.is_active, web.command) == (True, "sleep 1000")
+        with pytest.raises(lowsuper.UnknownNameError), master.override("new", command="true"):
+            pass
+
+
+@needs_root
+def test_master_that_switches_its_user_cannot_change_the_overrides():
+    with lowsuper.launch(WEB + READY, options=[f"--uid={NOBODY}"]) as master:
+        with master.override("web", env="MODE=b"):
+            status = os.stat(master.hello()["files"][-1])
+            assert (status.st_uid, status.st_mode & 0o777) == (0, 0o640)
+            Path(master.directory, "services.ini").write_text("[lowsuper]\nexec-asap = false\n")
+            master.reboot()
+            assert read_env(master)["MODE"] == "b"
+        assert read_env(master)["MODE"] == "a"
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_reboot_keeps_the_address_ports_and_directory(crash, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("a.ini").write_text(STATEFUL)
+    with lowsuper.launch("a.ini") as master, closing(CrashMonitor(master)) as master.monitor:
+        identity = master.address, master.directory, dict(master.environ)
+        pids = [master.pid, *(each.pid for each in master.status(["web", "smart"]).values())]
+        monkeypatch.chdir("/")
+        master.reboot(crash=crash)
+        assert (master.address, master.directory, master.environ) == identity
+        assert not any(map(is_alive, pids))
+        assert all(each.is_active for each in master.status(["web", "smart"]).values())
+        events = Path(master.directory, "events").read_text().split()
+        assert events == (["boot", "boot"] if crash else ["boot", "stop", "boot"])
+        assert master.monitor.poll() == []
+        os.kill(master.status()["web"].pid, 9)
+        assert wait_until(master.monitor.poll)
+    assert not os.path.exists(master.directory)
+
+
+def test_failed_reboot_can_be_repeated():
+    with lowsuper.launch({"once": {"type": "oneshot", "command": "mkdir %(run-dir)/a"}}) as master:
+        with pytest.raises(lowsuper.LaunchError):
+            master.reboot()
+        os.rmdir(f"{master.directory}/a")
+        master.reboot(timeout=DEADLINE)
+        assert master.status()["once"].state == "done"
+        with pytest.raises(lowsuper.LaunchError):
+            master.reboot()
+    assert not os.path.exists(master.directory)
+
+
+def test_reboot_spares_a_smart_daemon_from_before_the_launch(tmp_path):
+    with subprocess.Popen(["sleep", "1000"]) as old:
+        try:
+            (tmp_path / "pid").write_text(f"{old.pid}\n")
+            keys = {"command": "sleep 1000", "pidfile": f"{tmp_path}/pid", "daemonize": True}
+            with lowsuper.launch({"old": keys}) as master:
+                for crash in (False, True):
+                    master.reboot(crash)
+                    assert master.status()["old"].pid == old.pid
+            assert old.poll() is None
+        finally:
+            old.kill()
