@@ -68,9 +68,9 @@ def project(tmp_path_factory):
 
 def test_suite_passes_in_both_places(project):
     project.configure(SERVICES)
-    assert "2 passed" in project.run("pytest")
-    assert "2 passed" in project.run("pytest --lowsuper-vagrant")
-    assert "2 passed" in project.run("pytest --lowsuper-vagrant=default -n 2")
+    assert "6 passed" in project.run("pytest")
+    assert "6 passed" in project.run("pytest --lowsuper-vagrant")
+    assert "5 passed, 1 skipped" in project.run("pytest --lowsuper-vagrant=default -n 2")
     project.run("vagrant ssh -c 'sudo lowsuper wait redis'")
 
 
@@ -79,13 +79,13 @@ def test_unit_gets_a_fresh_run_directory(project):
     shutil.copy(ROOT / "tests/example/app.py", project.path)
     project.run("vagrant provision")
     for _ in range(2):
-        assert "2 passed" in project.run("pytest --lowsuper-vagrant")
+        assert "5 passed" in project.run("pytest --lowsuper-vagrant -k 'not reboot'")
     assert "PONG" in project.run(PING.format(6379))
 
 
 def test_fixed_port_does_not_conflict_with_the_unit(project):
     project.configure(SERVICES.replace("--bind %(run-address)", "--bind 0.0.0.0"))
-    assert "2 passed" in project.run("pytest --lowsuper-vagrant")
+    assert "6 passed" in project.run("pytest --lowsuper-vagrant")
 
 
 def test_broken_file_fails_everywhere(project):

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from lowsuper import Launched
+from lowsuper import ClientError, Launched
 
 
 def query(services: Launched, command: bytes) -> bytes:
@@ -30,3 +30,45 @@ def test_crash(services: Launched) -> None:
     services.signal("redis", "KILL")
     services.wait("redis", past={"redis": run}, timeout=60)
     assert query(services, b"INCR crashes") == b":1"
+
+
+def test_password(services: Launched) -> None:
+    """Redis has other settings within the block."""
+    command = "redis-server --bind %(run-address) --save '' --requirepass secret"
+    with services.override("redis", command=command):
+        assert query(services, b"PING").startswith(b"-NOAUTH")
+    assert query(services, b"PING") == b"+PONG"
+
+
+def test_replication(services: Launched) -> None:
+    """Redis connects to a mock server in the test."""
+    with socket.create_server(("127.0.0.1", 0)) as mock:
+        mock.settimeout(60)
+        port = mock.getsockname()[1]
+        with services.expose(port):
+            query(services, b"REPLICAOF 127.0.0.1 %d" % port)
+            with mock.accept()[0] as replica:
+                greeting = replica.recv(99)
+            query(services, b"REPLICAOF NO ONE")
+    assert b"PING" in greeting
+
+
+def test_snapshot(services: Launched) -> None:
+    """The test reads a file that Redis has written."""
+    assert query(services, b"SAVE") == b"+OK"
+    snapshot = services.fetch(f"{services.directory}/dump.rdb")
+    assert snapshot.read_bytes().startswith(b"REDIS")
+
+
+def test_reboot(services: Launched) -> None:
+    """Only saved data survives a reboot. Locally, just the daemons are restarted."""
+    assert query(services, b"INCR boots") == b":1"
+    assert query(services, b"SAVE") == b"+OK"
+    assert query(services, b"INCR boots") == b":2"
+    try:
+        services.reboot()
+    except ClientError as error:
+        if error.code != "not-possible":
+            raise
+        pytest.skip(error.message)  # a container, or a machine that several workers share
+    assert query(services, b"INCR boots") == b":2"
