@@ -94,6 +94,9 @@ else()
 endif()
 install(PROGRAMS $<TARGET_FILE:lowsuper-helper> $<TARGET_FILE:lowsuper-init>
   DESTINATION ${package_dir})
+if(SKBUILD_SCRIPTS_DIR)  # a wheel cannot contain a link
+  install(PROGRAMS $<TARGET_FILE:lowsuper-init> DESTINATION "${SKBUILD_SCRIPTS_DIR}")
+endif()
 
 if(LOWSUPER_PROGRAM_ONLY)
   return()

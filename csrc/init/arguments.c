@@ -114,6 +114,13 @@ void drop_boot_image(char **envp)
 	*kept = NULL;
 }
 
+void read_container_variables(struct container_options *options, char **envp)
+{
+	for (; *envp; envp++)
+		if (skip_prefix(*envp, "TINI_KILL_PROCESS_GROUP=")) /* any value, as in tini */
+			options->to_group = 1;
+}
+
 int parse_system_option(struct system_options *options, char *arg)
 {
 	static const char *const crash_actions[] = {

@@ -639,8 +639,10 @@ int main(int argc, char **argv)
 	}
 	if (!init.is_system && argc == 2 && !strcmp(argv[1], PROBE_OPTION))
 		return 0;
-	if (!init.is_system)
+	if (!init.is_system) {
+		read_container_variables(&command, init.envp);
 		parse_arguments(&init.options, &command, argv + 1);
+	}
 	if (command.command)
 		run_container(&command, init.envp, &init.mask);
 	/* Fill descriptors 0 to 2 so that later descriptors cannot get those numbers. */

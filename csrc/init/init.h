@@ -124,6 +124,9 @@ void prepare_dev(void);
  */
 void drop_boot_image(char **envp);
 
+/* Apply the environment variables of container init. Options take precedence. */
+void read_container_variables(struct container_options *options, char **envp);
+
 /* arguments.c: parse one argument of system init mode. Returns 0 if it is not recognized. */
 int parse_system_option(struct system_options *options, char *arg);
 

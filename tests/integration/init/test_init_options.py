@@ -46,9 +46,11 @@ def start(*command):
 TRAPPED = "trap 'echo bye; exit 5' TERM; sh -c 'echo up; exec sleep 6'; exit 6"
 
 
-@pytest.mark.parametrize("option", ["-g", "-vg", "-sg"])
+@pytest.mark.parametrize("option", ["-g", "-vg", "-sg", "-s"])
 @pytest.mark.timing
-def test_group_signals_terminate_a_script_immediately(tool, option):
+def test_group_signals_terminate_a_script_immediately(tool, option, monkeypatch):
+    if "g" not in option:
+        monkeypatch.setenv("TINI_KILL_PROCESS_GROUP", "1")
     program = only(tool, "tini")
     with start(program, option, "--", "sh", "-c", TRAPPED) as process:
         began = time.monotonic()
