@@ -17,6 +17,7 @@ from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
+from lowsuper.core.master.dependencies import find_manual_needs
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
@@ -163,6 +164,8 @@ class ReloadHandler:
         started = differences.started
         # After a resignation, another node may be the one that starts a legion's daemons.
         lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
+        active = (x.name for x in differences.replacements if not is_inactive(states.get(x.name)))
+        needed = {each.name for each in find_manual_needs(spec, master, active, states)}
         return tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
@@ -170,7 +173,7 @@ class ReloadHandler:
             and each.name not in master.manually_stopped
             and each.name not in blocked
             and each.legion in (None, *lord_of)
-            and (starts_with_master(each) or _is_restarted(each, states))
+            and (starts_with_master(each) or each.name in needed or _is_restarted(each, states))
         )
 
     def on_log_event(self, event: LogEvent) -> None:

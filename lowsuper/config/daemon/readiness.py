@@ -336,17 +336,11 @@ def _check_dependencies(daemons: Sequence[DaemonSpec], names: set[str]) -> Itera
                         suggestions[other] = nearest_name(other, names)
                     advice = f"did you mean {suggestions[other]}?" if suggestions.get(other) else ""
                     yield daemon.name, key, f"unknown daemon {other}", advice, True
-                elif other in not_autostarted and (key, not_autostarted[other].start) != (
-                    "after",
-                    MANUAL,
+                elif other in not_autostarted and not _may_depend(
+                    daemon, key, not_autostarted[other]
                 ):
-                    yield (
-                        daemon.name,
-                        key,
-                        _explain_invalid_dependency(not_autostarted[other]),
-                        "remove the dependency",
-                        True,
-                    )
+                    reason = _explain_invalid_dependency(not_autostarted[other])
+                    yield daemon.name, key, reason, "remove the dependency", True
         others = dict.fromkeys((*daemon.requires, *daemon.wants, *daemon.after))
         edges[daemon.name] = tuple(
             x for x in others if x not in (daemon.name, replica_set_of(daemon))
@@ -375,6 +369,12 @@ def _check_cycles(
             yield first.name, key, f"dependency cycle: {path}", "remove one dependency", True
 
 
+def _may_depend(daemon: DaemonSpec, key: str, other: DaemonSpec) -> bool:
+    """Return whether a dependency is allowed although `other` does not start with the master."""
+    are_both_manual = daemon.start == MANUAL and not is_scheduled(other)
+    return other.start == MANUAL and (key == "after" or are_both_manual)
+
+
 def _explain_invalid_dependency(daemon: DaemonSpec) -> str:
     """Return the error for depending on a scheduled, on-demand or manual daemon."""
     if is_scheduled(daemon):
@@ -384,7 +384,7 @@ def _explain_invalid_dependency(daemon: DaemonSpec) -> str:
             f"cannot depend on the on-demand daemon {daemon.name}, whose sockets are already open "
             "at startup"
         )
-    return f"cannot depend on {daemon.name}, which has start = manual"
+    return f"cannot depend on {daemon.name}, which has start = manual, unless this one has too"
 
 
 def find_cycles(edges: dict[str, tuple[str, ...]]) -> Iterator[tuple[str, ...]]:

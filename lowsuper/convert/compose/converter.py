@@ -130,6 +130,7 @@ class _Project:
         self.volume_owners: dict[str, str] = {}  # directory name -> volume
         self.oneshots: set[str] = set()
         self.probed: set[str] = set()  # services with a readiness probe
+        self.profile_names: dict[str, list[str]] = {}  # service -> daemons that have a profile
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
         self._dotenvs: dict[str, dict[str, str]] = {}  # by project directory
 
@@ -506,6 +507,8 @@ class _Service:
             self.replicas.append(daemon)
             if daemon.starts_automatically:
                 self._project.daemon_names.setdefault(self.name, []).append(daemon.name)
+            elif self._get("profiles") and not daemon.disabled_by:
+                self._project.profile_names.setdefault(self.name, []).append(daemon.name)
 
     def add_dependencies(self) -> None:
         for condition, other in self._dependencies:
@@ -514,12 +517,15 @@ class _Service:
                 key = "wants"
             locate(self._project.config, other)
             names = " ".join(self._project.daemon_names.get(other, ()))
+            if other in self._project.profile_names and self._daemon.get("start"):
+                names = " ".join(self._project.profile_names[other])
+                key = "wants" if key == "after" else key  # nothing else would start it
             reason = ""
             if not names:
                 reason = "ignored because the service does not start automatically"
             elif condition == "service_healthy" and other not in self._project.probed:
                 reason = "the service has no health check here; set its ready key"
-            elif key == "after" and other in self._project.oneshots:
+            elif condition == "service_started" and other in self._project.oneshots:
                 reason = "the daemon waits until the service has completed"
             for daemon in self.replicas:
                 daemon.config.count_size(len(names) or 100)

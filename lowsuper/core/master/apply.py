@@ -15,8 +15,8 @@ from lowsuper.core.master import (
     stop_order,
     trials,
 )
-from lowsuper.core.master.conditions import is_broken, is_serving
-from lowsuper.core.master.dependencies import find_unfinished_oneshots
+from lowsuper.core.master.conditions import is_broken, is_inactive, is_serving
+from lowsuper.core.master.dependencies import find_manual_needs, find_unfinished_oneshots
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
@@ -65,6 +65,11 @@ def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     state, handled = _queue(spec, state, plan, moving, daemons)
     state, stops = _remove(spec, state, [n for n in removed if n not in handled], daemons)
     state, updates = _update(spec, state, tuple(n for n in names if n not in handled), daemons)
+    active = (name for name in plan if not is_inactive(daemons.get(name)))
+    if needed := find_manual_needs(spec, state, active, daemons):
+        state, starts = start_order.start(state, needed)
+        state, more = start_order.start_waiting(spec, state, daemons)
+        updates = (*updates, *starts, *more)
     discarded = reloading.remove_unconfigured(spec, state, daemons)
     return state, (log, *discarded, *stops, *updates)
 

@@ -14,9 +14,16 @@ from lowsuper.core.master.conditions import (
     is_ready,
     is_start_pending,
 )
-from lowsuper.core.master.pending import find_serving_old_instances, replacements_of
+from lowsuper.core.master.pending import (
+    find_pending,
+    find_serving_old_instances,
+    is_stopped,
+    replacements_of,
+    select_enabled,
+)
 from lowsuper.core.master.states import RUNNING
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import MANUAL
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -202,6 +209,24 @@ def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
                 todo += index.members(node) - found
                 found |= index.members(node)
     return index.in_file_order(found)
+
+
+def find_manual_needs(
+    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+) -> list[DaemonSpec]:
+    """Return the manual dependencies that have to be started for these daemons to run.
+
+    Unlike `lowsuper start`, this leaves alone what an operator has stopped.
+    """
+    index = index_of(spec)
+    manual = (each for each in index.select(names) if each.start == MANUAL)
+    members = index.expand(node for each in manual for node in (*each.requires, *each.wants))
+    return [
+        each
+        for each in select_enabled(state, index.select(with_dependencies(spec, members)))
+        if each.start == MANUAL and not has_finished(daemons.get(each.name))
+        if is_stopped(state, each.name, daemons) and not find_pending(state, each.name).start
+    ]
 
 
 def select_first(spec: MasterSpec, names: Names) -> Names:

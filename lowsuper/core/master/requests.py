@@ -186,6 +186,8 @@ def _start_due(
     spec: MasterSpec, state: MasterState, due: frozenset[str], daemons: Daemons
 ) -> Result:
     """Start the triggered daemons, except those that were stopped manually."""
+    wanted = (each.name for each in select_enabled(state, index_of(spec).select(due)))
+    due = due.union(x.name for x in dependencies.find_manual_needs(spec, state, wanted, daemons))
     state = legion.defer_first_runs(state, index_of(spec).select(due), daemons)
     selected = select_enabled(state, index_of(spec).select(due - state.deployment.rejected))
     inactive = [

@@ -46,6 +46,13 @@ def test_conflicting_start_mode_is_refused(text, why):
     assert any(why in f"{each.reason}; {each.advice}" for each in problems_of(text))
 
 
+@pytest.mark.parametrize("key", ["requires", "wants"])
+def test_only_a_manual_daemon_may_need_a_manual_daemon(key):
+    text = f"[daemon:a]\ncommand = x\nstart = manual\n[daemon:b]\ncommand = y\n{key} = a\n"
+    assert [each.origin.key for each in problems_of(text)] == [key]
+    assert getattr(load_text(f"{text}start = manual\n").daemons[1], key) == ("a",)
+
+
 def test_daemon_may_be_ordered_after_a_manual_daemon():
     text = "[daemon:a]\ncommand = x\nstart = manual\n[daemon:b]\ncommand = y\nafter = a\n"
     assert load_text(text).daemons[1].after == ("a",)

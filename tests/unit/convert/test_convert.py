@@ -261,6 +261,22 @@ services:
 """
 
 
+def test_dependencies_inside_a_profile_are_started():
+    pytest.importorskip("yaml")
+    text = """services:
+  cache: {command: a, profiles: [debug]}
+  setup: {command: b, profiles: [debug]}
+  tool:
+    command: c
+    profiles: [debug]
+    depends_on:
+      cache: {condition: service_started}
+      setup: {condition: service_completed_successfully}
+"""
+    tool = convert(compose.parse, text, "compose.yml")[0]["tool"]
+    assert (tool.start, tool.wants, tool.requires) == ("manual", ("cache",), ("setup",))
+
+
 def test_services_of_a_compose_file():
     pytest.importorskip("yaml")
     daemons, text = convert(compose.parse, COMPOSE, "compose.yml")
