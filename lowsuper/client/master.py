@@ -545,7 +545,7 @@ class Client:
         end = None if timeout is None else monotonic() + timeout
         try:
             answer = self._config_request(
-                "apply", timeout, self._progress_reporter((), "settled", tell)
+                "apply", timeout, None if tell is None else lambda: self._report_unsettled(tell)
             )
         except ClientError as error:
             if error.code != "silent":
@@ -621,21 +621,33 @@ class Client:
             WaitTimeoutError: The timeout expired.
             ClientError: A daemon can no longer reach the state (code `failed`).
         """
-        fields = {"names": _list(names), "for": state, "timeout": timeout, "past": past}
+        fields: Fields = {"names": _list(names), "for": state, "timeout": timeout, "past": past}
         # The master enforces the timeout. This longer one only detects an unresponsive master.
         patience = None if timeout is None else timeout + TIMEOUT
-        meanwhile = self._progress_reporter(_list(names), state, tell)
+        meanwhile = None if tell is None else self._report_awaited(fields, tell)
         return _by_name(self.request("wait", patience=patience, meanwhile=meanwhile, **fields))
 
-    def _progress_reporter(
-        self, names: Iterable[str], target_state: str, tell: ProgressCallback | None
-    ) -> Callable[[], None] | None:
-        """Return a function that passes the pending daemons to `tell`, if `tell` is given."""
-        if tell is None:
-            return None
-        from lowsuper.client.startup import report_pending
+    def _report_awaited(self, fields: Fields, tell: ProgressCallback) -> Callable[[], None]:
+        """Return a function that passes the daemons that a `wait` request awaits to `tell`."""
+        awaited: dict[str, Daemon] | None = None
 
-        return lambda: report_pending(self, list(names), target_state, tell)
+        def report() -> None:
+            nonlocal awaited
+            try:
+                with self.open_another() as connection:
+                    connection.request("wait", **fields | {"timeout": 0})
+            except ClientError as error:
+                if error.code == "timeout" and (found := _by_name(error.answer)):
+                    # A daemon that has reached the state once is no longer awaited.
+                    awaited = {n: x for n, x in found.items() if awaited is None or n in awaited}
+                    tell(list(awaited.values()))
+
+        return report
+
+    def _report_unsettled(self, tell: ProgressCallback) -> None:
+        from lowsuper.client.startup import report_unsettled
+
+        report_unsettled(self, tell)
 
     def shutdown(self, *, kill: bool = False, wait: bool = True) -> None:
         """Stop the master and all plain daemons. Smart daemons keep running.

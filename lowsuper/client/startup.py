@@ -169,26 +169,14 @@ def await_up(
                 pending = [name for name in pending if name in known]
 
 
-def report_pending(
-    master: MasterClient, names: Sequence[str], target_state: str, on_progress: ProgressCallback
-) -> None:
-    """Pass the daemons that have not reached a state to a callback; ignore query errors."""
+def report_unsettled(master: MasterClient, on_progress: ProgressCallback) -> None:
+    """Pass the daemons that are starting or stopping to a callback; ignore query errors."""
     try:
         with master.open_another() as connection:
-            daemons = connection.status(names).values()
+            daemons = connection.status().values()
     except ClientError:
         return
-    on_progress([each for each in daemons if not _has_reached(each, target_state)])
-
-
-def _has_reached(daemon: Daemon, target_state: str) -> bool:
-    if target_state == "stopped":
-        return daemon.state in INACTIVE_STATES
-    if target_state == "settled":
-        return daemon.state not in _TRANSIENT_STATES
-    return daemon.is_active and (
-        target_state == "running" or (target_state == "ready" and daemon.ready)
-    )
+    on_progress([each for each in daemons if each.state in _TRANSIENT_STATES])
 
 
 class EventWaiter:

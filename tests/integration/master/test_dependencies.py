@@ -168,3 +168,13 @@ def test_why_without_names_shows_unhealthy_daemons(masters, shell):
     masters.write("attach-daemon2 = name=good,cmd=sleep 1000\n")
     assert shell.pipe("apply").returncode == 0
     assert shell.pipe("why").stdout == "no problems found in 1 daemon\n"
+
+
+def test_progress_of_wait_names_only_the_awaited_daemons(masters, shell):
+    masters.begin(
+        "[daemon:setup]\ntype = oneshot\ncommand = true\n"
+        "[daemon:tool]\nstart = manual\ncommand = sleep 1000\n"
+        "[daemon:slow]\ncommand = sleep 1000\nready = file:never\nrequires = setup\n"
+    ).wait_started("slow")
+    progress = shell.pipe("wait", "--all", "--timeout", "2").stderr.splitlines()[0]
+    assert re.findall("setup|tool|slow", progress) == ["slow"]
