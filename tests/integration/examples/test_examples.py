@@ -410,3 +410,12 @@ def test_container_entry_point_exits_with_its_program(masters):
     master.wait_output("^works$")
     (directory / "gate").write_text("\n")
     assert master.wait() == 7, master.text
+
+
+def test_container_exits_when_its_setup_task_fails(masters, tmp_path):
+    for name in ("prepare", "worker", "web"):
+        (tmp_path / name).write_text("#!/bin/sh\nexit 7\n")
+        (tmp_path / name).chmod(0o755)
+    master = masters.begin(read_example("container", container=f"chdir = {tmp_path}"))
+    assert master.wait() == 7
+    master.expect_no_event("DaemonStarted", name="web")
