@@ -30,6 +30,7 @@ def effect_warnings(conditions: StartConditions, daemon: DaemonSpec) -> Iterator
         *_check_oneshot(daemon),
         *_check_restart_policy(daemon),
         *_check_zone(daemon, conditions),
+        *_check_prefix(daemon, conditions.spec),
         *_check_touch(daemon, conditions),
         *_check_watch(daemon, conditions),
     )
@@ -82,6 +83,14 @@ def _check_zone(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Fin
     if zones and zones[-1].value not in (None, conditions.environment.variables.get("TZ")):
         zone = "ZONE" if zones[-1].expands else zones[-1].value
         yield "at", "", "the job's own TZ does not move its schedule", f"add timezone = {zone}"
+
+
+def _check_prefix(daemon: DaemonSpec, spec: MasterSpec) -> Iterator[Finding]:
+    is_direct = daemon.pidfile or daemon.tty or daemon.stdin is True or spec.daemons_honour_stdin
+    kind = "" if daemon.log is None else daemon.log.kind
+    if spec.log_prefix and kind in ("stdout", "stderr") and not is_direct:
+        advice = "remove this log line; the output still goes to that of the master"
+        yield "log", kind, f"log-prefix has no effect with log = {kind}", advice
 
 
 def _check_touch(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Finding]:

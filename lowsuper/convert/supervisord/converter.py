@@ -53,6 +53,11 @@ _SERVER_START = r"((service +|init\.d/)[\w.-]+|apache2?ctl( -k)?|postfix) +(re)?
 _LAUNCHER = re.compile(rf"\A([\w/]*/)?{_SERVER_START}\Z|\bcelery\b.{{0,200}}\bmulti +(re)?start\b")
 """Matches a command that is known to leave a server in the background."""
 _LEAVES_SERVER = "processes that it leaves behind may be stopped; run a server in the foreground"
+_MAY_LEAVE_SERVER = "if the command leaves a server behind, run that in the foreground instead"
+_IN_BACKGROUND = (
+    "without it, supervisord ran in the background; lowsuper stays in the foreground unless you "
+    "start it with --daemonize2 LOGFILE"
+)
 _COMMAND_REASONS = {
     r"\bsupervisorctl\b": "supervisorctl cannot control lowsuper; use lowsuper or after",
     r"\bkill\b.{0,80}(\$\{?PPID\b|supervisord?\.pid)": (
@@ -244,6 +249,8 @@ class _SupervisordConverter:
     def _convert_master(self) -> None:
         config, section = self._config, self._open("supervisord")
         nodaemon = section.flag("nodaemon")
+        if not nodaemon and self._parser.has_section("supervisord"):
+            config.note(_IN_BACKGROUND, "nodaemon")
         variables = parse_environment(section.text("environment", is_expanded_twice=True))
         for name, text in variables.items():
             if any(each[2] != name and each[2] in variables for each in REFERENCE.finditer(text)):
@@ -404,8 +411,10 @@ def _convert_command(daemon: DaemonSection, section: Section) -> None:
         reasons = [
             x for pattern, x in _COMMAND_REASONS.items() if re.search(pattern, " ".join(words))
         ]
-        for reason in reasons or [_LEAVES_SERVER] * may_exit:
+        for reason in reasons:
             section.report("command", reason)
+        if may_exit and not reasons:
+            daemon.note(_MAY_LEAVE_SERVER, "startsecs")
     redirection = " <&3" if "socket" in section.entries else ""  # see `listen`
     wrapper = f"/bin/sh -c 'exec \"$$@\"{redirection}' sh " if redirection else ""
     if REFERENCE.search(text):

@@ -35,7 +35,7 @@ def convert(tmp_path):
         ('bash -c "service a start"', ["command"]),
         ('sh -c "a && kill -TERM $PPID"', ["command"]),
         ("/usr/sbin/postfix start", ["command"]),
-        ("launch\nstartsecs=0", ["command"]),
+        ("launch\nstartsecs=0", []),
         ("serve\nstartsecs=0\nautorestart=true", []),
         ("a\nstdout_logfile=/no/log", []),
         ("a\nstdout_logfile=/no/log\nuser=nobody", ["stdout_logfile"]),

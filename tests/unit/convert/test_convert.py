@@ -261,6 +261,14 @@ services:
 """
 
 
+@pytest.mark.parametrize(("line", "is_noted"), [("", True), ("nodaemon=true", False)])
+def test_supervisord_in_the_background_is_noted(line, is_noted):
+    source = f"[supervisord]\n{line}\n[program:a]\ncommand=a\nstartsecs=0\n"
+    config = supervisord.parse(source, "/a.conf", lambda _: [])
+    text, losses = write(config, "/a.conf", "supervisord")
+    assert ("; nodaemon: " in text, "; startsecs: " in text, losses) == (is_noted, True, [])
+
+
 def test_dependencies_inside_a_profile_are_started():
     pytest.importorskip("yaml")
     text = """services:
