@@ -56,6 +56,13 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import UserIdentity
 
 
+# lowsuper never removes such a file, because it may be the lock of a database.
+_STALE_ADVICE = (
+    "(the file predates this start, and the program may take that other process for itself; "
+    "if the process is unrelated, remove the file)"
+)
+
+
 class SmartDaemonManager:
     """Manages the smart daemons of one master."""
 
@@ -412,6 +419,8 @@ class SmartDaemonManager:
             decision = decide(entry.path, claim, named and named[1], recorded and recorded[1])
             chosen = named if decision.which == "named" else recorded
             if not decision.which or chosen is None:
+                if named is not None and daemon_run is not None and reading.pid == entry.stale_pid:
+                    decision = decision.replace(finding=f"{decision.finding} {_STALE_ADVICE}")
                 result = self._adopter.handle_absent(entry, decision)
                 if isinstance(result, ProcessNotFound) and daemon_run is not None and named is None:
                     return result.replace(main_exited=_was_rewritten(entry, reading))
