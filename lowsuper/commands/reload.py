@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from lowsuper.client import ClientError
 from lowsuper.client.deployment import await_deployment
-from lowsuper.client.startup import abridge
+from lowsuper.client.startup import abridge, await_up
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
 from lowsuper.commands.errors import print_last_lines, report_error
@@ -17,11 +17,12 @@ from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import exit_code, print_error
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
+from lowsuper.config.daemon.images import DIGEST_PREFIX, SHORT_DIGEST_SIZE
 from lowsuper.core.base.units import format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Iterable
     from typing import Any
 
     from lowsuper.client import Client, Daemon
@@ -63,7 +64,7 @@ def reload(call: Invocation) -> int:
         if is_valid and not call.has("json") and not call.has("quiet"):
             screen.write(format_changes(changes, unchanged_text=""))
             try:
-                restarts = _describe_restarts(master.status().values(), changes.get("removed", ()))
+                restarts = _describe_restarts(master.status().values(), changes)
             except ClientError as error:
                 if error.code != "not-possible":  # a jail that is down can still be reloaded
                     raise
@@ -71,7 +72,24 @@ def reload(call: Invocation) -> int:
             response = outer.request("reload", patience=None, wait=not call.has("no-block"))
         warnings = _report_warnings(call, response)
         screen.write(restarts)  # only now, because the master can still refuse a valid file
+        if _replaces_image(changes) and not call.has("no-block"):
+            _await_jail(call, master)
     return report_success(call, ({"changes": changes} if changes else {}) | warnings)
+
+
+def _replaces_image(changes: dict[str, Any]) -> bool:
+    """Return whether a jail gets another image, which only a reload can deploy."""
+    is_fetched = "jail" in changes.get("master", ()) and "uncached" in changes
+    return is_fetched or any(x["key"] == "namespace-image" for x in changes.get("values", ()))
+
+
+def _await_jail(call: Invocation, master: Client) -> None:
+    """Wait as `apply` does until the daemons of a new jail are up, or raise ClientError."""
+    with master.open_another() as jail, ProgressLine(call) as progress:
+        daemons = jail.status().values()
+        idle = ("stopped", "scheduled", "listening")
+        runs = {x.name: 0 for x in daemons if not (x.state in idle or x.blocked_by or x.next_run)}
+        await_up(jail, runs, call.deadline, progress.show_daemons)
 
 
 def _report_warnings(call: Invocation, response: dict[str, Any]) -> dict[str, object]:
@@ -183,17 +201,19 @@ def _find_rejected_links(
     return {link: release for link, release in links.items() if release not in proven}
 
 
-def _describe_restarts(daemons: Iterable[Daemon], removed: Collection[str]) -> str:
+def _describe_restarts(daemons: Iterable[Daemon], changes: dict[str, Any]) -> str:
     """Return a line that counts the daemons that a reload restarts and leaves running.
 
     Removed daemons are listed separately. A smart one is stopped only if it is a surplus replica.
     """
+    removed = changes.get("removed", ())
     active = [x for x in daemons if x.state not in STOPPED_STATES and x.name not in removed]
     smart = sum(each.smart and not each.stops_with_master for each in active)
     plain = len(active) - smart
     parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []
     parts += [f"leaving {smart} smart daemon{'s' if smart != 1 else ''} running"] if smart else []
-    return f"{', '.join(parts)} (use apply to restart only changed daemons)\n" if plain else ""
+    advice = "" if "problems" in changes else " (use apply to restart only changed daemons)"
+    return f"{', '.join(parts)}{advice}\n" if plain else ""
 
 
 def format_changes(
@@ -251,6 +271,9 @@ def _format_value(fields: dict[str, Any]) -> str:
     key, old, new = fields["key"], fields["old"], fields["new"]
     if old is None and new is None:
         return f"{key} {fields.get('variable', '')}".rstrip()
+    if key in ("root", "namespace-image") and f"{new or old}".startswith(DIGEST_PREFIX):
+        key, size = key.replace("root", "image"), len(DIGEST_PREFIX) + SHORT_DIGEST_SIZE
+        old, new = (x[:size] if x and x.startswith(DIGEST_PREFIX) else x for x in (old, new))
     old, new = _add_time_unit(key, old), _add_time_unit(key, new)
     old, new = (repr(x)[1:-1] if x and "\n" in x else x or "(not set)" for x in (old, new))
     if len(old) + len(new) > MAX_INLINE_LENGTH:

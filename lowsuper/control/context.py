@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.devices import DeviceStatus
@@ -111,6 +112,9 @@ if TYPE_CHECKING:
 
         def check_change(self) -> Callable[[MasterSpec], list[str]]:
             """For the errors in a new configuration."""
+
+        def name_images(self, diff: ConfigDiff, specs: tuple[MasterSpec, ...]) -> ConfigDiff:
+            """Replace the cache paths of images by their digests."""
 
         def check_restart(
             self, names: list[str], stopped: list[DaemonSpec]

@@ -91,7 +91,8 @@ class ReloadHandler:
         # A client in a daemon could be waiting for itself.
         if is_repeated and not is_descendant(connection.peer.pid, getpid()):
             runs = dict.fromkeys(sorted(earlier), 0) | runs
-        description = describe_changes(differences, dict(result.runs))
+        named = self._master.previews.name_images(differences, (before, self._supervisor.spec))
+        description = describe_changes(named, dict(result.runs))
         if check_files := self._master.previews.check_files():
             for key, found in (yield from self._workers.inspect(connection, check_files)).items():
                 if remaining := {name: x for name, x in found.items() if name not in moved}:
@@ -125,6 +126,7 @@ class ReloadHandler:
             result = preview(lambda: changes.reject_emptied_files(active, read()))
             new = names.keep_names(active, started, result)
             differences = self._supervisor.add_plan(changes.compare(active, started, new), new)
+            differences = previews.name_images(differences, (active, new))
             description = describe_changes(differences, dict(self._list_runs(new, differences)))
             found = {**check_files(), "problems": check_change(new)}
             return success_response(changes=description | {k: v for k, v in found.items() if v})

@@ -24,6 +24,7 @@ import os
 from contextlib import suppress
 
 from lowsuper.config.daemon.images import (
+    DIGEST_PREFIX,
     DIGEST_SIZE,
     complete_name,
     split_digest,
@@ -347,3 +348,9 @@ def _read_record(path: str) -> tuple[str, str, list[str]]:
         return reference, digest, [str(each) for each in record.get("earlier", ())]
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return "", "", []
+
+
+def name_image(root: str) -> str:
+    """Return the digest by which users know the image with this result of `root_of`."""
+    cache, digest = ImageCache.containing(root)
+    return f"{DIGEST_PREFIX}{cache.source_digest(digest)}"

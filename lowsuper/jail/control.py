@@ -144,7 +144,20 @@ def _compare(outer: OuterProcessView) -> tuple[MasterSpec, changes.ConfigDiff]:
     new = keep_names(before, running, preview(lambda: changes.reject_emptied_files(before, read())))
     diff, switched = changes.compare(before, running, new), _find_switched_links(outer)
     fields = dict.fromkeys(each.field for each in switched)
-    return new, diff.replace(master=(*diff.master, *fields), values=(*diff.values, *switched))
+    values = (*_find_new_image(before, new, diff.values), *switched)
+    return new, diff.replace(master=(*diff.master, *fields), values=values)
+
+
+def _find_new_image(
+    before: MasterSpec, after: MasterSpec, values: tuple[changes.FieldChange, ...]
+) -> tuple[changes.FieldChange, ...]:
+    """Return the changed values, with the two digests if the jail has another image."""
+    old, new = (x.jail.root if x.jail and x.jail.image_env else None for x in (before, after))
+    if old is None or new is None or old == new:
+        return values
+    from lowsuper.image.cache import name_image
+
+    return (*values, changes.FieldChange("", "namespace-image", name_image(old), name_image(new)))
 
 
 def _find_switched_links(outer: OuterProcessView) -> list[changes.FieldChange]:
@@ -160,6 +173,8 @@ def _find_switched_links(outer: OuterProcessView) -> list[changes.FieldChange]:
 
 def _explain_refusal(before: MasterSpec, new: MasterSpec, diff: changes.ConfigDiff) -> str:
     """Return why the running jail cannot take a configuration, or ""."""
+    if any(each.field == "namespace-image" for each in diff.values):
+        return "cannot apply a new image to a running jail; use reload, which recreates the jail"
     if options := ", ".join(diff.master):
         return f"cannot apply changes to {options}; use reload, which recreates the jail"
     if _needs_new_jail(before, new):

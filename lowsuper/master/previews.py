@@ -19,6 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigProblem
     from lowsuper.master.config_loader import ConfigReloader
@@ -49,6 +50,23 @@ class Previews:
             return lines if accepted is None else []
 
         return check
+
+    def name_images(self, diff: ConfigDiff, specs: tuple[MasterSpec, ...]) -> ConfigDiff:
+        """Replace the cache paths of images by their digests. `specs` are the compared sides."""
+        if not any(each.field == "root" for each in diff.values):
+            return diff
+        from lowsuper.image.cache import name_image
+
+        daemons = (*self._supervisor.specs.values(), *(x for each in specs for x in each.daemons))
+        roots = {each.root for each in daemons if each.image_ids and each.root}
+        names: dict[object, object] = {root: name_image(root) for root in roots}
+        values = (
+            x.replace(old=names.get(x.old, x.old), new=names.get(x.new, x.new))
+            if x.field == "root"
+            else x
+            for x in diff.values
+        )
+        return diff.replace(values=tuple(values))
 
     def check_restart(
         self, names: Collection[str], stopped: list[DaemonSpec]
