@@ -42,6 +42,19 @@ def test_clean_file_exits_with_0(check):
     )
 
 
+@pytest.mark.parametrize(
+    ("option", "log", "warns"),
+    [
+        ("log-prefix = true", "/dev/stdout", True),
+        ("log-prefix = true", "null", False),
+        ("", "stdout", False),
+    ],
+)
+def test_log_that_bypasses_the_prefix_is_named(check, option, log, warns):
+    status, text = check(f"[uwsgi]\n{option}\n[daemon:a]\ncommand = sleep 1\nlog = {log}\n")
+    assert (status, "a.ini:5: warning" in text) == (0, warns)
+
+
 def test_warnings_alone_exit_with_0(check):
     status, text = check("[uwsgi]\nprocesses = 4\nattach-daemon = sleep 1\n")
     assert status == 0

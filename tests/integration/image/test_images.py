@@ -222,6 +222,21 @@ def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, stat
     host.stop()
 
 
+@in_both_layouts
+def test_new_image_is_named_by_its_digest_and_its_crash_is_reported(host, layout):
+    host.start_service(f"edition = 2\n{layout}")
+    host.build(Cmd=["sh", "-c", "exit 3"])
+    digest = host.output(f"lowsuper image pull {IMAGE} 2>/dev/null").strip()
+    assert digest in host.output("lowsuper diff --json")
+    command = "apply"
+    if layout == LAYOUTS["jail"]:
+        assert "use reload" in host.output("lowsuper apply", status=1)
+        command = "reload"
+    text = host.output(f"lowsuper {command}", status=1)
+    assert (digest[:19] in text, CACHE in text, "use apply" in text) == (True, False, False)
+    host.stop()
+
+
 def test_prune_keeps_only_the_latest_pending_update(host):
     host.start_service(LAYOUTS["daemon"])
     for version in "23":

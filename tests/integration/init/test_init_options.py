@@ -8,6 +8,7 @@ import select
 import shutil
 import signal
 import subprocess
+import sys
 import time
 
 import pytest
@@ -40,6 +41,11 @@ def start(*command):
     while (line := process.stdout.readline()) != "up\n":
         assert line, "the command did not come up"
     return process
+
+
+def test_static_program_is_installed_beside_lowsuper():
+    with open(f"{os.path.dirname(sys.executable)}/lowsuper-init", "rb") as program:
+        assert program.read(4) == b"\x7fELF"
 
 
 # A shell runs its trap only after its foreground command exits.

@@ -186,3 +186,13 @@ def test_exit_is_reported_even_if_a_query_notices_it_first():
     domain.release()
     loop.close()
     assert changes == [True]
+
+
+def test_start_that_a_stale_pidfile_blocks_advises_removing_it(masters):
+    masters.allow_survivors()
+    master = masters.begin(
+        "[daemon:other]\ncommand = echo $$ >pid; touch up; exec sleep 1000\nready = file:up\n"
+        "[daemon:d]\ncommand = false\npidfile = pid\nafter = other\n"
+    )
+    assert "remove the file" in master.wait_event("PidfileWaitFailed", name="d").string
+    assert (masters.directory / "pid").exists()
