@@ -1,33 +1,129 @@
-"""The commands in "Running containers" work with Debian's Redis and nginx."""
+"""The commands in "Running containers" work with Debian's PostgreSQL and nginx.
+
+So do two copies of a Compose project with the same images.
+"""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import pytest
+
 from tests.support.guides import Shell, Step
 from tests.support.images import build_image, require
-from tests.support.masters import needs_root
+from tests.support.masters import need, needs_root
+
+pytestmark = [needs_root, pytest.mark.slow]
 
 NGINX_CONF = """user app;
 error_log /var/log/nginx/error.log;
 events {}
-http { server { listen 80; root /www; } }
+http { server { listen 80; %s } }
 """
+# Like the official image, it trusts loopback addresses unless it is told otherwise.
+DATABASE = """#!/bin/sh -e
+if ! test -e $PGDATA/PG_VERSION; then
+    echo "$POSTGRES_PASSWORD" >/tmp/password
+    initdb --no-sync -U postgres --pwfile /tmp/password $POSTGRES_INITDB_ARGS
+    echo host all all all scram-sha-256 >>$PGDATA/pg_hba.conf
+fi
+exec "$@" -c listen_addresses=0.0.0.0
+"""
+SHOP = """#!/bin/sh
+echo
+psql "$DATABASE_URL" -Atc "select 'Welcome to the ' || current_setting('cluster_name')" 2>&1
+"""
+COMPOSE = """
+services:
+  web:
+    image: web
+    ports: ["${WEB_PORT}:80"]
+    volumes: ["./nginx.conf:/etc/nginx/nginx.conf:ro"]
+    depends_on: [app]
+  app:
+    image: shop
+    environment: {DATABASE_URL: "postgresql://postgres:word@db/postgres"}
+    depends_on: {db: {condition: service_healthy}}
+  db:
+    image: db
+    command: postgres -c cluster_name=shop-${WEB_PORT}
+    environment: {POSTGRES_PASSWORD: word}
+    volumes: ["data:/var/lib/postgresql/data"]
+    healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1]}
+volumes: {data: {}}
+"""
+USE_ARCHIVES = r"sed -E 's,docker://docker.io/library/(\w+),oci-archive:/srv/\1.tar,'"
 
 
-@needs_root
-def test_containers_guide(tmp_path):
+def build_images(directory: Path) -> None:
+    servers = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
+    need(bool(servers), "postgresql")
+    home, data = servers[-1].parents[1], "/var/lib/postgresql/data"
+    path = f"PATH={home}/bin:/bin"
+    build_image(
+        directory / "db.tar",
+        *(f"{home}/bin/{name}" for name in ("postgres", "initdb", "pg_isready", "psql")),
+        trees=[
+            *(f"{home}/lib/{name}.so" for name in ("plpgsql", "dict_snowball")),
+            *(str(each) for each in Path(f"/usr/share/postgresql/{home.name}").glob("[!m]*")),
+            "/usr/share/zoneinfo/UTC",
+        ],
+        files={"/start": DATABASE, "/var/run/postgresql": {"uid": 4321}, data: {"uid": 4321}},
+        Entrypoint=["/start"],
+        Cmd=["postgres", "-c", "cluster_name=shop"],
+        Env=[path, f"PGDATA={data}"],
+        User="app",
+        StopSignal="SIGINT",
+    )
+    build_image(
+        directory / "shop.tar",
+        f"{home}/bin/psql",
+        files={"/www/cgi-bin/index.cgi": SHOP},
+        Cmd=[require("busybox"), "httpd", "-f", "-p", "8000", "-h", "/www"],
+        Env=[path],
+        User="app",
+    )
+    build_image(
+        directory / "web.tar",
+        "nginx",
+        files={
+            "/etc/nginx/nginx.conf": NGINX_CONF % "root /www;",
+            "/www/index.html": "Welcome to nginx!",
+            **{name: {} for name in ("/run", "/var/lib/nginx", "/var/log/nginx")},
+        },
+        Cmd=["nginx", "-g", "daemon off;"],
+        StopSignal="SIGQUIT",
+    )
+
+
+@pytest.fixture
+def shell(tmp_path):
     require("pasta")
     (tmp_path / "srv").mkdir()
-    build_image(
-        tmp_path / "srv/redis.tar",
-        "redis-server",
-        "redis-cli",
-        Cmd=["redis-server"],
-        WorkingDir="/data",
-        Volumes={"/data": {}},
-    )
-    files = {"/etc/nginx/nginx.conf": NGINX_CONF, "/www/index.html": "Welcome to nginx!"}
-    build_image(tmp_path / "srv/web.tar", "nginx", files=files, StopSignal="SIGQUIT")
+    build_images(tmp_path / "srv")
     with Shell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/srv/images"}) as shell:
         shell.check(Step("mount --bind srv /srv"))
-        shell.run_guide("containers.rst")
-        shell.check(Step("ls /srv/images/scratch", retry=True))
+        yield shell
+
+
+def test_containers_guide(shell):
+    shell.run_guide("containers.rst")
+    shell.check(Step("ls /srv/images/scratch", retry=True))
+
+
+def test_two_copies_of_a_compose_project(shell, tmp_path):
+    ports = 8081, 8082
+    for port in ports:
+        project = tmp_path / str(port)
+        project.mkdir()
+        (project / "compose.yaml").write_text(COMPOSE)
+        (project / "nginx.conf").write_text(
+            NGINX_CONF % "location / { proxy_pass http://app:8000; }"
+        )
+        shell.check(Step(f"install -m 600 <(echo WEB_PORT={port}) {port}/.env"))
+        convert = f"lowsuper convert --images {port}/compose.yaml | {USE_ARCHIVES} >{port}.ini"
+        shell.check(Step(f"{convert} && lowsuper {port}.ini --daemonize2 {port}.log", "..."))
+    for port in ports:
+        request = f"curl -s http://127.0.0.1:{port}/"
+        shell.check(Step(request, f"Welcome to the shop-{port}", retry=True))
+    shell.check(Step("ss -Hltn | awk '{print $4}' | sort", "0.0.0.0:8081 0.0.0.0:8082"))
