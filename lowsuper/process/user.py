@@ -9,6 +9,7 @@ import os
 
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.spec.model import is_connector
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import capabilities, passwd
 from lowsuper.linux.native import set_user
@@ -38,7 +39,7 @@ def resolve(spec: MasterSpec) -> dict[str, UserIdentity]:
             continue
         user, group = daemon.user, daemon.group
         groups: tuple[str, ...] = ()
-        if user is None and group is None and spec.master_as_root:
+        if user is None and group is None and spec.master_as_root and not is_connector(daemon):
             user, group, groups = _configured_user(spec), spec.group, spec.add_groups
         identity = resolve_identity(user, group, daemon.origin, daemon.name, groups)
         if identity is None:

@@ -72,8 +72,6 @@ def _create_connector(network: str, members: list[DaemonSpec], origin: ConfigOri
         command=Command(" ".join(argv), argv),
         origin=origin.replace(key="network"),
         publish=ports,
-        user="0",
-        group="0",
         chdir="/",
         clean_env=True,
         ready=ProbeSpec("fd", "1"),  # pasta prints its PID

@@ -8,7 +8,13 @@ resource that the file shows to be shared: that of an `overlap` daemon, or of se
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.model import is_alias, is_connector, is_scheduled, uses_host_network
+from lowsuper.core.spec.model import (
+    connector_name,
+    is_alias,
+    is_connector,
+    is_scheduled,
+    uses_host_network,
+)
 from lowsuper.core.spec.replicas import replica_set_of
 
 TYPE_CHECKING = False
@@ -283,7 +289,7 @@ def find_port_waits(
     acquired: dict[str, set[int]] = {}
     for name in both if connectors else ():
         old, new = started.get(name), configured.get(name)
-        before, after = _list_host_ports(old, new), _list_host_ports(new, old)
+        before, after = _list_host_ports(old, new, configured), _list_host_ports(new, old, started)
         released[name], acquired[name] = before - after, after - before
     freed, taken = ({x for n in connectors for x in each[n]} for each in (released, acquired))
     for name, daemon in both.items() if connectors else ():
@@ -295,15 +301,22 @@ def find_port_waits(
     return [x for x in _match(released, acquired) if connectors.intersection(x.exits + x.starts)]
 
 
-def _list_host_ports(daemon: DaemonSpec | None, counterpart: DaemonSpec | None) -> set[int]:
-    """Return a daemon's ports on the host, including those that its other version publishes."""
+def _list_host_ports(
+    daemon: DaemonSpec | None, counterpart: DaemonSpec | None, others: Mapping[str, DaemonSpec]
+) -> set[int]:
+    """Return a daemon's ports on the host.
+
+    If its `counterpart` in the other configuration is in a network, that network's ports count
+    too. A stack thus moves as a whole, and no member starts while its dependency is still outside.
+    """
     if daemon is None:
         return set()
     ports = {each.endpoint.port for each in daemon.listen if each.endpoint.port}
     if uses_host_network(daemon):
         ports.update(each.host_port for each in daemon.publish)
-        if counterpart is not None and counterpart.network:
-            ports.update(each.host_port for each in counterpart.publish)
+        network = counterpart.network if counterpart else None
+        if network and (connector := others.get(connector_name(network))):
+            ports.update(each.host_port for each in connector.publish)
         if daemon.ready is not None and daemon.ready.port:
             ports.add(daemon.ready.port)
     return ports

@@ -52,7 +52,7 @@ def pid_of(client, name):
 
 def test_members_share_a_network_that_only_published_ports_enter(site):
     others = MEMBER.replace("web", "db") + MEMBER.replace("web", "far").replace("shop", "far")
-    client = site.start(f"{MEMBER}uid = 65534\npublish = 8080:80\n{others}")
+    client = site.start(f"master-as-root = true\nuid = 65534\n{MEMBER}publish = 8080:80\n{others}")
     host, (web, db, far) = site.host.pid, (pid_of(client, x) for x in ("web", "db", "far"))
     exchange(site.connect(host, "127.0.0.1", 8080), site.listen(web, "", 80))
     database = site.listen(db, "", 5432)

@@ -60,10 +60,10 @@ def test_connector_has_the_ports_of_its_members(text):
     assert {*daemons["net-shop"].publish} == {port for each in members for port in each.publish}
 
 
-def test_connector_keeps_its_privileges():
+def test_connector_keeps_its_capabilities():
     options = "[lowsuper]\nmaster-as-root = true\nuid = app\ncap = kill\n"
     connector, web = apply_defaults(load_text(options + MEMBER)).daemons
-    assert (connector.user, connector.caps) == ("0", None)
+    assert connector.caps is None
     assert web.caps
 
 
@@ -107,6 +107,11 @@ def test_change_restarts_no_member(before, after, restarted):
 def test_port_is_handed_over_in_both_directions(before, after, holder, connector):
     assert [*map(tuple, plan(before, after).waits)] == [((holder,), (connector,))]
     assert [*map(tuple, plan(after, before).waits)] == [((connector,), (holder,))]
+
+
+def test_stack_moves_into_a_network_as_a_whole():
+    waits = plan(OLD + WEB, f"{OLD}network = shop\n{PUBLISHER}").waits
+    assert [*map(tuple, waits)] == [(("old", "web"), ("net-shop",))]
 
 
 def test_daemon_with_another_port_does_not_delay_a_connector():
