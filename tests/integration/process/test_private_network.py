@@ -54,8 +54,8 @@ def test_members_share_a_network_that_only_published_ports_enter(site):
     others = MEMBER.replace("web", "db") + MEMBER.replace("web", "far").replace("shop", "far")
     client = site.start(f"master-as-root = true\nuid = 65534\n{MEMBER}publish = 8080:80\n{others}")
     host, (web, db, far) = site.host.pid, (pid_of(client, x) for x in ("web", "db", "far"))
-    exchange(site.connect(host, "127.0.0.1", 8080), site.listen(web, "", 80))
-    database = site.listen(db, "", 5432)
+    front, database = site.listen(web, "", 80), site.listen(db, "", 5432)
+    exchange(site.connect(host, "127.0.0.1", 8080), front)
     exchange(site.connect(web, "127.0.0.1", 5432), database)
     site.listen(host, "127.0.0.1", 7000)
     for pid, port in ((host, 5432), (far, 5432), (web, 7000)):
