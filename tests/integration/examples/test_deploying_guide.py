@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import takewhile
 
 import pytest
@@ -44,15 +45,24 @@ while not os.path.exists("finished"):
 FAULTS = {
     "crash": "echo 'import no_such_module' >>app.py",
     "hang": "echo 'import signal; signal.pause()' >>app.py",
+    "stall": "sed -i 's/start_response(/__import__(\"signal\").pause(); &/' app.py",
     "500": "sed -i 's/200 OK/500 Broken/' app.py",
     "migration": "echo 'exit 3' >migrate.sh",
 }
+ALEMBIC = """cd releases/v1 && alembic init migrations >/dev/null &&
+sed -i "s|^sqlalchemy.url.*|sqlalchemy.url = sqlite:///$PWD/../../shop.db|" alembic.ini && cd ../..
+"""
+REVISION = """from alembic import op
+revision, down_revision = "r{number}", {previous!r}
+def upgrade():
+    op.execute("{statement}")
+"""
 
 
 @pytest.fixture
 def shell(tmp_path):
     with Shell(tmp_path) as shell:
-        for program in ("gunicorn", "uvicorn", "curl"):
+        for program in ("gunicorn", "uvicorn", "alembic", "curl"):
             need(shell.run(f"command -v {program}")[0] == 0, program)
         yield shell
 
@@ -63,7 +73,9 @@ def start_shop(shell, file, edit):
     for step in takewhile(lambda each: not each.command.startswith("sh deploy.sh"), steps):
         if "--daemonize2" in step.command:
             file.write_text(edit(file.read_text()))
-        shell.check(step)
+            assert shell.run(step.command)[0] == 0  # the edit may cause a warning
+        else:
+            shell.check(step)
 
 
 def test_deploying_guide(shell):
@@ -82,11 +94,68 @@ def test_script_with_a_rolling_restart(shell, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault", "reverts"), [*((x, True) for x in FAULTS), ("500", False)])
-def test_bad_release_under_load(shell, tmp_path, fault, reverts):
+def test_no_request_fails_with_alembic_and_bad_releases(shell, tmp_path):
+    shop, guide = tmp_path / "shop", (DOCS / "deploying.rst").read_text(encoding="utf-8")
+
+    def add_revision(number, statement):
+        previous = f"r{number - 1}" if number > 1 else None
+        text = REVISION.format(number=number, previous=previous, statement=statement)
+        (shop / f"releases/v{number}/migrations/versions/r{number}.py").write_text(text)
+
+    def use_alembic(text):
+        shell.check(Step(ALEMBIC.strip()))
+        (shop / "releases/v1/migrate.sh").write_text(re.search(r"alembic current .*", guide)[0])
+        add_revision(1, "create table t1 (x)")
+        return text.replace("--timeout 30", "--timeout 10")
+
+    def copy_release(number, edit):
+        old, new = f"releases/v{number - 1}", f"releases/v{number}"
+        app = f"sed s/v1/v{number}/ releases/v1/app.py >{new}/app.py"
+        shell.check(Step(f"cp -r {old} {new} && {app} && (cd {new} && {edit})"))
+
+    start_shop(shell, shop / "shop.ini", use_alembic)
+    (shop / "load.py").write_text(LOAD)
+    shell.check(Step("python load.py >responses & load=$!"))
+    replicas = "lowsuper status --json web | grep -o '\"pid\":[0-9]*' | head -3"
+    before = shell.run(replicas)
+    for number, fault in enumerate(("crash", "hang", "stall", "500", "schema"), 2):
+        copy_release(number, FAULTS.get(fault, "true"))
+        add_revision(number, f"create table t{number} (x)" if fault in FAULTS else "bad syntax")
+        code, output = shell.run(f"sh deploy.sh v{number}")
+        assert (code, output.count("apply failed")) == (1, 1), output  # the rollback succeeds
+        shell.check(Step(f"lowsuper diff && {GET}", "no changes shop v1"))
+    assert shell.run(replicas) == before
+    add_revision(6, "create table t6 (x)")
+    shell.check(Step(f"sh deploy.sh v6 && {GET}", "shop v6"))
+    shell.check(Step("(cd current && alembic current 2>/dev/null)", "r6 (head)"))
+    shell.check(Step("touch finished; wait $load"))
+    assert {*(shop / "responses").read_text().splitlines()} == {"during 200"}
+
+
+@pytest.mark.slow
+def test_site_comes_up_although_each_oneshot_fails_once_at_boot(shell, tmp_path):
+    start_shop(shell, tmp_path / "shop/shop.ini", lambda text: text)
+    release = tmp_path / "shop/releases/v1"
+    (release / "migrate.sh").write_text("! mkdir failed-migration")
+    with (release / "app.py").open("a") as app:
+        app.write("import os; assert os.system('mkdir failed-import')\n")
+    shell.check(Step("lowsuper shutdown --quiet && lowsuper shop.ini --daemonize2 master.log"))
+    shell.check(Step(f"lowsuper wait web --quiet && {GET}", "shop v1"))
+    assert len([*release.glob("failed-*")]) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "reverts"), [("crash", True), ("hang", True), ("500", True), ("500", False)]
+)
+def test_bad_release_under_load_without_a_smoke_test(shell, tmp_path, fault, reverts):
+    def check_health(text):
+        keys = "health = http://127.0.0.1:8000/\nhealth_every = 3s\nstart_timeout = 15s\n"
+        text = text.replace("replicas", f"{keys}auto_revert = {reverts}\nreplicas")
+        return re.sub(r"lowsuper run .*(\n .*)*", "true", text)
+
     shop = tmp_path / "shop"
-    keys = f"start_timeout = 15s\nhealth_every = 3s\nauto_revert = {reverts}\nreplicas"
-    start_shop(shell, shop / "shop.ini", lambda text: text.replace("replicas", keys))
+    start_shop(shell, shop / "shop.ini", check_health)
     (shop / "load.py").write_text(LOAD)
     shell.check(Step(f"(cd releases/v2 && {FAULTS[fault]}); python load.py >responses & load=$!"))
     assert shell.run("ln -sfn releases/v2 current && lowsuper apply")[0] == 1
