@@ -207,7 +207,7 @@ def _find_preceded(spec: MasterSpec, settled: Collection[str]) -> set[str]:
     index = index_of(spec)
     preceded = {each.name for each in spec.daemons if each.devices}
     settled = index.connectors.union(settled)
-    todo = [each.name for each in spec.daemons if each.name not in settled and _works_first(each)]
+    todo = [x.name for x in index.list_dependencies() if x.name not in settled and _works_first(x)]
     seen = set[str]()
     for name in todo:
         for node in {*index.nodes_of(name)} - seen:

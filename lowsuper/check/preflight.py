@@ -162,10 +162,9 @@ class Preflight:
                 conditions.base, *self._exec_context.directory.changes
             )
         conditions.is_master = True
-        conditions.settled = {
-            x.name for x in spec.daemons if x.name not in changed and self._has_had_its_effect(x)
-        }
-        used = (each for each in self._started.values() if self._states[each.name].run)
+        unchanged = (x for x in index_of(spec).list_dependencies() if x.name not in changed)
+        conditions.settled = {each.name for each in unchanged if self._has_had_its_effect(each)}
+        used = (x for x in self._started.values() if x.mounts and self._states[x.name].run)
         conditions.in_use = {x.source for each in used for x in each.mounts if x.is_volume}
         return conditions
 

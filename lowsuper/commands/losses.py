@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager, suppress
 from time import monotonic
 
-from lowsuper.client import ClientError
+from lowsuper.client import ClientError, UnknownNameError
 from lowsuper.client.startup import abridge
 from lowsuper.commands.subcommands import print_error
 
@@ -41,14 +41,18 @@ def reporting_kills(call: Invocation, master: Client) -> Iterator[None]:
         yield
     except ClientError as error:
         if error.code == "failed":
-            _report_kills(master, since)
+            _report_kills(call, master, since)
         raise
-    _report_kills(master, since)
+    _report_kills(call, master, since)
 
 
-def _report_kills(master: Client, since: float) -> None:
+def _report_kills(call: Invocation, master: Client, since: float) -> None:
     with suppress(ClientError):
-        losses = master.request("status").get("losses", ())
+        try:  # any status has all the losses, and that of thousands of daemons is costly
+            status = master.request("status", names=list(call.names[:1]) or None)
+        except UnknownNameError:  # a removed daemon vanishes when it exits
+            status = master.request("status")
+        losses = status.get("losses", ())
         warn_of_kills(
             [x["name"] for x in losses if x["cause"] == "stop" and x["monotonic"] > since]
         )

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
 _BEFORE_CHDIR = ("chdir", "logto", "daemonize")
 _AFTER_DROP = ("logto2", "pidfile2")
+_PATH_KEYS = tuple(each for each in KEYS if each.path)
 _INSIDE_ROOT = ("chdir", "ready", "health")
 
 
@@ -114,7 +115,7 @@ def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[Configur
 
     # A start uses the directory of a release, not its link.
     daemon = daemon.replace(release=daemon.chdir, chdir=None) if daemon.release else daemon
-    for key in KEYS:
+    for key in (each for each in _PATH_KEYS if getattr(daemon, each.field)):
         name, use = key.names[0], _as_use(key.path)
         if use is None or name == "seccomp" or (name == "root" and daemon.image):
             continue  # a seccomp file has been read with the configuration

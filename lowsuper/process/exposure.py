@@ -39,7 +39,7 @@ _MOVE_ADVICE = "move it out of the container's writable mounts"
 def list_exposed(spec: MasterSpec) -> set[str]:
     """Return the host directories in which a confined root can create links that belong to root."""
     if (jail := spec.jail) is None:
-        mounts = [x for each in spec.daemons if _is_root_container(each) for x in each.mounts]
+        mounts = [x for each in spec.daemons for x in each.mounts if _is_root_container(each)]
     elif jail.users is None:
         mounts = list(jail.keeps) if jail.image else []
     else:

@@ -114,6 +114,10 @@ class DaemonIndex:
         """Return the nodes under which other daemons can depend on a daemon."""
         return (name, self.set_of[name]) if name in self.set_of else (name,)
 
+    def list_dependencies(self) -> list[DaemonSpec]:
+        """Return the daemons on which any other depends."""
+        return self.select(self.expand(self._dependents))
+
     def dependents(self, node: str) -> Iterable[Cohort]:
         """Return the cohorts that list a node in `requires`, `wants` or `after`."""
         return self._dependents.get(node, ())
