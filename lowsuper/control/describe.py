@@ -391,7 +391,7 @@ def name_deployed(name: str, stage: str, master: MasterState, *, is_current: boo
     deployment = master.deployment
     if stage == "failed":
         return stage
-    is_returning = stage == "reverted" and any(each.name == name for each in deployment.trials)
+    is_returning = stage == "reverted" and name in deployment.on_trial
     if is_returning or stage in ("queued", "active"):
         return "pending"
     return "old" if name in deployment.pinned and not is_current else "new"
@@ -414,7 +414,7 @@ def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | 
     command = "apply" if is_applied or (deployment.pinned and not old) else "restart"
     command += " --rolling" if command == "restart" and not old else ""
     advice = f"; fix or revert the release, then run lowsuper {command}"
-    if stage == "failed" and old and any(each.name == name for each in deployment.trials):
+    if stage == "failed" and old and name in deployment.on_trial:
         advice = "; a retry that succeeds will replace it"
     if any(each.name == name and each.is_outage for each in deployment.inquiries):
         return f"the health check fails without it too; it starts when that passes again{serves}"

@@ -296,7 +296,9 @@ class QueryHandler:
         """Return a daemon's status as JSON, and whether it came from the cache."""
         # The key holds the facts that can change without a state change.
         trigger = None if starts_with_master(spec) else self._trigger_info(name, spec)
-        stage = self._find_rollout_stage(name), self._describe_deployed(name)
+        stage = None
+        if self._supervisor.master.deployment.is_unfinished:
+            stage = self._find_rollout_stage(name), self._describe_deployed(name)
         key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec), stage
         cached = self._status_cache.get(name)
         if cached is not None and cached[0] == key:

@@ -430,7 +430,8 @@ class Supervisor:
             names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
             self._refresh(n for n in names if not self._awaits_lookup(n))
         elif pinned is not self.master.deployment.pinned:
-            self._refresh(n for n in pinned if not self._awaits_lookup(n))
+            unpinned = pinned - self.master.deployment.pinned
+            self._refresh(n for n in unpinned if not self._awaits_lookup(n))
         for action in actions:
             try:
                 self._perform_master(action)

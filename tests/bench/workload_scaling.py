@@ -2,13 +2,14 @@
 
 The values are the master's CPU time for one event, as the median of 25, or the mean for timer runs.
 Waiting daemons are half scheduled jobs and half on-demand daemons. A cycle consists of a
-connection, a start and an exit.
+connection, a start and an exit. The deployment is one ``apply`` that gives every daemon a trial.
 """
 
 from __future__ import annotations
 
 import json
 import socket
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -28,6 +29,35 @@ def measure(quick: bool) -> Iterator[Table]:
         for title, idle in (("Running daemons", False), ("Waiting daemons", True)):
             rows = measure_events(harness, Lowsuper().program, sizes, events, idle=idle)
             yield Table(title, rows, f"{sizes[0]:,}")
+        sizes = (40, 4) if quick else (1000, 100)
+        row = {f"{size:,}": measure_deployment(harness, Lowsuper().program, size) for size in sizes}
+        yield Table("Deployment", {"``apply``, s": row}, f"{sizes[0]:,}")
+
+
+def measure_deployment(harness: Harness, program: str, size: int) -> float:
+    """Return the master's CPU seconds for a change to every daemon, while the client waits."""
+
+    def configure_trials(directory: Path, commands: list[str]) -> list[str]:
+        text = "[lowsuper]\nedition = 2\n[daemon:*]\nmin_uptime = 200ms\nenv = RELEASE=1\n"
+        text += "".join(f"[daemon:d{n}]\ncommand = {each}\n" for n, each in enumerate(commands))
+        (directory / "bench.ini").write_text(text)
+        return [program, str(directory / "bench.ini")]
+
+    run = harness.launch(configure_trials, size)
+    run.wait_for(size)
+    while not find_control_socket(run):
+        time.sleep(SETTLE_TIME)
+    options = ["--quiet", "--instance", find_control_socket(run)]
+    subprocess.run([program, "start", "--all", *options], check=True, timeout=TIMEOUT)
+    path = run.directory / "config" / "bench.ini"
+    path.write_text(path.read_text().replace("RELEASE=1", "RELEASE=2"))
+    before = cpu_time([run.process.pid])
+    with subprocess.Popen([program, "apply", *options]) as apply:
+        run.wait_for(size)
+    assert apply.returncode == 0
+    elapsed = cpu_time([run.process.pid]) - before
+    harness.stop_all()
+    return elapsed
 
 
 def measure_events(

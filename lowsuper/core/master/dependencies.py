@@ -232,7 +232,9 @@ def find_manual_needs(
 def select_first(spec: MasterSpec, names: Names) -> Names:
     """Return those of these daemons that depend on none of the others, even indirectly."""
     index, later, seen = index_of(spec), set[str](), set[str]()
-    todo = list(names) if index.has_order else []
+    if not index.has_order:
+        return names
+    todo = list(names)
     for name in todo:
         for node in {*index.nodes_of(name)} - seen:
             seen.add(node)

@@ -14,6 +14,7 @@ from lowsuper.core.master.states import (
     SKIPPED,
     START,
     UNCONFIRMED,
+    reuse_latest,
 )
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import outlives_master, starts_with_master
@@ -68,24 +69,23 @@ def _find_rollout_stage(state: MasterState, name: str) -> RolloutStage | None:
     for outcome in (FAILED, REVERTED):  # also while a retry or the previous release is on trial
         if (name, outcome) in deployment.outcomes:
             return outcome
-    if any(each.name == name for each in deployment.trials):
+    if name in deployment.on_trial:
         return "active"
-    if any(name in each.queue for each in deployment.rollouts):
+    if name in deployment.queued:
         return "queued"
     if (name, UNCONFIRMED) in deployment.outcomes:
         return UNCONFIRMED
     return SKIPPED if (name, SKIPPED) in deployment.outcomes or name in deployment.pinned else None
 
 
-_latest: tuple[tuple[Replacement, ...], dict[str, Replacement]] = (), {}
-
-
 def replacements_of(state: MasterState) -> Mapping[str, Replacement]:
-    """Return the unfinished changes by daemon name, reusing the previous result if possible."""
-    global _latest  # noqa: PLW0603
-    if _latest[0] is not (changes := state.deployment.replacements):
-        _latest = changes, {each.name: each for each in changes}
-    return _latest[1]
+    """Return the unfinished changes by daemon name."""
+    return _index_replacements(state.deployment.replacements)
+
+
+@reuse_latest
+def _index_replacements(replacements: tuple[Replacement, ...]) -> Mapping[str, Replacement]:
+    return {each.name: each for each in replacements}
 
 
 def find_previous(state: MasterState, name: str) -> DaemonSpec | None:
@@ -106,7 +106,7 @@ def find_substituted(state: MasterState) -> set[str]:
 def has_reversible_trial(spec: MasterSpec, state: MasterState, name: str) -> bool:
     """Return whether a daemon is on trial, and a failure would bring an earlier release back."""
     deployment, changes = state.deployment, replacements_of(state)
-    if name in deployment.pinned or not any(each.name == name for each in deployment.trials):
+    if name in deployment.pinned or name not in deployment.on_trial:
         return False
     related = index_of(spec).siblings(name) - deployment.undone
     return any(changes[n].previous for n in related if n in changes) or is_substitute(state, name)
@@ -210,4 +210,9 @@ def find_predecessors(state: MasterState) -> frozenset[str]:
 
 def find_owner(state: MasterState, alias: str) -> str | None:
     """Return the daemon of which `alias` is an old instance, if it is one."""
-    return next((name for name, each in state.deployment.old_instances if each == alias), None)
+    return _index_owners(state.deployment.old_instances).get(alias)
+
+
+@reuse_latest
+def _index_owners(old_instances: tuple[tuple[str, str], ...]) -> Mapping[str, str]:
+    return {alias: name for name, alias in old_instances}

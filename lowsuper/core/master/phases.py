@@ -136,11 +136,7 @@ def step(
         state, more = _run_deferred(spec, state, daemons, now)
         actions = (*actions, *more)
     if state.deployment.is_active and not has_dispatch(actions) and _may_judge(state, event):
-        may_replace = state.phase == BOOTING or _may_start_due(state, daemons)
-        state, more = rollout.advance(spec, state, daemons, now, may_replace=may_replace)
-        if not has_dispatch(more):
-            state, rest = recovery.advance(spec, state, daemons)
-            more = (*more, *rest)
+        state, more = _advance_deployment(spec, state, event, daemons, now)
         actions = (*actions, *more)
     if spec.exit_when_done and outcomes.is_done(spec, state, daemons):
         state = state.replace(code=outcomes.final_exit_code(spec, daemons))
@@ -148,6 +144,20 @@ def step(
         state, more = _shut_down(spec, state, reason, daemons, now, requested=False)
         actions = (*actions, *more)
     return state, actions
+
+
+def _advance_deployment(
+    spec: MasterSpec, state: MasterState, event: MasterEvent, daemons: Daemons, now: Ns
+) -> Result:
+    """Examine every trial and rollout, or leave that to a timer if there are many."""
+    if isinstance(event, DaemonStateChanged) and rollout.is_large(state):
+        return rollout.postpone(state, now)
+    may_replace = state.phase == BOOTING or _may_start_due(state, daemons)
+    state, actions = rollout.advance(spec, state, daemons, now, may_replace=may_replace)
+    if has_dispatch(actions):
+        return state, actions
+    state, more = recovery.advance(spec, state, daemons)
+    return state, (*actions, *more)
 
 
 def _run_deferred(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:

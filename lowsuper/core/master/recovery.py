@@ -47,7 +47,8 @@ def on_run_failed(
     else:
         on_trial = trials.find_names(state)
         state, actions = _revert(spec, failed, name, daemons)
-        if state is failed and event.is_unhealthy:
+        is_reverted = state is not failed
+        if event.is_unhealthy and not is_reverted:  # its retries would fail the clients' requests
             state, actions = rejected.hold(spec, state, name, on_trial, daemons)
     return state, (*logs, *actions)
 
@@ -91,9 +92,11 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
     """Send a daemon back to its previous settings, and then the other replicas one at a time."""
     index, changes, deployment = index_of(spec), replacements_of(state), state.deployment
     group = [each.name for each in select_enabled(state, index.select(index.siblings(name)))]
-    undone = {n for n in group if n in changes and changes[n].previous} - deployment.undone
-    if not undone or name in deployment.pinned:
+    reversible = {n for n in group if n in changes and changes[n].previous}
+    undone = reversible - deployment.undone
+    if not undone or name in deployment.pinned:  # a pinned daemon has failed on the old settings
         return state, ()
+    # The replicas that have the new settings already.
     moved = [n for n in group if n not in deployment.pinned and n in changes]
     halted, first, queue = _divide(state, name, moved, undone, daemons)
     changes = {
@@ -124,6 +127,7 @@ def _divide(
     halted = {n for n in moved if n in state.deployment.unproven and n not in undone}
     halted.update(n for n in moved if _has_old_process(state, n, daemons))
     returning = [n for n in moved if n in undone - halted]
+    # The failed daemon returns at once, and so does any other that is active but not serving.
     queue = tuple(n for n in returning if n != name and is_serving(daemons.get(n)))
     first = tuple(
         n for n in returning if n not in queue and (n == name or not is_stopped(state, n, daemons))
@@ -132,6 +136,7 @@ def _divide(
 
 
 def _has_old_process(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a daemon's own earlier process, and not a surplus replica, still serves."""
     return any(
         alias.startswith(f"{name}~") and is_serving(daemons.get(alias))
         for alias in overlap.find_old_instances(state, (name,))
@@ -162,7 +167,7 @@ def _advance_plan(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
     """Forget the completed changes, and stop, discard or bring back the removed daemons."""
     deployment = state.deployment
     if not (deployment.replacements or deployment.removals):
-        return state, ()
+        return state, ()  # a rolling restart has no plan
     in_progress = deployment.pinned.union(
         trials.find_names(state),
         (name for name, _ in deployment.old_instances),
@@ -194,6 +199,7 @@ def _advance_removed(
         elif blocked := _find_blocked(spec, state, removal, daemons):
             return _give_up(spec, state, blocked, [removal], daemons)
         elif is_needed and all(trials.is_at_rest(state, n, daemons) for n in substitutes):
+            # `_give_up` has stopped the substitutes, and their resources are free again.
             state = state.replace(
                 active_count=state.active_count + 1, pending_starts=state.pending_starts + 1
             ).with_order(starting=state.order.starting | {name})
@@ -209,6 +215,7 @@ def _find_blocked(spec: MasterSpec, state: MasterState, removal: Removal, daemon
     """Return a substitute that cannot start because one of its own dependencies has failed."""
     index, nodes = index_of(spec), Availability(spec, state, daemons)
     for name in index.in_file_order(state.order.blocked.intersection(removal.substitutes)):
-        if name in index.cohort_of and any(map(nodes.is_abandoned, index.cohort_of[name].requires)):
+        required = index.cohort_of[name].requires if name in index.cohort_of else ()
+        if any(map(nodes.is_abandoned, required)):
             return name
     return ""

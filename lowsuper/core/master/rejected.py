@@ -21,12 +21,12 @@ from lowsuper.core.spec.index import index_of
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons, MasterState, Result
+    from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
     from lowsuper.core.spec.model import MasterSpec
 
 
 def hold(
-    spec: MasterSpec, state: MasterState, name: str, on_trial: set[str], daemons: Daemons
+    spec: MasterSpec, state: MasterState, name: str, on_trial: NameSet, daemons: Daemons
 ) -> Result:
     """Stop a daemon that has failed its check, and the new replicas that may have answered it."""
     index = index_of(spec)

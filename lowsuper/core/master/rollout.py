@@ -13,8 +13,14 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Up
 from lowsuper.core.events import Log
-from lowsuper.core.master import legion, overlap, start_order, stop_order, trials
-from lowsuper.core.master.conditions import has_finished, is_broken, is_healthy, is_serving
+from lowsuper.core.master import legion, overlap, start_order, stop_order, throttle, trials
+from lowsuper.core.master.conditions import (
+    has_finished,
+    is_broken,
+    is_healthy,
+    is_inactive,
+    is_serving,
+)
 from lowsuper.core.master.dependencies import Availability, applies, select_first
 from lowsuper.core.master.pending import (
     find_pending,
@@ -37,6 +43,9 @@ if TYPE_CHECKING:
     from lowsuper.core.events import LordChanged, RunFailed
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
     from lowsuper.core.spec.model import MasterSpec
+
+# The delay grows with the cost of `advance`, which thus keeps a fixed share of the master's time.
+_LARGE, _DELAY_PER_ITEM, _BATCH = 32, 500_000, "deployment"
 
 
 # Requests.
@@ -85,6 +94,7 @@ def dequeue(state: MasterState, names: Collection[str]) -> MasterState:
         return tuple(name for name in group if name not in excluded)
 
     rollouts = (each.replace(queue=others(each.queue)) for each in state.deployment.rollouts)
+    # A rollout with an empty queue remains until its last trial is over.
     return state.with_deployment(rollouts=tuple(x for x in rollouts if x.queue or x.updated))
 
 
@@ -101,7 +111,7 @@ def withdraw(state: MasterState, names: Collection[str]) -> MasterState:
 def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
     """Withdraw daemons that an operator stops. Stopping the one on trial cancels its rollout."""
     if not (state.deployment.is_unfinished or state.deployment.spared):
-        return state, ()
+        return state, ()  # no deployment has left a trace
     cancelled = trials.find_names(state).intersection(names)
     state, logs = withdraw(state, names), list[Log]()
     for rollout in state.deployment.rollouts:
@@ -186,6 +196,7 @@ def on_run_failed(
         return state, ()  # the run was being replaced anyway
     index, on_trial = index_of(spec), trials.find_names(state)
     rollout = next((each for each in state.deployment.rollouts if name in each.updated), None)
+    # After its trial, a crash still ends the rollout of its set, but a routine exit does not.
     if name not in on_trial and (rollout is None or event.is_recycled):
         return state, ()
     if event.is_recycled and name in state.deployment.undone:
@@ -205,7 +216,7 @@ def on_run_failed(
 def _end(state: MasterState, rollout: Rollout, *failed: str) -> MasterState:
     """Remove a rollout, and record the daemons that have failed or were not reached."""
     state = trials.set_outcome(trials.set_outcome(state, rollout.queue, SKIPPED), failed, FAILED)
-    others = tuple(each for each in state.deployment.rollouts if each != rollout)
+    others = tuple(each for each in state.deployment.rollouts if each is not rollout)
     return state.with_deployment(rollouts=others)
 
 
@@ -214,14 +225,32 @@ def is_covered(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons
     siblings, deployment = index_of(spec).siblings(name), state.deployment
     if not any(find_pending(state, n).rollout for n in siblings):
         return False
-    return any(
-        is_serving(daemons.get(each))
-        or not ((each, FAILED) in deployment.outcomes or trials.is_at_rest(state, each, daemons))
-        for each in siblings - {name}
-    )
+
+    def may_return(other: str) -> bool:
+        """Return whether a replica is only restarting, and not because of the new release."""
+        has_failed = (other, FAILED) in deployment.outcomes
+        return not (has_failed or trials.is_at_rest(state, other, daemons))
+
+    return any(is_serving(daemons.get(each)) or may_return(each) for each in siblings - {name})
 
 
 # Progress.
+
+
+def is_large(state: MasterState) -> bool:
+    """Return whether `advance` is too costly to follow every change in a daemon's state."""
+    return _measure(state) >= _LARGE
+
+
+def postpone(state: MasterState, now: Ns) -> Result:
+    """Schedule one `advance` for all changes until then. Failures do not wait for it."""
+    if any(action == _BATCH for action, _ in state.delayed):
+        return state, ()
+    return throttle.wake_at(state, now, _BATCH, now + _measure(state) * _DELAY_PER_ITEM)
+
+
+def _measure(state: MasterState) -> int:
+    return len(state.deployment.trials) + len(state.deployment.rollouts)
 
 
 def advance(
@@ -243,10 +272,10 @@ def advance(
 
 def _are_fit(state: MasterState, names: Iterable[str], daemons: Daemons) -> bool:
     """Return whether these daemons on the new release allow a serving process to be stopped."""
-    return all(
-        trials.is_fit(state, name, daemons) or trials.is_at_rest(state, name, daemons)
-        for name in frozenset(names).difference(state.manually_stopped)
-    )
+    counted = frozenset(names).difference(state.manually_stopped)
+    # One that is inactive with no start pending is idle, as after `idle_stop`, or has finished.
+    is_well = all(is_healthy(each) or is_inactive(each) for each in map(daemons.get, counted))
+    return is_well and trials.are_settled(state, counted)
 
 
 def _conclude_trials(
@@ -257,10 +286,13 @@ def _conclude_trials(
     covered, open_trials = find_serving_old_instances(state, daemons), on_trial - passed
 
     def may_retire(name: str) -> bool:
+        """Return whether no sibling is still on trial, and all that are replaced are fit."""
         updated = (n for x in state.deployment.rollouts if name in x.updated for n in x.updated)
         return index.siblings(name).isdisjoint(open_trials) and _are_fit(state, updated, daemons)
 
+    # Without an old instance to stop, a daemon need not wait for its siblings.
     confirmed = {name for name in passed if name not in covered or may_retire(name)}
+    # With no process and none to retire, as after `idle_stop`, there is nothing left to judge.
     moot = {n for n in open_trials if n not in covered and trials.is_at_rest(state, n, daemons)}
     if not (confirmed or moot):
         return state, ()
@@ -280,6 +312,7 @@ def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: D
         return state, ()
     # Try the release where there is least to lose, unless it is already in doubt.
     idle = next((n for n in first if not is_serving(daemons.get(n))), None)
+    # A pinned daemon could still restart on the old release, so it has something to lose.
     if idle and (idle not in state.deployment.pinned or _are_fit(state, rollout.updated, daemons)):
         must_wait = stop_order.must_wait(spec, state, idle)  # by then, it might be serving
         return (state, ()) if must_wait else _replace(spec, state, rollout, idle, daemons)
@@ -301,10 +334,12 @@ def _list_required(spec: MasterSpec, state: MasterState, name: str) -> Names:
 
 
 def _has_failed(state: MasterState, name: str, daemons: Daemons) -> bool:
+    """Return whether a daemon is down through its own fault, and not about to be started."""
     current = daemons.get(name)
+    if not (is_broken(current) or name in state.deployment.rejected):
+        return False
     is_routine = has_finished(current) or (isinstance(current, Backoff) and current.is_recycled)
-    is_down = is_broken(current) or name in state.deployment.rejected
-    return is_down and not is_routine and trials.is_settled(state, name)
+    return not is_routine and trials.is_settled(state, name)
 
 
 def _replace_serving(
@@ -315,6 +350,7 @@ def _replace_serving(
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
     index, change = index_of(spec), replacements_of(state).get(name)
+    # A daemon that returns to its previous settings does not need the new dependencies.
     if name in index.cohort_of and not find_previous(state, name):
         nodes = Availability(spec, state, daemons)
         for node in nodes.find_start_obstacles(index.cohort_of[name]):
@@ -323,14 +359,15 @@ def _replace_serving(
             return _cancel(state, rollout, name, f"{node}, which is not ready")
     # A queue that a rolling restart has mixed with other daemons could wait in a circle.
     if change and change.awaited and index.siblings(name).issuperset(rollout.queue):
-        others = (x for x in state.deployment.rollouts if x != rollout)
-        moving = {n for x in others for n in (*x.queue, *x.updated)}
         refused = state.deployment.find(FAILED, SKIPPED, REVERTED)
         for node in change.awaited:
             if not refused.isdisjoint(index.members(node)):
                 return _cancel(state, rollout, name, f"{node}, whose deployment has failed")
-        if not moving.union(trials.find_names(state)).isdisjoint(index.expand(change.awaited)):
-            return state, ()
+        awaited = {n for n in index.expand(change.awaited) if not has_finished(daemons.get(n))}
+        others = (x for x in state.deployment.rollouts if x is not rollout) if awaited else ()
+        moving = (n for x in others for n in (*x.queue, *x.updated))
+        if not (awaited.isdisjoint(trials.find_names(state)) and awaited.isdisjoint(moving)):
+            return state, ()  # a dependency is on trial, or some of its replicas have yet to be
     return _replace(spec, state, rollout, name, daemons)
 
 
@@ -345,10 +382,11 @@ def _replace(
     """Give one daemon its new settings. No other daemon is stopped or started."""
     queue = tuple(each for each in rollout.queue if each != name)
     advanced = Rollout(queue, (*rollout.updated, name))
-    rollouts = tuple(advanced if each == rollout else each for each in state.deployment.rollouts)
+    rollouts = tuple(advanced if each is rollout else each for each in state.deployment.rollouts)
     state = state.with_deployment(rollouts=rollouts)
     change, current = replacements_of(state).get(name), daemons.get(name)
     actions: Actions = ()
+    # A change in place needs no new process, unless the old one has exited in the meantime.
     if change and change.method == IN_PLACE and isinstance(current, Up):
         if change.has_trial:
             state, actions = trials.check_in_place(spec, state, name, current, daemons)

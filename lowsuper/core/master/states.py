@@ -7,15 +7,17 @@ from lowsuper.core.base.record import Record
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Final, Literal
+    from typing import Final, Literal, TypeVar
 
-    from lowsuper.core.base.units import Ns
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
     from lowsuper.core.reload.changes import Removal, Replacement
     from lowsuper.core.reload.succession import Wait
     from lowsuper.core.spec.hook import Hook
 
+    Key = TypeVar("Key")
+    Value = TypeVar("Value")
     Daemons = Mapping[str, State]
     Actions = tuple[MasterAction, ...]
     Names = tuple[str, ...]
@@ -113,6 +115,7 @@ class Trial(Record):
     is_checked: bool = False  # the health check has been requested
     passes: int = 0  # only in the saved state of 0.6.0
     failures: int = 0  # likewise
+    run: RunId = 0  # the run that is ready; 0 in the saved state of 0.6.0
 
 
 class Inquiry(Record):
@@ -123,6 +126,29 @@ class Inquiry(Record):
     name: str
     witness: str = ""  # the other process that has been asked to check its health, if any
     is_outage: bool = False  # that check has failed without the rejected daemon too
+
+
+def reuse_latest(function: Callable[[Key], Value]) -> Callable[[Key], Value]:
+    """Cache the latest result by the identity of the argument, whose hash would be as costly."""
+    latest: tuple[Key, Value] | None = None
+
+    def call(argument: Key) -> Value:
+        nonlocal latest
+        if latest is None or latest[0] is not argument:
+            latest = argument, function(argument)
+        return latest[1]
+
+    return call
+
+
+@reuse_latest
+def _name_trials(trials: tuple[Trial, ...]) -> NameSet:
+    return frozenset(each.name for each in trials)
+
+
+@reuse_latest
+def _name_queued(rollouts: tuple[Rollout, ...]) -> NameSet:
+    return frozenset(name for each in rollouts for name in each.queue)
 
 
 class Deployment(Record):
@@ -155,16 +181,25 @@ class Deployment(Record):
         )
 
     @property
+    def on_trial(self) -> NameSet:
+        """The daemons that are on trial."""
+        return _name_trials(self.trials)
+
+    @property
+    def queued(self) -> NameSet:
+        """The daemons that are waiting for their turn."""
+        return _name_queued(self.rollouts)
+
+    @property
     def in_progress(self) -> NameSet:
         """The daemons that are on trial, or are waiting for their turn or for a witness."""
-        queued = (each.queue for each in self.rollouts)
         undecided = (each.name for each in self.inquiries if not each.is_outage)
-        return frozenset(each.name for each in self.trials).union(undecided, *queued)
+        return self.on_trial.union(self.queued, undecided)
 
     @property
     def unproven(self) -> NameSet:
         """The daemons whose trial is in progress or has ended without success."""
-        return self.find(FAILED, UNCONFIRMED).union(each.name for each in self.trials)
+        return self.find(FAILED, UNCONFIRMED) | self.on_trial
 
     @property
     def is_unfinished(self) -> bool:

@@ -62,7 +62,7 @@ def stop_unsupervised(
 ) -> Result:
     """Stop the smart daemons that may be running unsupervised, among these and their dependents."""
     found = tuple(each.name for each in find_stopped_smart(spec, state, names, daemons))
-    if state.order.waiting or START in state.tasks:
+    if state.order.waiting or START in state.tasks:  # a smart daemon may await its adoption
         services = {*names} - index_of(spec).oneshots
         lost = with_dependents(spec, state, services, daemons, is_stop=True)
         found += find_unsupervised(spec, state, (*names, *lost), daemons)
@@ -89,6 +89,7 @@ def stop_with_dependents(
     spared: Names = (),
 ) -> Result:
     """Stop these daemons and those that require them, except `spared`. `mode` is as in `stop`."""
+    # Only a dependent that has a process needs a stop, and a start once its dependency is back.
     excluded = state.order.waiting.union(names, spared)
     dependents = {
         name
@@ -126,16 +127,18 @@ def mark_down(spec: MasterSpec, state: MasterState, name: str) -> Result:
     if former := order.former_dependencies:
         remaining = frozenset(pair for pair in former if pair[0] != name)
         state = state.with_order(former_dependencies=remaining)
-    if not (name in order.stop_queue or name in order.stopping or name in order.starting):
+    is_awaited = name in order.stop_queue or name in order.stopping or name in order.starting
+    if not is_awaited:
         return state, ()
     queue = order.stop_queue - {name} if name in order.stop_queue else order.stop_queue
     state = state.with_order(
         stop_queue=queue, stopping=order.stopping - {name}, starting=order.starting - {name}
     )
-    if former or state.deployment.old_instances:
+    if former or state.deployment.old_instances:  # the index does not know all dependencies
         return _advance(spec, state, queue)
     index = index_of(spec)
     cohort = index.cohort_of.get(name)
+    # Its dependencies, if any, stay up until the last daemon of its cohort is down.
     if cohort is None or not (
         cohort.names.isdisjoint(state.order.stopping) and cohort.names.isdisjoint(queue)
     ):
@@ -156,14 +159,17 @@ def _select_formerly_needed(
 ) -> set[str]:
     """Return the daemons with a stopping dependent that the configuration does not show."""
     order, old_instances = state.order, state.deployment.old_instances
-    if not (names and (order.former_dependencies or old_instances)):
+    has_hidden_dependents = order.former_dependencies or old_instances
+    if not (names and has_hidden_dependents):
         return set()
     leaving = order.stop_queue | order.stopping
     owners = {name for name, alias in old_instances if alias in leaving}
+    # The former dependencies of an old instance are recorded under its owner's name.
     nodes = {node for name, node in order.former_dependencies if name in leaving or name in owners}
     nodes.update(
         node for name in owners & index.cohort_of.keys() for node in index.cohort_of[name].nodes
     )
+    # A dependency may be on the daemon or on its replica set.
     return {name for name in names if name in nodes or _strip_number(name) in nodes}
 
 
@@ -190,7 +196,8 @@ def _advance(spec: MasterSpec, state: MasterState, candidates: Collection[str]) 
     if order.stopping or eligible != held:  # otherwise old and new dependencies form a cycle
         eligible -= held
     queue = order.stop_queue - eligible if eligible else order.stop_queue
-    if not eligible and (queue or not order.stop_modes):
+    has_stale_modes = order.stop_modes and not queue  # the last queued daemon has exited by itself
+    if not (eligible or has_stale_modes):
         return state, ()
     state = state.with_order(
         stop_queue=queue,

@@ -42,7 +42,7 @@ def admit_or_delay(state: MasterState, action: str, now: Ns) -> tuple[bool, Mast
     delayed = action, now + result.delay
     if delayed in state.delayed:
         return False, state, ()
-    state, timer = set_timer(state.replace(delayed=(*state.delayed, delayed)), now)
+    state, timer = wake_at(state, now, *delayed)
     return False, state, (Log(result), *timer)
 
 
@@ -58,6 +58,11 @@ def refund(state: MasterState, actions: Iterable[str]) -> MasterState:
 def on_demand_start(name: str) -> str:
     """Return the action for the on-demand starts of a daemon."""
     return f"on-demand start of {name}"
+
+
+def wake_at(state: MasterState, now: Ns, action: str, *times: Ns) -> Result:
+    """Let the master's timer expire at each of these times too."""
+    return set_timer(state.replace(delayed=(*state.delayed, *((action, at) for at in times))), now)
 
 
 def set_timer(state: MasterState, now: Ns, *deadlines: Ns) -> Result:

@@ -25,10 +25,11 @@ from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
+    from collections.abc import Set as AbstractSet
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterAction
-    from lowsuper.core.master.states import Actions, Daemons, MasterState, Outcome, Result
+    from lowsuper.core.master.states import Actions, Daemons, MasterState, NameSet, Outcome, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
@@ -38,9 +39,9 @@ _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
 _PROBES_PER_PROCESS, _MAX_PROBES = 15, 100
 
 
-def find_names(state: MasterState) -> set[str]:
+def find_names(state: MasterState) -> NameSet:
     """Return the daemons that are on trial."""
-    return {each.name for each in state.deployment.trials}
+    return state.deployment.on_trial
 
 
 def begin(state: MasterState, names: Collection[str]) -> MasterState:
@@ -55,14 +56,16 @@ def check_in_place(
     spec: MasterSpec, state: MasterState, name: str, current: Up, daemons: Daemons
 ) -> Result:
     """Let the trial of a running process consist of its health check alone."""
-    trial = Trial(name, current.since or -1, is_checked=True)
+    trial = Trial(name, current.since or -1, is_checked=True, run=current.run)
     state = state.with_deployment(trials=(*end(state, (name,)).deployment.trials, trial))
     return state, (_request_check(spec, state, trial, daemons),)
 
 
 def end(state: MasterState, names: Collection[str]) -> MasterState:
     """Remove these daemons from trial."""
-    trials = tuple(each for each in state.deployment.trials if each.name not in names)
+    if not (ended := find_names(state).intersection(names)):
+        return state
+    trials = tuple(each for each in state.deployment.trials if each.name not in ended)
     return state.with_deployment(trials=trials)
 
 
@@ -117,9 +120,14 @@ def is_at_rest(state: MasterState, name: str, daemons: Daemons) -> bool:
 
 def is_settled(state: MasterState, name: str) -> bool:
     """Return whether neither a stop nor a start of a daemon is pending."""
+    return are_settled(state, {name})
+
+
+def are_settled(state: MasterState, names: AbstractSet[str]) -> bool:
+    """Like `is_settled`, for all of these daemons."""
     order = state.order
     queues = order.waiting, order.starting, order.restarting, order.stop_queue, order.stopping
-    return not any(name in each for each in queues)
+    return all(map(names.isdisjoint, queues))
 
 
 def judge(
@@ -127,30 +135,35 @@ def judge(
 ) -> tuple[MasterState, Actions, set[str]]:
     """Advance every trial; also return the daemons that have passed. The caller ends those."""
     specs = index_of(spec).by_name
-    trials, passed = list[Trial](), set[str]()
+    trials, passed, deadlines = list[Trial](), set[str](), set["Ns"]()
     actions: list[MasterAction] = []
     for before in state.deployment.trials:
         name, current = before.name, daemons.get(before.name)
-        if not (isinstance(current, Up) and current.ready) or not is_settled(state, name):
+        # While a restart is pending, the process that is ready is still the old one.
+        if not (isinstance(current, Up) and current.ready and is_settled(state, name)):
             trials.append(Trial(name))
-            if has_finished(current) and is_fit(state, name, daemons):
+            if has_finished(current) and is_fit(state, name, daemons):  # a oneshot's new run
                 passed.add(name)
             continue
-        daemon, trial = specs[name], before if before.ready_at else Trial(name, now or -1)
+        # A large deployment is judged in batches, between which a run may have been replaced.
+        is_same_run = before.ready_at and before.run in (0, current.run)
+        trial = before if is_same_run else Trial(name, now or -1, run=current.run)
+        daemon = specs[name]
         confirm_at = trial.ready_at + _default_uptime(daemon)
-        if now < confirm_at and not trial.is_checked:
+        if now < confirm_at and not trial.is_checked:  # a check in place needs no uptime
             if trial is not before:
-                delayed = (*state.delayed, (f"rolling restart of {name}", confirm_at))
-                state, timer = throttle.set_timer(state.replace(delayed=delayed), now)
-                actions += timer
+                deadlines.add(confirm_at)
         elif current.confirm_at:
             pass  # the daemon's own timer measures `min_uptime`
-        elif daemon.health is not None and not trial.is_checked:
+        elif daemon.health is not None and not trial.is_checked:  # the last step, requested once
             trial = trial.replace(is_checked=True)
             actions.append(_request_check(spec, state, trial, daemons))
         elif not (current.checked_from or current.failed_checks):  # its latest check has passed
             passed.add(name)
         trials.append(trial)
+    if deadlines:
+        state, timer = throttle.wake_at(state, now, "trial", *sorted(deadlines))
+        actions += timer
     return state.with_deployment(trials=tuple(trials)), tuple(actions), passed
 
 
@@ -175,13 +188,14 @@ def _measure_series(
     sharing = {n for n in index.siblings(name) if index.by_name[n].health == daemon.health}
     sharing.update(alias for owner, alias in state.deployment.old_instances if owner == name)
     others = {each for each in sharing - {name} if is_serving(daemons.get(each))}
-    if not others or not all(is_healthy(daemons[each]) for each in others - find_names(state)):
+    are_reliable = all(is_healthy(daemons[each]) for each in others - find_names(state))
+    if not (others and are_reliable):
         return 0
     return min(_PROBES_PER_PROCESS * (len(others) + 1), _MAX_PROBES)
 
 
 def _default_uptime(daemon: DaemonSpec) -> Ns:
     """Return the length of the trial of a daemon that has no `min_uptime` of its own."""
-    if daemon.min_uptime is not None or daemon.overlap:
+    if daemon.min_uptime is not None or daemon.overlap:  # its own timer measures the uptime
         return 0
     return OVERLAP_MIN_UPTIME
