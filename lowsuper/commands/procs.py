@@ -113,7 +113,7 @@ def with_descendants(pids: Iterable[int]) -> list[int]:
     found = set(pids) - {0}
     stack = list(found)
     while stack:
-        for child in children(stack.pop()):
+        for child in proc.list_children(stack.pop()):
             if child not in found:
                 found.add(child)
                 stack.append(child)
@@ -123,10 +123,10 @@ def with_descendants(pids: Iterable[int]) -> list[int]:
 def map_jail_pids(outer_pid: int) -> dict[int, int]:
     """Map pids inside a jail to local pids, given the pid of the jail's outer process."""
     found: dict[int, int] = {}
-    stack = children(outer_pid)
+    stack = proc.list_children(outer_pid)
     while stack:
         pid = stack.pop()
-        stack += children(pid)
+        stack += proc.list_children(pid)
         try:
             numbers = proc.status(pid).get("NSpid", "").split()
         except OSError:
@@ -137,16 +137,3 @@ def map_jail_pids(outer_pid: int) -> dict[int, int]:
         else:
             found.setdefault(pid, pid)
     return found
-
-
-def children(pid: int) -> list[int]:
-    """Return the pids of a process's children, including zombies."""
-    try:
-        tasks = os.listdir(f"/proc/{pid}/task")
-    except OSError:
-        return []
-    return [
-        int(each)
-        for task in tasks
-        for each in read_head(f"/proc/{pid}/task/{task}/children").split()
-    ]

@@ -124,8 +124,7 @@ class MasterFifo:
 
     def _close_fd(self) -> None:
         if self._fd >= 0:
-            self._loop.unwatch(self._fd)
-            os.close(self._fd)
+            self._loop.close_fd(self._fd)
             self._fd, self._path = -1, None
 
     def _on_bytes(self) -> None:

@@ -18,10 +18,11 @@ from lowsuper.image.directories import make_directories
 from lowsuper.image.filler import VolumeFiller
 from lowsuper.image.usage import record_usage
 from lowsuper.linux import mount
+from lowsuper.linux.files import close_all
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
-from lowsuper.linux.statedir import DIRECTORY, close_all
+from lowsuper.linux.statedir import DIRECTORY
 from lowsuper.process import exposure
 from lowsuper.process.container import find_inode_layer, read_hosts
 
@@ -172,7 +173,7 @@ class OverlayManager:
         for each in self._overlays:
             unlock(each.fd)
         _remove_all([*self._discarded, *(each.path for each in self._overlays)], wait=True)
-        close_all(list(self._pins.values()))
+        close_all(self._pins.values())
         self._pins, self._overlays, self._discarded = {}, [], []
 
     def save_state(self) -> SavedImages:
@@ -189,7 +190,7 @@ class OverlayManager:
 
     def resume(self, saved: SavedImages) -> None:
         """Take over the locks and overlays after a re-exec."""
-        close_all(list(self._pins.values()))
+        close_all(self._pins.values())
         self._pins = dict(saved["pins"])
         self._overlays = [Overlay(*each) for each in saved["overlays"]]
         self._discarded = list(saved["discarded"])

@@ -11,10 +11,9 @@ from errno import ENOENT, ENOTDIR
 from lowsuper.image.cache import ImageCache, ImageError, run_utility
 from lowsuper.image.sources import share_fd
 from lowsuper.linux import pathpolicy
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import close_all, closing_fd
 from lowsuper.linux.native import WITHIN_ROOT, openat2
 from lowsuper.linux.safepath import make_directory
-from lowsuper.linux.statedir import close_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

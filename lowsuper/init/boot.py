@@ -358,21 +358,12 @@ def write_progress(outcome: str, key: str = "") -> None:
 
 def read_progress() -> BootProgress:
     """Return the steps already attempted during this boot."""
-    return parse_progress(read_file(BOOT_RECORD))
-
-
-def read_file(path: str) -> str:
-    """Return the contents of a file, or "" if it does not exist."""
-    try:
-        with open(path, encoding="utf-8", errors="surrogateescape") as file:
-            return file.read()
-    except FileNotFoundError:
-        return ""
+    return parse_progress(proc.read_optional(BOOT_RECORD))
 
 
 def set_hostname(name: str) -> str:
     """Set the host name; if `name` is empty, use /etc/hostname if it exists."""
-    name = name or parse_hostname(read_file(HOSTNAME))
+    name = name or parse_hostname(proc.read_optional(HOSTNAME))
     if not name:
         return "not configured"
     _socket.sethostname(name)

@@ -15,8 +15,9 @@ import lowsuper
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.daemon.early_start import refusal_reason
 from lowsuper.core.spec.model import EARLY
-from lowsuper.init.boot import HOSTNAME, parse_hostname, read_file
+from lowsuper.init.boot import HOSTNAME, parse_hostname
 from lowsuper.init.steps import CGROUPS, FILE_SYSTEMS
+from lowsuper.linux import proc
 from lowsuper.linux.native import lib
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.daemons.early import PLAN_PATH, RECORD, pack_early
@@ -110,7 +111,7 @@ def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes
         fields = mount.fstype, mount.source, mount.target, mount.data
         yield _record(lib.LOWSUPER_EARLY_MOUNT, *fields, value=mount.flags)
     hostname = spec.machine and spec.machine.hostname
-    if hostname := hostname or parse_hostname(read_file(HOSTNAME)):
+    if hostname := hostname or parse_hostname(proc.read_optional(HOSTNAME)):
         yield _record(lib.LOWSUPER_EARLY_HOSTNAME, hostname)
     yield _record(lib.LOWSUPER_EARLY_HELPER, HELPER)
     yield _record(lib.LOWSUPER_EARLY_TREE, f"{CGROUPS}/lowsuper-{instance_id(spec)}")

@@ -175,8 +175,7 @@ class HotplugManager:
 
         def on_exit() -> None:
             self._watched_jobs.remove(key)
-            self._loop.unwatch(pidfd)
-            os.close(pidfd)
+            self._loop.close_fd(pidfd)
             self._on_change()
 
         self._watched_jobs.add(key)

@@ -10,7 +10,7 @@ import os
 from errno import EEXIST, EINVAL, ENOEXEC
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
 
@@ -69,7 +69,9 @@ def load(names: Sequence[str], directory: str = "") -> str:
     """
     directory = directory or f"/lib/modules/{os.uname().release}"
     files, missing = find_files(
-        names, _read(f"{directory}/modules.dep"), _read(f"{directory}/modules.builtin")
+        names,
+        proc.read_optional(f"{directory}/modules.dep"),
+        proc.read_optional(f"{directory}/modules.builtin"),
     )
     problems = [f"{name} is neither in {directory}/modules.dep nor built in" for name in missing]
     count = 0
@@ -81,14 +83,6 @@ def load(names: Sequence[str], directory: str = "") -> str:
     if problems:
         raise LowsuperError("; ".join(problems))
     return f"{count} loaded by lowsuper"
-
-
-def _read(path: str) -> str:
-    try:
-        with open(path, encoding="utf-8") as file:
-            return file.read()
-    except FileNotFoundError:
-        return ""
 
 
 def _insert(path: str) -> bool:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.init.boot import read_file
 from lowsuper.linux.devices import boot_record_path
+from lowsuper.linux.proc import read_optional
 
 SECTOR_BYTES = 512
 STATE, FAILURES, REASON = 0, 1, 2  # the sectors; see csrc/init/record.c
@@ -56,7 +56,7 @@ def _find_abandoned_root() -> str:
 
 
 def _is_active(root: str) -> bool:
-    return f"--root={root}" in read_file("/proc/1/cmdline").split("\0")
+    return f"--root={root}" in read_optional("/proc/1/cmdline").split("\0")
 
 
 def _read_words(sector: int) -> list[str]:

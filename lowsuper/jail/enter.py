@@ -143,7 +143,7 @@ def find_jail(pid: int, *, is_master: bool = False) -> TargetProcess:
         raise NoJailError(f"process {pid} ({info.name}) is not a lowsuper master run by this user")
     candidates = [info]
     try:
-        for child in _read_children(pid):
+        for child in proc.list_children(pid):
             child_info = _inspect(child)
             if child_info is None:
                 continue
@@ -299,14 +299,6 @@ def _compare_namespaces(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
         if not os.path.samestat(theirs, ours):
             flags |= flag
     return flags, namespace_ids
-
-
-def _read_children(pid: int) -> list[int]:
-    """Return the children of a process's main thread, which is a master's only thread."""
-    try:
-        return [int(word) for word in proc.read_file(f"/proc/{pid}/task/{pid}/children").split()]
-    except OSError:
-        return []  # the process has exited; the caller checks for that
 
 
 # Preparing the command.

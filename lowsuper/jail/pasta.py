@@ -119,8 +119,7 @@ class PastaSupervisor:
         self._loop.cancel_timer(TIMER)
         status = pidfd.reap(self._pidfd)
         for fd in (self._pidfd, self._reader):
-            self._loop.unwatch(fd)
-            os.close(fd)
+            self._loop.close_fd(fd)
         self._pidfd = self._reader = -1
         if not self._ports:
             self._finish("")

@@ -69,10 +69,7 @@ def query_link(name: str) -> tuple[int, int]:
 
 def count_carrier_changes(name: str) -> str:
     """Return how often an interface has gained or lost its carrier, or "" if that is unknown."""
-    try:
-        return proc.read_file(f"{INTERFACES}/{name}/carrier_changes").strip()
-    except FileNotFoundError:
-        return ""
+    return proc.read_optional(f"{INTERFACES}/{name}/carrier_changes").strip()
 
 
 def device_number(path: str) -> str:
@@ -139,10 +136,7 @@ def list_media() -> dict[str, str] | None:
 
 
 def _attribute(number: str, name: str) -> str:
-    try:
-        return proc.read_file(f"{BLOCK_DEVICES}/{number}/{name}").strip()
-    except FileNotFoundError:
-        return ""
+    return proc.read_optional(f"{BLOCK_DEVICES}/{number}/{name}").strip()
 
 
 def resolve_mount_point(path: str, mount_points: Container[str]) -> str:

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 MAX_LINKS = 40  # in one path; see path_resolution(7)
 
@@ -47,3 +47,9 @@ def unlink_if_exists(name: str, dir_fd: int) -> None:
     """Remove a directory entry if it exists."""
     with suppress(FileNotFoundError):
         os.unlink(name, dir_fd=dir_fd)
+
+
+def close_all(fds: Iterable[int]) -> None:
+    """Close every descriptor in `fds`."""
+    for fd in fds:
+        os.close(fd)

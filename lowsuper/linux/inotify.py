@@ -355,10 +355,7 @@ class FileWatcher:
         self._loop.cancel_timer((*self._key, "poll"))
         self._unwatched.clear()
         self._remote.clear()
-        if self._fd >= 0:
-            self._loop.unwatch(self._fd)
-            os.close(self._fd)
-        self._fd = -1
+        self._fd = self._loop.close_fd(self._fd)
         self._entries, self._subscribers = {}, {}
         self._is_paused = self._events_dropped = False
         self._wakes = 0

@@ -133,6 +133,13 @@ class EventLoop:
             self._unwatched.add(fd)
             self._run_last.discard(fd)
 
+    def close_fd(self, fd: int) -> int:
+        """Stop watching a descriptor and close it, unless it is -1. Return -1."""
+        if fd >= 0:
+            self.unwatch(fd)
+            os.close(fd)
+        return -1
+
     def _unregister(self, fd: int) -> None:
         try:
             self._epoll.unregister(fd)
@@ -258,9 +265,9 @@ class EventLoop:
     def close(self) -> None:
         """Close the epoll instance, the timerfd and the signalfd."""
         self._epoll.close()
-        native.close(self._timer_fd)
+        os.close(self._timer_fd)
         if self._signal_fd >= 0:
-            native.close(self._signal_fd)
+            os.close(self._signal_fd)
 
     def _arm(self) -> None:
         """Arm the timerfd for the earliest timer that has not been cancelled."""

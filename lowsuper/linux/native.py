@@ -68,11 +68,6 @@ def _check_result(result: int, call: str, subject: str = "") -> int:
     return result
 
 
-def close(fd: int) -> None:
-    """Close a descriptor."""
-    os.close(fd)
-
-
 def move_high(fd: int) -> int:
     """Move a descriptor to `HIGH_FD` or above, so that spawning does not copy it.
 

@@ -7,6 +7,7 @@ for a process that no longer exists, that is FileNotFoundError or ProcessLookupE
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.core.base.record import Record
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 MOUNTINFO = "/proc/self/mountinfo"
+_GONE = (FileNotFoundError, ProcessLookupError, PermissionError)
 _ACCEPTS = "00010000"  # __SO_ACCEPTCON; see proc_pid_net(5)
 
 
@@ -54,6 +56,14 @@ def read_file(path: str, dir_fd: int | None = None) -> str:
     return os.fsdecode(b"".join(chunks))
 
 
+def read_optional(path: str) -> str:
+    """Like `read_file`, but return "" if the file does not exist."""
+    try:
+        return read_file(path)
+    except FileNotFoundError:
+        return ""
+
+
 def stat(pid: int | str = "self", *, dir_fd: int | None = None) -> ProcessStat:
     """Read the stat file of a process, given its PID or a descriptor of its /proc directory."""
     text = read_file(f"/proc/{pid}/stat" if dir_fd is None else "stat", dir_fd)
@@ -78,6 +88,19 @@ def status(pid: int | str = "self", *, dir_fd: int | None = None) -> dict[str, s
     # Not splitlines(): the kernel escapes no other line separator in the process name.
     lines = (line.partition(":") for line in text.split("\n") if line)
     return {key: value.strip() for key, _, value in lines}
+
+
+def list_children(pid: int) -> list[int]:
+    """Return a process's children, including zombies; [] if it has exited or is hidden.
+
+    Requires CONFIG_PROC_CHILDREN; see proc_pid_task_tid_children(5).
+    """
+    children: list[int] = []
+    with suppress(*_GONE):
+        for task in os.listdir(f"/proc/{pid}/task"):
+            with suppress(*_GONE):
+                children += map(int, read_file(f"/proc/{pid}/task/{task}/children").split())
+    return children
 
 
 def find_front_process(master: int) -> int:

@@ -222,9 +222,3 @@ def unusable_error(path: str, error: OSError | safepath.UntrustedPathError) -> K
     if isinstance(error, OSError):
         return KernelError("state-dir", error.errno or 0, path, advice)
     return KernelError("state-dir", EPERM, path, f"{error}; {advice}")
-
-
-def close_all(fds: list[int]) -> None:
-    """Close every descriptor in `fds`."""
-    for fd in fds:
-        os.close(fd)

@@ -108,8 +108,7 @@ class DeviceMonitor:
 
     def _unsubscribe(self, kind: str) -> None:
         if (fd := self._fds.pop(kind, None)) is not None:
-            self._loop.unwatch(fd)
-            os.close(fd)
+            self._loop.close_fd(fd)
 
     def _on_link_message(self) -> None:
         devices.discard_messages(self._fds[LINK])

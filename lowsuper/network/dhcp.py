@@ -15,6 +15,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.hook import MS_BIND, MS_REMOUNT, Mount
 from lowsuper.core.spec.machine import LEASE_SCRIPT
 from lowsuper.hooks.file_actions import perform_action
+from lowsuper.linux import proc
 from lowsuper.linux.devices import INTERFACES
 from lowsuper.linux.netlink import NetlinkClient
 from lowsuper.network.netlink import (
@@ -154,9 +155,9 @@ class LeasedInterface:
 
         The MTU stays until the next lease, because many drivers reset the link to change it.
         """
-        if not (address := _read(self._address_file)):
+        if not (address := proc.read_optional(self._address_file).strip()):
             return
-        for destination in _read(self._routes_file).split():
+        for destination in proc.read_optional(self._routes_file).split():
             with suppress(OSError, ValueError):  # an invalid route was never added
                 remove_route(self._netlink, self._index, destination, self._metric)
         self._enable("promote_secondaries")  # keeps the other addresses of the subnet
@@ -174,7 +175,7 @@ class LeasedInterface:
             OSError: The address cannot be set.
         """
         address = f"{lease['ip']}/{lease.get('mask', '24')}"
-        is_new = _read(self._address_file) != address
+        is_new = proc.read_optional(self._address_file).strip() != address
         if is_new:
             self.release()
         add_address(self._netlink, self._index, address)
@@ -192,7 +193,7 @@ class LeasedInterface:
             attempt("MTU", self._update_mtu, lease.get("mtu", "0"))
         routes, metric = list_routes(lease), self._metric
         link = self._netlink, self._index
-        for destination in set(_read(self._routes_file).split()) - routes.keys():
+        for destination in set(proc.read_optional(self._routes_file).split()) - routes.keys():
             attempt(f"route {destination}", remove_route, *link, destination, metric)
         for destination, gateway in routes.items():
             attempt(f"route {destination}", add_route, *link, destination, gateway, metric)
@@ -207,20 +208,12 @@ class LeasedInterface:
 
     def _update_mtu(self, leased: str) -> None:
         """Set the leased MTU, or restore the original one if the lease has none."""
-        current, original = _read(f"{INTERFACES}/{self._name}/mtu"), _read(self._mtu_file)
+        current = proc.read_optional(f"{INTERFACES}/{self._name}/mtu").strip()
+        original = proc.read_optional(self._mtu_file).strip()
         wanted = leased if int(leased) > MIN_MTU else original
         if wanted and wanted != current:
             _write(self._mtu_file, original or current)
             set_mtu(self._netlink, self._index, int(wanted))
-
-
-def _read(path: str) -> str:
-    """Return the line in a file, or "" if the file does not exist."""
-    try:
-        with open(path, encoding="utf-8") as file:
-            return file.read().strip()
-    except FileNotFoundError:
-        return ""
 
 
 def _write(path: str, line: str) -> None:

@@ -296,8 +296,7 @@ class KeeperKillDomain:
 
     def release(self) -> None:
         """Stop watching the keeper process and leave it running."""
-        self._loop.unwatch(self._pidfd)
-        os.close(self._pidfd)
+        self._loop.close_fd(self._pidfd)
 
 
 class CommandKillDomain(KeeperKillDomain):

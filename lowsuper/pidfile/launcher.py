@@ -50,10 +50,7 @@ class LauncherWatch:
 
     def close(self) -> None:
         """Stop waiting."""
-        if self._pidfd >= 0:
-            self._loop.unwatch(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = -1
+        self._pidfd = self._loop.close_fd(self._pidfd)
 
 
 class LauncherTracker:

@@ -113,8 +113,7 @@ class GroupKillDomain:
     def _close_exited(self) -> None:
         while self._exited:
             pidfd = self._exited.pop()
-            self._loop.unwatch(pidfd)
-            os.close(pidfd)
+            self._loop.close_fd(pidfd)
 
     def _watch_another(self, previous: ProcessId, group: Group) -> None:
         """Watch a live member of a group, if there is one, after the exit of `previous`."""

@@ -26,12 +26,12 @@ from fcntl import F_DUPFD_CLOEXEC, LOCK_EX, LOCK_NB, LOCK_UN, fcntl, flock
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
-from lowsuper.linux.files import closing_fd, unlink_if_exists, write_and_rename
+from lowsuper.linux.files import close_all, closing_fd, unlink_if_exists, write_and_rename
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
 from lowsuper.linux.safepath import locate_file
-from lowsuper.linux.statedir import close_all, open_directory
+from lowsuper.linux.statedir import open_directory
 from lowsuper.pidfile.verify import DaemonRecord
 
 TYPE_CHECKING = False

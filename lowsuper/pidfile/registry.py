@@ -116,10 +116,7 @@ class LockWaiter:
     def close(self) -> None:
         """Stop waiting for the lock."""
         self._watcher.remove(self._watch_id)
-        if self._pidfd >= 0:
-            self._loop.unwatch(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = -1
+        self._pidfd = self._loop.close_fd(self._pidfd)
 
 
 class PidfileRegistry:

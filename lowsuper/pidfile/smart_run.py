@@ -643,10 +643,7 @@ class SmartDaemonRun:
             self._post = discard_event  # break the reference cycle through the callback
 
     def _unwatch_main(self) -> None:
-        if self._pidfd >= 0:
-            self._loop.unwatch(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = -1
+        self._pidfd = self._loop.close_fd(self._pidfd)
 
 
 def wait_for_reaping(

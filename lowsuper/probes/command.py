@@ -93,10 +93,7 @@ class ExecProbe:
             self._close_stderr()
 
     def _close_stderr(self) -> None:
-        if self._error_fd >= 0:
-            self._context.loop.unwatch(self._error_fd)
-            os.close(self._error_fd)
-            self._error_fd = -1
+        self._error_fd = self._context.loop.close_fd(self._error_fd)
 
     def _on_result(self, result: CommandResult) -> None:
         if self._error_fd >= 0:

@@ -308,9 +308,7 @@ class ReadinessPipe:
         """Unwatch and close the pipe."""
         if self._fd >= 0:
             self.is_closed = True
-            self._loop.unwatch(self._fd)
-            os.close(self._fd)
-            self._fd = -1
+            self._fd = self._loop.close_fd(self._fd)
 
 
 class LaunchContext(Record):

@@ -477,9 +477,7 @@ class DaemonRun:
     def release(self) -> None:
         """Close all descriptors of a finished or abandoned run."""
         for fd in (self._error_fd, self._child.pidfd, self._child.channel_fd, self._main_pidfd):
-            if fd >= 0:
-                self._loop.unwatch(fd)
-                os.close(fd)
+            self._loop.close_fd(fd)
         if self._leaf is not None:
             if self._leaf.is_watched:
                 self._loop.unwatch(self._leaf.events_fd())

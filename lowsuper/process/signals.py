@@ -224,24 +224,11 @@ def _signal_batch(list_members: Callable[[], Iterable[int]], pids: list[int], si
 
 
 def list_descendants(keeper_pid: int) -> list[int]:
-    """Return all descendants of a process whose pidfd the caller holds.
-
-    The result is empty without CONFIG_PROC_CHILDREN; see proc_pid_task_children(5).
-    """
+    """Return all descendants of a process whose pidfd the caller holds."""
     descendants: list[int] = []
     pending = [keeper_pid]
     while pending:
-        parent = pending.pop()
-        try:
-            threads = os.listdir(f"/proc/{parent}/task")
-        except (FileNotFoundError, ProcessLookupError):
-            continue
-        for thread in threads:
-            try:
-                with open(f"/proc/{parent}/task/{thread}/children", "rb") as file:
-                    children = [int(word) for word in file.read().split()]
-            except (FileNotFoundError, ProcessLookupError):
-                continue
-            descendants += children
-            pending += children
+        children = proc.list_children(pending.pop())
+        descendants += children
+        pending += children
     return descendants

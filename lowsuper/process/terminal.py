@@ -20,7 +20,7 @@ import termios
 from select import POLLIN, poll
 
 from lowsuper.core.base.errors import EXIT_FAILED
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 from lowsuper.linux.primitives import _signal, _socket
 
 TYPE_CHECKING = False
@@ -98,18 +98,13 @@ def _kill_children() -> None:
 
 
 def list_children() -> list[int]:
-    """Return the children of this single-threaded process, or [] if /proc cannot list them.
-
-    Requires Linux 3.5 and CONFIG_PROC_CHILDREN; see proc_pid_task_tid_children(5).
-    """
+    """Return the children of this single-threaded process, or [] if /proc cannot list them."""
     pid = os.getpid()
     try:
-        if os.readlink("/proc/self") != str(pid):
-            return []  # /proc belongs to another pid namespace
-        with open(f"/proc/self/task/{pid}/children", "rb") as file:
-            return [int(word) for word in file.read().split()]
+        is_visible = os.readlink("/proc/self") == str(pid)  # not in another namespace's /proc
     except FileNotFoundError:
         return []
+    return proc.list_children(pid) if is_visible else []
 
 
 def _signal_group(pid: int, signal: int) -> None:

@@ -148,10 +148,7 @@ class Worker:
 
     def close(self, *, waits: bool = False) -> None:
         """Close the channel and kill the worker. `waits` waits briefly, and reaps the worker."""
-        if self._channel >= 0:
-            self._loop.unwatch(self._channel)
-            os.close(self._channel)
-            self._channel = -1
+        self._channel = self._loop.close_fd(self._channel)
         self.kill()
         if self._pidfd >= 0 and self._exit_callback is None:
             if waits and wait_readable(self._pidfd, EXIT_TIMEOUT_MS):
@@ -164,6 +161,5 @@ class Worker:
         self.close()
 
     def _close_pidfd(self) -> None:
-        self._loop.unwatch(self._pidfd)
-        os.close(self._pidfd)
+        self._loop.close_fd(self._pidfd)
         self._pidfd, self._exit_callback = -1, None

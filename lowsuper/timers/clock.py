@@ -44,5 +44,4 @@ class AlarmClock:
 
     def close(self) -> None:
         """Unregister and close the timerfd."""
-        self._loop.unwatch(self._fd)
-        native.close(self._fd)
+        self._loop.close_fd(self._fd)

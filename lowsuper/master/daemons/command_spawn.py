@@ -18,6 +18,7 @@ from lowsuper.core.spec.lifecycle import (
 )
 from lowsuper.core.spec.model import DaemonSpec, without_templates
 from lowsuper.core.spec.values import EnvChange, OutputTarget
+from lowsuper.linux.files import close_all
 from lowsuper.log.streams import stderr_spec
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan, OutputPlanner
 from lowsuper.process import variables
@@ -70,7 +71,7 @@ class CommandPlanner:
             command=line.command
         )
         opened: list[int] = []
-        stack.callback(_close_all, opened)
+        stack.callback(close_all, opened)
         writer = spec.replace(pidfile=batch.spec.pidfile, tty=None)
         if batch.key == ON_FAILURE:  # the log files may be the cause of the failure
             writer = writer.replace(log=OutputTarget("stdout"), log_stderr=OutputTarget("stderr"))
@@ -142,11 +143,6 @@ class CommandPlanner:
                 if os.path.samestat(status, os.stat(path)):
                     return True
         return False
-
-
-def _close_all(fds: list[int]) -> None:
-    for fd in fds:
-        os.close(fd)
 
 
 def uses_pid_namespace(spec: DaemonSpec) -> bool:

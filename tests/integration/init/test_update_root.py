@@ -216,7 +216,7 @@ def test_confirmed_update_does_not_inherit_the_failures_of_the_image_before_it()
 def test_script_and_master_report_a_failed_root(monkeypatch, state, failures, has_failed, is_trial):
     Path("record").write_text(f"{state}\n".ljust(512) + failures)
     monkeypatch.setattr(roots, "boot_record_path", lambda: "record")
-    monkeypatch.setattr(roots, "read_file", lambda _: Path("init-arguments").read_text())
+    monkeypatch.setattr(roots, "read_optional", lambda _: Path("init-arguments").read_text())
     assert ("root b " in run_script(SCRIPT, "status")) == has_failed
     assert ("root b " in roots.describe_failed_root()) == has_failed
     assert roots.is_trial_boot() == is_trial

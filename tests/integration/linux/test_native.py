@@ -55,7 +55,7 @@ def test_timerfd_fires_at_an_absolute_time_and_zero_disarms():
     wait_for(fd)
     native.timerfd_settime(fd, 0)
     assert native.timerfd_read(fd) == 0
-    native.close(fd)
+    os.close(fd)
 
 
 def test_inotify_reports_a_new_file(tmp_path):
@@ -69,7 +69,7 @@ def test_inotify_reports_a_new_file(tmp_path):
     with pytest.raises(KernelError) as raised:
         native.inotify_add(fd, str(tmp_path / "missing"), IN_CREATE)
     assert (raised.value.errno, raised.value.call) == (ENOENT, "inotify_add_watch")
-    native.close(fd)
+    os.close(fd)
 
 
 def test_openat2_refuses_a_link(tmp_path):
