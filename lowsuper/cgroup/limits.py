@@ -31,7 +31,7 @@ from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import outlives_master
 from lowsuper.linux import proc, systemd
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -464,11 +464,9 @@ class MasterCgroup:
         else:
             return
         leaf = f"{self.path}/{PREFIX}{self._instance}/{MASTER}"
-        try:
+        with kernel_errors("write", f"{leaf}/cgroup.procs"):
             os.makedirs(leaf, 0o755, exist_ok=True)
             _write(None, f"{leaf}/cgroup.procs", "0")
-        except OSError as error:
-            raise KernelError("write", error.errno or 0, f"{leaf}/cgroup.procs") from error
 
     def leave(self) -> None:
         """Return to the original cgroup and remove empty cgroups that lowsuper created.

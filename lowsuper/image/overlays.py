@@ -18,7 +18,7 @@ from lowsuper.image.directories import make_directories
 from lowsuper.image.filler import VolumeFiller
 from lowsuper.image.usage import record_usage
 from lowsuper.linux import mount
-from lowsuper.linux.files import close_all
+from lowsuper.linux.files import close_all, kernel_errors
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
@@ -102,10 +102,8 @@ class OverlayManager:
             raise KernelError(
                 "image", ENOENT, root, "reload the configuration to fetch the image again"
             )
-        try:
+        with kernel_errors("image", cache.directory, _ADVICE):
             path, fd = cache.create_scratch(digest)
-        except OSError as error:
-            raise KernelError("image", error.errno or 0, cache.directory, _ADVICE) from None
         self._overlays.append(Overlay(name, root, path, move_high(fd)))
         return path
 

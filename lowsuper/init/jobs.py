@@ -11,12 +11,13 @@ import os
 from contextlib import suppress
 from zlib import crc32
 
-from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.init.disk_plan import RUNNING, JobState
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import native, proc
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.fork import set_name
 from lowsuper.linux.primitives import _signal
 from lowsuper.process import oom
@@ -138,7 +139,7 @@ def execute(argv: Sequence[str], stdout: int = 1) -> int:
         KernelError: The program cannot be executed.
     """
     _signal.pthread_sigmask(_signal.SIG_BLOCK, (_signal.SIGTERM, _signal.SIGCHLD))
-    try:
+    with kernel_errors("execute", argv[0]):
         pid = os.posix_spawnp(
             argv[0],
             list(argv),
@@ -147,8 +148,6 @@ def execute(argv: Sequence[str], stdout: int = 1) -> int:
             setsigdef=(_signal.SIGPIPE, _signal.SIGXFSZ),  # Python ignores them
             setsigmask=(),
         )
-    except OSError as error:
-        raise KernelError("execute", error.errno or 0, argv[0]) from None
     while not (result := os.waitpid(pid, os.WNOHANG))[0]:
         if _signal.sigwait((_signal.SIGTERM, _signal.SIGCHLD)) == _signal.SIGTERM:
             os.kill(pid, _signal.SIGTERM)

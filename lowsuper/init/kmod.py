@@ -11,7 +11,7 @@ from errno import EEXIST, EINVAL, ENOEXEC
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import native, proc
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -87,10 +87,8 @@ def load(names: Sequence[str], directory: str = "") -> str:
 
 def _insert(path: str) -> bool:
     """Load one module; return False if it was loaded already."""
-    try:
+    with kernel_errors("open", path):
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise KernelError("open", error.errno or 0, path) from None
     with closing_fd(fd):
         flags = 0 if path.endswith(".ko") else IS_COMPRESSED
         result = lib.lowsuper_finit_module(fd, b"", flags)

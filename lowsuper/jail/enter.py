@@ -34,6 +34,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
 from lowsuper.linux import mount, native, passwd, proc, procfs
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH, Environment
@@ -529,7 +530,7 @@ def _drop_privileges(target: TargetProcess, invocation: EnterCommand) -> None:
     user = invocation.user
     # At exec, root gets the whole bounding set.
     dropped_caps = target.dropped_caps | (0 if user.pw_uid else target.unheld_caps)
-    try:
+    with kernel_errors("setresuid", user.pw_name):
         if dropped_caps:
             # Root would regain inheritable capabilities at exec.
             prctl.cap_inheritable.limit()
@@ -541,8 +542,6 @@ def _drop_privileges(target: TargetProcess, invocation: EnterCommand) -> None:
         native.set_user(user.pw_uid)
         if target.no_new_privs:
             prctl.set_no_new_privs(True)
-    except OSError as error:
-        raise KernelError("setresuid", error.errno or 0, user.pw_name) from None
 
 
 def _execute(invocation: EnterCommand) -> Never:

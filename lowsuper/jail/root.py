@@ -23,7 +23,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.native import WITHOUT_LINKS
 from lowsuper.linux.primitives import _socket
 from lowsuper.log import reopen
@@ -135,10 +135,8 @@ def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:
 
 
 def _set_hostname(name: str) -> None:
-    try:
+    with kernel_errors("sethostname", name):
         _socket.sethostname(name)
-    except OSError as error:
-        raise KernelError("sethostname", error.errno or 0, name) from None
 
 
 def _change_root(jail: JailSpec, userns_fd: int) -> None:
@@ -246,10 +244,8 @@ def attach_and_chdir(tree_fd: int, path: str) -> None:
 
 def _open_directory(path: str) -> int:
     """Open a directory with O_PATH; the caller closes it."""
-    try:
+    with kernel_errors("open", path):
         return os.open(path, _DIRECTORY)
-    except OSError as error:
-        raise KernelError("open", error.errno or 0, path) from None
 
 
 def _make_overlay(root: str, lower_fds: list[int], attributes: int, scratch: str | None) -> int:

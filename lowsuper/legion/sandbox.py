@@ -20,6 +20,7 @@ from lowsuper.core.base import bpf
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.syscalls import ARM, MACHINES, syscall_numbers
 from lowsuper.linux import capabilities, native
+from lowsuper.linux.files import kernel_errors
 
 EXTRA_MEMORY = 64 << 20
 EXTRA_MEMORY_THREADED = 1 << 30  # address space; each thread needs a stack and a malloc arena
@@ -154,12 +155,10 @@ def _drop_privileges(uid: int, gid: int) -> list[str]:
     except KernelError as error:
         # Root in a container may lack the necessary capability.
         problems.append(f"cannot clear the capability bounding set: {error}")
-    try:
+    with kernel_errors("setresuid", f"{uid}:{gid}"):
         os.setgroups([])
         os.setresgid(gid, gid, gid)
         os.setresuid(uid, uid, uid)
-    except OSError as error:
-        raise KernelError("setresuid", error.errno or 0, f"{uid}:{gid}") from None
     actual_ids = (*os.getresuid(), *os.getresgid(), *os.getgroups())
     if actual_ids != (uid, uid, uid, gid, gid, gid):
         raise KernelError(
@@ -177,10 +176,8 @@ def _drop_capabilities() -> None:
 
     supported = capabilities.list_supported()
     kinds = (prctl.CAP_INHERITABLE, prctl.CAP_EFFECTIVE, prctl.CAP_PERMITTED)
-    try:
+    with kernel_errors("capset"):
         prctl.set_caps(*((supported, kind, False) for kind in kinds))
-    except OSError as error:
-        raise KernelError("capset", error.errno or 0) from None
 
 
 def _set_limits(*, threads: bool, dedicated_uid: bool) -> None:

@@ -13,6 +13,7 @@ from errno import EPERM
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.linux import proc
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -84,11 +85,9 @@ def finish(caps: Collection[int]) -> None:
     flags = (prctl.CAP_PERMITTED, prctl.CAP_EFFECTIVE, prctl.CAP_INHERITABLE)
     changes = [(others, flag, False) for flag in reversed(flags) if others]
     changes += [(list(caps), flag, True) for flag in flags if caps]
-    try:
+    with kernel_errors("capset", names, _ADVICE):
         prctl.set_caps(*changes)
         prctl.set_keepcaps(False)
-    except OSError as error:
-        raise KernelError("capset", error.errno or 0, names, _ADVICE) from None
     for cap in caps:
         result = lib.lowsuper_raise_ambient(cap)
         if result < 0:

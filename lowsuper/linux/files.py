@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import contextmanager, suppress
 
+from lowsuper.core.base.errors import KernelError
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -19,6 +21,15 @@ def closing_fd(fd: int) -> Iterator[int]:
         yield fd
     finally:
         os.close(fd)
+
+
+@contextmanager
+def kernel_errors(call: str, subject: str = "", advice: str = "") -> Iterator[None]:
+    """Turn an OSError in a block into a KernelError that names the call and its operand."""
+    try:
+        yield
+    except OSError as error:
+        raise KernelError(call, error.errno or 0, subject, advice) from error
 
 
 def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:

@@ -12,7 +12,7 @@ from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import discard, pathpolicy, safepath
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
@@ -94,12 +94,10 @@ class Listener:
         family = {"tcp": _socket.AF_INET, "tcp6": _socket.AF_INET6}.get(
             endpoint.kind, _socket.AF_UNIX
         )
-        try:
+        with kernel_errors(option, endpoint.text):
             sock = _socket.socket(family, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
             self.fd = move_high(sock.detach())
             self.socket = _socket.socket(family, _socket.SOCK_STREAM, 0, fileno=self.fd)
-        except OSError as error:
-            raise KernelError(option, error.errno or 0, endpoint.text) from None
         try:
             if self.path:
                 self._bind_file(mode, owner, guarded=guarded)

@@ -10,7 +10,7 @@ from errno import EINVAL, ENOSYS, EPERM
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import proc
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
@@ -159,10 +159,8 @@ def attach(tree_fd: int, target_fd: int, subject: str) -> None:
 
 def attach_at(tree_fd: int, path: str) -> None:
     """Attach a mount tree at a trusted path, leaving the descriptor open."""
-    try:
+    with kernel_errors("open", path):
         target_fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-    except OSError as error:
-        raise KernelError("open", error.errno or 0, path) from None
     with closing_fd(target_fd):
         attach(tree_fd, target_fd, path)
 
@@ -255,7 +253,5 @@ def list_mounts() -> Iterator[str]:
 
 def list_devices() -> list[tuple[str, str]]:
     """Return the device (MAJOR:MINOR) and mount point of every mount, in mount order."""
-    try:
+    with kernel_errors("open", proc.MOUNTINFO):
         return [(mount.device, mount.mount_point) for mount in proc.mounts()]
-    except OSError as error:
-        raise KernelError("open", error.errno or 0, proc.MOUNTINFO) from None

@@ -13,9 +13,9 @@ from lowsuper.control.instance_lock import (
     find_socket_path,
     lock_instance,
 )
-from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import Boot
 from lowsuper.core.supervisor import Supervisor
+from lowsuper.linux.files import kernel_errors
 from lowsuper.log.master import MasterLog
 from lowsuper.master import disabled
 from lowsuper.master.config_loader import ConfigLoader, find_start_directory
@@ -75,12 +75,8 @@ def _noop() -> None:
 
 def start_master(arguments: list[str], controller: ControllerChannel | None = None) -> int:
     """Load the configuration, take the instance lock, run the master and return its exit code."""
-    try:
+    with kernel_errors("getcwd", "", "start lowsuper from a directory that exists"):
         start_directory = find_start_directory()
-    except OSError as error:
-        raise KernelError(
-            "getcwd", error.errno or 0, "", "start lowsuper from a directory that exists"
-        ) from error
     files = ConfigLoader(arguments, start_directory, controller)
     spec = files.load()
     try:

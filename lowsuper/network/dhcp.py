@@ -11,12 +11,12 @@ import sys
 from contextlib import closing, suppress
 from errno import ENODEV
 
-from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.hook import MS_BIND, MS_REMOUNT, Mount
 from lowsuper.core.spec.machine import LEASE_SCRIPT
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux import proc
 from lowsuper.linux.devices import INTERFACES
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.netlink import NetlinkClient
 from lowsuper.network.netlink import (
     DEFAULT,
@@ -73,12 +73,10 @@ sys.exit(main(sys.argv[1:], {fixed_mtu!r}, {order!r}))
 
 
 def _write_script(path: str, text: str) -> None:
-    try:
+    with kernel_errors("write", path):
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, MODE)
         with open(fd, "w", encoding="utf-8") as file:
             file.write(text)
-    except OSError as error:
-        raise KernelError("write", error.errno or 0, path) from None
     if os.statvfs(path).f_flag & os.ST_NOEXEC:  # as initramfs-tools mounts /run
         perform_action(Mount("", path, path, MS_BIND))
         perform_action(Mount("", "", path, MS_BIND | MS_REMOUNT))  # clears the flags of this mount

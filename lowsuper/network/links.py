@@ -21,6 +21,7 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.report.messages import format_log_event, format_status
 from lowsuper.linux import proc, unix
+from lowsuper.linux.files import kernel_errors
 from lowsuper.network.namespace import has_link
 from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
@@ -75,10 +76,8 @@ def open_netns(pid: int, pidfd: int) -> int:
     Raises:
         KernelError: The process has exited.
     """
-    try:
+    with kernel_errors("open", f"/proc/{pid}/ns/net"):
         fd = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise KernelError("open", error.errno or 0, f"/proc/{pid}/ns/net") from None
     # Race: if the process has exited, its pid may have been reused before the open.
     if wait_readable(pidfd, 0):
         os.close(fd)

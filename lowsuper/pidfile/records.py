@@ -26,7 +26,13 @@ from fcntl import F_DUPFD_CLOEXEC, LOCK_EX, LOCK_NB, LOCK_UN, fcntl, flock
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
-from lowsuper.linux.files import close_all, closing_fd, unlink_if_exists, write_and_rename
+from lowsuper.linux.files import (
+    close_all,
+    closing_fd,
+    kernel_errors,
+    unlink_if_exists,
+    write_and_rename,
+)
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.locks import find_lock_holder
 from lowsuper.linux.native import move_high
@@ -85,11 +91,9 @@ def boot_id() -> str:
     """
     if not _boot_id:
         path = "/proc/sys/kernel/random/boot_id"
-        try:
-            with open(path, "rb") as file:  # codecs may be unreadable after dropping privileges
-                _boot_id.append(file.read().strip().decode())
-        except OSError as error:
-            raise KernelError("open", error.errno or 0, path) from error
+        # In binary, because codecs may be unreadable after dropping privileges.
+        with kernel_errors("open", path), open(path, "rb") as file:
+            _boot_id.append(file.read().strip().decode())
     return _boot_id[0]
 
 

@@ -15,6 +15,7 @@ from errno import ECONNRESET, ENOENT, ENOSPC, ETIMEDOUT
 from time import monotonic_ns
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.process.guard import (
@@ -64,10 +65,8 @@ class CgroupKillDeadline:
         self.name = leaf.name
         self.until: Ns = 0
         self.published = False
-        try:
+        with kernel_errors("open", f"{leaf.path}/cgroup.kill"):
             fd = os.open("cgroup.kill", os.O_WRONLY | os.O_CLOEXEC, dir_fd=leaf.directory_fd)
-        except OSError as error:
-            raise KernelError("open", error.errno or 0, f"{leaf.path}/cgroup.kill") from None
         self.kill_fd = move_high(fd)
 
     def save_state(self) -> SavedFence:

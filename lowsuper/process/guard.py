@@ -12,7 +12,7 @@ from errno import EAGAIN, ECONNRESET
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.native import ffi, lib
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.spawn import ChannelClosed, pack, wait_readable
@@ -228,10 +228,8 @@ def start_guard(spawner: Spawner, instance_fd: int, parent_fd: int, name: str) -
     Raises:
         KernelError: dumb/cgroup.kill (Linux 5.14) cannot be opened, or the spawn failed.
     """
-    try:
+    with kernel_errors("open", f"{name}/dumb/cgroup.kill"):
         kill_fd = os.open("dumb/cgroup.kill", os.O_WRONLY | os.O_CLOEXEC, dir_fd=instance_fd)
-    except OSError as error:
-        raise KernelError("open", error.errno or 0, f"{name}/dumb/cgroup.kill") from None
     plan = SpawnPlan(
         name="guard",
         role=EXEC,

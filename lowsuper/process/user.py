@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import KernelError, SpawnPlanError
+from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.model import is_connector
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import capabilities, passwd
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.native import set_user
 from lowsuper.linux.pinning import pin_modules
 from lowsuper.process.plan import UserIdentity
@@ -168,12 +169,10 @@ def drop_privileges(identity: UserIdentity | None, caps: tuple[int, ...] | None 
 
 def _change_ids(identity: UserIdentity) -> None:
     """Set the groups while still privileged, then the uid; see credentials(7)."""
-    try:
+    with kernel_errors("setresuid", str(identity.uid)):
         os.setgroups(identity.groups)
         os.setresgid(identity.gid, identity.gid, identity.gid)
         set_user(identity.uid)
-    except OSError as error:
-        raise KernelError("setresuid", error.errno or 0, str(identity.uid)) from error
     actual = os.getresuid(), os.getresgid(), set(os.getgroups())
     wanted = (identity.uid,) * 3, (identity.gid,) * 3, set(identity.groups)
     if actual != wanted:

@@ -30,6 +30,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native, proc, unix
 from lowsuper.linux import pidfd as process
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.pidfd import exit_info, open_pidfd
 from lowsuper.process.plan import EXEC, SpawnPlan
 from lowsuper.process.spawn import AUTO, CLONE3, HELPER, Spawner, pack, wait_readable
@@ -431,10 +432,8 @@ _CGROUP_ADVICE = {
 def _try_child_cgroup(path: str) -> str:
     """Test CLONE_INTO_CGROUP and cgroup.kill on a temporary child cgroup."""
     directory = f"{path}/lowsuper-doctor-{os.getpid()}"
-    try:
+    with kernel_errors("mkdir", directory):
         os.mkdir(directory)
-    except OSError as error:
-        raise KernelError("mkdir", error.errno or 0, directory) from None
     try:
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         # Test CLONE_INTO_CGROUP first, because it can fail after cgroup.kill.

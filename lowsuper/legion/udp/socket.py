@@ -15,6 +15,7 @@ from errno import EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
 from lowsuper.core.base import bpf
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
+from lowsuper.linux.files import kernel_errors
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -134,10 +135,8 @@ class LegionSocket:
         """
         endpoint, main, address = self._endpoint, self._main, self._address
         if not self._is_bound:
-            try:
+            with kernel_errors("bind", endpoint.text):
                 main.bind(address)
-            except OSError as error:
-                raise KernelError("bind", error.errno or 0, endpoint.text) from None
             self._is_bound = True
         if not self._legion.multicast:
             return
