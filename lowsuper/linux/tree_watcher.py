@@ -71,7 +71,7 @@ class TreeWatcher:
         log_line: Callable[[str], None],
         is_excluded: Callable[[str], bool] = lambda _: False,
     ) -> None:
-        """`is_excluded` says whether the changes of a file are irrelevant in every tree."""
+        """`is_excluded` says whether a file, or a directory below a root, is irrelevant."""
         self._loop, self._log_line, self._is_excluded = loop, log_line, is_excluded
         self._roots = FileWatcher(loop)
         self._fd = -1
@@ -283,7 +283,9 @@ class TreeWatcher:
         """Record the status of an entry, or its absence, and report a changed file."""
         path = os.path.join(parent.path, name)
         is_directory = status is not None and S_ISDIR(status.st_mode)
-        if status is not None and is_directory and selection.has_descendants:
+        is_excluded = self._is_excluded(path)
+        may_enter = selection.has_descendants and (parent is parent.tree.top or not is_excluded)
+        if status is not None and is_directory and may_enter:
             if name not in parent.directories:
                 parent.directories[name] = Directory(parent.tree, path, selection, parent.since)
             directory, identity = parent.directories[name], (status.st_dev, status.st_ino)
@@ -293,7 +295,7 @@ class TreeWatcher:
         elif name in parent.directories:
             self._queue(self._forget, parent.directories.pop(name))
         before = parent.files.pop(name, None)
-        if self._is_excluded(path):
+        if is_excluded:
             return
         if status is not None and not is_directory and selection.has_file:
             parent.files[name] = hash((status.st_ino, status.st_size, status.st_mtime_ns))

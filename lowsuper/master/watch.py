@@ -12,6 +12,7 @@ from lowsuper.core.report.log_events import WatchLoopDetected
 from lowsuper.core.spec.patterns import select, split_lists
 from lowsuper.linux.safepath import absolute_path, canonical_path
 from lowsuper.linux.tree_watcher import TreeWatcher
+from lowsuper.log.streams import logger_directory, state_directory
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class DaemonWatches:
 
     def __init__(self, context: MasterContext) -> None:
         self._context = context
-        self._trees = TreeWatcher(context.loop, context.log_line, self._is_own_log)
+        self._trees = TreeWatcher(context.loop, context.log_line, self._is_own)
         # The directories of each log's name. A process may still write to that of an earlier
         # configuration, so none is forgotten.
         self._logs: dict[str, set[str]] = {}
@@ -57,7 +58,9 @@ class DaemonWatches:
         def exists(path: str) -> bool:
             return os.path.lexists(locate(path))
 
-        for log in map(locate, _list_logs(spec)):
+        # The logger's directory matters if the root of a tree is the state directory itself.
+        own = self._context.runtime_directory, state_directory(spec), logger_directory(spec)
+        for log in map(locate, (*_list_logs(spec), *filter(None, own))):
             for parent, name in map(os.path.split, (log, canonical_path(log))):
                 self._logs.setdefault(name, set()).add(parent)
         by_values: dict[tuple[tuple[str, ...], tuple[str, ...]], list[str]] = {}
@@ -71,8 +74,8 @@ class DaemonWatches:
         callbacks = {key: self._callback(tuple(names)) for key, names in by_tree.items()}
         self._trees.replace(callbacks, since)
 
-    def _is_own_log(self, path: str) -> bool:
-        """Return whether a path names a log of the master or of any daemon, or a rotated one."""
+    def _is_own(self, path: str) -> bool:
+        """Return whether a path names any log, a rotated one, or a directory of lowsuper's."""
         parent, name = os.path.split(path)
         stem, _, number = name.removesuffix(".gz").rpartition(".")
         rotated = self._logs.get(stem, ()) if number.isdecimal() else ()

@@ -173,3 +173,15 @@ def test_lists_are_split_and_own_logs_are_ignored(masters):
             edit(masters, name, changed)
         master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/{changed}")
         master.wait_started("app")
+
+
+def test_runtime_and_state_directories_are_ignored(masters):
+    keys = "watch = .\nlog = ./out\nlog_maxsize = 1M"
+    text = SETTLE + "state-dir = {T}/state\n" + daemon("app", keys, "echo hello; exec sleep 1000")
+    master = masters.start(text)
+    master.wait_idle()
+    for name in ("state/x", ".run/x"):
+        (masters.directory / name).write_text("text")
+    master.wait_idle()
+    (masters.directory / "source").touch()
+    master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/source")
