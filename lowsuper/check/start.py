@@ -39,6 +39,7 @@ from lowsuper.core.spec.model import has_plain_environment, has_private_mounts, 
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import lib
+from lowsuper.log.directories import is_in_run_dir
 from lowsuper.process import envfile, secret_files, variables
 from lowsuper.process.namespaces import has_own_root
 from lowsuper.process.plan import (
@@ -201,8 +202,10 @@ class _Start:
             if log is not None and log.kind == "file":
                 with about(self._at(key, log.path), self._setup_repair):
                     path = conditions.locate_output(log.path)
-                    path = conditions.find_created(self._files, path, daemon)
-                    require_output(self._files, path, conditions.restricted)
+                    first = conditions.find_created(self._files, path, daemon)
+                    require_output(self._files, first, conditions.restricted)
+                    if first != path and is_in_run_dir(conditions.spec, first):
+                        self._files.provide(os.path.dirname(path))  # it may be the `chdir`
             elif log is not None and log.path and self._files.lacks(conditions.locate(log.path)):
                 reason = f"socket {log.path} does not exist, so the daemon's output would be lost"
                 advice = "start the service that receives it, or use a log file"

@@ -81,6 +81,7 @@ class SpecBuilder:
             daemons=daemons,
             hooks=tuple(hook for _, hook in sorted(self._draft.hooks, key=lambda pair: pair[0])),
             origins=tuple(self._origins),
+            run_dir=self._find_run_dir(),
         ).replace(**self._draft.fields, **lists)
         spec = self._resolve_sockets(self._add_subsystems(spec))
         spec = _mark_devices(self._add_defaults(spec))
@@ -92,6 +93,15 @@ class SpecBuilder:
         if any(problem.is_error for problem in problems):
             raise ConfigError(problems, spec)
         return spec.replace(notices=tuple(problems))
+
+    def _find_run_dir(self) -> str:
+        """Return the value of `%(run-dir)` if the configuration uses it, and otherwise ""."""
+        for name in self._config.used & {"run-dir", "default:run-dir"}:
+            from lowsuper.config.daemon.ports import RUN_DEFAULTS
+
+            values = (each.value for each in self._config.options if each.name == name)
+            return next(values, RUN_DEFAULTS["run-dir"])
+        return ""
 
     def _add_defaults(self, spec: MasterSpec) -> MasterSpec:
         """Apply the options that complete other settings, and then the edition."""

@@ -32,6 +32,11 @@ def list_log_files(spec: MasterSpec, daemon: DaemonSpec | None) -> list[str]:
     return [x.path for x in (daemon.log, daemon.log_stderr) if x and x.kind == "file"]
 
 
+def is_in_run_dir(spec: MasterSpec, path: str) -> bool:
+    """Return whether a path is below `%(run-dir)`, where no release link can be meant."""
+    return bool(spec.run_dir) and is_below(path, [spec.run_dir, canonical_path(spec.run_dir)])
+
+
 def find_reserved(
     spec: MasterSpec,
     writer: DaemonSpec | None,
@@ -48,7 +53,7 @@ def find_reserved(
         missing: The directories that the log lacks, outermost first.
         resolve: Returns the canonical form of a path that starts at the master's directory.
     """
-    if writer is None:
+    if writer is None or is_in_run_dir(spec, missing[0]):
         return ""
     own = resolve(writer.chdir) if writer.chdir and writer.root is None else "/"
     if is_below(own, [resolve(missing[0])]):

@@ -91,6 +91,7 @@ class Expander:
         if position is None:
             position = indexes.get(ports.DEFAULT + name)
         if position is None:
+            self._options.used.update({name} & ports.RUN_DEFAULTS.keys())
             return ports.look_up(name, self._ports)
         self._options.used.add(self._options.items[position].name)
         return self._options.items[position].value

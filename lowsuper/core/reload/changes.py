@@ -34,6 +34,7 @@ _IGNORED_FIELDS = (
     "notices",
     "origins",
     "checksums",
+    "run_dir",
 )
 
 _IMAGE_FIELDS = (

@@ -295,6 +295,7 @@ class MasterSpec(Record):
     origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
     image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images
     checksums: tuple[int, ...] = ()  # of `files`, when the master read them
+    run_dir: str = ""  # the value of %(run-dir), if the configuration uses it
 
 
 def generation_of(spec: MasterSpec) -> Generation:

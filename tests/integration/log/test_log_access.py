@@ -225,6 +225,13 @@ def test_log_does_not_take_the_place_of_a_release_link(open_masters, home, chdir
     wait_text(home / "1" / "log" / "d", "line")
 
 
+def test_log_creates_a_chdir_below_the_run_directory(masters):
+    keys = "chdir = %(run-dir)/new\nlog = %(run-dir)/new/d\n"
+    path = str(masters.write(f"log-mkdir = true\n{TALKER}{keys}"))
+    assert masters.launch("run", path, "--", "true").wait() == 0
+    assert masters.launch("check", path, f"--set-ph=run-dir={masters.directory}").wait() == 0
+
+
 @pytest.mark.parametrize(
     "keys",
     [
