@@ -1,7 +1,7 @@
 /*
  * Messages from a relay to the master. Each is one packet: a type byte, followed by its payload.
  * The master shuts down its side for writing when it needs no more output. To a relay that opens
- * its own log, it sends STOP_CAPTURE instead, so that it can still send REOPEN.
+ * its own log or FOLLOWS, it sends STOP_CAPTURE instead, so that it can still send requests.
  *
  * A relay lacks the privileges to open its log again. If the file may have moved, it answers REOPEN
  * with REOPEN, and the master starts an opener. That process gets the master's side of the channel,
@@ -37,8 +37,9 @@ enum lowsuper_relay_option {
 	LOWSUPER_RELAY_JOURNAL = 2,	/* the receiver expects the journal's native protocol */
 	LOWSUPER_RELAY_STDERR = 4,	/* send with the priority of standard error */
 	LOWSUPER_RELAY_SURVIVES = 8,	/* the daemon outlives the master */
-	LOWSUPER_RELAY_CAPTURES = 16,	/* send OUTPUT although the relay opens its own log */
-	LOWSUPER_RELAY_OPENER = 32	/* only open the log for another relay */
+	LOWSUPER_RELAY_CAPTURES = 16,	/* send OUTPUT although the relay takes requests */
+	LOWSUPER_RELAY_OPENER = 32,	/* only open the log for another relay */
+	LOWSUPER_RELAY_FOLLOWS = 64	/* the log is the master's, which sends NEW_LOG itself */
 };
 
 /* cffi:end */

@@ -300,6 +300,7 @@ if TYPE_CHECKING:
         files: list[SavedWatch]
         domains: SavedKillDomainManager
         tee: SavedTee | None
+        fifos: NotRequired[dict[str, Fd]]  # a read end for each stream of the logger
         runs: SavedRuns
         chronicles: dict[str, SavedHistory]
         partner: SavedInit | None

@@ -1,8 +1,8 @@
 """Control the logger process, which writes log files and ring buffers (`logger.c`).
 
 Each stream has a FIFO, `log-INSTANCE/NAME.fifo` in the state directory, which only root or the
-master's user can reach. The daemon opens it read-write, so it never gets a broken pipe. If the
-logger dies, output stays in the FIFO until the next logger reads it.
+master's user can reach. The master keeps a read end, also across a re-exec. If the logger dies, no
+writer gets a broken pipe, and output stays in the FIFO until the next logger reads it.
 
 The configuration determines the daemon FIFOs. `log.run_fifos` adds and drops the run FIFOs.
 """
@@ -19,7 +19,8 @@ from resource import RLIMIT_NOFILE, getrlimit
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.model import is_rotated
-from lowsuper.linux import inotify, statedir
+from lowsuper.linux import statedir
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.native import lib
 from lowsuper.linux.safepath import locate_file
@@ -28,6 +29,8 @@ from lowsuper.log.drain import STALL_SECONDS, count_unread
 from lowsuper.log.logger_process import SHORT_TIMEOUT_MS, TIMEOUT_MS, LoggerConnection
 from lowsuper.log.logger_stream import LoggerStream, identify
 from lowsuper.log.losses import OutputLosses
+from lowsuper.log.recovery import Recovery
+from lowsuper.log.route import is_master_output
 from lowsuper.log.streams import MASTER, RUN_SEPARATOR, WRITER_FLAGS, LogStream
 
 TYPE_CHECKING = False
@@ -40,12 +43,11 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import UserIdentity
     from lowsuper.process.spawn import Spawner
 
-TIMER, RECOVERY_TIMER = "logger", "deleted logs"
-FDS_PER_DAEMON = 10  # an upper bound
+TIMER = "logger"
+OWN_FDS = 96  # the master's descriptors and its reserve, apart from those for daemons
 MAX_ATTEMPTS = 100  # 10 ms apart, which gives an exiting logger time to finish
 OPTIONAL_ATTEMPTS = 10  # likewise, if relays can do the work
 RUN_SHARE = 7 / 8  # of the logger's capacity; the rest is for logs that no relay can write
-RECOVERY_DELAY = SECOND // 5  # a new file would make a running `rm -r` fail
 
 
 class LoggerClient:
@@ -62,10 +64,11 @@ class LoggerClient:
         self._streams: dict[str, LoggerStream] = {}
         self.runs: dict[str, list[LoggerStream]] = {}  # an index by log, oldest first
         self._unavailable_until = 0.0
-        self._has_spare_fds = False
+        self._spare_fds = 0  # for read ends
+        self.inherited: dict[str, int] = {}  # the read ends of the previous program, by stream
         self._may_hang = False  # a rotated log is on a file system that can hang
         self._local = LocalFiles()
-        self._watcher = inotify.FileWatcher(loop)  # awaits deleted log directories
+        self._recovery = Recovery(loop, self._recover)
         self.losses = OutputLosses(log_line)
         self._subscribers: dict[str, list[Callable[[], None]]] = {}
 
@@ -75,9 +78,10 @@ class LoggerClient:
         An error in a daemon's log makes its next start fail. Other errors are logged.
         """
         self._spec, self._identities = spec, identities
-        self._has_spare_fds = FDS_PER_DAEMON * len(spec.daemons) <= getrlimit(RLIMIT_NOFILE)[0]
+        needed = sum(6 if x.pidfile or x.listen or x.ready else 3 for x in spec.daemons)
+        self._spare_fds = getrlimit(RLIMIT_NOFILE)[0] - OWN_FDS - needed
         self.replace_if_deleted()
-        if not self._connection.is_open and any(x.read_fd >= 0 for x in self._streams.values()):
+        if not self._connection.is_open and self._list_held():
             self._sync_streams()  # the logger died, and an obsolete FIFO may still hold lines
         wanted = {each.name: each for each in self._list_streams(spec)}
         for name in self._streams.keys() - wanted.keys():
@@ -117,12 +121,15 @@ class LoggerClient:
     def _list_log_files(self) -> dict[str, LogStream]:
         """Return the settings that the configuration gives to new run FIFOs."""
         assert self._spec is not None
-        return {
-            each.name: streams.run_stream_of(each, self._uid_of(daemon), locate_file(each.log.path))
-            for daemon in self._spec.daemons
-            for each in (daemon, streams.stderr_spec(daemon))
-            if each.log is not None and each.log.kind == "file"
-        }
+        logs = []
+        for daemon in self._spec.daemons:
+            uid = self._uid_of(daemon)
+            for each in (daemon, streams.stderr_spec(daemon)):
+                if each.log is not None and each.log.kind == "file":
+                    logs.append(streams.run_stream_of(each, uid, locate_file(each.log.path)))
+                elif each.pidfile and self._log.path and is_master_output(each.log):
+                    logs.append(streams.logto_stream_of(each, uid, self._spec, self._log.path))
+        return {each.name: each for each in logs}
 
     def _is_remote(self, path: str) -> bool:
         try:
@@ -135,6 +142,7 @@ class LoggerClient:
 
     def _insert(self, settings: LogStream) -> LoggerStream:
         stream = self._streams[settings.name] = LoggerStream(settings, self._connection)
+        stream.read_fd = self.inherited.pop(stream.name, -1)
         if stream.is_run:
             self.runs.setdefault(_label(stream.name), []).append(stream)
         return stream
@@ -155,7 +163,15 @@ class LoggerClient:
     def _add(self, stream: LoggerStream, *, again: bool = False) -> None:
         """Register a stream unless the logger has it already, or raise OSError."""
         if again or not stream.is_added:
-            stream.register(may_hold=self._has_spare_fds)
+            has_room = len(self._streams) <= self._spare_fds or stream.name == MASTER
+            stream.register(may_hold=has_room or len(self._list_held()) < self._spare_fds)
+
+    def _list_held(self) -> dict[str, int]:
+        return {name: each.read_fd for name, each in self._streams.items() if each.read_fd >= 0}
+
+    def save_state(self) -> dict[str, int]:
+        """Return the read ends, for `inherited` in the next program."""
+        return {name: InheritedFd(fd) for name, fd in (self.inherited | self._list_held()).items()}
 
     def add_run(self, settings: LogStream) -> LoggerStream:
         """Create a run FIFO, or raise OSError if a relay must write the log instead."""
@@ -187,6 +203,10 @@ class LoggerClient:
     def has(self, name: str) -> bool:
         """Return whether the logger handles this daemon's output."""
         return name in self._streams
+
+    def get(self, name: str) -> LoggerStream:
+        """Return a stream for which `has` is true."""
+        return self._streams[name]
 
     def ensure_fifo(self, name: str) -> str:
         """Register a daemon's log if necessary and return its FIFO, or raise OSError."""
@@ -235,13 +255,8 @@ class LoggerClient:
             if not each.settings.is_rotated:
                 self._reopen_if_moved(each)
 
-    def _schedule_recovery(self) -> None:
-        if not self._loop.timer_deadline(RECOVERY_TIMER):
-            self._loop.set_timer(RECOVERY_TIMER, self._loop.now() + RECOVERY_DELAY, self._recover)
-
-    def _recover(self) -> None:
-        """Create the deleted log files again, and watch for the directories that are missing."""
-        self._watcher.close()
+    def _recover(self) -> set[str]:
+        """Create the deleted log files again, and return the directories that are missing."""
         missing = set()
         for stream in filter(LoggerStream.has_moved, self._streams.values()):
             stream.file = ()  # a new file may get the same inode number
@@ -249,11 +264,7 @@ class LoggerClient:
                 missing.add(directory)
             else:
                 self._reopen_if_moved(stream)
-        for directory in missing:
-            with suppress(OSError):  # a restart or a reload also recovers
-                self._watcher.expect(directory, self._recover)
-            if os.access(directory, os.W_OK):
-                self._schedule_recovery()
+        return missing
 
     # Ring buffers.
 
@@ -329,6 +340,8 @@ class LoggerClient:
                 with suppress(OSError):  # the caller tries again, and reports the error
                     self._add(stream := self._insert(log.replace(name=name)))
                     stream.enable_hangup()
+        while self.inherited:
+            os.close(self.inherited.popitem()[1])
 
     def _retry(self, report_for: Container[str] = ()) -> None:
         if not self._sync_streams(report_for):
@@ -381,15 +394,13 @@ class LoggerClient:
                 self._log_line(f"{_label(name)}: {problem}")
             self._hang_up(SHORT_TIMEOUT_MS)
         self._loop.cancel_timer(TIMER)
-        self._loop.cancel_timer(RECOVERY_TIMER)
         self._local.close()
-        self._watcher.close()
+        self._recovery.close()
         for each in self._streams.values():
             each.close()
 
     def _count_unread(self) -> list[tuple[str, int]]:
-        held = (each for each in self._streams.values() if each.read_fd >= 0)
-        return [(each.name, size) for each in held if (size := count_unread(each.read_fd))]
+        return [(x, size) for x, fd in self._list_held().items() if (size := count_unread(fd))]
 
     # Messages from the logger.
 
@@ -398,7 +409,7 @@ class LoggerClient:
         if name in self._streams:
             subject += f" {self._streams[name].settings.path}"
         if op == lib.LOWSUPER_LOG_DELETED or err == ENOENT:
-            self._schedule_recovery()
+            self._recovery.schedule()
         match op:
             case lib.LOWSUPER_LOG_LOST:
                 self._report_loss(name, subject, err, value)
@@ -440,6 +451,6 @@ def _label(name: str) -> str:
 
 def _with_rotation(stream: LogStream, log: LogStream | None) -> LogStream:
     """Apply the rotation settings of a new configuration to a run FIFO of the same file."""
-    if log is None or log.path != stream.path:
+    if log is None or not (log.path == stream.path or (log.is_logto and stream.is_logto)):
         return stream
     return log.replace(name=stream.name, uid=stream.uid, has_stamps=stream.has_stamps)

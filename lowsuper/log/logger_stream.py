@@ -12,7 +12,7 @@ from lowsuper.linux import inotify
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.log import streams
-from lowsuper.log.streams import FIFO_FLAGS, RUN_SEPARATOR, WRITER_FLAGS
+from lowsuper.log.streams import FIFO_FLAGS, RUN_SEPARATOR, UNBREAKABLE_FLAGS, WRITER_FLAGS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class LoggerStream:
     is_dropping = False  # the logger cannot write the log
     file: object = ()  # the identity of the log when it was added
     parent: object = None  # likewise, of its directory, if the log is rotated
-    read_fd = -1  # keeps the FIFO's contents when both daemon and logger are gone
+    read_fd = -1  # without a logger, this keeps the FIFO's contents, and its writers from SIGPIPE
 
     def __init__(self, settings: streams.LogStream, connection: LoggerConnection) -> None:
         self.settings, self.name, self._connection = settings, settings.name, connection
@@ -40,6 +40,10 @@ class LoggerStream:
     def fifo(self) -> str:
         """The path of the FIFO, which exists once the stream is registered."""
         return f"{self._connection.directory}/{self.name}.fifo"
+
+    def writer_flags(self, *, survives: bool) -> int:
+        """Return the flags for open(2) by a process. One that `survives` outlives `read_fd`."""
+        return UNBREAKABLE_FLAGS if survives or self.read_fd < 0 else WRITER_FLAGS
 
     def has_moved(self) -> bool:
         """Return whether a registered log file was moved, deleted or rotated."""
@@ -59,13 +63,10 @@ class LoggerStream:
         message.max_bytes, message.max_age_ns = settings.max_bytes, settings.max_age
         message.naming, message.backups = settings.naming, settings.backups
         message.value = lib.LOWSUPER_LOG_STAMPS * settings.has_stamps
+        is_held = self.read_fd >= 0
+        if (is_held and not self.is_run) or (may_hold and not is_held):
+            self._hold(self._open_fifo())  # a daemon FIFO may have been deleted
         with ExitStack() as stack:
-            if self.read_fd >= 0 and not self.is_run:
-                # The FIFO may have been created again. If not, closing it now would lose its data.
-                stack.callback(os.close, self.read_fd)
-                self.read_fd = -1
-            if self.read_fd < 0 and may_hold:
-                self.read_fd = move_high(self._open_fifo())
             fifo_fd = self.read_fd
             if fifo_fd < 0 or not self.is_run:  # the logger of an earlier release cannot share it
                 stack.callback(os.close, fifo_fd := self._open_fifo())
@@ -142,13 +143,15 @@ class LoggerStream:
 
     def enable_hangup(self) -> None:
         """Linux reports POLLHUP only to those readers of a FIFO that have seen a writer."""
-        os.close(os.open(self.fifo, WRITER_FLAGS))
+        os.close(os.open(self.fifo, UNBREAKABLE_FLAGS))
 
     def expect_writer(self) -> None:
         """Suppress POLLHUP for the FIFO until another writer has opened and closed it."""
-        fd = move_high(os.open(self.fifo, FIFO_FLAGS))
+        self._hold(os.open(self.fifo, FIFO_FLAGS))
+
+    def _hold(self, fd: int) -> None:
         self.close()
-        self.read_fd = fd
+        self.read_fd = move_high(fd)
 
     def close(self) -> None:
         """Close the master's read end."""

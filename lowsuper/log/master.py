@@ -385,8 +385,8 @@ class MasterLog:
             if self._was_empty and is_ours and os.fstat(file.dir_fd).st_uid == uid:
                 os.fchown(2, uid, gid)
 
-    def open(self, path: str) -> None:
-        """Redirect standard output and error to the file at `path`.
+    def open(self, path: str, lines: bytes = b"") -> None:
+        """Redirect standard output and error to the file at `path`, after appending `lines`.
 
         Raises:
             KernelError: The file cannot be opened. The current log stays in use.
@@ -403,6 +403,9 @@ class MasterLog:
         status = os.fstat(fd)
         self._was_empty = stat.S_ISREG(status.st_mode) and not status.st_size
         self._apply_access(fd)
+        if lines:
+            with suppress(OSError):  # the disk is full
+                _write_file(fd, lines)
         self.flush()
         os.dup2(fd, 1)
         os.dup2(fd, 2)
@@ -439,9 +442,13 @@ class MasterLog:
         """
         if path is not None and locate_file(path) != self.path:
             self.open(path)
-        elif self.path is not None and not self.uses_logger and not _is_stderr(self.path):
+        elif self.has_moved():
             self.reopen(rotate=False)
         self._set_format(date_format, line_format)
+
+    def has_moved(self) -> bool:
+        """Return whether the master writes directly to a log file that has lost its name."""
+        return self.path is not None and not self.uses_logger and not _is_stderr(self.path)
 
     def reopen(self, rotate: bool) -> None:
         """Reopen the log file. With `rotate`, first rename it to `PATH.UNIXTIME`, as uWSGI does.

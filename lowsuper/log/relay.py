@@ -18,11 +18,12 @@ from time import monotonic
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pathpolicy
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
-from lowsuper.linux.native import lib, move_high
+from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.linux.primitives import _socket
-from lowsuper.log import smart_fifos
+from lowsuper.log import smart_fifos, streams
 from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS
 from lowsuper.log.losses import OutputLosses
 from lowsuper.log.terminal import open_terminal
@@ -116,14 +117,18 @@ class OutputRelay:
     def _options(self) -> int:
         return int(self.arguments[0]) if self.arguments else 0
 
+    @property
+    def _takes_requests(self) -> bool:
+        return self.file is not None or bool(self._options & lib.LOWSUPER_RELAY_FOLLOWS)
+
     def start(self) -> None:
         """Start the relay process, or raise OSError."""
         self._started_at = self._owner.loop.now()
         arguments = self.arguments
-        if self.capture is not None and self.file is not None:
+        if self.capture is not None and self._takes_requests:
             arguments = only_option(self._options | lib.LOWSUPER_RELAY_CAPTURES)
         self.channel = self._spawn(self.source, arguments)
-        if self.capture is None and self.file is None:
+        if self.capture is None and not self._takes_requests:
             self.stop_capture()
         self.update()
 
@@ -159,7 +164,7 @@ class OutputRelay:
     def stop_capture(self) -> None:
         """Tell the relay process to send no more output."""
         self.capture = None
-        if self.file is not None:
+        if self._takes_requests:
             self._send(lib.LOWSUPER_RELAY_STOP_CAPTURE)
         elif self.channel >= 0:
             channel = _socket.socket(fileno=self.channel)
@@ -172,6 +177,14 @@ class OutputRelay:
         """Ask the relay process whether its log file has moved; see `relay_messages.h`."""
         if self.file is not None:
             self._send(lib.LOWSUPER_RELAY_REOPEN)
+
+    def follow_master(self) -> None:
+        """If the relay writes to the master's log file, send it the master's new output."""
+        if self._options & lib.LOWSUPER_RELAY_FOLLOWS:
+            with closing_fd(_open_again(2)) as fd:
+                os.dup2(fd, self.destination, inheritable=False)
+            request = ffi.new("char[]", bytes([lib.LOWSUPER_RELAY_NEW_LOG]))
+            lib.lowsuper_send(self.channel, request, 1, self.destination)
 
     def _send(self, request: int) -> None:
         # This fails for a relay of an earlier release, which keeps its file.
@@ -396,6 +409,9 @@ class OutputRelays:
         relay = OutputRelay(self, plan.name, (read_fd, destination), capture)
         relay.file = None if path is None else (os.fsdecode(path), uid)
         relay.arguments = arguments
+        if source.fd in (1, 2) and S_ISREG(os.fstat(source.fd).st_mode):
+            options, *others = arguments or only_option(0)
+            relay.arguments = str(int(options) | lib.LOWSUPER_RELAY_FOLLOWS), *others
         try:
             relay.start()
         except OSError:
@@ -432,6 +448,11 @@ class OutputRelays:
         for relay in self.active:
             relay.request_reopen()
         return any(relay.file is not None for relay in self.active)
+
+    def follow_master(self) -> None:
+        """Direct the relays that write to the master's log file to the master's new output."""
+        for relay in self.active:
+            relay.follow_master()
 
     def save_state(self) -> SavedRelays:
         """Return the state for `resume`."""
@@ -515,11 +536,17 @@ def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
         fd = pathpolicy.open_log(os.fsdecode(path), "log", uid)
         os.set_blocking(fd, False)
         return fd
-    if S_ISREG(os.fstat(source.fd).st_mode):
-        return os.dup(source.fd)
+    return _open_again(source.fd)
+
+
+def _open_again(fd: int) -> int:
+    if S_ISREG(os.fstat(fd).st_mode):
+        return os.dup(fd)
     # A duplicate would share O_NONBLOCK with other processes.
     try:
-        access = fcntl(source.fd, F_GETFL) & os.O_ACCMODE  # the logger's FIFO must not break
-        return os.open(f"/proc/self/fd/{source.fd}", access | _REOPEN)
+        link, access = f"/proc/self/fd/{fd}", fcntl(fd, F_GETFL) & os.O_ACCMODE
+        if os.readlink(link).endswith(f"/{streams.MASTER}.fifo"):
+            access = os.O_RDWR  # the relay of a smart daemon outlives the master's read end
+        return os.open(link, access | _REOPEN)
     except OSError:  # a socket, or another user's file
-        return os.dup(source.fd)
+        return os.dup(fd)

@@ -31,7 +31,10 @@ class OutputFacts(Record):
     outlives_master: bool = False
     is_master_file: bool = False  # the destination is the master's log file
     is_master_pipe: bool = False  # or a pipe that another process of lowsuper copies to that file
-    is_own_terminal: bool = False  # or a terminal, and the daemon also reads from one
+    has_logto: bool = False  # the master has opened that file itself, and may reopen it
+    is_own_terminal: bool = (
+        False  # the destination is a terminal, and the daemon also reads from one
+    )
     can_reopen: bool = True  # the daemon could open the destination as /dev/stdout
 
 
@@ -47,6 +50,11 @@ class Route(Record):
 def log_of(spec: DaemonSpec, target: int) -> OutputTarget | None:
     """Return the destination of the daemon's descriptor 1 or 2."""
     return (spec.log_stderr if target == 2 else None) or spec.log
+
+
+def is_master_output(log: OutputTarget | None) -> bool:
+    """Return whether a destination is the master's standard output or error."""
+    return log is None or log.kind in ("stdout", "stderr")
 
 
 def has_stamps(spec: DaemonSpec, log: OutputTarget | None) -> bool:
@@ -67,7 +75,10 @@ def choose_route(spec: DaemonSpec, log: OutputTarget | None, facts: OutputFacts)
         pipe = REQUIRED
     else:
         pipe = _choose_pipe(spec, log, facts) if sink == DIRECT else ""
-    if pipe and log and log.kind == "file" and facts.offers_run_fifo and not facts.is_captured:
+    is_file = log is not None and log.kind == "file"
+    # A later master can make the logger reopen a file, but not a relay.
+    is_logto = facts.outlives_master and facts.has_logto and is_master_output(log)
+    if pipe and (is_file or is_logto) and facts.offers_run_fifo and not facts.is_captured:
         return Route(RUN_FIFO, "", stamps)
     return Route(sink, pipe, stamps, facts.is_captured)
 
@@ -83,5 +94,5 @@ def _choose_pipe(spec: DaemonSpec, log: OutputTarget | None, facts: OutputFacts)
     if facts.is_master_file or is_piped:
         return OPTIONAL  # `>/dev/stderr` would truncate the file
     if facts.outlives_master and facts.is_master_pipe:
-        return OPTIONAL  # that pipe can break, or reveal the output of other daemons
+        return REQUIRED  # that pipe can break, or reveal the output of other daemons
     return "" if prefers_direct or facts.can_reopen else OPTIONAL

@@ -14,7 +14,7 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from lowsuper.linux import statedir
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.safepath import locate_file
-from lowsuper.log.streams import FIFO_FLAGS, WRITER_FLAGS, state_directory
+from lowsuper.log.streams import FIFO_FLAGS, UNBREAKABLE_FLAGS, state_directory
 from lowsuper.pidfile.records import make_key
 
 TYPE_CHECKING = False
@@ -37,7 +37,7 @@ def create(directory: str, target: int) -> tuple[int, int]:
         os.mkfifo(name, 0o600, dir_fd=dir_fd)
         on_error.callback(os.close, read_fd := _open_locked(name, dir_fd))
         os.fchmod(read_fd, 0o660)  # the daemon's user becomes the owner
-        write_fd = os.open(name, WRITER_FLAGS, dir_fd=dir_fd)
+        write_fd = os.open(name, UNBREAKABLE_FLAGS, dir_fd=dir_fd)
         on_error.pop_all()
     return read_fd, write_fd
 

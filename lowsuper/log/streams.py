@@ -32,7 +32,9 @@ STDERR_SUFFIX = "~stderr"
 RUN_SEPARATOR = "="
 """Separates the log's name from the serial number in the name of a run FIFO."""
 FIFO_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
-WRITER_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC  # such a pipe cannot break
+WRITER_FLAGS = os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
+UNBREAKABLE_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
+"""For a writer that is its own reader. Some programs take readable output for a closed pipe."""
 
 
 def daemon_of(name: str) -> str:
@@ -95,6 +97,7 @@ class LogStream(Record):
     is_rotated: bool = True
     has_stamps: bool = False
     is_fallback: bool = False  # a daemon FIFO that is needed only if a relay adds the timestamps
+    is_logto: bool = False  # a run FIFO that follows the master's log, wherever that moves
 
     @property
     def writer(self) -> int:
@@ -145,6 +148,13 @@ def stream_of_master(spec: MasterSpec, path: str) -> LogStream:
     )
 
 
+def logto_stream_of(spec: DaemonSpec, uid: int, master: MasterSpec, path: str) -> LogStream:
+    """Return the settings of a run FIFO for the master's log file at `path`."""
+    run = run_stream_of(spec, uid, path)
+    log = stream_of_master(master, path).replace(is_rotated=is_rotated(master), is_logto=True)
+    return log.replace(name=run.name, uid=uid, has_stamps=run.has_stamps)
+
+
 def backup_name(stream: LogStream) -> bytes:
     """Return the name of the rotated file, which must be in the log's directory."""
     _, slash, name = stream.backup.rpartition("/")
@@ -175,6 +185,8 @@ def open_log_directory(stream: LogStream) -> tuple[int, bytes, int]:
 
 def open_unrotated(stream: LogStream) -> int:
     """Open a log only for appending, so that the logger needs no access to its directory."""
+    if stream.is_logto:
+        return os.dup(2)  # the master may have opened the file before it dropped its privileges
     try:
         return pathpolicy.open_log(stream.path, "log", stream.uid)
     except OSError as error:

@@ -53,11 +53,22 @@ class LogManager:
         self._find_probe_relays = find_probe_relays
         self._runtime, self._log, self._users = runtime, runtime.log, users
         self._drain: DrainTimeout | None = None
+        self._log.on_redirect = self._on_redirect
+        runtime.watch_log(self._reopen_unrotated)
 
-    def resume(self, tee: SavedTee | None) -> None:
-        """Take over the tee process of the previous program."""
+    def _on_redirect(self) -> None:
+        if self.tee is not None:
+            self.tee.update_outputs()
+        for relays in self._list_relays():
+            relays.follow_master()
+        self._runtime.watch_log(self._reopen_unrotated)
+
+    def resume(self, tee: SavedTee | None, read_ends: dict[str, int]) -> None:
+        """Take over the tee process and the logger's FIFOs from the previous program."""
+        if read_ends:
+            self._create_logger().logger.inherited = read_ends
         if tee is not None:
-            self._create_tee(tee)
+            self.tee = TeeClient(self._runtime, tee)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
@@ -67,7 +78,8 @@ class LogManager:
         self._restore_directories()
         self._reopen_relayed()
         if self.logger is None:
-            if not (is_rotated(spec) or any(x.log or x.log_stderr for x in spec.daemons)):
+            may_have_fifos = any(x.log or x.log_stderr or x.pidfile for x in spec.daemons)
+            if not (is_rotated(spec) or may_have_fifos):
                 return  # fast path: there may be thousands of daemons
             has_earlier = spec.jail is None and os.path.isdir(streams.logger_directory(spec))
             if not (has_earlier or streams.needs_logger(spec)):
@@ -80,19 +92,21 @@ class LogManager:
             raise OSError("no logger is available")
         return self._run_fifos or self._configure_logger(self._spec)
 
-    def _configure_logger(self, spec: MasterSpec) -> RunFifos:
-        if self._run_fifos is None:
-            from lowsuper.log.logger import LoggerClient
-            from lowsuper.log.run_fifos import RunFifos
+    def _create_logger(self) -> RunFifos:
+        from lowsuper.log.logger import LoggerClient
+        from lowsuper.log.run_fifos import RunFifos
 
-            runtime = self._runtime
-            self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)
-            self._run_fifos = RunFifos(self.logger)
+        runtime = self._runtime
+        self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)
+        self._run_fifos = RunFifos(self.logger)
+        return self._run_fifos
+
+    def _configure_logger(self, spec: MasterSpec) -> RunFifos:
+        fifos = self._run_fifos or self._create_logger()
         for daemon in spec.daemons:
             if daemon.pidfile is not None:  # it may be running already
                 with suppress(OSError):  # the logger reports the missing directory
                     self.make_directories(daemon)
-        fifos = self._run_fifos
         fifos.logger.configure(spec, self._users.identities)
         for log in fifos.logger.runs:  # finds the unused FIFOs of removed logs and earlier masters
             fifos.flush(log)
@@ -102,13 +116,9 @@ class LogManager:
         fd_limit = getrlimit(RLIMIT_NOFILE)[0]
         buffered, muted = captured_daemons(spec, fd_limit), muted_daemons(spec, fd_limit)
         if self.tee is None and (buffered or muted):
-            self._create_tee()
+            self.tee = TeeClient(self._runtime)
         if self.tee is not None:
             self.tee.configure(buffered, muted=muted, prefix_names=spec.log_prefix)
-
-    def _create_tee(self, saved: SavedTee | None = None) -> None:
-        self.tee = TeeClient(self._runtime, saved)
-        self._log.on_redirect = self.tee.update_outputs
 
     def flush(self) -> None:
         """Flush the master's log, placing exit messages after the daemon's last output."""
@@ -162,7 +172,7 @@ class LogManager:
 
     def list_losses(self) -> list[OutputLosses]:
         """Return the reports of dropped output of each process that writes logs."""
-        writers = (self.tee, self.logger, *self._list_relays())
+        writers = (self.tee, self.logger, self._runtime.log_recovery, *self._list_relays())
         return [each.losses for each in writers if each is not None]
 
     def describe_losses(self) -> list[str]:
@@ -184,6 +194,9 @@ class LogManager:
         is_done = has_rotated and (self._log.uses_logger or self._log.path is None)
         if not is_done and (self._log.path is not None or rotate or not has_unrotated):
             self._log.reopen(rotate)
+        self._reopen_unrotated()
+
+    def _reopen_unrotated(self) -> None:
         if self.logger is not None:
             self.logger.reopen_unrotated()  # one of them may be the master's file
 
@@ -236,8 +249,8 @@ class LogManager:
                 reader.
         """
         self._drain = DrainTimeout(stop_requests + self._late_stop_requests)
+        self._log.on_redirect = None
         if self.tee is not None:
-            self._log.on_redirect = None
             self.tee.close(self._drain)
             self.tee = None
 

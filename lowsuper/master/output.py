@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import OutputTarget
+    from lowsuper.log.logger_stream import LoggerStream
     from lowsuper.log.streams import LogStream
     from lowsuper.master.context import MasterContext
 
@@ -52,8 +53,13 @@ class OutputPlanner:
         *,
         is_command: bool = False,
         is_privileged: bool = False,
+        has_successor: bool = False,
     ) -> None:
-        """A privileged command runs as the master's user. Every method can raise OSError."""
+        """A privileged command runs as the master's user. Every method can raise OSError.
+
+        With `has_successor`, a process of the command may become the daemon.
+        """
+        self._survives = spec.pidfile is not None and (has_successor or not is_command)
         self._context, self._logs, self._spec = context, context.logs, spec
         user = None if is_privileged else context.users.find(spec)
         self._own_uid, self._is_command = os.geteuid(), is_command
@@ -75,9 +81,14 @@ class OutputPlanner:
         stream = self._logs.get_run_fifos().acquire(log)
         if opened is None:
             stream.expect_writer()
-            return _fifo_source(1, stream.fifo)
-        opened.append(os.open(stream.fifo, streams.WRITER_FLAGS))
+            return self._fifo_source(1, stream)
+        opened.append(os.open(stream.fifo, stream.writer_flags(survives=self._survives)))
         return shared_fd_source(1, opened[-1])
+
+    def _fifo_source(self, target: int, stream: LoggerStream) -> FdSource:
+        """Return a FIFO that the helper opens."""
+        access = stream.writer_flags(survives=self._survives) & os.O_ACCMODE
+        return FdSource(target, path=os.fsencode(stream.fifo), flags=access)
 
     def predict(self) -> OutputPlan:
         """Return what `open` with `by_path` will probably return for the next run."""
@@ -87,7 +98,7 @@ class OutputPlanner:
         logger = self._logs.logger
         if logger is None or log.name not in logger.runs:
             raise FileNotFoundError(log.name)
-        return _fifo_source(1, logger.runs[log.name][-1].fifo)
+        return self._fifo_source(1, logger.runs[log.name][-1])
 
     def add_relays(
         self, plan: SpawnPlan, output: OutputPlan, opened: list[int], run: RunId = 0
@@ -107,7 +118,7 @@ class OutputPlanner:
         return self._logs.get_relays().add(self._spec, plan, routes, opened, self._locate_fifos())
 
     def _locate_fifos(self) -> str:
-        pidfile = self._spec.pidfile
+        pidfile = self._spec.pidfile if self._survives else None
         return "" if pidfile is None else smart_fifos.directory_of(self._context.spec, pidfile)
 
     def resume_relays(self) -> None:
@@ -136,7 +147,8 @@ class OutputPlanner:
         path = None
         if first.flags == OPEN_AS_LOG:
             path, first = os.fsdecode(first.path), shared_fd_source(1, LOG_FD)
-        if spec.log is not None and log_of(spec, 2) == spec.log and route.sink != TEE:
+        is_one_file = route.sink == RUN_FIFO or (spec.log is not None and route.sink != TEE)
+        if is_one_file and log_of(spec, 2) == spec.log:
             return OutputPlan((first, _retarget(first, 2)), path, (route, route))
         error_route, second = self._connect(2, get_fifo)
         return OutputPlan((first, second), path, (route, error_route))
@@ -151,13 +163,18 @@ class OutputPlanner:
         facts = self._find_facts(spec, source, offers_run_fifo=get_fifo is not None)
         route = choose_route(spec, spec.log, facts)
         if route.sink == RUN_FIFO and get_fifo is not None:
-            log = streams.run_stream_of(spec, self._uid, os.fsdecode(source.path))
+            if source.path:
+                log = streams.run_stream_of(spec, self._uid, os.fsdecode(source.path))
+            else:
+                path = self._context.log.path or ""
+                log = streams.logto_stream_of(spec, self._uid, self._context.spec, path)
             try:
                 return route, _retarget(get_fifo(log), target)
             except OSError:  # with a relay, the start reports an unusable log
                 route = choose_route(spec, spec.log, facts.replace(offers_run_fifo=False))
         if route.sink == DAEMON_FIFO and logger is not None:
-            source = _fifo_source(target, logger.ensure_fifo(spec.name))
+            logger.ensure_fifo(spec.name)
+            source = self._fifo_source(target, logger.get(spec.name))
         return route, source
 
     def _find_facts(
@@ -188,6 +205,7 @@ class OutputPlanner:
         is_restricted = self._uid or self._own_uid or logs.is_jailed or has_processed_output(spec)
         return facts.replace(
             is_master_file=S_ISREG(mode),
+            has_logto=S_ISREG(mode) and self._context.log.path is not None,
             is_master_pipe=S_ISFIFO(mode) and (self._context.log.uses_logger or logs.is_jailed),
             is_own_terminal=reads_terminal and os.isatty(fd),
             can_reopen=not is_restricted or reopen.allow(fd, self._uid) or reads_terminal,
@@ -196,11 +214,6 @@ class OutputPlanner:
 
 def _retarget(source: FdSource, target: int) -> FdSource:
     return source.replace(target=target) if source.path else shared_fd_source(target, source.fd)
-
-
-def _fifo_source(target: int, path: str) -> FdSource:
-    """Return a FIFO that the helper opens. With O_RDWR, the pipe cannot break."""
-    return FdSource(target, path=os.fsencode(path), flags=os.O_RDWR)
 
 
 def _direct_source(target: int, log: OutputTarget | None, null_fd: int) -> FdSource:

@@ -50,7 +50,7 @@ class LogRelays(OutputRelays):
         `fifo_directory` is "" for a plain daemon; see `log.smart_fifos`.
 
         Raises:
-            OSError: A relay for timestamps, syslog or a separate root cannot be started.
+            OSError: A relay that is required cannot be started.
         """
         arguments = {target: _arguments(spec, target, each) for target, each in routes.items()}
         open_pipe = partial(_open_named, fifo_directory) if fifo_directory else None

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.hooks.runner import HookRunner
     from lowsuper.log.master import MasterLog
+    from lowsuper.log.recovery import MasterLogRecovery
 
 NICE = -10
 
@@ -60,6 +61,7 @@ class ProcessRuntime(ProcessContext):
     _next_search: Ns = 0
     _runner: HookRunner | None = None  # created on first use
     _watcher: inotify.FileWatcher | None = None  # likewise
+    log_recovery: MasterLogRecovery | None = None  # likewise
     failures = 0  # failures of the event loop itself
     wake_guard: Callable[[], None] | None = None  # see `continue_stopped`
     _iterations = 0
@@ -181,6 +183,15 @@ class ProcessRuntime(ProcessContext):
             return []
         return self.watcher.replace(files, pidfiles)
 
+    def watch_log(self, on_replaced: Callable[[], None]) -> None:
+        """Replace the log file if it is deleted. Call this again after each redirection."""
+        if self.log_recovery is None and self.log.path is not None:
+            from lowsuper.log.recovery import MasterLogRecovery
+
+            self.log_recovery = MasterLogRecovery(self.loop, self.log, self.watcher, on_replaced)
+        if self.log_recovery is not None:
+            self.log_recovery.watch()
+
     def stop_watching(self) -> None:
         """Remove all watches, so that `close` is fast."""
         if self._watcher is not None:
@@ -225,6 +236,8 @@ class ProcessRuntime(ProcessContext):
 
     def close(self) -> None:
         """Drain the log, and close the watcher, the spawner and the event loop."""
+        if self.log_recovery is not None:
+            self.attempt(self.log_recovery.close)
         if self._watcher is not None:
             self.attempt(self._watcher.close)
         self.attempt(self.spawner.close, self.log.drain, self.loop.close)

@@ -476,7 +476,7 @@ void relay_run(struct task *task)
 	int destination = opens_log ? -1 : task->fds[1].fd;
 	int fds[] = { task->fds[0].fd, task->head.channel_fd, destination };
 	struct relay relay = { .source = fds[0], .channel = fds[1], .path = task->log,
-			       .log = { .fd = -1 }, .new_log = -1, .takes_requests = opens_log };
+			       .log = { .fd = -1 }, .new_log = -1 };
 	struct lowsuper_refusal refusal;
 	char *stack = NULL;
 
@@ -496,7 +496,8 @@ void relay_run(struct task *task)
 		_exit(127);
 	if (relay.options & LOWSUPER_RELAY_SURVIVES && !(stack = map_buffer(STACK_SIZE)))
 		_exit(127);
-	relay.is_capturing = !opens_log || relay.options & LOWSUPER_RELAY_CAPTURES;
+	relay.takes_requests = opens_log || relay.options & LOWSUPER_RELAY_FOLLOWS;
+	relay.is_capturing = !relay.takes_requests || relay.options & LOWSUPER_RELAY_CAPTURES;
 	if (opens_log) /* here, so that a hung mount cannot block the master */
 		destination = open_log(task, &refusal);
 	/* Without capabilities, any process of this user could otherwise open our descriptors. */

@@ -75,7 +75,13 @@ class CommandPlanner:
         writer = spec.replace(pidfile=batch.spec.pidfile, tty=None)
         if batch.key == ON_FAILURE:  # the log files may be the cause of the failure
             writer = writer.replace(log=OutputTarget("stdout"), log_stderr=OutputTarget("stderr"))
-        planner = OutputPlanner(self._context, writer, is_command=True, is_privileged=privileged)
+        planner = OutputPlanner(
+            self._context,
+            writer,
+            is_command=True,
+            is_privileged=privileged,
+            has_successor=batch.key == RELOAD_COMMAND,
+        )
         output = planner.open(opened)
         if privileged:
             plan = self.build_plan(spec, output).replace(uid=None, gid=None, groups=None)

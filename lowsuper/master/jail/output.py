@@ -61,6 +61,8 @@ class JailOutput:
         """Call `send` with a descriptor for the reopened log, or raise OSError."""
         if self._current is not None and os.path.samestat(self._current, os.fstat(2)):
             return  # a second relay could overtake the first
+        if self._relays is not None:
+            self._relays.follow_master()  # running daemons keep the previous pipe
         opened: list[int] = []
         try:
             pipes = self.connect(jail, (2,), opened)

@@ -144,6 +144,8 @@ class JailSupervisor:
         self._runtime = ProcessRuntime(log, instance_lock, self.post_master, log.put_event)
         self._loop = self._runtime.loop
         self._output = JailOutput(self._runtime)
+        log.on_redirect = lambda: self._runtime.watch_log(self._send_log_fd)
+        log.on_redirect()
         self._directory = self._runtime.exec_context.directory
         self._directory.set_start(loader.start_directory)
         self._interfaces = MasterInterfaces(self._runtime, self, find_jail=self._find_jail)

@@ -243,6 +243,7 @@ class ReexecCoordinator:
             "files": context.watcher.save_state(),
             "domains": context.domains.save_state(),
             "tee": None if tee is None else tee.save_state(),
+            "fifos": context.logs.logger.save_state() if context.logs.logger else {},
             "runs": runs,
             "chronicles": save_histories(context.report.histories),
             "partner": None if context.init_channel is None else context.init_channel.save_state(),

@@ -109,7 +109,7 @@ class MasterRestorer:
         with self._step("the kill domains"):
             master.context.domains.resume(spec, saved["domains"])
         with self._step("daemon logging"):
-            master.logs.resume(saved["tee"])
+            master.logs.resume(saved["tee"], saved.get("fifos", {}))
         with self._step("the history"):
             master.context.report.resume(load_histories(saved["chronicles"]))
         with self._step("the configuration"):

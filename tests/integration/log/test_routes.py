@@ -8,13 +8,14 @@ import shutil
 import signal
 from contextlib import closing
 from errno import EREMOTE
+from pathlib import Path
 
 import pytest
 
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.process.signals import list_descendants
 from tests.integration.log.test_timestamps import STAMP, TICKS, daemon, logs
-from tests.support.control import Client, socket_of
+from tests.support.control import Client, socket_of, wait_listening
 from tests.support.masters import has_cgroups, name_of, need, needs_root, send, wait_gone, wait_text
 from tests.support.polling import wait_until
 
@@ -50,6 +51,11 @@ def wait_for_more_lines(directory):
     count = len((directory / "count").read_text().split()) + 3
     wait_text(directory / "count", f"^{count}$")
     return count
+
+
+def access_modes(pid):
+    texts = (Path(f"/proc/{pid}/fdinfo/{fd}").read_text() for fd in (1, 2))
+    return {int(re.search(r"flags:\s*(\d+)", each)[1], 8) & os.O_ACCMODE for each in texts}
 
 
 def assert_complete(log, count):
@@ -137,6 +143,56 @@ def test_spare_process_uses_the_logger(masters, tmp_path):
     (spare,) = wait_until(lambda: helpers(master, "spare"))
     send(master.pid_of("web"), signal.SIGKILL)
     wait_text(tmp_path / "logs/log", f"{STAMP}pid {spare}$")
+    assert access_modes(spare) == {os.O_WRONLY}
+
+
+def test_only_a_smart_daemon_can_read_its_output(masters, tmp_path):
+    masters.allow_survivors()
+    routes = {
+        "run": LOG,
+        "rotated": f"{ROTATED}log_timestamps = false",
+        "ring": "log = ring",
+        "shared": "log = stdout\nlog_timestamps = false",
+        "quick": "quick_restart = true\nstdin = true",
+        "smart": f"{SMART}pre_start = cat /proc/self/fdinfo/1",
+    }
+    text = "".join(daemon("sleep 1000", keys, name) for name, keys in routes.items())
+    master = masters.begin(HEAD + "logto = {T}/master\nlog-maxsize = 1M\n" + text)
+    wait_listening(socket_of(masters))
+    pids = {x["name"]: x["pid"] for x in request(masters, "wait", *routes)["daemons"]}
+    assert not os.path.samefile(f"/proc/{pids['smart']}/fd/1", f"/proc/{master.pid}/fd/1")
+    assert access_modes(pids.pop("smart")) == {os.O_RDWR}
+    assert {name: access_modes(pid) for name, pid in pids.items()} == {
+        name: {os.O_WRONLY} for name in pids
+    }
+    flags = wait_text(tmp_path / "master", r"flags:\s*(\d+)")[1]
+    assert int(flags, 8) & os.O_ACCMODE == os.O_WRONLY
+    request(masters, "stop", "smart")
+
+
+@pytest.mark.parametrize("keys", [LOG, f"{ROTATED}log_timestamps = false"])
+def test_logger_that_dies_during_a_reexec_costs_no_line_and_no_daemon(masters, tmp_path, keys):
+    # The new program starts with a pause, in which only inherited descriptors hold the FIFO.
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, signal\n"
+        "if os.environ.get('LOWSUPER_REEXEC', '').startswith('resume'):\n"
+        "    open('paused', 'w').close()\n"
+        "    os.kill(os.getpid(), signal.SIGSTOP)\n"
+    )
+    master = masters.start(HEAD + counter(masters, keys), env={"PYTHONPATH": str(tmp_path)})
+    pid = master.pid_of("web")
+    wait_text(tmp_path / "logs/log", "line")
+    (logger,) = helpers(master, "logger")
+    client = masters.launch("reexec", env={"LOWSUPER_SOCKET": socket_of(masters)})
+    wait_until((tmp_path / "paused").exists)
+    send(logger, signal.SIGKILL)
+    try:
+        count = wait_for_more_lines(tmp_path)
+    finally:
+        send(master.pid, signal.SIGCONT)
+    assert client.wait() == 0
+    assert_complete(tmp_path / "logs/log", count)
+    assert request(masters, "wait", "web")["daemons"][0]["pid"] == pid
 
 
 @LOGS

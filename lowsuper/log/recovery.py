@@ -1,0 +1,111 @@
+"""Replace log files that were deleted while they were open."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from stat import S_ISREG
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.linux import inotify
+from lowsuper.log.losses import OutputLosses
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.master import MasterLog
+
+DELAY = SECOND // 5  # a new file would make a running `rm -r` fail
+MAX_RESCUED_BYTES = 4 << 20
+STDERR = "/proc/self/fd/2"
+
+
+class Recovery:
+    """Calls a function that replaces files, and again when a directory that it lacked appears."""
+
+    def __init__(self, loop: EventLoop, replace: Callable[[], Iterable[str]]) -> None:
+        """`replace` returns the directories that are missing."""
+        self._loop, self._replace, self._watcher = loop, replace, inotify.FileWatcher(loop)
+        self._timer = ("deleted logs", id(self))
+
+    def schedule(self) -> None:
+        """Replace the files after a short delay."""
+        if not self._loop.timer_deadline(self._timer):
+            self._loop.set_timer(self._timer, self._loop.now() + DELAY, self._run)
+
+    def _run(self) -> None:
+        self._watcher.close()
+        for directory in self._replace():
+            with suppress(OSError):  # a reload also recovers
+                self._watcher.expect(directory, self._run)
+            if os.access(directory, os.W_OK):
+                self.schedule()
+
+    def close(self) -> None:
+        """Stop waiting."""
+        self._loop.cancel_timer(self._timer)
+        self._watcher.close()
+
+
+class MasterLogRecovery:
+    """Does for the master's log file what the logger does for the files that it writes."""
+
+    _watch_id = 0
+    _deleted_at: int | None = None  # the size of the file when it was deleted
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        log: MasterLog,
+        watcher: inotify.FileWatcher,
+        done: Callable[[], None],
+    ) -> None:
+        """`done` is called after the file was replaced."""
+        self._log, self._watcher, self._done = log, watcher, done
+        self._recovery = Recovery(loop, self._replace)
+        self.losses = OutputLosses(log.put)
+
+    def watch(self) -> None:
+        """Watch the file that is now standard error. Its removal changes its link count."""
+        self.close()
+        self._deleted_at = None
+        for path in self.losses.list_ongoing():
+            self.losses.report(path, f"log file {path}: writing resumed; lines were dropped")
+        if S_ISREG(os.fstat(2).st_mode):
+            with suppress(OSError):  # a reload also recovers
+                path = os.readlink(STDERR)
+                self._watch_id = self._watcher.add(path, self._check, inotify.IN_ATTRIB)
+            self._check()
+
+    def _check(self) -> None:
+        status = os.fstat(2)
+        # Some FUSE file systems never count links.
+        if self._deleted_at is None and not status.st_nlink and self._log.has_moved():
+            self._deleted_at = status.st_size
+            self._recovery.schedule()
+
+    def _replace(self) -> list[str]:
+        path, rescued = self._log.path, b""
+        assert path is not None
+        problem, missing = "its directory is missing or not writable", [os.path.dirname(path)]
+        if os.access(missing[0], os.W_OK):
+            self._log.flush()
+            with suppress(OSError), open(STDERR, "rb", 0) as old:
+                rescued = os.pread(old.fileno(), MAX_RESCUED_BYTES, self._deleted_at or 0)
+            try:
+                self._log.open(path, rescued[: rescued.rfind(b"\n") + 1])
+            except OSError as error:
+                problem, missing = str(error), []
+            else:
+                self._done()
+                return []
+        text = f"log file {path} was deleted: {problem}; dropping lines"
+        self.losses.report(path, text, is_ongoing=True)
+        return missing
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._watcher.remove(self._watch_id)
+        self._recovery.close()

@@ -1,0 +1,81 @@
+"""All output in the master's log file follows that file when it is renamed or deleted."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from tests.integration.log.test_routes import HEAD, SMART, notices, request
+from tests.integration.log.test_timestamps import daemon, without_logger
+from tests.support.control import socket_of, wait_listening
+from tests.support.masters import needs_root, wait_text
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+
+LOGTO = HEAD + "logto = {T}/logs/log\ntouch-logreopen = {T}/reopen\ntouch-settle = 10ms\n"
+WRITERS = {
+    "tee": "",
+    "relay": "log = stdout",
+    "probe": "log_stderr = stdout\nready = log:1",
+    "kv": SMART,
+}
+
+
+def begin(masters, *names):
+    script = 'i=0; while i=$((i + 1)); do echo "$1 $i" >&2; sleep 0.02; done'
+    (masters.directory / "script").write_text(script)
+    master = masters.begin(LOGTO + "".join(daemon(f"sh script {x}", WRITERS[x], x) for x in names))
+    wait_listening(socket_of(masters))
+    request(masters, "wait", *names)
+    return master
+
+
+def wait_for(masters, *names):
+    for name in names:
+        wait_text(masters.directory / "logs/log", rf"{name} \d+$")
+
+
+def rotate(directory):
+    (directory / "logs/log").rename(directory / "logs/log.1")
+    (directory / "reopen").touch()
+
+
+@pytest.mark.parametrize("has_logger", [True, False])
+def test_every_writer_follows_a_renamed_and_a_deleted_file(masters, tmp_path, has_logger):
+    masters.allow_survivors()
+    if not has_logger:
+        without_logger(masters)
+    begin(masters, *WRITERS)
+    wait_for(masters, *WRITERS)
+    rotate(tmp_path)
+    wait_for(masters, *WRITERS)
+    with (tmp_path / "logs/log").open() as old:
+        (tmp_path / "logs/log").unlink()
+        wait_for(masters, *WRITERS)
+        last = re.findall(r"tee \d+\n", old.read())[-3]  # written after the deletion
+    assert last in (tmp_path / "logs/log").read_text()
+    assert not notices(masters)
+    request(masters, "stop", "kv")
+
+
+def test_later_master_reopens_the_file_for_a_smart_daemon(masters, tmp_path):
+    masters.allow_survivors()
+    assert begin(masters, "kv").stop() == 0
+    begin(masters, "kv")
+    rotate(tmp_path)
+    wait_for(masters, "kv")
+    request(masters, "stop", "kv")
+
+
+def test_file_returns_with_its_directory(masters, tmp_path):
+    master = begin(masters, "tee")
+    shutil.rmtree(tmp_path / "logs")
+    (dropping,) = wait_until(lambda: notices(masters))
+    assert f"{tmp_path}/logs/log" in dropping
+    master.wait_idle()
+    (tmp_path / "logs").mkdir()
+    wait_for(masters, "tee")
+    assert notices(masters) not in ([], [dropping])
