@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing, suppress
 from datetime import UTC, datetime, time, timedelta
 from select import POLLIN, poll
 from time import monotonic
 
-from lowsuper.client import ClientError, WaitTimeoutError
+from lowsuper.client import ClientError, NoMasterError, WaitTimeoutError
 from lowsuper.commands import screen
 from lowsuper.commands.subcommands import UsageError, print_error
 from lowsuper.core.base import jsonline
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.output_text import split_stamp
 from lowsuper.core.base.units import parse_duration
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 COLORS = ("36", "33", "35", "32", "34")
 MAX_LINES = 10_000  # in one response; see lowsuper-control(7)
+DEFAULT_LINES = 10  # likewise
 BATCH_SIZE = 200  # logs per connection; their names fit in a request, and their files in a worker
 GATHER_TIMEOUT = 1.0  # seconds for the recent output of all daemons, so that it can be merged
 
@@ -38,7 +41,9 @@ def show(call: Invocation) -> int:
         raise UsageError(f"--lines {count}: must be a non-negative integer")
     printer = LogPrinter(call)
     fields = {"lines": int(count) if count is not None else MAX_LINES if printer.since else None}
-    with call.connect() as master:
+    if printer.notes_omission:
+        fields["lines"] = DEFAULT_LINES + 1  # the extra line reveals that there are more
+    with _connect(call) as master:
         daemons = master.status(call.names).values()
         logs = _select_logs(call, daemons)
         if len(call.names) == len(logs) == 1 and "*" not in call.names[0]:
@@ -48,6 +53,44 @@ def show(call: Invocation) -> int:
         else:
             _show_many(master, printer, logs, fields)
     return printer.status
+
+
+def _connect(call: Invocation) -> Client:
+    """Connect to the master. If there is none, the error names the log files."""
+    try:
+        return call.connect()
+    except NoMasterError as error:
+        if error.code != "no-master" or not (paths := _find_log_files(call)):
+            raise
+        message = f"{error.message}\nearlier output is in {', '.join(paths)}"
+        raise NoMasterError(error.code, message) from None
+
+
+def _find_log_files(call: Invocation) -> list[str]:
+    """Return the existing log files that the selected configuration has for the named daemons."""
+    from fnmatch import fnmatchcase
+
+    from lowsuper.config.read.files import load_config
+    from lowsuper.control.default_file import add_default_file
+    from lowsuper.log.directories import list_log_files
+    from lowsuper.log.route import is_master_output
+
+    target = call.options.get("instance", os.environ.get("LOWSUPER_INSTANCE"))
+    if target and "/" not in target and not target.endswith(".ini"):
+        target = f"/etc/lowsuper/{target}.ini"  # the file of the systemd unit
+    try:
+        files = [target] if target else add_default_file([])
+        spec = load_config(files, os.environ, runs_commands=False)
+    except (LowsuperError, OSError):
+        return []
+    paths = []
+    for daemon in spec.daemons:
+        names = (daemon.name, daemon.name.rpartition("-")[0] * bool(daemon.replica), *daemon.groups)
+        if any(fnmatchcase(name, each) for name in names for each in call.names or "*"):
+            paths += list_log_files(spec, daemon)
+            paths += list_log_files(spec, None) if is_master_output(daemon.log) else ()
+    located = (os.path.abspath(os.path.join(spec.chdir or "", each)) for each in paths)
+    return [each for each in dict.fromkeys(located) if os.path.isfile(each)]
 
 
 def _select_logs(call: Invocation, daemons: Iterable[Daemon]) -> list[Log]:
@@ -102,6 +145,9 @@ class LogPrinter:
         self._is_colored = screen.wants_color(call.options.get("color", "auto"))
         self._files: dict[str, Log] = {}
         self._wants_hint = bool(call.names) and not (self._is_json or call.has("quiet"))
+        is_explicit = any(map(call.has, ("lines", "since", "json", "quiet")))
+        self.notes_omission = not (is_explicit or self._is_terminal)  # as in `logs | grep`
+        self._has_omitted = False
 
     def add(self, log: Log, response: dict[str, Any]) -> bool:
         """Store a response; return False if it is from a file that another log shows already."""
@@ -130,12 +176,18 @@ class LogPrinter:
         return True
 
     def _begin(self, log: Log, response: dict[str, Any]) -> None:
-        """Note where the output of a log is stored."""
+        """Note where the output of a log is stored, and whether earlier lines are left out."""
         owner = self._files.setdefault(response["file"], log) if "file" in response else log
         log.is_repeated = owner is not log
         if log.is_repeated:
             owner.names += log.names
             owner.label = response["file"].rpartition("/")[2]
+        if self.notes_omission and len(response.get("lines", ())) > DEFAULT_LINES:
+            del response["lines"][:-DEFAULT_LINES]
+            if not self._has_omitted:
+                advice = f"add -n {MAX_LINES} or --since TIME"
+                print_error(f"only the last {DEFAULT_LINES} lines of a log are shown; {advice}")
+            self._has_omitted = True
         if "master_file" in response and self._wants_hint:
             self._wants_hint = False
             print_error(

@@ -41,7 +41,7 @@ SPECIFIC_OPTIONS = (
     ),
     OptionSpec("all", "a", "", "select all daemons (reexec: all masters)"),
     OptionSpec("follow", "f", "", "keep printing new output"),
-    OptionSpec("lines", "n", "N", "show the last N lines; also --tail N"),
+    OptionSpec("lines", "n", "N", "show the last N lines (default: 10); also --tail N"),
     OptionSpec("since", "", "TIME", "show the lines with a timestamp from TIME on, such as 10m"),
     OptionSpec("stderr", "", "", "show the log_stderr file"),
     OptionSpec("both", "", "", "show the log_stderr file together with the other output"),
