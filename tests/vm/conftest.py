@@ -24,6 +24,8 @@ def pytest_itemcollected(item):
     """Anyone can boot a plain guest, but building any other system takes mounts and owners."""
     if {"boot", "results"}.isdisjoint(item.fixturenames):
         item.add_marker(needs_root)
+    if not {"images", "disk"}.isdisjoint(item.fixturenames):
+        item.add_marker(pytest.mark.slow)  # only then are QEMU and a kernel installed
     if "results" in item.fixturenames:
         item.add_marker(pytest.mark.xdist_group("results"))
     if "machine" in item.fixturenames:

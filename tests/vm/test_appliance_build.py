@@ -5,17 +5,21 @@ from __future__ import annotations
 import grp
 import os
 import py_compile
+import shutil
 import stat
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
-from accounts import add_accounts
+from accounts import add_accounts, set_root_password
 from image import Archive, BuildError, MissingError, compile_python, unpack
 from imports import list_needed
 from programs import Programs
 from target import ARCHITECTURES, HERE, HOST, Target
+
+from tests.support.shell import Terminal
 
 CONFIG = """
 [machine]
@@ -41,7 +45,9 @@ attach-control-daemon = sh -c 'ip address show eth0 | grep -q 10.5.0.2 && exit 4
 
 
 @pytest.fixture(autouse=True)
-def _directory(images, tmp_path, monkeypatch):
+def _directory(request, tmp_path, monkeypatch):
+    if request.node.get_closest_marker("slow"):  # it builds a whole image, which needs a kernel
+        request.getfixturevalue("images")
     monkeypatch.chdir(tmp_path)
 
 
@@ -232,6 +238,27 @@ def test_missing_login_and_log_directory_cause_warnings():
     assert result.returncode == 0, result.stderr
     log, login = (line for line in result.stderr.splitlines() if ".ini: warning" in line)
     assert ("/data/missing" in log, "--password-hash" in login) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("password", "typed", "is_accepted"),
+    [("horse", "horse", True), ("horse", "wrong", False), ("horse", "", False), ("", "", False)],
+)
+def test_root_logs_in_only_with_the_password(password, typed, is_accepted):
+    add_accounts(archive := Archive(), [], [])
+    if password:
+        mkpasswd = ("busybox", "mkpasswd", "-m", "sha512", password)
+        set_root_password(archive, subprocess.check_output(mkpasswd, text=True).strip())
+    archive.copy(Path(shutil.which("busybox")), "bin/login")
+    archive.link("bin/sh", "login")
+    (tree := Path("tree")).mkdir()
+    archive.extract(tree)
+    (tree / "bin").symlink_to("usr/bin")
+    terminal = Terminal(["chroot", "tree", "/bin/login", "root"], dict(os.environ), 80, 24)
+    with closing(terminal):
+        terminal.wait_text("Password: ")
+        os.write(terminal.fd, f"{typed}\n".encode())
+        assert terminal.wait_text("incorrect|# ").endswith("# ") == is_accepted
 
 
 def test_plain_password_is_rejected_and_not_shown():

@@ -19,12 +19,14 @@ first_test_packages='cmake make git'
 # A test that uses one of these need not check for it.
 basic_test_packages='procps curl iproute2 busybox-static e2fsprogs'
 test_tools='strace valgrind man-db mmdebstrap openssh-client iputils-arping zsh fish python3-pytest
-  qemu-utils qemu-user linux-libc-dev-armhf-cross sudo skopeo umoci docker-registry shellcheck'
+  sudo skopeo umoci docker-registry shellcheck zstd linux-libc-dev-armhf-cross
+  linux-libc-dev-arm64-cross'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
 test_supervisors='uwsgi-core systemd tini dumb-init podman runc'
-test_packages="$basic_test_packages $test_tools $test_daemons $test_supervisors $cross_packages
-  $vm_packages"
+test_packages="$basic_test_packages $test_tools $test_daemons $test_supervisors dropbear-bin"
+# Only the tests marked slow use virtual machines and other architectures.
+slow_test_packages="$vm_packages $cross_packages qemu-utils qemu-user"
 
 services='memcached redis-server nginx postgresql etcd docker-registry haproxy nghttpx'
 policy=/usr/sbin/policy-rc.d

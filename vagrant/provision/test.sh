@@ -4,7 +4,7 @@
 omissions='' # what this run leaves out and why, one per line
 scratch=''   # the temporary directory of a restricted run
 tester=''    # the temporary user of a restricted run
-marks=''     # the argument of pytest's -m
+marks=''     # the argument of pytest's -m; empty if the slow tests run too
 quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
 guest_test=tests/vm/test_server_guide.py
@@ -60,9 +60,10 @@ in_background() {
 
 # shellcheck disable=SC2046,SC2086
 install_test_programs() {
-  install_packages $example_packages $test_packages
+  [ -z "$marks" ] || slow_test_packages=
+  install_packages $example_packages $test_packages $slow_test_packages
   [ "${LOWSUPER_TIER:-}" != vm ] || install_packages $(list_arm_packages armhf)
-  unpack_kernel "$venv/vm" $vm_kernels
+  [ -n "$marks" ] || unpack_kernel "$venv/vm" $vm_kernels
   unpack_sshd
   unpack_rsyslog
 }
@@ -89,7 +90,7 @@ install_test_environment() {
 
 # Download what the appliance builder would otherwise download during a test.
 unpack_appliance_packages() {
-  [ -e "$venv/vm" ] || return 0
+  [ -z "$marks" ] && [ -e "$venv/vm" ] || return 0
   architecture=amd64
   [ "${LOWSUPER_TIER:-}" != vm ] || architecture=arm64
   "$venv/bin/python" "$root/vagrant/appliance/target.py" "$architecture" ||

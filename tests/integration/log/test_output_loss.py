@@ -67,6 +67,7 @@ def test_exit_waits_for_a_paused_reader(piped):
     check_paused_reader(*piped(WRITER))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", REEXEC_RELEASES)
 def test_exit_waits_with_the_tee_of_an_earlier_release(
     masters, piped, tmp_path, tmp_path_factory, commit

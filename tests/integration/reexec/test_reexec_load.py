@@ -11,7 +11,6 @@ import pytest
 
 from tests.integration.reexec.test_reexec_releases import start_earlier  # noqa: F401
 from tests.support.control import Client, socket_of
-from tests.support.effort import slow_except
 from tests.support.events import REEXECUTED
 from tests.support.installed import install
 from tests.support.masters import DEADLINE, needs_root, wait_text
@@ -40,7 +39,8 @@ def send_requests(port: int, finished: threading.Event) -> int:
     return count
 
 
-@pytest.mark.parametrize("commit", slow_except(REEXEC_RELEASES, REEXEC_RELEASES[-1]))
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", REEXEC_RELEASES)
 def test_upgrade_under_load(masters, tmp_path, start_earlier, commit):  # noqa: F811
     (tmp_path / "server.py").write_text(SERVER)
     port, log, finished = free_port(), tmp_path / "web.log", threading.Event()

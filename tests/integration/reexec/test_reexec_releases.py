@@ -9,7 +9,6 @@ import socket
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.effort import slow_except
 from tests.support.events import REEXECUTED
 from tests.support.images import build_image
 from tests.support.installed import install
@@ -19,7 +18,7 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
 
-pytestmark = needs_root
+pytestmark = [needs_root, pytest.mark.slow]
 
 SNAPSHOTS = ("3f165d8", "e20d1b5")
 """Commits before the second release that save older states: see `master.reexec.execute.VERSION`."""
@@ -78,7 +77,6 @@ def test_rollout_of_an_earlier_release_continues(masters, tmp_path, start_earlie
     assert master.stop() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "master-as-root = true\nuid = app\n"])
 def test_apply_after_an_upgrade_leaves_containers_alone(masters, tmp_path, start_earlier, options):
     images = {
@@ -120,7 +118,7 @@ def test_commands_in_a_container_of_an_earlier_release_have_hosts(masters, tmp_p
         assert master.stop() == 0
 
 
-@pytest.mark.parametrize("commit", [*slow_except(SNAPSHOTS, SNAPSHOTS[0]), *REEXEC_RELEASES])
+@pytest.mark.parametrize("commit", [*SNAPSHOTS, *REEXEC_RELEASES])
 def test_daemons_of_an_earlier_release_keep_running(masters, tmp_path, start_earlier, commit):
     masters.allow_survivors()
     (tmp_path / "touched").touch()

@@ -35,7 +35,7 @@ STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
 IN_REAL_RUN = "import os\nif os.environ['LOWSUPER_REEXEC'].startswith('resume'):\n"
 BREAK_HISTORY = "from lowsuper.master.report import EventReporter; EventReporter.resume = None\n"
 from_each_release = pytest.mark.parametrize(
-    "start", ["current", *slow_except(REEXEC_RELEASES, REEXEC_RELEASES[-1])], indirect=True
+    "start", ["current", *slow_except(REEXEC_RELEASES)], indirect=True
 )
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.effort import slow_except
 from tests.support.masters import ROOT, RUNTIME, Master, kill_all, needs_root, wait_text
 from tests.support.releases import (
     RELEASES,
@@ -125,7 +124,8 @@ def use_everything(masters, master: Master) -> None:
     kill_all([int((directory / "db.pid").read_text())])
 
 
-@pytest.mark.parametrize("commit", slow_except(RELEASES, RELEASES[-1]))
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES)
 def test_installation_does_not_break_running_masters(
     masters, tmp_path, tmp_path_factory, own_system, commit
 ):
