@@ -27,7 +27,7 @@ usage: lowsuper run [FILE] [-d LOGFILE] [--OPTION [VALUE]]...
        lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
 
 The first form supervises the daemons of FILE, by default ./lowsuper.ini, until
-Ctrl-C or lowsuper shutdown. It accepts every option of the configuration.
+Ctrl-C or lowsuper shutdown. With FILE, any option of the file can be added.
 
   -d LOGFILE       run in the background, and write the output to LOGFILE
 
