@@ -228,7 +228,11 @@ class Preflight:
         waits = find_port_waits(self._started, index_of(spec).by_name)
         leaving = {connector, *(n for x in waits if connector in x.starts for n in x.exits)}
         running = {n: x.pid for n, x in self._states.items() if isinstance(x, Up)}
-        for bound in query_sockets(None, lambda netlink: _find_published(netlink, port)):
+        found = query_sockets(None, lambda netlink: _find_published(netlink, port))
+        if not found:  # the holder does not listen, or the kernel cannot list sockets
+            published = (x.host_port for each in self._started.values() for x in each.publish)
+            return None if port.host_port in published else ""
+        for bound in found:
             if bound.inode in self._own_sockets:  # an obsolete `listen` socket
                 continue
             pids = [pid for pid, _ in search_holders((bound.inode,), self._master_pid) if pid]

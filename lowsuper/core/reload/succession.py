@@ -285,14 +285,16 @@ def find_port_waits(
     """
     both = {**started, **configured}
     connectors = {name for name, each in both.items() if is_connector(each)}
+    if not connectors:
+        return []
     released: dict[str, set[int]] = {}
     acquired: dict[str, set[int]] = {}
-    for name in both if connectors else ():
+    for name in both:
         old, new = started.get(name), configured.get(name)
         before, after = _list_host_ports(old, new, configured), _list_host_ports(new, old, started)
         released[name], acquired[name] = before - after, after - before
     freed, taken = ({x for n in connectors for x in each[n]} for each in (released, acquired))
-    for name, daemon in both.items() if connectors else ():
+    for name, daemon in both.items():
         if name not in connectors and uses_host_network(daemon) and daemon.kind == "simple":
             if name not in started:
                 acquired[name] = acquired[name] or freed

@@ -43,7 +43,6 @@ class DaemonIndex:
         self.has_overlap = any(each.overlap for each in daemons)
         self.has_devices = any(each.devices for each in daemons)
         self.oneshots = frozenset(each.name for each in daemons if each.kind == "oneshot")
-        self.connectors = frozenset(each.name for each in daemons if is_connector(each))
         self.manual_services = tuple(
             each.name for each in daemons if each.start == MANUAL and each.kind != "oneshot"
         )
@@ -64,6 +63,11 @@ class DaemonIndex:
                 cohort.names.add(each.name)
                 self.cohort_of[each.name] = cohort
         self.has_order = bool(self._dependents)
+
+    @cached_property
+    def connectors(self) -> NameSet:
+        """The generated daemons of the private networks."""
+        return frozenset(each.name for each in self.daemons if is_connector(each))
 
     @cached_property
     def by_directory_name(self) -> dict[str, list[DaemonSpec]]:

@@ -115,7 +115,8 @@ def test_apply_refuses_a_port_that_stays_in_use(site, kind, suffix):
     other = SERVER.replace("web", "other") + "127.0.0.1:8082\nready = tcp:8082\n"
     client = site.start(f"{other}{MEMBER}publish = 8080:80\n")
     before = pid_of(client, "net-shop")
-    for port in (f"8081:8081{suffix}", "8082:80"):
+    site.open(site.host.pid, "", TCP).bind(("", 8083))
+    for port in (f"8081:8081{suffix}", "8082:80", "8083:80"):
         site.write(f"{other}{MEMBER}publish = {port}\n")
         with pytest.raises(ClientError, match=port[:4]):
             client.apply()
