@@ -13,6 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import runtime
 from accounts import add_accounts, set_root_password
 from image import Archive, BuildError, MissingError, compile_python, unpack
 from imports import list_needed
@@ -84,6 +85,19 @@ def unpack_image():
 def run_inside(tree, script):
     command = ("unshare", "-mnpf", f"--root={tree}", "--mount-proc", "/bin/sh", "-c", script)
     return subprocess.call(command)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "library"),
+    [("/usr", "x86_64-linux-gnu/libpython3.so"), ("/opt/python", "libssl.so")],
+)
+def test_size_report_counts_the_libraries_of_the_interpreter(monkeypatch, prefix, library):
+    monkeypatch.setattr(runtime, "LIBRARY", Path(prefix, "lib/python3"))
+    archive = Archive()
+    archive.file(f"{prefix}/lib/python3/os.pyc", bytes(1))
+    archive.file(f"{prefix}/lib/{library}", bytes(10))
+    archive.file("/usr/lib/x86_64-linux-gnu/libc.so.6", bytes(100))
+    assert runtime.measure_runtime(archive) == 11
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from chroot import Chroot, InvalidConfigError
 from emulator import ROOTS
 from image import PLAN, Archive, BuildError, Entry, MissingError, find_modules, report, run_quietly
 from programs import Programs
-from runtime import LAUNCHER, LEGION_PACKAGES, Runtime
+from runtime import LAUNCHER, LEGION_PACKAGES, Runtime, measure_runtime
 from target import ARCHITECTURES, HERE, SEARCH_PATH, Target
 
 from lowsuper.config.advice.diagnostics import format_problem
@@ -379,5 +379,5 @@ def build(arguments: argparse.Namespace) -> None:
     report(f"{output}/kernel: {kernel:.1f} MB")
     report(
         f"{output}/initrd: {initrd:.1f} MB, {size / 1e6:.1f} MB {location}, "
-        f"of which Python and lowsuper {image.runtime.measure() / 1e6:.1f} MB"
+        f"of which Python and lowsuper {measure_runtime(image.archive) / 1e6:.1f} MB"
     )

@@ -157,14 +157,15 @@ class Runtime:
             if (top := module.partition(".")[0]) not in available:
                 raise BuildError(f"/{name}: module {top} not found; use --add PATH:{SITE}/{top}")
 
-    def measure(self) -> int:
-        """Return the size of Python and lowsuper in bytes, excluding the system's libraries."""
-        parts = [INTERPRETER, str(LIBRARY), SITE]
-        if str(LIBRARY.parent) not in SYSTEM_LIBRARIES:  # as with conda, which has its own OpenSSL
-            parts.append(str(LIBRARY.parent))
-        parts = [self._archive.resolve(each) for each in parts]
-        return sum(
-            len(entry.data)
-            for name, entry in self._archive.entries.items()
-            if "/libpython" in name or any(is_within(name, each) for each in parts)
-        )
+
+def measure_runtime(archive: Archive) -> int:
+    """Return the size of Python and lowsuper in bytes, excluding the system's libraries."""
+    parts = [INTERPRETER, str(LIBRARY), SITE]
+    if str(LIBRARY.parent) not in SYSTEM_LIBRARIES:  # as with conda, which has its own OpenSSL
+        parts.append(str(LIBRARY.parent))
+    parts = [archive.resolve(each) for each in parts]
+    return sum(
+        len(entry.data)
+        for name, entry in archive.entries.items()
+        if "/libpython" in name or any(is_within(name, each) for each in parts)
+    )
