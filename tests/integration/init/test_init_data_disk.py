@@ -76,6 +76,8 @@ def test_settings_take_effect_and_other_keys_get_a_warning(start):
         assert "local.ini:7: warning" in machine.run("sh", "-c", '"$@" 2>&1', "sh", *command)
     machine.drain()
     assert machine.pid_of("app") == app
+    ctl(machine, "reload")
+    ctl(machine, "wait", "app")
 
 
 def test_dependents_wait_if_the_address_cannot_be_set(start):
