@@ -3,9 +3,11 @@
 PYTHONPATH=vagrant/appliance python tests/vm/figure_init.py [INIT...]
 
 Prints a JSON line per init: milliseconds from the exec of init to the daemon's start, private kB of
-PID 1, total PSS in kB, CPU microseconds per reaped orphan, and seconds to power off. Guest time is
-counted in instructions, so host load does not affect the results. The other init systems are
-unpacked from downloaded Debian packages without being installed.
+PID 1, total and anonymous PSS in kB, CPU microseconds per reaped orphan, and seconds to power off.
+Guest time is counted in instructions, so host load does not affect the results. The other init
+systems are unpacked from downloaded Debian packages without being installed.
+
+The first two lines give the size of a small initramfs with BusyBox, and with lowsuper in addition.
 """
 
 from __future__ import annotations
@@ -17,8 +19,12 @@ import tempfile
 from pathlib import Path
 
 from appliances import INIT
+from builder import MODULES, write_initramfs
 from guest import Guest, Images
-from image import list_libraries
+from image import Archive, list_libraries
+from programs import Programs
+from runtime import Runtime
+from target import HOST, Target
 
 DAEMONS = Path(__file__).parents[1] / "daemons"
 PACKAGES = """finit libite5 libuev3 runit s6 execline libexecline2.9 libs6-2.11 libskarnet2.13"""
@@ -135,9 +141,26 @@ def measure(images, directory, name, common):
         guest.close()
 
 
+def measure_sizes(directory):
+    """Yield the sizes of an image with BusyBox, Dropbear and QEMU's drivers, and with lowsuper."""
+    archive, target = Archive(), Target(HOST)
+    archive.skeleton()
+    programs = Programs(archive, target)
+    programs.add_busybox()
+    programs.add_program("dropbear")
+    archive.modules(target.modules, MODULES)
+    for name in ("busybox", "lowsuper"):
+        if name == "lowsuper":
+            Runtime(archive, programs, target)
+        size = write_initramfs(archive, directory)
+        compressed = (directory / "initrd").rename(directory / f"initrd.{name}").stat().st_size
+        yield {"image": name, "compressed_kb": compressed // 1024, "unpacked_kb": size // 1024}
+
+
 def main(names):
     with tempfile.TemporaryDirectory() as place:
         directory = Path(place)
+        sys.stdout.writelines(f"{json.dumps(each)}\n" for each in measure_sizes(directory))
         images = Images(directory / "images")
         common = {f"/{name}": build(name, directory) for name in ("first", "orphans")}
         common |= list_files(unpack(directory))

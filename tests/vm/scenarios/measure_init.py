@@ -50,6 +50,7 @@ found = {
     "first_daemon_ms": 1000 * (started_s - stamp(" as init process")),
     "pid1_private_kb": field(1, "Private_"),
     "all_kb": sum(field(pid, "Pss:") for pid in own),
+    "anonymous_kb": sum(field(pid, "Pss_Anon:") for pid in own),
     "processes": [Path(f"/proc/{pid}/comm").read_text().strip() for pid in own],
 }
 # Measure all supervisor processes, since PID 1 may not be the one that reaps orphans.
