@@ -192,6 +192,8 @@ class LogManager:
         has_unrotated = self._reopen_relayed() or bool(self.logger and self.logger.runs)
         has_rotated = self.logger is not None and self.logger.reopen(rotate=rotate)
         is_done = has_rotated and (self._log.uses_logger or self._log.path is None)
+        if self._spec is not None and self._spec.jail is not None:
+            return  # the process outside the jail reopens the master's log
         if not is_done and (self._log.path is not None or rotate or not has_unrotated):
             self._log.reopen(rotate)
         self._reopen_unrotated()

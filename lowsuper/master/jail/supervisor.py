@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import ECONNRESET, EPIPE
+from functools import partial
 
 from lowsuper.check import jail as jail_check
 from lowsuper.control.disabled_record import find_record
@@ -22,6 +23,7 @@ from lowsuper.core.events import (
     ConfigReloaded,
     ConfigRestored,
     ExitMaster,
+    FifoCommand,
     HookFinished,
     KillHook,
     LoadConfig,
@@ -651,15 +653,16 @@ class JailSupervisor:
         if self._overlays is not None:
             self._overlays.configure(spec)
         exposure.guard(spec)
+        touched: list[tuple[str, Event]] = [
+            *((path, ReloadFileTouched(path)) for path in spec.touch_reload),
+            *((path, FifoCommand("l")) for path in spec.touch_logreopen if self._log.path),
+        ]
         watched = [
-            (absolute_path(path, self._directory.base), self._touch_callback(path))
-            for path in spec.touch_reload
+            (absolute_path(path, self._directory.base), partial(self.post_master, event))
+            for path, event in touched
         ]
         for problem in self._runtime.replace_watches(watched, []):
             self._log.put(problem)
-
-    def _touch_callback(self, path: str) -> Callable[[], None]:
-        return lambda: self._queue.append(ReloadFileTouched(path))
 
     def _find_jail(self) -> int:
         """Return the jailed master's PID, or 0 while the jail is being created or stopped."""

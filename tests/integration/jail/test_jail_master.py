@@ -367,6 +367,18 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
     assert "shutdown complete" in log.read_text()
 
 
+def test_running_daemon_follows_a_reopened_and_a_deleted_log(masters, root, tmp_path):
+    log, touched = tmp_path / "log", tmp_path / "touched"
+    ticks = "attach-daemon = while :; do echo tick; sleep 0.02; done"
+    masters.begin(jail(root, f"logto = {log}", f"touch-logreopen = {touched}", ticks))
+    wait_text(log, "^tick")
+    log.rename(tmp_path / "old")
+    touched.touch()
+    wait_text(log, "^tick")
+    log.unlink()
+    wait_text(log, r"(tick\n){30}")  # more than those that are copied from the deleted file
+
+
 def test_touch_reload_watches_a_file_on_the_host(masters, root, tmp_path):
     touched = tmp_path / "touched"
     touched.touch()
