@@ -62,17 +62,18 @@ if TYPE_CHECKING:
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.jail.memory import JailConfigs, JailLegacy
     from lowsuper.linux.loop import EventLoop
 
     class OuterProcessView(Protocol):
         """The interface of a jail's outer process that the request handler uses."""
 
+        configs: JailConfigs
+        legacy: JailLegacy
+
         @property
         def last_setup(self) -> tuple[int, str]:
             """The number of the last finished attempt to create the jail, and its error if any."""
-
-        def offer(self, spec: MasterSpec) -> str:
-            """Keep a configuration until the jailed master has applied it; return its number."""
 
         @property
         def creations(self) -> int:
@@ -97,8 +98,9 @@ if TYPE_CHECKING:
         def preview(self) -> MasterSpec:
             """Load the configuration without applying it; raise an error if it is invalid."""
 
-        disabled: tuple[str, ...]  # the names that the record should contain
-        sources: dict[str, str]  # what `locate_sources` returned when the jail was created
+        @property
+        def sources(self) -> dict[str, str]:
+            """What `locate_sources` returned when the jail was created."""
 
         def find_disabled_record(self) -> DisabledRecord:
             """Return the record of disabled daemons; raise an error if there is none."""
@@ -362,9 +364,9 @@ class OuterRequestHandler:
         names = yield from resolve_names(request.names, {each.name: each for each in spec.daemons})
         change = change_names(spec, request, names)
         yield from self._record_writer.update(
-            connection, record, lambda old: change((*old, *self._outer.disabled))
+            connection, record, lambda old: change((*old, *self._outer.legacy.disabled))
         )
-        self._outer.disabled = change(self._outer.disabled)
+        self._outer.legacy.disabled = change(self._outer.legacy.disabled)
         _amend_request(connection, stored=True)
         yield from self._forward()
 
@@ -444,7 +446,7 @@ class OuterRequestHandler:
         file = BytesIO(data)
         daemons = spec_transfer.load(file)
         new = yield from spec_transfer.unpack(file, current)
-        self._send(["daemons", outer.offer(new)], daemons)
+        self._send(["daemons", outer.configs.offer(new)], daemons)
         yield FORWARD
 
     def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:

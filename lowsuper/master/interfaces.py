@@ -17,8 +17,11 @@ from lowsuper.core.events import (
     HookFileTouched,
     PidfileChanged,
     ReloadFileTouched,
+    SmartFateChanged,
 )
+from lowsuper.core.master.states import STOP
 from lowsuper.linux.safepath import absolute_path
+from lowsuper.master import poweroff
 from lowsuper.process.user import resolve_master
 from lowsuper.sdnotify import send
 
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent, MasterEvent
     from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.saved_state import SavedAccess
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.setns import NamespaceServer
     from lowsuper.linux.listener import ConnectionAcceptor
     from lowsuper.master.runtime import ProcessRuntime
@@ -309,6 +312,18 @@ class MasterInterfaces:
         if self._service_manager is not None:
             service_manager = self._service_manager
             self._runtime.attempt(lambda: service_manager.close(code))
+
+
+def watch_for_power_off(
+    runtime: ProcessRuntime,
+    list_daemons: Callable[[], Iterable[DaemonSpec]],
+    post_fate: Callable[[SmartFateChanged], object],
+) -> None:
+    """Report if the exit of this process would kill its smart daemons; see `master.poweroff`."""
+    if 1 in (os.getpid(), os.getppid()) and poweroff.ends_pid_namespace():
+        post_fate(SmartFateChanged(STOP))
+    elif "INVOCATION_ID" in os.environ:
+        poweroff.PowerOffDetector(runtime, list_daemons, post_fate)
 
 
 def watch_files(

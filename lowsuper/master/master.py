@@ -16,8 +16,8 @@ from lowsuper.master.config_loader import ConfigLoader, ConfigReloader
 from lowsuper.master.configure import ConfigApplier
 from lowsuper.master.context import MasterContext
 from lowsuper.master.daemons.manager import DaemonRunner
-from lowsuper.master.interfaces import MasterInterfaces
-from lowsuper.master.runtime import raise_file_limit, raise_priority, watch_for_power_off
+from lowsuper.master.interfaces import MasterInterfaces, watch_for_power_off
+from lowsuper.master.runtime import raise_file_limit, raise_priority
 from lowsuper.master.subsystems import OptionalSubsystems
 
 TYPE_CHECKING = False

@@ -13,12 +13,10 @@ from time import monotonic_ns
 
 from lowsuper.core.base.errors import exit_on_debugger_quit
 from lowsuper.core.base.signals import SIGINT
-from lowsuper.core.events import SignalReceived, SmartFateChanged
-from lowsuper.core.master.states import STOP
+from lowsuper.core.events import SignalReceived
 from lowsuper.linux import inotify, pidfd
 from lowsuper.linux.loop import EventLoop, format_traceback
 from lowsuper.linux.pinning import pin_modules, reserve_descriptor
-from lowsuper.master import poweroff
 from lowsuper.master.signals import SignalReceiver
 from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SpawnLimit
@@ -26,13 +24,12 @@ from lowsuper.process.spawn import Spawner
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from lowsuper.control.instance_lock import InstanceLock
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
     from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.hooks.runner import HookRunner
     from lowsuper.log.master import MasterLog
     from lowsuper.log.recovery import MasterLogRecovery
@@ -242,18 +239,6 @@ class ProcessRuntime(ProcessContext):
             self.attempt(self._watcher.close)
         self.attempt(self.spawner.close, self.log.drain, self.loop.close)
         os.close(self.null_fd)
-
-
-def watch_for_power_off(
-    runtime: ProcessRuntime,
-    list_daemons: Callable[[], Iterable[DaemonSpec]],
-    post_fate: Callable[[SmartFateChanged], object],
-) -> None:
-    """Report if the exit of this process would kill its smart daemons; see `master.poweroff`."""
-    if 1 in (os.getpid(), os.getppid()) and poweroff.ends_pid_namespace():
-        post_fate(SmartFateChanged(STOP))
-    elif "INVOCATION_ID" in os.environ:
-        poweroff.PowerOffDetector(runtime, list_daemons, post_fate)
 
 
 def finish_startup() -> None:

@@ -1,0 +1,83 @@
+"""What the outer process remembers from one jail to the next."""
+
+from __future__ import annotations
+
+from lowsuper.core.spec.index import index_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.saved_state import SavedEnvironment
+    from lowsuper.core.spec.hook import HookAction
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.jail.channel import InnerChannel
+
+MAX_OFFERS = 8  # configurations of concurrent `apply` requests
+MAX_NAMES = 100_000  # limits what a compromised jail can make this process store
+
+
+class JailConfigs:
+    """The configuration for the next jail, and those to which a failure returns."""
+
+    previous: tuple[MasterSpec, SavedEnvironment]  # before the reload that may still fail
+
+    def __init__(self, spec: MasterSpec) -> None:
+        self.current = spec
+        self.proven: MasterSpec | None = None  # before an `apply` that is not yet complete
+        self._offers: list[tuple[str, MasterSpec]] = []  # sent for `apply`, and not confirmed yet
+        self._last_offer = 0
+        self._attempted: set[HookAction] = set()  # the hooks of earlier jails
+
+    def replace(self, spec: MasterSpec) -> None:
+        """Switch to the configuration of a reload, which supersedes every `apply`."""
+        self.current, self.proven, self._offers = spec, None, []
+
+    def offer(self, spec: MasterSpec) -> str:
+        """Keep a configuration until the jailed master has applied it; return its number."""
+        self._last_offer += 1
+        self._offers = [*self._offers, (str(self._last_offer), spec)][-MAX_OFFERS:]
+        return str(self._last_offer)
+
+    def confirm(self, number: str) -> None:
+        """Switch to an offered configuration, because a restarted jail must use it too."""
+        if (offered := dict(self._offers).get(number)) is not None:
+            self.proven, self.current = self.proven or self.current, offered
+
+    def note_attempt(self) -> None:
+        """Record that a jail may have run the current hooks."""
+        self._attempted.update(each.action for each in self.current.hooks)
+
+    def mark_repeated(self) -> MasterSpec:
+        """Return the configuration, marking the hooks that an earlier jail may have run."""
+        hooks = self.current.hooks
+        marked = (each.replace(is_repeated=each.action in self._attempted) for each in hooks)
+        return self.current.replace(hooks=tuple(marked))
+
+
+class JailLegacy:
+    """The state that a jailed master inherits from its predecessor."""
+
+    def __init__(self) -> None:
+        self.stopped: set[str] = set()  # daemons that an operator has stopped
+        self.started: set[str] = set()  # manual daemons that are active
+        self.disabled: tuple[str, ...] = ()  # outlasts damage to the record
+        self.reload_failed = False  # the next jail that comes up must raise an alert
+
+    def update(self, message: str, name: str, flag: str) -> None:
+        """Apply the message `stopped` or `started` from the jail."""
+        names = self.stopped if message == "stopped" else self.started
+        if flag == "0":
+            names.discard(name)
+        elif len(names) < MAX_NAMES:
+            names.add(name)
+
+    def pass_to(self, inner: InnerChannel, spec: MasterSpec) -> None:
+        """Hand the state to a new master with this configuration."""
+        inner.disabled, inner.reload_failed = self.disabled, self.reload_failed
+        inner.stopped = tuple(each.name for each in spec.daemons if each.name in self.stopped)
+        inner.started = tuple(x for x in index_of(spec).manual_services if x in self.started)
+
+    def settle(self, spec: MasterSpec) -> None:
+        """Forget what no longer applies once a jail has accepted a configuration."""
+        self.reload_failed = False
+        self.stopped &= {each.name for each in spec.daemons}
+        self.started &= {*index_of(spec).manual_services}
