@@ -167,7 +167,7 @@ class ReloadHandler:
         # After a resignation, another node may be the one that starts a legion's daemons.
         lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
         active = (x.name for x in differences.replacements if not is_inactive(states.get(x.name)))
-        needed = {each.name for each in find_manual_needs(spec, master, active, states)}
+        needed = {each.name for each in find_manual_needs(spec, master, active, states, started)}
         return tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons

@@ -16,7 +16,7 @@ WEB = daemon("web", start="manual", requires=("migrate",), wants=("cache",))
 
 
 def boot(*daemons):
-    scripts = {"migrate": [Behaviour(lives=SECOND)]}
+    scripts = {"migrate": [Behaviour(lives=SECOND)] * 2}
     return SimulatedMaster(config(*daemons), 0, scripts).boot().run(SECOND)
 
 
@@ -52,6 +52,13 @@ def test_new_manual_dependency_of_a_running_daemon_is_started(change):
     assert {*started(world)} == {"cache", "migrate", "web"}
     assert isinstance(world.state("web"), Up)
     assert not world.supervisor.master.deployment.is_unfinished
+
+
+def test_apply_repeats_a_changed_migration_before_its_changed_dependent():
+    world = boot(CACHE, MIGRATE, WEB)
+    world.steer("start", ("web",))
+    world.run(5 * SECOND).apply(config(CACHE, MIGRATE.replace(nice=1), WEB.replace(nice=1)))
+    assert started(world)[3:] == ["migrate", "web"]
 
 
 def test_reload_does_not_start_a_dependency_that_was_stopped():

@@ -66,7 +66,7 @@ def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: D
     state, stops = _remove(spec, state, [n for n in removed if n not in handled], daemons)
     state, updates = _update(spec, state, tuple(n for n in names if n not in handled), daemons)
     active = (name for name in plan if not is_inactive(daemons.get(name)))
-    if needed := find_manual_needs(spec, state, active, daemons):
+    if needed := find_manual_needs(spec, state, active, daemons, {*names}):
         state, starts = start_order.start(state, needed)
         state, more = start_order.start_waiting(spec, state, daemons)
         updates = (*updates, *starts, *more)

@@ -27,7 +27,7 @@ from lowsuper.core.spec.model import MANUAL
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
     from lowsuper.core.master.states import Daemons, MasterState, Names
     from lowsuper.core.spec.index import Cohort, DaemonIndex
@@ -212,11 +212,16 @@ def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
 
 
 def find_manual_needs(
-    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+    spec: MasterSpec,
+    state: MasterState,
+    names: Iterable[str],
+    daemons: Daemons,
+    changed: Container[str] = (),
 ) -> list[DaemonSpec]:
     """Return the manual dependencies that have to be started for these daemons to run.
 
-    Unlike `lowsuper start`, this leaves alone what an operator has stopped.
+    Unlike `lowsuper start`, this leaves alone what an operator has stopped. A completed oneshot
+    runs again only if it has `changed`.
     """
     index = index_of(spec)
     manual = (each for each in index.select(names) if each.start == MANUAL)
@@ -224,7 +229,8 @@ def find_manual_needs(
     return [
         each
         for each in select_enabled(state, index.select(with_dependencies(spec, members)))
-        if each.start == MANUAL and not has_finished(daemons.get(each.name))
+        if each.start == MANUAL
+        and (each.name in changed or not has_finished(daemons.get(each.name)))
         if is_stopped(state, each.name, daemons) and not find_pending(state, each.name).start
     ]
 
