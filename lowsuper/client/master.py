@@ -630,12 +630,13 @@ class Client:
     def _report_awaited(self, fields: Fields, tell: ProgressCallback) -> Callable[[], None]:
         """Return a function that passes the daemons that a `wait` request awaits to `tell`."""
         awaited: dict[str, Daemon] | None = None
+        at_once: Fields = {**fields, "timeout": 0}
 
         def report() -> None:
             nonlocal awaited
             try:
                 with self.open_another() as connection:
-                    connection.request("wait", **fields | {"timeout": 0})
+                    connection.request("wait", **at_once)
             except ClientError as error:
                 if error.code == "timeout" and (found := _by_name(error.answer)):
                     # A daemon that has reached the state once is no longer awaited.
