@@ -119,7 +119,10 @@ class Master:
         starter=SimpleNamespace(require_sockets=_ignore),
     )
     previews = SimpleNamespace(
-        check_change=lambda: _ignore, check_restart=_ignore, check_files=_ignore
+        check_change=lambda: _ignore,
+        check_restart=_ignore,
+        check_files=_ignore,
+        name_images=lambda differences, _specs: differences,
     )
     next_run = _ignore
 
