@@ -163,11 +163,7 @@ def _report_failure(
     result = "apply timed out; the deployment continues"
     removed, plan = changes.get("removed", ()), changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
-        for link, release in _find_rejected_links(master, error, plan).items():
-            print_error(
-                f"{link} still names the rejected release {release}, which a reload or reboot "
-                "would start; switch it back and apply again"
-            )
+        _warn_of_links(master, error, plan)
         name = error.answer.get("failed") or error.answer.get("name")
         result = f"apply failed at {name}" if name else "apply failed"
         # The master stops an exchanged dependency itself if that can help.
@@ -185,10 +181,8 @@ def _report_failure(
     return exit_code(call, error)
 
 
-def _find_rejected_links(
-    master: Client, error: ClientError, plan: dict[str, dict[str, Any]]
-) -> dict[str, str]:
-    """Map links to the releases that have failed, except one that was serving, as in a rollback."""
+def _warn_of_links(master: Client, error: ClientError, plan: dict[str, dict[str, Any]]) -> None:
+    """Name the links to a failed release. It is not rejected if it was serving before."""
     accepted = {*error.answer.get("result", {}).get("new", ())}
     switched = {name: each for name, each in plan.items() if "link" in each}
     links = {x["link"]: x["release"] for name, x in switched.items() if name not in accepted}
@@ -198,7 +192,14 @@ def _find_rejected_links(
             is_new = each.name in switched or plan.get(each.name, {}).get("method") == "add"
             if each.is_active and each.ready and not is_new:
                 proven.add(each.release)
-    return {link: release for link, release in links.items() if release not in proven}
+    for link, release in links.items():
+        if release in proven:
+            print_error(f"{link} names {release}, so a reload or reboot may fail in the same way")
+        else:
+            print_error(
+                f"{link} still names the rejected release {release}, which a reload or reboot "
+                "would start; switch it back and apply again"
+            )
 
 
 def _describe_restarts(daemons: Iterable[Daemon], changes: dict[str, Any]) -> str:
