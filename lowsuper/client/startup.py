@@ -55,6 +55,7 @@ INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listenin
 _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
+_YOUNG = 1.0  # seconds
 _CHECK_TIMEOUT = 15.0  # seconds; a probe takes up to 10, but that of a paused daemon is postponed
 _OUTAGE = "the health check fails without it too; lowsuper will retry when that passes again"
 
@@ -153,20 +154,37 @@ def await_up(
     if not runs:
         return
     with EventWaiter(master, end, on_progress, "in time") as waiter:
-        pending = list(runs)
+        pending, young = list(runs), list[str]()
         tracker = _StartTracker(master, runs, None, needs_new_run=True, rejoins=rejoins)
         while pending:
             try:
-                if pending := tracker.find_pending(pending):
+                before, pending = pending, tracker.find_pending(pending)
+                if pending:
+                    young += {*before}.difference(pending)
+                    young = _check_young(master, young)
                     waiter.wait(pending)
             except ClientError as error:
                 if error.code != "unknown-name":
                     raise
                 # A concurrent apply may have removed some of the daemons. Wait for the others.
                 known = set(master.status())
-                if known.isdisjoint(runs) or known.issuperset(pending):
+                if known.isdisjoint(runs) or known.issuperset((*pending, *young)):
                     raise
-                pending = [name for name in pending if name in known]
+                pending, young = [name for name in pending if name in known], []
+
+
+def _check_young(master: MasterClient, names: list[str]) -> list[str]:
+    """Raise ClientError if a daemon has crashed at once; return those that still may.
+
+    Without `min_uptime`, it has counted as started if a status happened to show it running. The
+    daemons that need it would then be awaited in vain.
+    """
+    daemons = _query_daemons(master, names)
+    for each in daemons:
+        last = each.exit if each.state in ("backoff", "failed") else None
+        if last and last.code != 0 and (last.after or _YOUNG) < _YOUNG:
+            raise _start_error(master, each)
+    return [each.name for each in daemons if monotonic() - (each.since or 0) < _YOUNG]
 
 
 def report_unsettled(master: MasterClient, on_progress: ProgressCallback) -> None:

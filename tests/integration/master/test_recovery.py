@@ -268,3 +268,16 @@ def test_replica_that_fails_its_check_is_held_unless_the_other_fails_too(masters
         else:
             client.reset_failed("web-1")
         assert (run(masters, "is-failed", "web")[0] == 0) != is_outage
+
+
+@pytest.mark.timing
+def test_apply_notices_a_crash_that_follows_the_start_while_another_daemon_is_awaited(masters):
+    masters.start(f"[daemon:api]\n{SLEEP}")
+    with connect(masters) as client:
+        client.wait("api", "ready", timeout=DEADLINE)
+        api = "command = sh -c 'sleep 0.3; exit 1'\nrestart = never\n"
+        masters.write(f"[daemon:api]\n{api}[daemon:proxy]\n{SLEEP}ready = fd:4\n")
+        with pytest.raises(ClientError) as failure:
+            client.apply(wait=True, timeout=DEADLINE)
+        answer = failure.value.answer
+        assert (answer["failed"], answer["result"]["pending"]) == ("api", ["proxy"])
