@@ -27,11 +27,14 @@ endforeach()
 
 # SHELL FILE DIRECTORY
 function(add_completion shell name directory)
+  # Without bytecode, the command would import every subcommand, and so the C extension.
+  set(program "from lowsuper.commands.completion import make_${shell} as make")
+  string(APPEND program "$<SEMICOLON> print(make(), end='')")
   add_custom_command(
     OUTPUT "${shell}/${name}"
     COMMAND "${CMAKE_COMMAND}" -E make_directory "${shell}"
     COMMAND "${CMAKE_COMMAND}" -E env PYTHONDONTWRITEBYTECODE=1 "PYTHONPATH=${source_root}"
-            "$<TARGET_FILE:Python::Interpreter>" -m lowsuper completion "${shell}"
+            "$<TARGET_FILE:Python::Interpreter>" -c "${program}"
             > "${shell}/${name}"
     VERBATIM)
   install(FILES "${CMAKE_CURRENT_BINARY_DIR}/${shell}/${name}" DESTINATION "${share}/${directory}")
