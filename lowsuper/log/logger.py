@@ -204,12 +204,8 @@ class LoggerClient:
         """Return whether the logger handles this daemon's output."""
         return name in self._streams
 
-    def get(self, name: str) -> LoggerStream:
-        """Return a stream for which `has` is true."""
-        return self._streams[name]
-
-    def ensure_fifo(self, name: str) -> str:
-        """Register a daemon's log if necessary and return its FIFO, or raise OSError."""
+    def ensure_fifo(self, name: str) -> LoggerStream:
+        """Register a daemon's log if necessary and return its stream, or raise OSError."""
         self._reopen_if_moved(stream := self._streams[name])
         if not stream.serves(stream.settings):
             stream.is_added = False
@@ -220,7 +216,7 @@ class LoggerClient:
                 if error.errno != EAGAIN:
                     raise
                 self._retry_later()  # the logger's queue is full, but the daemon can use the FIFO
-        return stream.fifo
+        return stream
 
     # Logs that were moved or deleted.
 

@@ -105,7 +105,7 @@ class OutputRelay:
         self.file: tuple[str, int] | None = None  # without a destination: log path and daemon's UID
         self.arguments: RelayArguments = ()
         self.partial_line = b""
-        self._is_done = False
+        self._is_done = self.is_resumed = False
         self._started_at: Ns = 0
         self._timer = ("relay", id(self))
         owner.by_name.setdefault(name, []).append(self)
@@ -185,6 +185,10 @@ class OutputRelay:
                 os.dup2(fd, self.destination, inheritable=False)
             request = ffi.new("char[]", bytes([lib.LOWSUPER_RELAY_NEW_LOG]))
             lib.lowsuper_send(self.channel, request, 1, self.destination)
+        elif self.is_resumed and self.destination >= 0:  # an earlier release may have started it
+            status = os.fstat(self.destination)
+            if S_ISREG(status.st_mode) and not os.path.samestat(status, os.fstat(2)):
+                self._log("output still goes to the previous log file; restart the daemon once")
 
     def _send(self, request: int) -> None:
         # This fails for a relay of an earlier release, which keeps its file.
@@ -482,7 +486,7 @@ class OutputRelays:
             capture = self.captures.get(saved["name"]) if saved["captured"] else None
             relay = OutputRelay(self, saved["name"], saved["fds"], capture)
             relay.channel, relay.file = saved["channel"], saved.get("file")
-            relay.arguments = tuple(saved.get("arguments", ()))
+            relay.arguments, relay.is_resumed = tuple(saved.get("arguments", ())), True
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()
 

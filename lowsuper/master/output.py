@@ -173,8 +173,7 @@ class OutputPlanner:
             except OSError:  # with a relay, the start reports an unusable log
                 route = choose_route(spec, spec.log, facts.replace(offers_run_fifo=False))
         if route.sink == DAEMON_FIFO and logger is not None:
-            logger.ensure_fifo(spec.name)
-            source = self._fifo_source(target, logger.get(spec.name))
+            source = self._fifo_source(target, logger.ensure_fifo(spec.name))
         return route, source
 
     def _find_facts(

@@ -64,7 +64,7 @@ class Bench:
     def write(self, name: str, data: bytes) -> None:
         """Write as a daemon would, continuing whatever happens."""
         if name not in self.writers:
-            self.writers[name] = os.open(self.logger.ensure_fifo(name), os.O_RDWR)
+            self.writers[name] = os.open(self.logger.ensure_fifo(name).fifo, os.O_RDWR)
         while data:
             data = data[os.write(self.writers[name], data) :]
 
