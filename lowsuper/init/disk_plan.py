@@ -120,11 +120,8 @@ class DiskState(Record):
 
     def is_format_due(self, action: FormatDisk) -> bool:
         """Return whether the device of an mkfs key has appeared since the last attempt."""
-        job = self.jobs[format_key(action)]
-        return job.outcome not in ("", RUNNING) and self.media_of_format(action) not in (
-            "",
-            job.media,
-        )
+        job, media = self.jobs[format_key(action)], self.media_of_format(action)
+        return job.outcome not in ("", RUNNING) and media not in ("", job.media)
 
     def find_formats(self, devices: Collection[str]) -> list[FormatDisk]:
         """Return the mkfs keys for some devices, or for the disks that they are partitions of."""

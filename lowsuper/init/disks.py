@@ -116,17 +116,12 @@ class DiskManager:
     def advance(self) -> DiskState:
         """Start the jobs for disks that came or went, and return the resulting state."""
         state = self.read_state()
-        while self._advance_format(state) or any(
-            self._advance_mount(x, state) for x in self.mounts
-        ):
+        for action in filter(state.is_format_due, state.formats):
+            self.start_format(action, state)
+            state = self.read_state()
+        while any(self._advance_mount(each, state) for each in self.mounts):
             state = self.read_state()
         return state
-
-    def _advance_format(self, state: DiskState) -> bool:
-        """Examine one device that has appeared; return whether there was one."""
-        if due := next(filter(state.is_format_due, state.formats), None):
-            self.start_format(due, state)
-        return due is not None
 
     def _advance_mount(self, mount: AnyMount, state: DiskState) -> bool:
         """Take the next step for one mount; return whether there was one."""
