@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from select import POLLIN, poll
-from time import monotonic
+from time import monotonic, sleep
 
 from lowsuper.client.connection import PROGRESS_INTERVAL, ClientError, WaitTimeoutError
 
@@ -56,6 +56,7 @@ _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
 _YOUNG = 1.0  # seconds
+_PAUSE_PER_DAEMON = 0.001  # seconds between two queries, whose cost grows with the daemons too
 _CHECK_TIMEOUT = 15.0  # seconds; a probe takes up to 10, but that of a paused daemon is postponed
 _OUTAGE = "the health check fails without it too; lowsuper will retry when that passes again"
 
@@ -162,6 +163,7 @@ def await_up(
                 if pending:
                     young += {*before}.difference(pending)
                     young = _check_young(master, young)
+                    sleep(len(pending) * _PAUSE_PER_DAEMON)
                     waiter.wait(pending)
             except ClientError as error:
                 if error.code != "unknown-name":

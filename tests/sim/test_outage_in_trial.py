@@ -102,3 +102,18 @@ def test_stopped_replica_stays_stopped_after_an_outage():
     site.steer("stop", ("web-1",))
     site.is_outage = False
     assert (site.run(60 * SECOND).serving, site.rejection) == ({"web-2", "web-3"}, None)
+
+
+def test_check_that_gets_the_other_process_restarted_shows_an_outage():
+    site = fail_trial(REPLICAS, is_outage=False, is_broken=True, health_fails=1)
+    site.latency = 2 * SECOND
+    site.run(3 * SECOND).post("web-2", HealthCheckResult(site.state("web-2").run, "500"))
+    site.is_broken = False
+    assert "web-1" in site.run(60 * SECOND).serving
+
+
+def test_outage_is_remembered_if_another_process_has_to_check():
+    site = fail_trial(REPLICAS, is_outage=True).run(3 * SECOND)
+    site.is_outage, site.latency = False, SECOND // 10
+    site.steer("stop", ("web-2",))
+    assert site.run(60 * SECOND).serving == {"web-1", "web-3"}

@@ -25,11 +25,13 @@ KEYS = {
 class Site(SimulatedMaster):
     """A random process answers each probe. `fails` decides from its release and its request."""
 
-    def __init__(self, count, seed, fails):
+    def __init__(self, count, seed, fails, sick=()):
         super().__init__(replicas(count), seed, audited=False)
         self.fails, self.requests = lambda *_: False, Counter()
         self.boot().run(SECOND)
         self.fails = fails
+        for name in sick:
+            self.post(name, HealthCheckResult(self.state(name).run, "500"))
         self.apply(replicas(count, nice=1))
 
     def _run_check(self, name, check):
@@ -109,3 +111,9 @@ def test_single_process_gets_a_single_probe():
     site = Site(1, 0, lambda *_: False)
     site.run(5 * SECOND - 1).requests.clear()
     assert site.run(SECOND).requests == {"web-1": 1}
+
+
+def test_no_series_is_used_beside_an_old_process_that_is_unhealthy():
+    site = Site(2, 0, lambda *_: False, sick=("web-1", "web-2"))
+    site.run(5 * SECOND - 1).requests.clear()
+    assert site.run(1).requests.total() == 2  # this check, and the first of the next process
