@@ -56,7 +56,7 @@ _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
 _YOUNG = 1.0  # seconds
-_PAUSE_PER_DAEMON = 0.001  # seconds between two queries, whose cost grows with the daemons too
+_MANY, _PAUSE_PER_DAEMON = 32, 0.005  # seconds
 _CHECK_TIMEOUT = 15.0  # seconds; a probe takes up to 10, but that of a paused daemon is postponed
 _OUTAGE = "the health check fails without it too; lowsuper will retry when that passes again"
 
@@ -155,7 +155,7 @@ def await_up(
     if not runs:
         return
     with EventWaiter(master, end, on_progress, "in time") as waiter:
-        pending, young = list(runs), list[str]()
+        pending, young, began = list(runs), list[str](), monotonic()
         tracker = _StartTracker(master, runs, None, needs_new_run=True, rejoins=rejoins)
         while pending:
             try:
@@ -163,7 +163,7 @@ def await_up(
                 if pending:
                     young += {*before}.difference(pending)
                     young = _check_young(master, young)
-                    sleep(len(pending) * _PAUSE_PER_DAEMON)
+                    _pause(len(pending), began, end)
                     waiter.wait(pending)
             except ClientError as error:
                 if error.code != "unknown-name":
@@ -173,6 +173,14 @@ def await_up(
                 if known.isdisjoint(runs) or known.issuperset((*pending, *young)):
                     raise
                 pending, young = [name for name in pending if name in known], []
+
+
+def _pause(count: int, began: float, end: float | None) -> None:
+    """Limit the costly queries for many daemons. This prolongs a wait by at most a quarter."""
+    if count >= _MANY:
+        now = monotonic()
+        remaining = float("inf") if end is None else max(0.0, end - now)
+        sleep(min(count * _PAUSE_PER_DAEMON, (now - began) / 4, remaining))
 
 
 def _check_young(master: MasterClient, names: list[str]) -> list[str]:
