@@ -28,7 +28,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
-pytest_plugins = ["guards", "schedule", "skips", "temporary", "timing_retry"]
+pytest_plugins = ["endless", "guards", "schedule", "skips", "temporary", "timing_retry"]
 pytest_plugins += ["tests.support.spawn_fixtures"]
 collect_ignore = ["example"]  # a separate project, run by test_example.py
 
