@@ -115,4 +115,8 @@ def test_stack_moves_into_a_network_as_a_whole():
 
 
 def test_daemon_with_another_port_does_not_delay_a_connector():
+    for keys in ("ready = tcp:81", "type = oneshot", "netns = /other"):
+        assert not plan(PUBLISHER, f"{OLD}{keys}\n").waits
+    assert not plan(f"{OLD}pidfile = /old.pid\n", PUBLISHER).waits
+    assert not plan(OLD, OLD + PUBLISHER).waits
     assert not plan(f"{OLD}ready = tcp:80\n", f"{PUBLISHER}ready = tcp:80\n").waits

@@ -15,6 +15,7 @@ from lowsuper.core.spec.backoff import (
     STABLE_UPTIME,
     count_spawns,
     default_restart_delay,
+    is_completed_batch,
 )
 from lowsuper.core.spec.model import has_restart_policy
 from tests.support.config_world import load_text
@@ -119,3 +120,8 @@ def test_only_exponential_backoff_starts_over_after_an_unhealthy_stable_run(key,
     state, _ = step(spec, Up(5, 0, 5, 100), HealthCheckResult(5, "refused"), now)
     state, _ = step(spec, state, Exited(5, 15, False), now)
     assert (state.until - now if isinstance(state, Backoff) else 0) == delay * SECOND
+
+
+def test_successful_run_is_a_completed_batch_only_after_min_uptime():
+    (spec,) = load_text("[daemon:d]\ncommand = d\nmin_uptime = 10\n").daemons
+    assert [is_completed_batch(spec, 0, age * SECOND) for age in (5, 10)] == [False, True]

@@ -62,3 +62,46 @@ def test_dhcp_client_of_an_earlier_release_is_not_restarted():
 )
 def test_last_daemon_can_be_removed(text):
     assert not again(main=text).daemons
+
+
+def compare_keys(old, new):
+    """Compare two versions of a daemon, given as the fields that a master has resolved."""
+    spec = FakeEnvironment({MAIN: "[daemon:a]\ncommand = a\n"}).load("main.ini")
+    before, after = (spec.replace(daemons=(spec.daemons[0].replace(**x),)) for x in (old, new))
+    return compare(before, {"a": before.daemons[0]}, after)
+
+
+ONE = {"release": "/current", "chdir": "/1", "envfile": ("/1/env",)}
+TWO = {"release": "/current", "chdir": "/2", "envfile": ("/2/env",)}
+CACHED = {"image": "a:1", "image_ids": (0, 0), "user": "app"}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "keys", "is_switched"),
+    [
+        (ONE, TWO, "release", True),
+        (ONE, TWO | {"envfile": ("/2/other",)}, "envfile release", True),
+        (ONE, ONE | {"nice": 1}, "nice", False),
+        (ONE | {"release": None}, TWO, "chdir envfile release", True),
+        (ONE, TWO | {"release": None}, "chdir envfile release", False),
+        (CACHED, CACHED | {"user": "other"}, "user", False),
+        (CACHED, {"image": "a:2"}, "image", False),
+    ],
+)
+def test_diff_names_a_switched_release_once_and_no_key_of_an_uncached_image(
+    old, new, keys, is_switched
+):
+    diff = compare_keys(old, new)
+    assert (" ".join(sorted(diff.changed[0][1])), bool(diff.switched)) == (keys, is_switched)
+    assert diff.uncached == (("a:2",) if keys == "image" else ())
+
+
+@pytest.mark.parametrize(
+    ("line", "fields", "restarted"),
+    [("; moved", (), ()), ("exec-asap = b", ("hooks",), ()), ("unshare = net", ("jail",), ("a",))],
+)
+def test_new_jail_restarts_every_daemon_and_a_moved_hook_is_no_change(line, fields, restarted):
+    text = "[lowsuper]\n{}\nexec-asap = a\n[daemon:a]\ncommand = a\n"
+    before, after = (FakeEnvironment({MAIN: text.format(x)}).load("main.ini") for x in ("", line))
+    diff = compare(before, {"a": before.daemons[0]}, after)
+    assert (diff.master, diff.restarted) == (fields, restarted)

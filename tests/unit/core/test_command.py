@@ -169,6 +169,9 @@ def test_command_that_cannot_be_read_is_refused(text, reason):
         ("while sleep 1; do x; done", "sleep"),
         ("$X/bin/java -jar", "java"),
         ("$X a", ""),
+        ("! a", "a"),
+        ("until a", "a"),
+        ("1|a", "1"),
         ("echo hi", ""),
     ],
 )

@@ -20,6 +20,9 @@ def test_daemon_with_explicit_credentials_can_start_early():
     (daemon,) = load_text(DAEMON + more).daemons
     assert list(unsupported_fields(daemon)) == []
     assert refusal_reason(load_text(DAEMON)) == ""
+    assert not refusal_reason(load_text(f"[lowsuper]\nuid = a\nmaster-as-root = true\n{DAEMON}"))
+    for value, fields in ((True, ["log_timestamps"]), (False, [])):
+        assert list(unsupported_fields(daemon.replace(log_timestamps=value))) == fields
 
 
 @pytest.mark.parametrize(

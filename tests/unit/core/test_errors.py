@@ -11,7 +11,7 @@ from lowsuper.core.base.errors import KernelError, escape_controls, escape_unpri
 
 
 def test_control_characters_cannot_reach_a_terminal():
-    assert escape_controls("\u00e9\t\n\x1b[m\x9b") == "\u00e9\t\n\\x1b[m\\x9b"
+    assert escape_controls("\u00a0\t\n\x1b[m\x9b") == "\u00a0\t\n\\x1b[m\\x9b"
     assert escape_unprintable("\u00e9\n") == "\u00e9\\n"
 
 

@@ -5,10 +5,15 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core import reexec
+from lowsuper.core.reload.succession import addresses_conflict, find_displacing
 from lowsuper.core.spec import model
+from lowsuper.core.spec.container import build_hosts
+from lowsuper.core.spec.crontab import has_fixed_time
 from lowsuper.core.spec.hook import mount_source_use
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.paths import jail_root_use
 from lowsuper.core.spec.protection import hides
+from lowsuper.core.spec.publish import PublishedPort, list_port_options
 from tests.support.config_world import load_text
 
 LEGION = "legion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef"
@@ -145,3 +150,67 @@ def test_only_manual_services_are_resumed_and_only_directories_on_the_host_are_i
     index = index_of(load(f"start = manual; chdir = /srv/app/; {others}; chdir = /app"))
     assert index.manual_services == ("d",)
     assert index.by_directory_name == {"app": [index.by_name["d"]]}
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_conflict"),
+    [
+        ("127.0.0.1:80", "0.0.0.0:80", True),
+        ("127.0.0.1:80", "[::]:80", True),
+        ("0.0.0.0:80", ":80", True),
+        (":80", ":80", False),
+        (":80", ":81", False),
+        ("127.0.0.1:80", "127.0.0.2:80", False),
+        ("127.0.0.1:80", "[::1]:80", False),
+        ("/a.sock", "/b.sock", False),
+    ],
+)
+def test_new_socket_displaces_an_old_one_that_covers_its_address(one, other, is_conflict):
+    before, after = load(f"listen = {one}"), load(f"listen = {other}")
+    endpoints = (each.daemons[0].listen[0].endpoint for each in (before, after))
+    assert addresses_conflict(*endpoints) == bool(find_displacing(before, after)) == is_conflict
+
+
+@pytest.mark.parametrize(
+    "keys", ["env_default = A=1", "env_expand = A=1", "envfile_syntax = honcho"]
+)
+def test_templates_and_foreign_files_need_more_than_a_plain_environment(keys):
+    assert model.has_plain_environment(daemon("envfile = /env"))
+    assert not model.has_plain_environment(daemon(f"envfile = /env; {keys}"))
+
+
+def test_daemon_leaves_the_network_of_the_host_in_any_of_three_ways():
+    others = {"netns": "/n"}, {"network": "n"}, {"namespaces": ("net",)}
+    assert not any(model.uses_host_network(daemon("").replace(**each)) for each in others)
+
+
+def test_image_features_are_needed_for_each_of_their_keys():
+    volume = daemon("mounts = /a:/b").mounts[0].replace(is_volume=True)
+    for fields in ({"hosts": ("10.0.0.1 db",)}, {"mounts": (volume,)}):
+        assert model.has_image_keys(daemon("").replace(**fields))
+    for fields in ({"standard_mounts": True}, {"network": "n"}):
+        assert model.has_private_mounts(daemon("").replace(**fields))
+    jail = load("", "unshare = net").jail
+    specs = [load("").replace(jail=jail.replace(image=each)) for each in (None, "a")]
+    assert [model.uses_images(each) for each in specs] == [False, True]
+
+
+def test_root_of_a_user_namespace_is_checked_as_owned_unless_it_is_an_image():
+    plain, mapped = load("", "unshare = net").jail, load("", "unshare = net").jail.replace(users=1)
+    uses = map(jail_root_use, (plain, mapped, mapped.replace(image="a")))
+    assert list(uses) == ["read", "own", "read"]
+
+
+def test_container_resolves_the_name_of_the_host_once():
+    assert [build_hosts((), text, "box").count("box") for text in ("", "10.0.0.1 box")] == [1, 1]
+
+
+def test_published_port_is_private_on_loopback_and_conflicts_only_within_its_family():
+    ports = [PublishedPort(address, 80, 80) for address in ("127.0.0.2", "::1", "0.0.0.0")]
+    assert [each.is_loopback for each in ports] == [True, True, False]
+    assert [each.overlaps("::") for each in ports] == [False, True, False]
+    assert list_port_options(ports[:1])[-2:] == ["--udp-ports", "none"]
+
+
+def test_only_a_job_with_a_fixed_hour_and_minute_follows_a_clock_change():
+    assert [has_fixed_time(f"{x} * * *") for x in ("0 4", "* 4", "0 */2")] == [True, False, False]

@@ -14,7 +14,7 @@ from lowsuper.core.report.log_events import DaemonDied, DaemonStopping, HealthCh
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
-from lowsuper.core.spec.values import ConfigOrigin
+from lowsuper.core.spec.values import ConfigOrigin, ProbeSpec
 
 SPEC = DaemonSpec("d", parse_command("d"), ConfigOrigin("", 0, "", ""), stop_timeout=10)
 
@@ -162,3 +162,21 @@ def test_only_post_stop_and_alerts_of_a_legion_daemon_run_without_the_lease():
 def test_alert_reports_the_exit_status_as_a_shell_does(status, text):
     alert = commands.FailureAlert("failed", status, 0)
     assert f"FAILED_EXIT_STATUS={text}" in commands.alert_variables("d", alert)
+
+
+@pytest.mark.parametrize(("checked_from", "failed_checks"), [(0, 0), (1, 1)])
+def test_check_that_cannot_run_counts_only_in_a_trial(checked_from, failed_checks):
+    up, result = Up(1, 0, 1, 7, checked_from=checked_from), events.HealthCheckResult(1, "x", False)
+    state, _ = step(SPEC.replace(health=ProbeSpec("exec", "x")), up, result, SECOND)
+    assert state.failed_checks == failed_checks
+
+
+@pytest.mark.parametrize("event", [events.Stop(), events.Kill()], ids=str)
+@pytest.mark.parametrize(
+    ("image_env", "is_ready", "is_early"),
+    [((1,), False, True), ((1,), True, False), ((), False, False)],
+)
+def test_only_an_image_that_is_not_ready_may_be_initializing(event, image_env, is_ready, is_early):
+    spec = SPEC.replace(image_env=image_env, ready=ProbeSpec("notify"))
+    state, _ = step(spec, Up(1, 0, 1, 7, ready=is_ready), event, SECOND)
+    assert state.may_be_initializing == is_early

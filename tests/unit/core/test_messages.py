@@ -20,7 +20,7 @@ from lowsuper.core.daemon import (
     Up,
 )
 from lowsuper.core.events import SpawnFailed
-from lowsuper.core.report import log_events
+from lowsuper.core.report import log_events, messages
 from lowsuper.core.report.log_events import (
     ActionThrottled,
     ApplyStarted,
@@ -78,6 +78,7 @@ from lowsuper.core.report.messages import (
     format_signal,
     format_status,
 )
+from lowsuper.core.report.priorities import priority_of
 
 MS = SECOND // 1000
 CORE = 11 | 0x80
@@ -538,3 +539,24 @@ def test_state_is_summarized(state, text):
 
 def test_every_state_has_an_example():
     assert {type(state) for state, _ in STATES} == set(get_args(daemon.State))
+
+
+@pytest.mark.parametrize(
+    ("event", "detail"),
+    [
+        (log_events.DaemonStarted("d", 7, 33, 0, "cgroup"), "uid 33"),
+        (log_events.DaemonStarted("d", 7, 0, 34, "cgroup"), "gid 34"),
+        (log_events.StartFailed("d", "chdir", 2, "/x", None, "create it"), "directory (create it)"),
+        (log_events.StartFailed("d", "pre_start", 0, "", None, "exit 1"), "pre_start: exit 1"),
+        (log_events.DaemonDied("d", 7, None, 0, False, None, False, "1M"), "out of memory (1M)"),
+    ],
+)
+def test_line_keeps_a_detail_that_is_usually_absent(event, detail):
+    assert detail in format_log_event(event)
+
+
+def test_history_and_priority_tell_a_failure_from_routine():
+    texts = [messages.describe_history(1, 256, ago, "") for ago in (None, SECOND)]
+    assert ["last exit" in text for text in texts] == [False, True]
+    failed, ready = log_events.DaemonFailed("d", ""), log_events.DaemonReady("d", 7, 0)
+    assert priority_of(failed) < priority_of(ready)

@@ -2,7 +2,14 @@
 
 import pytest
 
-from lowsuper.core.base.output_text import MAX_BYTES, MAX_LINES, USUAL_LINES, drop_before, excerpt
+from lowsuper.core.base.output_text import (
+    MAX_BYTES,
+    MAX_LINE_BYTES,
+    MAX_LINES,
+    USUAL_LINES,
+    drop_before,
+    excerpt,
+)
 
 NOISE = [f"GET /{number}" for number in range(100)]
 JAVA_FRAMES = ["\tat App.run(App.java:1)"] * 300
@@ -34,6 +41,7 @@ def test_only_lines_known_to_be_older_are_dropped():
 def test_other_output_is_only_cut():
     assert excerpt(NOISE) == NOISE[-USUAL_LINES:]
     assert excerpt([]) == []
+    assert excerpt(["x" * (MAX_LINE_BYTES + 1)]) == ["x" * (MAX_LINE_BYTES + 1)]
 
 
 @pytest.mark.parametrize("stamp", ["", "2026-01-31T14:30:00.000Z "])

@@ -31,3 +31,13 @@ def test_lasting_backlog_is_drained_until_the_load_subsides(settled):
     assert pacer.deadline(now) is None
     pacer.end_iteration(now, is_drained=True, posted=500, daemons=100)
     assert pacer.deadline(now + RECOVERY) is not None
+
+
+def test_overload_lasts_while_iterations_exceed_their_slice():
+    for duration, is_overloaded in ((SLICE, True), (SLICE - 1, False)):
+        pacer = EventPacer()
+        now = play(pacer, 50) + RECOVERY // 2
+        pacer.end_iteration(now, is_drained=True, posted=500, daemons=100)
+        pacer.deadline(now)
+        pacer.end_iteration(now + duration, is_drained=True, posted=500, daemons=100)
+        assert (pacer.deadline(now + RECOVERY - 1) is None) == is_overloaded

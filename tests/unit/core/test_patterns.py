@@ -55,3 +55,13 @@ def test_pattern_that_would_silently_miss_files_is_rejected(pattern):
 )
 def test_comma_in_a_class_does_not_separate_patterns(patterns):
     assert split_lists([", ".join(patterns)], lambda path: path == "x,y") == tuple(patterns)
+
+
+def test_comma_separates_patterns_unless_the_whole_value_or_its_root_exists():
+    values = ["a,b*", "x,y/*.c,*.h", "p,q/*.c", " s"]
+    patterns = "a,b*", "x", "y/*.c", "*.h", "p", "q/*.c", " s"
+    assert split_lists(values, {"a,b*", "x,y"}.__contains__) == patterns
+    assert select("/*.conf", (), str)[0] == "/"
+    assert all(is_selected(name, "[a-][bcd]") for name in ("-c", "ab"))
+    assert not is_selected("ac", "a[b_d]")
+    assert is_selected("*b", "*")

@@ -58,7 +58,10 @@ def test_reexec_waits_for_operations_in_progress(spec, state, goes_over):
     assert found == ("" if goes_over else "web is starting or stopping")
 
 
-@pytest.mark.parametrize("state", [CALM.replace(phase=RELOADING), CALM.with_reload(loading=True)])
+@pytest.mark.parametrize(
+    "state",
+    [CALM.replace(phase=RELOADING), CALM.with_reload(loading=True), CALM.replace(hook=object())],
+)
 def test_busy_master_finishes_its_operation_first(state):
     assert "reloading" in busy_reason(state, {}, {})
 
@@ -73,6 +76,7 @@ def test_probe_resumes_only_for_a_running_service_that_is_not_ready():
 def test_legion_secret_is_handed_over():
     (secret,) = from_plain(json.loads(json.dumps(to_plain((Secret("caf\udce9"),)))), {})
     assert secret == Secret("caf\udce9")
+    assert secret not in (Secret("other"), "caf\udce9")
 
 
 @pytest.mark.parametrize(

@@ -103,6 +103,9 @@ def test_file_allows_listed_calls_and_startup_calls():
     allowed = {name for name, answer in answers.items() if answer == ALLOWED}
     assert allowed == {"read", "clone", *ALWAYS_ALLOWED} - {"sigreturn"}
     assert answers["clone3"] == ENOSYS  # which could make namespaces
+    for words, answer in ((("read",), EPERM), (("unshare", "clone"), ALLOWED)):
+        answers = answers_of(("/f", *words), None, syscalls.X86_64, NEWUTS)
+        assert (answers["clone"], answers["clone3"]) == (answer, ENOSYS)
 
 
 def test_file_changes_the_default():
