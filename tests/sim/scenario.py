@@ -32,6 +32,9 @@ from lowsuper.core.base import serialize
 from lowsuper.core.base.signals import signal_name
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import commands
+from lowsuper.core.master import is_replacing, may_revert
+from lowsuper.core.master.legion import find_resigned
+from lowsuper.core.master.pending import find_active_manual, find_stand_in, is_set_aside
 from lowsuper.core.master.summary import summarize
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.index import index_of
@@ -70,7 +73,7 @@ LOG = {
     "RolloutFinished": "rolled",  # or `halted NAME`
     "RecoveryStarted": "recover {name}",
     "HookStarted": "hook {option}",
-    "StartupCompleted": "booted",
+    "StartupCompleted": "booted",  # or `booted without COUNT`
     "ReloadCompleted": "reloaded",
     "ReloadFailed": "restored",
     "ActionThrottled": "throttled",
@@ -137,6 +140,8 @@ class Master(SimulatedMaster):
         text = LOG.get(type(event).__name__, "")
         if text == "rolled" and not event.succeeded:
             text = "halted {last}"
+        if text == "booted" and event.failed:
+            text = "booted without {failed}"
         if text == "stop {name}" and event.signal not in (0, 15):
             text += f"/{signal_name(event.signal)}"
         if text:
@@ -296,16 +301,34 @@ class Operator:
 
     def status(self, names):
         """Return each daemon's state, its stage in a deployment, and what blocks it."""
-        rows = []
-        for name, row in Control(self.master.supervisor).status(names.split()).items():
-            stage = f"({row.rollout})" if row.rollout else ""
-            rows.append((name, row.state, stage, *(f"needs {each}" for each in row.blocked_by)))
+        rows, supervisor = [], self.master.supervisor
+        for name, row in Control(supervisor).status(names.split()).items():
+            stage = row.rollout and f"({row.rollout})"
+            aside = is_set_aside(supervisor.master, name, supervisor.states) and "aside"
+            other = find_stand_in(supervisor.master, name, supervisor.states)  # for `is-ready`
+            needs = (f"needs {each}" for each in row.blocked_by)
+            rows.append((name, row.state, stage, aside, other != name and f"for {other}", *needs))
         return ", ".join(" ".join(filter(None, row)) for row in rows)
 
     def summary(self, _):
         """Return the STATUS for systemd."""
         supervisor = self.master.supervisor
         return summarize(supervisor.spec, supervisor.master, supervisor.states)
+
+    def kept(self, _):
+        """Return what the master still needs: the previous images, or resources for restarts."""
+        supervisor = self.master.supervisor
+        state = supervisor.master
+        kept = may_revert(state) and "previous", is_replacing(state) and "reserve"
+        return ", ".join(filter(None, kept))
+
+    def manual(self, _):
+        """Return the manual daemons that a new jail would start again."""
+        supervisor = self.master.supervisor
+        return " ".join(find_active_manual(supervisor.spec, supervisor.master, supervisor.states))
+
+    def resigned(self, _):
+        return " ".join(find_resigned(self.master.supervisor.master))
 
     def diff(self, edits):
         supervisor, spec = self.master.supervisor, self._edit(edits)
@@ -376,9 +399,6 @@ class Operator:
         """Replace a smart daemon's main process. The successor writes the pidfile after a delay."""
         pidfile, seconds = text.split()
         self.host.upgrade(pidfile, int(seconds) * SECOND)
-
-    def unlink(self, pidfile):
-        self.host.write(pidfile, None)
 
     def lookups(self, result):
         """Let the examination of pidfiles `fail` or `work`."""

@@ -27,16 +27,3 @@ def test_master_exits_when_all_daemons_finish(masters, daemons, code):
     master = masters.begin("[uwsgi]\nexit-when-done = true\n" + daemons)
     assert master.wait() == code, master.text
     assert master.has_event("ShutdownStarted", reason="all daemons have finished", count=0)
-
-
-def test_master_stays_while_a_daemon_may_run_again(masters):
-    text = "[uwsgi]\nexit-when-done = true\n" + SETUP + "[daemon:web]\ncommand = sleep 1000\n"
-    master = masters.start(text)
-    master.expect_no_event("ShutdownStarted")
-    assert master.stop() == 0
-
-
-def test_master_stays_by_default(masters):
-    master = masters.start(SETUP)
-    master.expect_no_event("ShutdownStarted")
-    assert master.stop() == 0

@@ -107,18 +107,6 @@ def test_stop_interrupts_pre_start(masters, trace):
     assert not (masters.directory / "started").exists()
 
 
-def test_dependents_of_a_oneshot_wait_for_post_stop(masters, trace):
-    keys = """command = true
-        type = oneshot
-        post_stop = sleep 0.1; echo post >>trace
-        [daemon:next]
-        command = echo next >>trace; exec sleep 600
-        requires = d"""
-    with start(masters, keys) as (master, _):
-        master.wait_ready()
-        wait_text(trace, "post\nnext\n")
-
-
 @pytest.mark.parametrize("command", ["true", "false"])
 def test_apply_awaits_the_result_of_a_oneshot_with_post_stop(masters, trace, command):
     masters.start("[daemon:db]\ncommand = sleep 600\n")

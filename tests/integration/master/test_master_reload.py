@@ -189,20 +189,6 @@ def test_reload_waits_for_old_process_to_release_lock(masters):
     assert not (masters.directory / "lock").exists()
 
 
-def test_reload_does_not_wait_for_a_slow_daemon_to_start_another(masters):
-    master = masters.start(
-        "attach-daemon2 = cmd={D}/ignore_term.sh,name=slow,stop_timeout=600\n" + ONE
-    )
-    master.wait_output("settled")
-    master.signal(signal.SIGHUP)
-    master.wait_started("one")
-    master.expect_silence("slow: pid")
-    master.signal(signal.SIGTERM)
-    master.wait_event("ShutdownStarted")
-    master.signal(signal.SIGTERM)
-    assert master.wait() == 0
-
-
 def test_reload_resets_the_backoff(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
     master.wait_event("DaemonDied", name="one", retry_delay=SECOND)

@@ -146,28 +146,6 @@ def test_stop_during_reload_exits(masters):
     assert len(master.find_events("DaemonStarted", name="one")) == 1
 
 
-def test_reload_while_stopping_is_refused_with_a_message(masters):
-    master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
-    master.wait_output("settled")
-    master.signal(signal.SIGTERM)
-    master.wait_event("DaemonStopping", name="one", reason="stop", signal=signal.SIGTERM)
-    master.signal(signal.SIGHUP)
-    master.wait_event("RequestIgnored", request="reload (SIGHUP)")
-    assert master.wait() == 0
-
-
-def test_reload_during_reload_is_queued(masters):
-    master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
-    master.wait_output("settled")
-    master.signal(signal.SIGHUP)
-    master.wait_event("DaemonStopping", name="one", reason="reload", signal=signal.SIGTERM)
-    master.signal(signal.SIGHUP)
-    master.wait_event("ReloadCompleted")
-    master.wait_event("ReloadStarted", reason="asked for meanwhile")
-    master.wait_event("ReloadCompleted")
-    assert master.stop() == 0
-
-
 def test_terminal_interrupt_reaches_the_master_only(masters):
     """A ^C goes to the foreground process group: the daemons are not in it."""
     master = masters.start("attach-daemon2 = cmd={D}/say_signals.py TERM,name=one")

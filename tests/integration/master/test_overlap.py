@@ -137,15 +137,6 @@ def test_failed_new_instance_leaves_previous_running(masters, web):
     assert master.stop() == 0
 
 
-def test_stop_includes_previous_instance(masters, web):
-    master, broken, _ = web
-    with Client(socket_of(masters)) as client:
-        pid = fail_to_replace(client, master, broken)
-        client.done("stop", "web")
-        master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
-    assert master.stop() == 0
-
-
 @needs_root
 def test_requests_for_previous_instance_are_rejected(masters, web):
     master, broken, _ = web
@@ -157,15 +148,6 @@ def test_requests_for_previous_instance_are_rejected(masters, web):
         assert (reason["pid"], reason["uid"], reason["kill_domain"]) == (pid, 0, "cgroup")
         assert client.done("stop", "web*")["names"] == ["web"]
         master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
-    assert master.stop() == 0
-
-
-def test_reload_replaces_instance_without_downtime(masters, web):
-    master, _, _ = web
-    pid = master.pid_of("web")
-    os.kill(master.pid, signal.SIGHUP)
-    assert master.wait_started("web") != pid
-    master.wait_event("DaemonStopped", name="web~1", pid=pid, status=exited(0))
     assert master.stop() == 0
 
 

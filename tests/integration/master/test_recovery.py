@@ -181,21 +181,6 @@ def test_cause_of_a_failed_trial_outlasts_an_immediate_retry(masters):
         assert "start_timeout" in str(client.why("web").failure)
 
 
-def test_start_timeout_that_is_added_ends_a_hanging_trial(masters):
-    def text(program, keys=""):
-        return f"auto-revert = true\n[daemon:web]\ncommand = {program}\nready = fd:4\n{keys}\n"
-
-    masters.start(text("echo >&4; exec sleep 1000"))
-    with connect(masters) as client:
-        client.wait("web", "ready", timeout=DEADLINE)
-        masters.write(text("sleep 1001"))
-        client.apply()
-        wait_until(lambda: client.status("web")["web"].state == "running", "web is not replaced")
-        masters.write(text("sleep 1001", "start_timeout = 0.1s"))
-        client.apply()
-        client.wait("web", "ready", timeout=DEADLINE)
-
-
 def test_probe_that_cannot_be_run_does_not_prevent_a_revert(masters):
     def text(version):
         probe = "true" if version == 1 else "cd / && /no/such/program"

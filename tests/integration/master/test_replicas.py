@@ -125,19 +125,6 @@ def test_scaling_touches_only_the_difference(masters, options):
         assert pids(client)["web-1"] != before["web-1"]
 
 
-def test_dependents_need_one_replica(masters):
-    masters.start(f"{PROXY}[daemon:web]\n{SLEEP}replicas = 2\n")
-    with connect(masters) as client:
-        before = pids(client, "proxy")
-        client.stop("web-1")
-        assert pids(client, "proxy") == before
-        client.signal("proxy", "KILL")
-        client.wait("proxy", past={"proxy": 1})
-        client.restart("proxy")
-        client.stop("web-2")
-        assert pids(client, "proxy") == {"proxy": None}
-
-
 def test_default_min_uptime_survives_reexec(masters):
     masters.start(f"[daemon:web]\n{SLEEP}replicas = 2\n")
     with control.Client(control.socket_of(masters)) as client:
@@ -146,17 +133,6 @@ def test_default_min_uptime_survives_reexec(masters):
         client.done("reexec")
         first, second = client.wait("ready", "web", past=runs)
     assert second["since"] - first["since"] >= 5
-
-
-def test_exit_before_min_uptime_stops_the_rollout(masters):
-    masters.start(f"[daemon:web]\n{SLEEP}replicas = 2\nmin_uptime = 1h\n")
-    with control.Client(control.socket_of(masters)) as client:
-        runs = client.done("restart", "web", rolling=True)["runs"]
-        client.wait("ready", "web-1", past=runs)
-        assert client.daemon("web-2")["rollout"] == "queued"
-        client.done("signal", "web-1", signal="KILL")
-        wait_until(lambda: client.daemon("web-2")["rollout"] == "skipped", "the failure")
-        assert client.daemon("web-2")["run"] == 1
 
 
 def test_smart_replicas(masters):

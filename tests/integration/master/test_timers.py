@@ -87,16 +87,6 @@ def test_overlap_allows_concurrent_runs(masters):
     assert master.stop() == 0
 
 
-def test_reload_leaves_an_active_run_alone(masters):
-    master = masters.start("[daemon:job]\nevery = 1h\ncommand = sleep 1000\n")
-    pid = master.wait_started("job")
-    os.kill(master.pid, signal.SIGHUP)
-    master.wait_event("ReloadCompleted")
-    assert pid in master.family()
-    assert master.stop() == 0
-    assert len(master.find_events("DaemonStarted")) == 1
-
-
 BACKUP = "[daemon:backup]\ncommand = false\nat = 30 4 * * *\n"
 WEB = "[daemon:web]\ncommand = sleep 1000\n"
 

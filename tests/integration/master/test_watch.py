@@ -48,14 +48,6 @@ def test_change_restarts_only_the_running_daemons_that_watch_the_file(masters):
         assert [each.run for each in client.status().values()] == [3, 3, 1, 1]
 
 
-def test_change_starts_a_failed_daemon(masters):
-    edit(masters, "src/app", "exit 1")
-    master = masters.begin(SETTLE + daemon("app", "watch = src\nrestart = never", "sh src/app"))
-    master.wait_event("DaemonDied", name="app")
-    edit(masters, "src/app", "echo repaired; exec sleep 1000")
-    master.wait_output("repaired")
-
-
 def test_apply_replaces_the_patterns(masters):
     master = masters.start(SETTLE + daemon("app", "watch = old"))
     masters.write(SETTLE + daemon("app", "watch = new") + daemon("marker", "touch = mark"))

@@ -1,0 +1,96 @@
+"""What the dispatcher asks of the system: modules, resources, time slices and error reports."""
+
+from __future__ import annotations
+
+import errno
+from unittest.mock import Mock
+
+import pytest
+
+from lowsuper.core import events
+from lowsuper.core.report.log_events import ActionThrottled, StartFailed
+from tests.sim.scenario import Master, Operator
+
+
+def play(*steps):
+    operator = Operator()
+    for step in steps:
+        operator.play(step)
+    return operator
+
+
+@pytest.mark.parametrize(
+    ("keys", "step", "is_loaded"),
+    [
+        ("", "crash web", False),
+        ("", "shutdown", False),
+        ("", "restart web", True),
+        *((f"{key}=true", "wait", True) for key in ("pre_start", "stop_command", "post_stop")),
+        ("pidfile=/web.pid", "wait", True),
+        ("legion=l", "wait", True),
+    ],
+)
+def test_optional_state_machines_are_loaded_only_if_needed(monkeypatch, keys, step, is_loaded):
+    monkeypatch.setattr(Master, "load_state_machines", Mock())
+    play(f"boot web: {keys}", step)
+    assert Master.load_state_machines.called == is_loaded
+
+
+@pytest.mark.parametrize(
+    ("change", "sockets", "is_followed"),
+    [
+        ("web: v2", "web :80, api-1 :81, api-2 :81", False),
+        ("web: listen=:82", "web :82, api-1 :81, api-2 :81", True),
+        ("web: listen=:82 --crash=1", "web :80, api-1 :81, api-2 :81", True),
+        ("web: v2 --crash=1", "web :80, api-1 :81, api-2 :81", True),
+        ("api: listen=:82 auto_revert=false --crash=1", "web :80, api-1 :82, api-2 :81", True),
+        ("-web", "api-1 :81, api-2 :81", True),
+    ],
+)
+def test_resources_follow_what_runs_rather_than_the_file(monkeypatch, change, sockets, is_followed):
+    operator = play("boot web: listen=:80; api: replicas=2 listen=:81")
+    monkeypatch.setattr(Master, "update_resources", Mock())
+    operator.play(f"apply {change}")
+    supervisor = operator.master.supervisor
+    daemons = supervisor.table.in_effect(supervisor.spec).daemons
+    assert ", ".join(f"{x.name} :{x.listen[0].endpoint.port}" for x in daemons) == sockets
+    assert Master.update_resources.called == is_followed
+
+
+def test_time_slice_ends_between_any_two_steps(monkeypatch):
+    operator = play("boot a; b")
+    supervisor, host = operator.master.supervisor, operator.host
+    supervisor.post(events.ControlCommand("apply"))
+    supervisor.process_events()
+    supervisor.post_config(supervisor.spec, incremental=False)
+    ticks, slices = iter(range(host.time, host.time + 1000)), 0
+    monkeypatch.setattr(Master, "now", lambda _self: next(ticks))
+    while not supervisor.is_drained:
+        supervisor.process_events(until=next(ticks) + 2)
+        slices += 1
+    assert slices > 5
+    assert [text for _, text in operator.seen[-2:]] == ["stop b", "stop a"]
+
+
+@pytest.mark.parametrize(
+    ("method", "step", "log"),
+    [
+        ("spawn", "restart web", "stop web, 1s unstartable web, failed web"),
+        ("run_hook", "reload", "stop web, 1s hook exec-as-user, restored, start web, reloaded"),
+    ],
+)
+def test_error_in_an_action_is_a_failure_of_that_action(monkeypatch, method, step, log):
+    operator = play("boot master: exec-as-user=true; web: restart=never")
+    monkeypatch.setattr(Master, "on_action_failed", Mock())
+    monkeypatch.setattr(Master, method, Mock(side_effect=OSError(errno.EMFILE, "no descriptor")))
+    assert operator.play(step) == log
+    assert all(each.errno == errno.EMFILE for each in operator.master.logged(StartFailed))
+
+
+@pytest.mark.parametrize(("progressed", "is_throttled"), [((), True), (("web",), False)])
+def test_on_demand_starts_are_limited_unless_they_accept_connections(progressed, is_throttled):
+    operator = play("boot web: start=on-demand listen=:80 --exit=0")
+    for _ in range(12):
+        operator.master.ask(events.StartTriggered(("web",), progressed))
+        operator.play("wait (0s)")
+    assert bool(operator.master.logged(ActionThrottled)) == is_throttled
