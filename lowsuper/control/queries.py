@@ -28,7 +28,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Down, Up
 from lowsuper.core.master import find_pending, find_waiting, is_ready
 from lowsuper.core.master.dependencies import find_unmet
-from lowsuper.core.master.disabled import is_disabled
+from lowsuper.core.master.disabled import find_blocked, is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
 from lowsuper.core.master.pending import replacements_of
 from lowsuper.core.report import messages
@@ -204,6 +204,10 @@ class QueryHandler:
         if request.goal in (RUNNING, READY):
             names = self._context.exclude_triggered(names, request)
             names = self._context.exclude_set_aside(names, request)
+            if disabled := self._supervisor.master.disabled:  # skipped, as by `start`
+                blocked = find_blocked(self._supervisor.spec, disabled)
+                is_named = self._context.is_named
+                names = [x for x in names if x not in blocked or is_named(x, request)] or names
         old_instances: list[str] = []  # old instances must stop too; see `overlap`
         if request.goal == STOPPED:
             overlaps = self._supervisor.master.deployment.old_instances

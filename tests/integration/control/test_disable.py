@@ -57,6 +57,16 @@ def record_of(masters):
     return path
 
 
+def test_waiting_for_all_daemons_skips_those_that_cannot_start(masters):
+    masters.start(TWO + daemon("c", "requires = a"))
+    ask(masters, "disable", "a")
+    with connect(masters) as client:
+        assert list(client.wait(["*"], timeout=DEADLINE)) == ["b"]
+        with pytest.raises(ClientError) as failure:
+            client.wait(["a", "b"], timeout=0.05)
+    assert failure.value.code == "timeout"
+
+
 def test_daemon_stays_stopped_until_it_is_enabled(masters):
     master = masters.start(TWO)
     shell = Shell(masters.directory / ".run")
