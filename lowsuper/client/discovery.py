@@ -118,16 +118,8 @@ def _is_accessible(instance: RunningMaster) -> bool:
 def _omit_other_projects(found: list[RunningMaster]) -> list[RunningMaster]:
     """Inside a project with the default file, omit the masters of other such projects."""
     projects = [each for each in found if _is_project(each)]
-    if not projects or _find_parent() is not None:
+    if not projects or _find_parent() is not None or not (path := discovery.find_project_file()):
         return found
-    try:
-        directory = discovery.find_logical_directory()
-    except OSError:
-        return found
-    while not os.path.isfile(path := os.path.join(directory, DEFAULT_FILE)):
-        if directory == os.path.dirname(directory):
-            return found
-        directory = os.path.dirname(directory)
     own = discovery.select(projects, path)
     return [each for each in found if each in own or each not in projects] or _find_by_path(
         os.path.relpath(path)

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from lowsuper.config.instance import options
 from lowsuper.config.read.arguments import names_file_or_daemon, parse_arguments, parse_environment
-from lowsuper.control.discovery import DEFAULT_FILE
+from lowsuper.control.discovery import DEFAULT_FILE, find_project_file
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 
 _NEUTRAL = ("daemonize", "daemonize2", "strict")  # they make no sense without a configuration
@@ -23,6 +23,10 @@ def add_default_file(args: list[str]) -> list[str]:
     if is_configured(args):
         return args
     if not os.path.isfile(DEFAULT_FILE):
+        if above := find_project_file():
+            raise LowsuperError(
+                f"no configuration in this directory; to use {above}, pass it as an argument"
+            )
         raise LowsuperError(
             f"no configuration; name a file, or create {DEFAULT_FILE} with the lines [lowsuper], "
             "edition = 2, [daemon:NAME] and command = COMMAND; see also lowsuper example and "

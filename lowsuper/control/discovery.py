@@ -157,6 +157,19 @@ def find_logical_directory() -> str:
     return os.getcwd()
 
 
+def find_project_file() -> str:
+    """Return the default file of the working directory or of its nearest ancestor, or ""."""
+    try:
+        directory = find_logical_directory()
+    except OSError:
+        return ""
+    while not os.path.isfile(path := os.path.join(directory, DEFAULT_FILE)):
+        if directory == os.path.dirname(directory):
+            return ""
+        directory = os.path.dirname(directory)
+    return path
+
+
 def find_unresolved_path(path: str, directory: str = "") -> str:
     """Make a path absolute and keep its links, including those of the working directory."""
     if not path.startswith("/"):

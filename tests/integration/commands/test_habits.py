@@ -56,7 +56,7 @@ def test_other_configuration_replaces_the_default_file(host):
     host.output("lowsuper run --attach-control-daemon /bin/true")
     host.output("UWSGI_ATTACH_CONTROL_DAEMON=/bin/true lowsuper run")
     host.output("UWSGI_INI=../b/lowsuper.ini lowsuper check")
-    assert "lowsuper.ini" not in host.run("lowsuper run -- true")[1]
+    host.output("lowsuper run -- true")
 
 
 def test_two_projects_are_not_confused(host):
@@ -112,3 +112,10 @@ def test_compose_habits_get_a_remedy(host):
     assert "replicas" in host.output("cd a; lowsuper scale web=2", 2)
     assert "lowsuper exec" in host.output("lowsuper run web sh", 78)
     assert "exec:" in host.output("echo 'ready = tcp:$PORT' >>lowsuper.ini; lowsuper check", 78)
+
+
+def test_subdirectory_of_a_project_is_pointed_to_its_file(host):
+    for command in ("check", "run"):
+        status, output = host.run(f"(cd a/src; lowsuper {command})")
+        assert status != 0
+        assert "/a/lowsuper.ini" in output
