@@ -185,7 +185,7 @@ MACHINE_KEYS = (
     KeyDefinition(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
     KeyDefinition(("modules",), parse_modules, "modules", values.NAMES, adds=True),
     KeyDefinition(("sysctl",), parse_sysctl, "sysctl", "NAME=VALUE", adds=True),
-    KeyDefinition(("mkfs",), parse_mkfs, "mkfs", "DEVICE COMMAND", adds=True),
+    KeyDefinition(("mkfs",), parse_mkfs, "mkfs", "DEVICE COMMAND", adds=True, path="trusted"),
     KeyDefinition(("fsck",), parse_fsck, "fsck", values.COMMAND, adds=True),
     KeyDefinition(("on_fsck_error",), parse_on_fsck_error, "on_fsck_error", "read-only|read-write"),
     KeyDefinition(("disk_timeout",), parse_timeout, "disk_timeout", values.TIME),
