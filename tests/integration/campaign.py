@@ -56,8 +56,8 @@ def print_line(text: str) -> None:
 def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
     """Run one schedule in this process."""
     if what == "simulation":
-        from tests.sim.test_legion import Chaos, Operator
-        from tests.sim.test_legion import play as simulate
+        from tests.sim.legion_chaos import Chaos, Operator
+        from tests.sim.legion_chaos import play as simulate
 
         found = [simulate(each, (Chaos, Operator)[each % 2]) for each in range(seed, seed + 50)]
         overlaps = sum(bool(world.overlaps) for world in found)

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
-from lowsuper.config.load import load
 from lowsuper.config.read.expand import (
     SizeBudget,
     compute_placeholder,
@@ -19,19 +18,13 @@ from lowsuper.config.read.expand import (
 )
 from lowsuper.config.read.ini import expand_magic, find_magic, parse_lines
 from lowsuper.config.read.keyval import KeyValueItem, format_items, parse_items
-from lowsuper.config.read.requests import (
-    CheckPath,
-    FileContents,
-    GetHostInfo,
-    ReadFile,
-    RunCommand,
-)
 from lowsuper.config.values import normalize_path, parse_name
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from tests.support.config_world import read_all
 from tests.support.effort import times
 
 ARGUMENT_CHARACTERS = st.sampled_from("ab1 \t'\"\\-_./=:,@%+^]}!#")
@@ -45,30 +38,6 @@ DIALECT = st.lists(
     st.sampled_from([piece.replace("|", "\n").replace("_", " ") for piece in PIECES.split()]),
     max_size=30,
 ).map("".join)
-
-
-def answer(request, text, name):
-    match request:
-        case ReadFile(path) if path == name:
-            return FileContents(text, f"/{name}", 1)
-        case ReadFile() | RunCommand():
-            return FileContents("", "/other", 1)
-        case GetHostInfo():
-            return "fact"
-        case CheckPath():
-            return False
-        case _:
-            return ()
-
-
-def read_all(text, name="m.ini"):
-    generator = load([name], {"A": "1"})
-    try:
-        request = next(generator)
-        while True:
-            request = generator.send(answer(request, text, name))
-    except StopIteration as stop:
-        return stop.value
 
 
 @settings(deadline=None, max_examples=times(60))

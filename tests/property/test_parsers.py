@@ -47,7 +47,7 @@ from lowsuper.process import envfile, spawn
 from lowsuper.sdnotify.peers import NotifyPeer
 from lowsuper.sdnotify.receive import NotifyServer
 from tests.property.corpus import ODD, SAMPLES
-from tests.property.test_config_text import read_all
+from tests.support.config_world import read_all
 from tests.support.effort import times
 from tests.support.spawning import SOURCES, make_plan
 

@@ -7,7 +7,7 @@ import random
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import DeviceChanged
-from tests.sim import test_random as scenarios
+from tests.sim import random_systems as scenarios
 from tests.sim.world import SimulatedMaster
 from tests.support.effort import times
 

@@ -9,7 +9,7 @@ import pytest
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import ControlCommand, HealthCheckResult
 from lowsuper.core.spec.values import Endpoint, ListenSocket, ProbeSpec
-from tests.sim.test_trial_limit import reexec, serving
+from tests.sim.trials import reexec, serving
 from tests.sim.world import SimulatedMaster, config, daemon
 
 KEYS = {

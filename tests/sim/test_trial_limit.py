@@ -5,12 +5,10 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import NO_LIMIT, SECOND
-from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.report.log_events import StartTimedOut
 from lowsuper.core.spec.values import ProbeSpec
-from lowsuper.core.supervisor import Supervisor
-from tests.sim.exploration.adapter import Master, save_and_load
 from tests.sim.host import Program
+from tests.sim.trials import reexec, serving
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
 NOTIFY = ProbeSpec("notify")
@@ -24,22 +22,8 @@ def deploy(before, after, **scripts):
     return world
 
 
-def serving(world):
-    """Map each serving daemon to its `nice` value, which stands for its release."""
-    specs, states = world.supervisor.specs, world.supervisor.states
-    return {name: specs[name].nice for name in specs if is_serving(states[name])}
-
-
 def timeouts(world):
     return [(each.name, each.waited // SECOND) for each in world.logged(StartTimedOut)]
-
-
-def reexec(world):
-    saved = save_and_load(Master.snapshot(world))
-    states = world.supervisor.states
-    world.supervisor = Supervisor(saved.spec.value, world)
-    daemons = [(spec.value, states[spec.value.name]) for spec, _ in saved.daemons]
-    world.supervisor.resume(saved.master, daemons)
 
 
 @pytest.mark.parametrize(("limit", "waited"), [(None, 90), (120 * SECOND, 120)])

@@ -128,3 +128,27 @@ def warnings_of(*lines, **world):
     """Return the warning messages, with advice, for the lines of a [uwsgi] section."""
     found = problems_of("[uwsgi]\n" + "\n".join(lines), **world)
     return [f"{each.reason}; {each.advice}" for each in found if not each.is_error]
+
+
+def answer(request, text, name):
+    match request:
+        case ReadFile(path) if path == name:
+            return FileContents(text, f"/{name}", 1)
+        case ReadFile() | RunCommand():
+            return FileContents("", "/other", 1)
+        case GetHostInfo():
+            return "fact"
+        case CheckPath():
+            return False
+        case _:
+            return ()
+
+
+def read_all(text, name="m.ini"):
+    generator = load([name], {"A": "1"})
+    try:
+        request = next(generator)
+        while True:
+            request = generator.send(answer(request, text, name))
+    except StopIteration as stop:
+        return stop.value

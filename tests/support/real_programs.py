@@ -6,13 +6,21 @@ import contextlib
 import os
 import select
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tests.support.events import Event, any_of
-from tests.support.masters import DEADLINE, Master, Masters, is_alive
+from tests.support.masters import (
+    DEADLINE,
+    ROOT,
+    Master,
+    Masters,
+    is_alive,
+)
+from tests.support.polling import attempts
 
 QUICK = 3.0
 """Uptime in seconds after which a daemon that dies is restarted without delay."""
@@ -180,3 +188,58 @@ def run_client(*argv: str, **popen) -> Iterator[Callable[[object], None]]:
         yield give
         process.stdin.close()
         assert process.wait(DEADLINE) == 0, f"{argv[0]} failed"
+
+
+def read_example(name: str, **others: str) -> str:
+    """Return an example with substitutions applied; each replaced text must occur in it."""
+    text = (ROOT / "lowsuper" / "examples" / f"{name}.ini").read_text()
+    for old, new in others.items():
+        place = PLACES[old]
+        assert place in text, place
+        text = text.replace(place, new)
+    return text
+
+
+PLACES = {
+    "app": "/srv/app",
+    "site": "/srv/site",
+    "socket": "/run/app.sock",
+    "nginx": "nginx -g",
+    "gunicorn": "= gunicorn",
+    "uvicorn": "= uvicorn",
+    "celery": "= celery -A",
+    "state": "/var/lib/celery",
+    "port_of_flower": "5555",
+    "port_of_node": "3000",
+    "address_of_nginx": "tcp:127.0.0.1:80",
+    "log": "/var/log/site.log",
+    "data": "/tmp/test-services",
+    "cluster": "/var/lib/postgresql/foobar1",
+    "container": "chdir = /app",
+    "user": "uid = www-data",
+    "secret": "/etc/lowsuper/legion.secret",
+    "valor": ":9191 90 ",
+    "sidekiq": "= bundle exec sidekiq --timeout 25",
+    "redis": "redis://127.0.0.1:6379/0",
+    "backups": "/var/backups",
+    "dump": "= pg_dump",
+    "cache": "/var/cache/app",
+    "jail": "/srv/guests/:guests",
+    "port_of_sshd": "-p 2222",
+    "address_of_tool": "127.0.0.1:8000",
+    "quarter": "15m",
+    "migrate": "migrate.py",
+}
+
+
+def connect(address, timeout=20):
+    """Connect as soon as the server, which was started a moment ago, listens."""
+    for _ in attempts(f"no process listens on {address}", timeout):
+        family = socket.AF_UNIX if isinstance(address, str) else socket.AF_INET
+        client = socket.socket(family)
+        try:
+            client.connect(address)
+            break
+        except (ConnectionRefusedError, FileNotFoundError):
+            client.close()
+    return client

@@ -9,9 +9,9 @@ from argparse import Namespace
 from contextlib import contextmanager
 
 import pytest
+from built_appliances import build, call
 from emulator import Machine, create_root_disks, ssh_command
 from qemu import MINIMAL, PROCESSOR
-from test_boot_faults import build, call
 
 from tests.support.guides import DOCS
 

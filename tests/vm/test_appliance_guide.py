@@ -7,9 +7,9 @@ import subprocess
 import sys
 import textwrap
 
+from built_appliances import CONFIG, build, run
 from machine import on_demand
 from target import ARCHITECTURES, Target
-from test_boot_faults import CONFIG, build, run
 
 from tests.support.guides import DOCS, Shell
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 
 import pytest
+from built_appliances import CONFIG, FALLBACK, build, call, run
 from machine import on_demand
 from qemu import MINIMAL, Console, Qemu
-from test_boot_faults import CONFIG, FALLBACK, build, call, run
 
 PASSWORD = "correct horse"
 CONSOLE = """

@@ -8,10 +8,10 @@ from __future__ import annotations
 import shlex
 
 import pytest
+from built_appliances import build, call, damage_data_disk
 from emulator import create_data_disk
 from machine import on_demand
 from qemu import MINIMAL, Console, Qemu
-from test_boot_faults import build, call, damage_data_disk
 
 pytestmark = pytest.mark.xdist_group("appliance")
 

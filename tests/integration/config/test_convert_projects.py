@@ -13,12 +13,12 @@ import tarfile
 import pytest
 
 from lowsuper.convert.command import convert, convert_with_losses
-from tests.integration.config.test_convert_differential import find_other, running, take
 from tests.support.effort import times
 from tests.support.guides import Shell, Step
 from tests.support.image_host import Host
 from tests.support.images import build_image, require
 from tests.support.masters import DAEMONS, DEADLINE, needs_root, wait_text
+from tests.support.other_supervisors import find_other, running, take
 
 SHOW = DAEMONS / "show.py"
 COMPOSE = os.environ.get("TEST_DOCKER_COMPOSE")

@@ -7,11 +7,11 @@ import subprocess
 
 import pytest
 
-from tests.integration.examples.test_examples import read_example
 from tests.support.events import BECAME_LORD
 from tests.support.masters import find_program, needs_root
 from tests.support.networks import Host
 from tests.support.polling import retry
+from tests.support.real_programs import read_example
 
 pytestmark = needs_root
 

@@ -18,60 +18,19 @@ from tests.support.control import Client, socket_of
 from tests.support.guides import Shell, Step
 from tests.support.masters import (
     DEADLINE,
-    ROOT,
     find_program,
     needs_root,
     wait_file,
     wait_text,
 )
 from tests.support.ports import free_port
+from tests.support.real_programs import read_example
 
 pytestmark = needs_root  # they change the user
 
 
-def read_example(name: str, **others: str) -> str:
-    """Return an example with substitutions applied; each replaced text must occur in it."""
-    text = (ROOT / "lowsuper" / "examples" / f"{name}.ini").read_text()
-    for old, new in others.items():
-        place = PLACES[old]
-        assert place in text, place
-        text = text.replace(place, new)
-    return text
-
-
 OWN_USER = "uid = root"
 """For programs of the tests' own Python, which others may not be able to execute."""
-
-PLACES = {
-    "app": "/srv/app",
-    "site": "/srv/site",
-    "socket": "/run/app.sock",
-    "nginx": "nginx -g",
-    "gunicorn": "= gunicorn",
-    "uvicorn": "= uvicorn",
-    "celery": "= celery -A",
-    "state": "/var/lib/celery",
-    "port_of_flower": "5555",
-    "port_of_node": "3000",
-    "address_of_nginx": "tcp:127.0.0.1:80",
-    "log": "/var/log/site.log",
-    "data": "/tmp/test-services",
-    "cluster": "/var/lib/postgresql/foobar1",
-    "container": "chdir = /app",
-    "user": "uid = www-data",
-    "secret": "/etc/lowsuper/legion.secret",
-    "valor": ":9191 90 ",
-    "sidekiq": "= bundle exec sidekiq --timeout 25",
-    "redis": "redis://127.0.0.1:6379/0",
-    "backups": "/var/backups",
-    "dump": "= pg_dump",
-    "cache": "/var/cache/app",
-    "jail": "/srv/guests/:guests",
-    "port_of_sshd": "-p 2222",
-    "address_of_tool": "127.0.0.1:8000",
-    "quarter": "15m",
-    "migrate": "migrate.py",
-}
 
 
 def find_own(name: str) -> str:

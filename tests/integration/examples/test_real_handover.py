@@ -8,8 +8,6 @@ import threading
 
 import pytest
 
-from tests.integration.examples.test_real_nginx import Site, wait_workers
-from tests.integration.pidfile.test_successors import DOMAINS, ask, begin_section, expect_main, stop
 from tests.support.masters import (
     DEADLINE,
     find_program,
@@ -18,8 +16,10 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
+from tests.support.nginx import Site, wait_workers
 from tests.support.polling import retry, wait_until
 from tests.support.ports import free_port
+from tests.support.successors import DOMAINS, ask, begin_section, expect_main, stop
 
 
 def request(port):

@@ -25,10 +25,10 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
-from tests.support.polling import attempts
 from tests.support.ports import free_port
 from tests.support.real_programs import (
     QUICK,
+    connect,
     count_starts,
     kill_and_reap,
     read_pid,
@@ -81,19 +81,6 @@ class Client:
 
     def __exit__(self, *_):
         self.close()
-
-
-def connect(address, timeout=20):
-    """Connect as soon as the server, which was started a moment ago, listens."""
-    for _ in attempts(f"no process listens on {address}", timeout):
-        family = socket.AF_UNIX if isinstance(address, str) else socket.AF_INET
-        client = socket.socket(family)
-        try:
-            client.connect(address)
-            break
-        except (ConnectionRefusedError, FileNotFoundError):
-            client.close()
-    return client
 
 
 @pytest.fixture

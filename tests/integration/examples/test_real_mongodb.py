@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.examples.test_real_memcached import connect
 from tests.support.events import Event
 from tests.support.masters import DAEMONS, ROOT, needs_root
 from tests.support.ports import free_port
 from tests.support.real_programs import (
     check_smart_lifecycle,
+    connect,
     read_pid,
     replace_killed,
     start_adopting,

@@ -4,10 +4,9 @@ import signal
 
 import pytest
 
-from tests.integration.examples.test_real_memcached import connect
 from tests.support.events import exited
 from tests.support.masters import find_program, is_alive, needs_root, send, status_of
-from tests.support.real_programs import check_smart_lifecycle
+from tests.support.real_programs import check_smart_lifecycle, connect
 
 
 class Client:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.jail.test_jail_dropbear import (  # noqa: F401  # fixtures
+from tests.support.dropbear import (  # noqa: F401  # fixtures
     DEVICES,
     connect,
     home,

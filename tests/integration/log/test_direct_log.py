@@ -7,7 +7,7 @@ import os
 import pytest
 
 from lowsuper.core.base.errors import ConfigError
-from tests.property.test_config_text import read_all
+from tests.support.config_world import read_all
 from tests.support.masters import needs_root
 
 PLAIN = "[daemon:web]\ncommand = sleep 1000\nlog_direct = true\n"

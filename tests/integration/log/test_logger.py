@@ -10,39 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.masters import name_of, needs_root, wait_gone
+from tests.support.logs import find_logger, read_all
+from tests.support.masters import needs_root, wait_gone
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
 PYTHON = sys.executable
-
-
-def find_logger(directory: Path) -> int:
-    """Return the pid of the logger that has a FIFO of this test open."""
-    for entry in os.listdir("/proc"):
-        if not entry.isdigit() or name_of(int(entry)) != "lowsuper-logger":
-            continue
-        try:
-            links = [
-                os.readlink(f"/proc/{entry}/fd/{fd}") for fd in os.listdir(f"/proc/{entry}/fd")
-            ]
-        except OSError:
-            continue
-        if any(link.startswith(f"{directory}/") for link in links):
-            return int(entry)
-    return 0
-
-
-def read_all(path: Path) -> list[bytes]:
-    """Return the lines of a log and its numbered backups, the oldest first."""
-    backups = sorted(
-        (int(name.suffix[1:]), name) for name in path.parent.glob(f"{path.name}.[0-9]*")
-    )
-    files = [name for _, name in reversed(backups)] + [path]
-    texts = [file.read_bytes() for file in files]
-    assert all(text.endswith(b"\n") for text in texts[:-1]), "a file ends within a line"
-    return b"".join(texts).splitlines()
 
 
 def numbers_of(lines: list[bytes]) -> list[int]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.log.test_timestamps import daemon, logs
+from tests.support.logs import daemon, logs
 from tests.support.masters import wait_text
 
 HEAD = "[lowsuper]\nstate-dir = {T}/state\n"

@@ -7,9 +7,8 @@ import shutil
 
 import pytest
 
-from tests.integration.log.test_routes import HEAD, SMART, notices, request
-from tests.integration.log.test_timestamps import daemon, without_logger
 from tests.support.control import socket_of, wait_listening
+from tests.support.logs import HEAD, SMART, daemon, notices, request, without_logger
 from tests.support.masters import needs_root, wait_text
 from tests.support.polling import wait_until
 

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from lowsuper.log import drain
-from tests.integration.log.test_tee import find_tee
 from tests.support.control import Client, socket_of
 from tests.support.installed import install
+from tests.support.logs import find_tee
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,

@@ -14,31 +14,20 @@ import pytest
 
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.process.signals import list_descendants
-from tests.integration.log.test_timestamps import STAMP, TICKS, daemon, logs
 from tests.support.control import Client, socket_of, wait_listening
+from tests.support.logs import HEAD, SMART, STAMP, TICKS, daemon, logs, notices, request
 from tests.support.masters import has_cgroups, name_of, need, needs_root, send, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
-HEAD = "[lowsuper]\nedition = 2\nstate-dir = {T}/state\n"
 LOG, ROTATED = "log = {T}/logs/log\n", "log = {T}/logs/log\nlog_maxsize = 100M\n"
-SMART = "pidfile = {T}/pid\ndaemonize = true\n"
 COUNT = 'i=0; while i=$((i + 1)); do echo "line $i"; echo $i >>count; sleep 0.02; done'
 LOGS = pytest.mark.parametrize("keys", [LOG, ROTATED], ids=["plain", "rotated"])
 
 
 def helpers(master, role=""):
     return [x for x in list_descendants(master.pid) if name_of(x).startswith(f"lowsuper-{role}")]
-
-
-def request(masters, *arguments):
-    with Client(socket_of(masters)) as client:
-        return client.done(*arguments)
-
-
-def notices(masters):
-    return request(masters, "status")["instance"].get("notices", [])
 
 
 def counter(masters, keys):

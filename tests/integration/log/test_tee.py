@@ -15,13 +15,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.events import Event
+from tests.support.logs import find_tee
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,
     Master,
-    children_of,
-    is_alive,
-    name_of,
     needs_root,
     wait_gone,
 )
@@ -50,12 +48,6 @@ def begin(masters, out: Path, text: str) -> Master:
     """Start a master that writes to a file."""
     with out.open("ab") as file:
         return masters.begin(text, wrap_output=False, stdout=file, stderr=file)
-
-
-def find_tee(master: Master) -> int:
-    """Return the pid of the master's tee process, or 0 if there is none."""
-    tees = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-tee")
-    return next(filter(is_alive, tees), 0)
 
 
 def pid_in(out: Path, name: str) -> int:

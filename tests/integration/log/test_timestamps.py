@@ -11,47 +11,28 @@ import subprocess
 import sys
 import time
 from datetime import datetime
-from zlib import crc32
 
 import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
-from tests.support.masters import Master, children_of, name_of, needs_root, wait_gone, wait_text
+from tests.support.logs import STAMP, TICKS, daemon, logs, without_logger
+from tests.support.masters import children_of, name_of, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
-STAMP = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z "
 STATE = "[lowsuper]\nstate-dir = {T}/state\n"
-TICKS = "while :; do echo tick; sleep 0.02; done"
-
-
-def daemon(command, keys="", name="web"):
-    return f"[daemon:{name}]\ncommand = {command}\n{keys}\n"
 
 
 def stamped(text):
     return f"[lowsuper]\nlog-timestamps = true\nstate-dir = {{T}}/state\n{text}"
 
 
-def without_logger(masters):
-    """Occupy the name of the logger's directory in {T}/state, so that relays write the logs."""
-    path, state = masters.write(""), masters.directory / "state"
-    state.mkdir(0o700)
-    (state / f"log-{path.stem}-{crc32(bytes(path)):08x}").touch()
-
-
 @pytest.fixture(params=["logger", "relay"])
 def writer(request, open_masters):
     if request.param == "relay":
         without_logger(open_masters)
-
-
-def logs(masters, *arguments):
-    command = [*Master.program, "logs", *arguments]
-    environment = {**os.environ, "LOWSUPER_SOCKET": socket_of(masters)}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
 @pytest.mark.parametrize(

@@ -11,28 +11,19 @@ import sys
 import pytest
 
 from lowsuper.client import ClientError
-from tests.integration.master.test_replicas import SLEEP, connect, pids
 from tests.support.control import socket_of
+from tests.support.deployments import (
+    SLEEP,
+    apply,
+    apply_badly,
+    connect,
+    pids,
+    serving,
+    wait_replaced,
+)
 from tests.support.masters import DEADLINE, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-
-
-def apply(client, masters, text):
-    masters.write(text)
-    client.apply(wait=True, timeout=DEADLINE)
-
-
-def apply_badly(client, masters, text):
-    with pytest.raises(ClientError) as error:
-        apply(client, masters, text)
-    assert error.value.code == "failed"
-
-
-def wait_replaced(client, name, pid):
-    wait_until(lambda: pids(client, name)[name] not in (None, pid), f"{name} is not restarted")
-    client.wait(name, "ready", timeout=DEADLINE)
-    return pids(client, name)[name]
 
 
 def release(base, name, umask, keys=""):
@@ -257,10 +248,6 @@ def test_apply_waits_for_a_migration_whose_database_it_repairs(masters):
         apply_badly(client, masters, text(2, "false"))
         apply(client, masters, text(2, "echo >&4; exec sleep 1000"))
         assert client.diff()["changed"] == {}
-
-
-def serving(client):
-    return {name: x.pid for name, x in client.status().items() if x.is_active and x.ready}
 
 
 def test_new_replica_cannot_fail_the_health_check_of_an_old_one(masters):

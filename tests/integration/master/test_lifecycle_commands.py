@@ -8,8 +8,8 @@ from contextlib import contextmanager, nullcontext
 import pytest
 
 from lowsuper.client import ClientError
-from tests.integration.master.test_replicas import connect
 from tests.support.control import Client, socket_of
+from tests.support.deployments import connect
 from tests.support.masters import DEADLINE, is_alive, need, needs_root, wait_gone, wait_text
 
 

@@ -8,29 +8,18 @@ import subprocess
 import pytest
 
 from lowsuper.client import ClientError
-from tests.integration.master.test_generations import apply, apply_badly, serving
-from tests.integration.master.test_replicas import SLEEP, connect
-from tests.support.control import socket_of
-from tests.support.masters import DEADLINE, PROGRAM, read_environ, wait_gone
+from tests.support.deployments import (
+    QUICK,
+    SLEEP,
+    apply,
+    apply_badly,
+    command,
+    connect,
+    run,
+    serving,
+)
+from tests.support.masters import DEADLINE, read_environ, wait_gone
 from tests.support.polling import wait_until
-
-QUICK = "min_uptime = 0.1s\n"
-
-
-def command(masters, *arguments):
-    return [*PROGRAM, *arguments, "-n", str(socket_of(masters))]
-
-
-def run(masters, *arguments):
-    done = subprocess.run(
-        command(masters, *arguments),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=DEADLINE,
-        check=False,
-    )
-    return done.returncode, done.stdout
 
 
 def test_diff_shows_the_plan_that_apply_follows(masters):

@@ -12,10 +12,8 @@ import sys
 import pytest
 
 from lowsuper.client import ClientError
-from tests.integration.master.test_generations import serving, wait_replaced
-from tests.integration.master.test_recovery import QUICK, run
-from tests.integration.master.test_replicas import SLEEP, connect
 from tests.support.control import socket_of
+from tests.support.deployments import QUICK, SLEEP, connect, run, serving, wait_replaced
 from tests.support.masters import DEADLINE, PROGRAM, needs_root, read_environ, wait_file
 from tests.support.polling import wait_until
 from tests.support.ports import free_port

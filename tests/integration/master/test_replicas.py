@@ -11,8 +11,9 @@ from time import monotonic
 
 import pytest
 
-from lowsuper.client import Client, ClientError
+from lowsuper.client import ClientError
 from tests.support import control
+from tests.support.deployments import SLEEP, connect, pids
 from tests.support.masters import DEADLINE, needs_root, wait_text
 from tests.support.polling import wait_until
 
@@ -34,16 +35,7 @@ while stop not in select.select([listener, stop], [], [])[0]:
     except BlockingIOError:
         pass
 """
-SLEEP = "command = sleep 1000\n"
 PROXY = f"[daemon:proxy]\n{SLEEP}requires = web\n"
-
-
-def connect(masters) -> Client:
-    return Client(control.socket_of(masters), end=monotonic() + 4 * DEADLINE)
-
-
-def pids(client: Client, *names: str) -> dict[str, int | None]:
-    return {name: each.pid for name, each in client.status(names).items()}
 
 
 @contextmanager

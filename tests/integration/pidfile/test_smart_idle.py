@@ -2,23 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from tests.support.events import Event
-from tests.support.masters import DOMAIN_TYPES, domain_type_options, status_of
+from tests.support.masters import DOMAIN_TYPES, domain_type_options
+from tests.support.readiness import expect_idle
 from tests.support.smart_daemons import SELFD, SOLE
-
-SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
-
-
-def expect_idle(master):
-    master.wait_idle()
-    before = status_of(master.pid)
-    time.sleep(1.0)  # this wait is the measurement
-    after = status_of(master.pid)
-    assert [after[kind] for kind in SWITCHES] == [before[kind] for kind in SWITCHES]
 
 
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)

@@ -10,10 +10,10 @@ import pytest
 from lowsuper.linux import procfs
 from lowsuper.linux.loop import EventLoop
 from lowsuper.pidfile.process_group import GroupKillDomain
-from tests.integration.sdnotify.test_notify import LINUX
 from tests.support.control import Client, socket_of
 from tests.support.masters import RUNTIME, is_alive, need, send, wait_gone, wait_text
 from tests.support.polling import wait_until
+from tests.support.readiness import LINUX
 from tests.support.shell import Shell
 from tests.support.smart_daemons import PYTHON
 

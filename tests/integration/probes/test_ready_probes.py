@@ -7,12 +7,10 @@ import re
 import signal
 import socket
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
 
-from tests.integration.pidfile.test_smart_idle import expect_idle
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.events import Event, exited
@@ -28,6 +26,7 @@ from tests.support.masters import (
 )
 from tests.support.ports import free_port
 from tests.support.puppets import Puppet
+from tests.support.readiness import begin, expect_idle, expect_ready, expect_unready
 
 KILL_DOMAINS = ("cgroup", "shim", "pidns")
 
@@ -41,25 +40,6 @@ def puppet(masters):
 
 def count_fds(master):
     return len(os.listdir(f"/proc/{master.pid}/fd"))
-
-
-def begin(masters, puppet, keys, more=""):
-    master = masters.begin(more + puppet.line(keys))
-    master.wait_started("puppet")
-    master.wait_output("puppet at work")
-    return master
-
-
-def expect_ready(master, name="puppet"):
-    master.wait_event("DaemonReady", name=name)
-    master.wait_ready()
-
-
-def expect_unready(master):
-    """Assert that the daemon is not ready, after allowing time for a false positive."""
-    time.sleep(0.1)  # the initial probe interval is 20 ms
-    master.expect_no_event("DaemonReady")
-    master.expect_no_event("StartupCompleted")
 
 
 def test_file(masters, puppet):

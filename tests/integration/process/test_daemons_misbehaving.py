@@ -29,6 +29,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import attempts, wait_until
+from tests.support.unprivileged import unprivileged
 
 FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 
@@ -409,16 +410,6 @@ def test_guard_and_roles_do_not_wake_up_either(masters):
 
 
 # Privileges and the machine.
-
-
-def unprivileged():
-    """Return a prefix that runs a program as the user nobody, with access to the sources."""
-    need(IS_ROOT, "root")
-    return (
-        find_program("setpriv"),
-        *("--reuid=65534", "--regid=65534", "--clear-groups"),
-        *("--inh-caps=-all,+dac_read_search", "--ambient-caps=-all,+dac_read_search"),
-    )
 
 
 def in_mounts(script):

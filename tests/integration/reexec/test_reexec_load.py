@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.integration.reexec.test_reexec_releases import start_earlier  # noqa: F401
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
 from tests.support.installed import install
@@ -41,7 +40,7 @@ def send_requests(port: int, finished: threading.Event) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", REEXEC_RELEASES)
-def test_upgrade_under_load(masters, tmp_path, start_earlier, commit):  # noqa: F811
+def test_upgrade_under_load(masters, tmp_path, start_earlier, commit):
     (tmp_path / "server.py").write_text(SERVER)
     port, log, finished = free_port(), tmp_path / "web.log", threading.Event()
     keys = f"cmd={sys.executable} server.py,listen=127.0.0.1:{port},log={log}"

@@ -9,10 +9,10 @@ import pytest
 
 from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init import channel
-from tests.integration.init.test_power import CONFIG, Appliance
 from tests.support.events import REEXECUTED
 from tests.support.machines import Machine
 from tests.support.masters import RUNTIME, needs_root
+from tests.support.power import CONFIG, Appliance
 
 pytestmark = needs_root
 

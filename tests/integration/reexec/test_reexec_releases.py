@@ -13,10 +13,10 @@ from tests.support.events import REEXECUTED
 from tests.support.images import build_image
 from tests.support.installed import install
 from tests.support.jails import own_mounts
-from tests.support.masters import DEADLINE, RUNTIME, kill_all, needs_root
+from tests.support.masters import DEADLINE, kill_all, needs_root
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
+from tests.support.releases import REEXEC_RELEASES
 
 pytestmark = [needs_root, pytest.mark.slow]
 
@@ -33,23 +33,6 @@ attach-daemon2 = name=told,cmd=sleep 1000,log={T}/told.log
 touch-reload = {T}/touched
 stats = {T}/stats.socket
 """
-
-
-@pytest.fixture
-def start_earlier(masters, tmp_path, tmp_path_factory):
-    """Return a function that starts a master of an earlier release, which `install` replaces."""
-
-    def start(commit, text):
-        source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
-        release = install_release(source, tmp_path / "old")
-        program = tmp_path / "installed"
-        program.symlink_to(release.program)
-        earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
-        environment = {RUNTIME: f"{tmp_path}/.run"}
-        path = str(masters.write(text))
-        return masters.adopt(earlier(path, cwd=tmp_path, env=environment)).wait_ready()
-
-    return start
 
 
 def test_rollout_of_an_earlier_release_continues(masters, tmp_path, start_earlier):

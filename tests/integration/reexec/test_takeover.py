@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.log.test_logger import find_logger, read_all
+from tests.support.logs import find_logger, read_all
 from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.releases import RELEASES, find_place, find_source, install_release

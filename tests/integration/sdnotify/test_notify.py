@@ -12,8 +12,6 @@ import time
 
 import pytest
 
-from tests.integration.pidfile.test_smart_idle import expect_idle
-from tests.integration.probes.test_ready_probes import expect_ready, expect_unready
 from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.events import NONZERO, Event, killed
 from tests.support.masters import (
@@ -28,9 +26,9 @@ from tests.support.masters import (
     status_of,
 )
 from tests.support.puppets import Puppet
+from tests.support.readiness import LINUX, expect_idle, expect_ready, expect_unready
 
 NOBODY = 65534
-LINUX = tuple(map(int, os.uname().release.split("-")[0].split(".")[:2]))
 KILL_DOMAINS = ("cgroup", "shim", pytest.param("pidns", marks=needs_root))
 
 

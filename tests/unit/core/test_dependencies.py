@@ -8,7 +8,7 @@ import pytest
 
 from lowsuper.core.events import Boot, Dispatch, SignalReceived, Start
 from lowsuper.core.master import ENDED, RUNNING
-from tests.unit.core.test_master import Play, config, daemon
+from tests.support.master_play import Play, config, daemon
 
 COUNT = 400
 MOST = 2.0  # CPU seconds for all operations on a group; ten times the usual cost

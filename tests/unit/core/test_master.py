@@ -7,10 +7,10 @@ from typing import get_args
 
 import pytest
 
-from lowsuper.core import events, master
+from lowsuper.core import events
 from lowsuper.core.base.signals import exit_code
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Starting, Stopping, Up
+from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Starting, Stopping
 from lowsuper.core.events import (
     AnnounceReady,
     AwaitDependencies,
@@ -89,16 +89,10 @@ from lowsuper.core.report.log_events import (
     StartupCompleted,
 )
 from lowsuper.core.spec.hook import Exec, Exit, Hook, MakeDirectory, Print
-from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
+from tests.support.master_play import UP, Play, config, daemon
 
-ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 HUP, INT, QUIT, USR1, TERM = 1, 2, 3, 10, 15
-UP = Up(1, 0, 1, 77)
-
-
-def daemon(name, **fields):
-    return DaemonSpec(name, Command(name, (name,)), ORIGIN, **fields)
 
 
 def hook(phase, text="true", action=None, **fields):
@@ -106,56 +100,11 @@ def hook(phase, text="true", action=None, **fields):
     return Hook(phase, action, ConfigOrigin("f.ini", 1, f"exec-{phase}", text), **fields)
 
 
-def config(*daemons, **fields):
-    return MasterSpec("m", daemons=daemons, **fields)
-
-
 def applied(added, removed, changed, waits=()):
     """Return the event for a plan in which no daemon waits for a dependency."""
     methods = {"add": added, "stop-first": changed}
     plan = tuple(Replacement(name, method) for method, names in methods.items() for name in names)
     return ConfigApplied(plan, tuple(map(Removal, removed)), waits, added)
-
-
-class Play:
-    """A master machine and the states of its daemons, as a test sets them."""
-
-    def __init__(self, spec, **states):
-        self.spec, self.now, self.state = spec, 0, MasterState()
-        self.daemons = {each.name: Down() for each in spec.daemons} | states
-
-    def step(self, event):
-        self.state, actions = master.step(self.spec, self.state, event, self.daemons, self.now)
-        return list(actions)
-
-    def boot(self):
-        """Start everything; every daemon comes up."""
-        self.step(Boot())
-        self.settle(*(each.name for each in self.spec.daemons))
-        assert self.state.phase == RUNNING
-        return self
-
-    def settle(self, *names, ok=True):
-        done = []
-        for name in names:
-            self.daemons[name] = UP if ok else Backoff(1, 1, 9)
-            done += self.step(StartOutcome(name, ok, first=True))
-        return done
-
-    def down(self, *names, **fields):
-        done = []
-        for name in names:
-            self.daemons[name] = Down(1)
-            done += self.step(DaemonDown(name, **fields))
-        return done
-
-    def load(self, spec):
-        """Bring in a new configuration as the shell does."""
-        self.spec = spec
-        self.daemons = {each.name: self.daemons.get(each.name, Down()) for each in spec.daemons} | {
-            name: state for name, state in self.daemons.items() if state != Down()
-        }
-        return self.step(ConfigReloaded())
 
 
 def going(then="down"):

@@ -6,13 +6,18 @@ The rule also applies to imports that exist only for type checking.
 from __future__ import annotations
 
 import ast
-import functools
-from collections import Counter
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
+from tests.support.imports import (
+    MODULES,
+    ROOT,
+    foreign,
+    layer,
+    parse_imports,
+    reach,
+    read_imports,
+)
 
 LAYERS = (
     *("archive", "importer"),
@@ -27,7 +32,6 @@ LAYERS = (
     *("cli", "__main__", "pytest_plugin"),
 )
 READS_FILES = "config.read.files"  # the only `config` module that reads files
-EXTENSIONS = {"_native"}  # built from csrc/
 OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._native"}
 """Who alone imports what is dear, or dangerous."""
 
@@ -82,91 +86,8 @@ CLIENTS = (
 MAX_FUNCTION_IMPORTS = 225
 
 
-def module_of(path):
-    parts = path.relative_to(ROOT).with_suffix("").parts
-    return ".".join(parts[:-1] if len(parts) > 1 and parts[-1] == "__init__" else parts)
-
-
-MODULES = {module_of(path): path for path in sorted(ROOT.rglob("*.py"))}
-
-
-class Imports(ast.NodeVisitor):
-    """The imports of a module: top-level, function-level, and for type checking only."""
-
-    def __init__(self):
-        self.found = {"now": set(), "called": set(), "types": set()}
-        self.when = "now"
-        self.statements = Counter()
-
-    def generic_visit(self, node):
-        if not isinstance(node, ast.expr | ast.Assign | ast.Expr | ast.Return):  # for speed
-            super().generic_visit(node)
-
-    def visit_If(self, node):
-        if isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
-            self._visit_as("types", node.body)
-            self._visit_as(self.when, node.orelse)
-        else:
-            self.generic_visit(node)
-
-    def visit_FunctionDef(self, node):
-        self._visit_as("called" if self.when == "now" else self.when, node.body)
-
-    def visit_Import(self, node):
-        self.statements[self.when] += 1
-        self.found[self.when].update(alias.name for alias in node.names)
-
-    def visit_ImportFrom(self, node):
-        assert node.level == 0, "imports are absolute"
-        self.statements[self.when] += 1
-        self.found[self.when].update(f"{node.module}.{alias.name}" for alias in node.names)
-
-    def _visit_as(self, when, nodes):
-        before, self.when = self.when, when
-        for node in nodes:
-            self.visit(node)
-        self.when = before
-
-
-@functools.cache
-def parse_imports(name):
-    visitor = Imports()
-    visitor.visit(ast.parse(MODULES[name].read_text(encoding="utf-8")))
-    return visitor
-
-
-def read_imports(name):
-    return parse_imports(name).found
-
-
-def own(imports):
-    """The imported lowsuper modules."""
-    found = set()
-    for text in imports:
-        first, _, rest = text.partition(".")
-        if first != "lowsuper":
-            continue
-        while rest and rest not in MODULES and rest not in EXTENSIONS:
-            rest = rest.rpartition(".")[0]
-        found.add(rest or "__init__")
-    return found
-
-
-def foreign(imports):
-    return {text for text in imports if text.partition(".")[0] not in ("lowsuper", "__future__")}
-
-
-def layer(name):
-    return name.partition(".")[0]
-
-
 def is_pure(name):
     return name != READS_FILES and (name in PURE or layer(name) in PURE)
-
-
-@functools.cache
-def reach(name, *kinds):
-    return own({text for kind in kinds for text in read_imports(name)[kind]}) - EXTENSIONS
 
 
 def test_modules_import_only_lower_layers():
