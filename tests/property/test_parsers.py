@@ -31,7 +31,6 @@ from lowsuper.control.protocol import (
 )
 from lowsuper.core.base.errors import ConfigError, KernelError
 from lowsuper.core.spec.command import (
-    find_program,
     find_program_name,
     is_interactive,
     parse_command,
@@ -77,7 +76,6 @@ def read_command(data: bytes) -> None:
     text = text_of(data)
     find_program_name(text)
     command = parse_command(text)
-    find_program(command)
     is_interactive(command)
 
 
