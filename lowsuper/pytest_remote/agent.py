@@ -13,6 +13,7 @@ import ctypes
 import fcntl
 import json
 import os
+import select
 import shutil
 import signal
 import socket
@@ -21,6 +22,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from glob import glob
 from inspect import signature
 from pathlib import Path
 from queue import SimpleQueue
@@ -248,7 +250,7 @@ def _run(*command: str) -> bool:
 
 def _request_reboot() -> str:
     """Ask PID 1 for an orderly reboot; return an error message or ""."""
-    is_ours = Path("/proc/1/exe").resolve().name == "lowsuper-init"
+    is_ours = Path("/proc/1/exe").resolve().name.startswith("lowsuper-init")
     command = ["lowsuper", "reboot"] if is_ours else ["reboot"]
     try:
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
@@ -358,10 +360,23 @@ class Agent:
         self._cleanup.enter_context(self._launch)
         return is_old
 
-    def await_boot(self) -> None:
-        """Wait until the guest's own master has started, so that it can be suspended."""
+    def finish_boot(self, run_directory: str) -> None:
+        """Wait until the guest's own master can be suspended; remove the overrides of a crash."""
+        for path in glob(f"{run_directory}.*.ini") if run_directory else ():
+            os.unlink(path)
         if os.path.isdir("/run/systemd/system"):
             _run("timeout", str(BOOT_TIMEOUT), "systemctl", "is-system-running", "--wait")
+
+    def end_predecessor(self, directory: str) -> None:
+        """Wait for the cleanup of the agent of a lost connection, whose daemons may hold ports."""
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as peer:
+            peer.connect(f"{directory}/commands.sock")
+            credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+            pid, uid, _ = struct.unpack("iII", credentials)
+            if uid == os.geteuid():
+                with open(os.pidfd_open(pid), "rb") as process:
+                    signal.pidfd_send_signal(process.fileno(), signal.SIGTERM)
+                    select.select([process], [], [])
 
     def discard(self, directory: str) -> None:
         """Delete the run directory of a launch that has ended in a reboot."""
@@ -514,7 +529,10 @@ def main() -> None:
     with ExitStack() as cleanup:
         agent = Agent(cleanup)
         signal.signal(signal.SIGUSR1, agent.abort_start)
-        serve(agent)
+        try:
+            serve(agent)
+        finally:
+            signal.signal(signal.SIGTERM, lambda *_: None)  # see `end_predecessor`
 
 
 if __name__ == "__main__":

@@ -43,6 +43,7 @@ class Machine:
         self._connection: Connection | None = None
         self._forwards: Forwards | None = None
         self._files: list[Path] = []
+        self._workspace = ""  # the agent's directory
         self._guest: dict[str, str] = {}  # the result of `Agent.hello`
         self._synced: dict[Path, Version] = {}  # the copied files that survive a crash
         self._exposed: Counter[int] = Counter()
@@ -97,10 +98,12 @@ class Machine:
         """Prepare a new agent. Only after a reboot can it take over its predecessor's files."""
         connection = self._connection
         assert connection is not None
-        if guest["boot"] == self._guest.get("boot", guest["boot"]):
-            self._workspace = f"{ON_DISK}/lowsuper-{os.urandom(6).hex()}"
+        if self._guest and guest["boot"] != self._guest["boot"]:
+            self._call("finish_boot", run_directory=self._run_directory)
         else:
-            self._call("await_boot")
+            if self._guest:
+                self._call("end_predecessor", directory=self._workspace)
+            self._workspace = f"{ON_DISK}/lowsuper-{os.urandom(6).hex()}"
         is_old = self._call("open", directory=self._workspace, host_boot_id=read_boot_id())
         self._guest, self._root = guest, f"{self._workspace}/host"
         self._needs_tcp = guest["net"] != identify_namespace("net")

@@ -59,7 +59,7 @@ class RunResources:
 
     def create_private_file(self, text: str) -> None:
         """Create `private_file`, which is never kept."""
-        path = f"{os.path.dirname(self.directory)}/lowsuper-{os.urandom(6).hex()}.ini"
+        path = f"{self.directory}.{os.urandom(6).hex()}.ini"  # `pytest_remote.agent` knows this
         write_new_file(path, text.encode("utf-8", "surrogateescape"))
         self.private_file = path
 

@@ -500,6 +500,9 @@ def test_busy_local_port(project):
 
 
 def test_lost_connection_is_not_mistaken_for_an_outage(project):
+    project.write(
+        "services.ini", f"{FIXED}stopsignal = CONT\nstop_timeout = 2s\n"
+    )  # holds the port
     tests = """
         @pytest.mark.lowsuper_on_crash("ignore")
         def test_outage(services):
@@ -507,10 +510,10 @@ def test_lost_connection_is_not_mistaken_for_an_outage(project):
             ssh.close()
             os.kill(ssh.pid, signal.SIGKILL)
             with pytest.raises(OSError):
-                fetch(services.address)
+                fetch("127.0.0.1")
 
         def test_next_launch_reconnects(services):
-            assert fetch(services.address) == b"current"
+            assert fetch("127.0.0.1") == b"current"
             services.exec("web", ["true"], check=True)
         """
     assert "1 failed, 1 passed" in project.run(tests, "-olowsuper_scope=function", status=1)
