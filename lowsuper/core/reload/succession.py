@@ -41,7 +41,7 @@ def find_waits(
     started: Mapping[str, DaemonSpec],
     after: MasterSpec,
     resolve: Resolver,
-    serving: Mapping[str, tuple[str, ...]] | None = None,
+    serving: Mapping[str, tuple[str, ...]],
 ) -> tuple[Wait, ...]:
     """Return a wait for each resource that moves between daemons.
 
@@ -51,13 +51,13 @@ def find_waits(
         serving: The removed daemons that should keep serving, with their `find_successors`.
     """
     configured = {daemon.name: daemon for daemon in after.daemons}
-    released, acquired = _find_moves(started, configured, resolve, serving or {})
+    released, acquired = _find_moves(started, configured, resolve, serving)
     waits = _match(
         {name: _relate_paths(each, "is", "contains") for name, each in released.items()},
         {name: _relate_paths(each, "contains", "is") for name, each in acquired.items()},
     )
     waits += _find_displaced_sockets(started, configured)
-    waits += find_port_waits(started, configured, serving or {})
+    waits += find_port_waits(started, configured, serving)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     removed = tuple(name for name in started if name not in configured)
     members = tuple(name for name in acquired if configured[name].legion and name not in started)

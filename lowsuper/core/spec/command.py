@@ -98,7 +98,7 @@ class _ShellTokenizer:
                 value.append(part)
                 quoted, expands = True, expands or part_expands
             elif char == "\\":
-                value.append(text[self._position + 1 : self._position + 2].replace("\n", "") or "")
+                value.append(text[self._position + 1 : self._position + 2].replace("\n", ""))
                 # Shells differ in how they treat a trailing backslash.
                 expands = expands or self._position + 1 == len(text)
                 quoted = True
@@ -292,7 +292,7 @@ def _parse_shell_syntax(text: str) -> Command:
     if program is not None:
         script = text[: program.start] + "exec " + text[program.start :]
         return Command(text, ("/bin/sh", "-c", script), True)
-    execs = bool(simple) and simple is not None and simple[0].value == "exec" and len(simple) > 1
+    execs = simple is not None and len(simple) > 1 and simple[0].value == "exec"
     return Command(text, ("/bin/sh", "-c", text), True, not execs)
 
 

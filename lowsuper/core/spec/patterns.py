@@ -74,7 +74,7 @@ class Remainder(Record):
         return Remainder.of(
             parts if parts[0] == ANY_DEPTH else parts[1:]
             for parts in self.alternatives
-            if parts and (parts[0] == name or (wildcards and _matches(parts[0], name)))
+            if parts and (parts[0] == name or (wildcards and matches(parts[0], name)))
         )
 
 
@@ -126,10 +126,6 @@ def _split_ignored(pattern: str, locate: Callable[[str], str]) -> tuple[str, ...
         parts = (ANY_DEPTH, *(name for name in root.split("/") if name not in ("", ".")), *parts)
     # Everything below a match is ignored anyway.
     return parts[:-1] if parts[-1:] == (ANY_DEPTH,) else parts
-
-
-def _matches(part: str, name: str) -> bool:
-    return part == ANY_DEPTH or matches(part, name)
 
 
 def _is_skipped(name: str) -> bool:
