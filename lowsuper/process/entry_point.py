@@ -23,9 +23,15 @@ LISTENING = b"0A"  # TCP_LISTEN in /proc/PID/net/tcp
 def would_interrupt(pid: int, signal: int) -> bool:
     """Return whether a process is a shell that runs a script and has no handler for a signal."""
     try:
+        return signal not in proc.caught_signals(pid) and is_script(pid)
+    except (OSError, ValueError):
+        return False
+
+
+def is_script(pid: int) -> bool:
+    """Return whether a process is a shell that runs a script."""
+    try:
         argv = tuple(proc.read_file(f"/proc/{pid}/cmdline").split("\0")[:-1])
-        if signal in proc.caught_signals(pid):
-            return False
         return not argv or _runs_script(pid, argv)  # it has no arguments during an exec
     except (OSError, ValueError):
         return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 
-from lowsuper.core.base.signals import SIGKILL, exit_code
+from lowsuper.core.base.signals import SIGINT, SIGKILL, exit_code
 from lowsuper.core.daemon.states import Stopping, Up
 from lowsuper.core.events import ControlCommand, ResetFailures, Terminate
 from lowsuper.process import entry_point
@@ -67,6 +67,7 @@ class RunSignaller:
         def is_held() -> bool:
             pid, now = daemon_run.main_pid, self._loop.now()
             if not (pid and entry_point.would_interrupt(pid, signal)):
+                self._repeat_after_script(daemon_run, signal)
                 return False
             self._holds[daemon_run] = now >= until
             if now >= until:
@@ -85,6 +86,24 @@ class RunSignaller:
             return False
         self._context.log.inform(f"{name}: the stop signal waits for the entry point script")
         return True
+
+    def _repeat_after_script(self, daemon_run: DaemonRun, signal: int) -> None:
+        """Send SIGINT again once an entry point script has executed its server.
+
+        bash has a handler even without a trap, and discards the signal while a command runs.
+        """
+
+        def poll() -> None:
+            if not (pid := daemon_run.main_pid):
+                return
+            if entry_point.is_script(pid):
+                self._loop.set_timer(("hold", pid), self._loop.now() + HOLD_INTERVAL, poll)
+            else:
+                self._holds[daemon_run] = False
+                self.signal(daemon_run.name, daemon_run.run, SIGINT, group=False)
+
+        if signal == SIGINT and (pid := daemon_run.main_pid) and entry_point.is_script(pid):
+            poll()
 
     def on_exit(self, daemon_run: DaemonRun, status: int | None) -> None:
         """Warn if the main process of a container was killed before it was known to be ready."""

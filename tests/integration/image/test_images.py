@@ -81,6 +81,19 @@ def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layo
     assert "stop_timeout" not in host.output("cat log")
 
 
+def test_sigint_that_the_entry_point_script_discards_reaches_its_server(host):
+    script = """#!/bin/sh
+        trap 'touch /out/discarded' INT  # as bash does without a trap
+        touch /out/began; until test -e /out/discarded; do sleep 0.05; done
+        touch /out/initialized; exec sleep 1000"""
+    host.build_cached(files={"/entry": script}, Entrypoint=["/entry"])
+    host.start(f"{LAYOUTS['daemon']}stopsignal = INT\nstop_timeout = 1h")
+    host.wait("test -e /run/out/began")
+    host.output("lowsuper stop app && test -e /run/out/initialized")
+    host.stop()
+    assert "stop_timeout" not in host.output("cat log")
+
+
 def test_interrupted_entry_point_script_is_reported(host):
     script = "#!/bin/sh\ntouch /out/began; sleep 1000; exec true"
     host.build_cached(files={"/entry": script}, Entrypoint=["/entry"])
