@@ -149,9 +149,26 @@ def convert_volumes(values: ServiceValues, volumes: Value) -> None:
             _provide_source(values, source, target, may_create=isinstance(entry, str))
         else:
             source = _place_volume(values, source, target, is_copied=is_copied)
-        mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
-        options = ",".join(["ro"] * is_read_only + ["copy"] * is_copied)
-        values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
+        _add_mount(values, source, target, ",".join(["ro"] * is_read_only + ["copy"] * is_copied))
+
+
+def convert_files(values: ServiceValues, key: str, entries: Value, definitions: Value) -> None:
+    """Convert `secrets` or `configs` to `mounts`. Like Compose, keep each file's owner and mode."""
+    for entry in as_list(entries):
+        locate(values.daemon.config, entry)
+        options = dict(values.items(entry)) if isinstance(entry, dict) else {"source": entry}
+        name = values.resolve(key, options.get("source"))
+        if file := as_mapping(as_mapping(definitions).get(name)).get("file"):
+            target = values.resolve(key, options.get("target")) or name
+            directory = "/run/secrets" if key == "secrets" else "/"
+            _add_mount(values, values.path(key, file), os.path.join(directory, target), "ro")
+        else:
+            values.report(key, name, "only files are converted; write one and add it to mounts")
+
+
+def _add_mount(values: ServiceValues, source: str, target: str, options: str) -> None:
+    mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
+    values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
 
 
 def _provide_source(values: ServiceValues, source: str, target: str, *, may_create: bool) -> None:

@@ -57,7 +57,7 @@ _REASONS = {
     "include": _UNMERGED,
     "volumes": "not mounted without an image; use mounts = SOURCE:TARGET",
     "network_mode": "the daemon uses the host's network",
-    "secrets": "use credential = NAME:FILE, or the mounts key if the daemon has an image",
+    "secrets": "use credential = NAME:FILE, or convert with --images",
 }
 _HANDLED_KEYS = (
     *("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir", "profiles"),
@@ -122,6 +122,7 @@ class _Project:
         self.path = path
         self.read_optional = read_optional
         self.uses_images = images
+        self.files: dict[str, Value] = {}  # the top-level `secrets` and `configs`
         self.host_names = ""  # of all services, separated by spaces
         self.service_names: set[str] = set()
         self.network = "default"
@@ -158,6 +159,7 @@ class _Project:
         ):
             config.comment_on(name, None, "the conversion ignores this environment variable")
         self._report_definitions(document)
+        self.files = {key: document.get(key) for key in ("secrets", "configs")}
         services = {
             key: as_mapping(each) for key, each in as_mapping(document.get("services")).items()
         }
@@ -299,6 +301,7 @@ class _Service:
         if self._has_image:
             self._convert_image()
         handled = (*_HANDLED_KEYS, *self._convert_network())
+        handled += tuple(self._project.files) if self._has_image else ()
         self._convert_command()
         self._convert_user()
         self._convert_directory()
@@ -317,6 +320,7 @@ class _Service:
                 )
             elif value and key not in handled:
                 self._convert_key(key, value)
+        self._convert_files()  # after the volumes, which may contain their targets
         if values.needs_dotenv:
             for directory in dict.fromkeys((values.directory, daemon.config.directory)):
                 daemon.set("expand_file", "-" + daemon.config.mark_relative(f"{directory}/.env"))
@@ -336,6 +340,10 @@ class _Service:
         names = " ".join(x for x in self._project.host_names.split() if x not in overridden)
         if names and self._get("network_mode") != "none":
             daemon.set("hosts", f"{compose_network.LOOPBACK} {names}")
+
+    def _convert_files(self) -> None:
+        for key, definitions in self._project.files.items() if self._has_image else ():
+            compose_container.convert_files(self._values, key, self._get(key), definitions)
 
     def _convert_network(self) -> tuple[str, ...]:
         """Add a member to the private network; return the keys that this has converted."""

@@ -88,6 +88,21 @@ def test_dotenv_applies_to_every_key_but_secrets_are_not_copied(convert, tmp_pat
     assert losses == {"compose.yaml:7"} | refused_dotenv
 
 
+def test_secrets_and_configs_from_files_become_mounts(convert, tmp_path):
+    secrets = "secrets: [key, {source: key, target: other}, outer]"
+    files = service("image: a", secrets, "configs: [c, {source: c, target: /etc/c}]")
+    files["compose.yaml"] += "\nsecrets: {key: {file: ./key.txt}, outer: {external: true}}"
+    files["compose.yaml"] += "\nconfigs: {c: {file: c.txt}}"
+    _, text, losses = convert(files | {"key.txt": "", "c.txt": ""}, images=True)
+    assert re.findall(rf"^mounts = {tmp_path}/(.*)", text, re.MULTILINE) == [
+        "key.txt:/run/secrets/key:ro",
+        "key.txt:/run/secrets/other:ro",
+        "c.txt:/c:ro",
+        "c.txt:/etc/c:ro",
+    ]
+    assert losses == {"compose.yaml:5"}
+
+
 def test_missing_socket_does_not_become_a_directory(convert, tmp_path):
     volumes = "volumes: ['./docker.sock:/run/docker.sock', './data:/a', './data:/b']"
     spec, _, losses = convert(service("image: a", volumes), images=True)
