@@ -197,7 +197,11 @@ def _advance_removed(
         elif not substitutes:
             continue  # it is being discarded
         elif blocked := _find_blocked(spec, state, removal, daemons):
-            return _give_up(spec, state, blocked, [removal], daemons)
+            state, logs = _give_up(spec, state, blocked, [removal], daemons)
+            if any(isinstance(each, Dispatch) for each in logs):
+                return state, logs
+            state, starts = _advance_removed(spec, state, [removal], daemons)  # no event follows
+            return state, (*logs, *starts)
         elif is_needed and all(trials.is_at_rest(state, n, daemons) for n in substitutes):
             # `_give_up` has stopped the substitutes, and their resources are free again.
             state = state.replace(
