@@ -117,8 +117,6 @@ def pid_of(state: State) -> int:
     """Return the daemon's pid, or 0 if it is not running or the pid is not known."""
     if isinstance(state, Up) and state.background:
         return 0
-    if isinstance(state, Stopping) and state.main_exited:
-        return 0
     return state.pid if isinstance(state, Up | AwaitingPidfile | Stopping) else 0
 
 

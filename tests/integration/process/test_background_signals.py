@@ -10,6 +10,7 @@ from lowsuper.linux.native import pid_of
 from lowsuper.process import signals
 from tests.support.control import Client, socket_of
 from tests.support.masters import wait_gone, wait_text
+from tests.support.polling import wait_until
 from tests.support.smart_daemons import PYTHON
 
 # Each process reports its first signal and keeps running. Lower signal numbers are delivered first.
@@ -55,6 +56,20 @@ def test_forked_program_has_no_pid_and_a_failed_reload_says_why(masters):
     assert (reload.wait(), "forked" in reload.text) == (1, True)
     stop = masters.launch("stop", "-n", "test", "db")
     assert (stop.wait(), "stopped too: d" in stop.text) == (0, True)
+
+
+def test_pid_is_not_null_until_a_stop_is_over(masters):
+    script = "(trap '' TERM; touch {T}/up; exec sleep 1000) & wait"
+    master = masters.start(f'[daemon:d]\ncommand = sh -c "{script}"\nstop_timeout = 1000s\n')
+    wait_until((masters.directory / "up").exists)
+    with Client(socket_of(masters)) as client:
+        pid = client.daemon("d")["pid"]
+        assert masters.launch("stop", "-n", "test", "--no-block", "d").wait() == 0
+        wait_until(lambda: not os.path.exists(f"/proc/{pid}"))
+        master.wait_idle()
+        status = client.daemon("d")
+    assert (status["state"], status["pid"]) == ("stopping", pid)
+    assert masters.launch("shutdown", "-n", "test", "--kill").wait() == 0
 
 
 @pytest.mark.parametrize("step", [1, -1])
