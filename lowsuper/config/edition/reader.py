@@ -133,8 +133,7 @@ class EditionReader:
     ) -> None:
         """Warn about the first `%(...)` that is `left` in a path, or looks like a placeholder."""
         for key in [*dict.fromkeys(left)][:_MAX_SUGGESTIONS]:
-            rest = option.value.partition(f"%({key})")[2].lstrip("-+#.0123456789")[:2]
-            is_format = rest[:1] in tuple("sdfri") and not rest[1:].isalpha()
+            is_format = _is_conversion(option.value.partition(f"%({key})")[2])
             name = next((x for x in key.split(" ") if not (_is_constant(x) or x in declared)), key)
             advice = _advise(name) or ("" if is_format else self._suggest(name, declared, names))
             if not advice and any(f"%({key})" in each for each in settings.list_paths(option)):
@@ -162,11 +161,11 @@ class EditionReader:
 
     @staticmethod
     def keep_formats(option: Option) -> Option:
-        """Escape `%(daemon)s` outside a path, because it belongs to a format string of Python."""
-        first, *rest = option.value.split("%(daemon)s")
+        """Escape `%(daemon)s` and the like outside a path, where they are formats of Python."""
+        first, *rest = option.value.split("%(daemon)")
         if not rest or settings.list_paths(option):
             return option
-        parts = (f"{'%' if each[:1].isalnum() else PERCENT}(daemon)s{each}" for each in rest)
+        parts = (f"{PERCENT if _is_conversion(each) else '%'}(daemon){each}" for each in rest)
         return option.replace(value=first + "".join(parts))
 
     @staticmethod
@@ -229,6 +228,14 @@ def _advise(name: str) -> str:
     if name.startswith(("port:", "free-port:")):
         return "name a daemon or socket that has a listen port"
     return "write $(NAME) for a variable" if name.startswith("ENV_") else _ADVICE.get(name, "")
+
+
+def _is_conversion(text: str) -> bool:
+    """Return whether the text after `%(name)` completes a format of Python, as `-10s` does."""
+    rest = text.removeprefix("-") if text[1:2].isdigit() else text
+    rest = rest.lstrip("+#0123456789")
+    rest = rest[1:].lstrip("0123456789") if rest[:1] == "." and rest[1:2].isdigit() else rest
+    return rest[:1] in tuple("sdfri") and not rest[1:2].isalnum()
 
 
 def _is_constant(word: str) -> bool:

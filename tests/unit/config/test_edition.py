@@ -328,6 +328,12 @@ def test_daemon_placeholder_is_the_name_of_each_daemon_and_replica():
         ("web %(daemon) %(daemon)sock", "", "web web websock"),
         ("web %(file)", "set-placeholder = file=%(daemon).db", "web web.db"),
         ("web %(daemon) %(daemon)s", "set-placeholder = daemon=mine", "web mine mines"),
+        (
+            "web '%(daemon)-10s %(daemon).8s %(daemon)r'",
+            "",
+            "web '%(daemon)-10s %(daemon).8s %(daemon)r'",
+        ),
+        ("web %(daemon).d %(daemon)-r %(daemon)-1", "", "web web.d web-r web-1"),
         ("web '%(daemon)s %%(daemon)' %(daemon)", "", "web '%(daemon)s %(daemon)' web"),
     ],
 )
