@@ -78,7 +78,8 @@ class DaemonWatches:
         """Return whether a path names any log, a rotated one, or a directory of lowsuper's."""
         parent, name = os.path.split(path)
         stem, _, number = name.removesuffix(".gz").rpartition(".")
-        rotated = self._logs.get(stem, ()) if number.isdecimal() else ()
+        is_backup = number.isdecimal() and stem in self._logs and not os.path.isdir(path)
+        rotated = self._logs[stem] if is_backup else ()
         for each in (*self._logs.get(name, ()), *rotated):
             with suppress(OSError):
                 if each == parent or os.path.samefile(each, parent):

@@ -175,5 +175,6 @@ def test_runtime_and_state_directories_are_ignored(masters):
     for name in ("state/x", ".run/x"):
         (masters.directory / name).write_text("text")
     master.wait_idle()
-    (masters.directory / "source").touch()
-    master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/source")
+    (masters.directory / "state.1").mkdir()  # not a rotated log
+    (masters.directory / "state.1/source").touch()
+    master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/state.1/source")
