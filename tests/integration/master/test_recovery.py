@@ -255,3 +255,27 @@ def test_apply_notices_a_crash_that_follows_the_start_while_another_daemon_is_aw
             client.apply(wait=True, timeout=DEADLINE)
         answer = failure.value.answer
         assert (answer["failed"], answer["result"]["pending"]) == ("api", ["proxy"])
+
+
+def test_apply_tolerates_a_daemon_that_retries_until_another_is_up(masters):
+    masters.start(f"[daemon:api]\n{SLEEP}")
+    tries = masters.directory / "tries"
+    worker = f"[daemon:worker]\ncommand = sh -c 'sleep 0.7; echo >>{tries}; exit 1'\n"
+    database = f"[daemon:db]\n{SLEEP}ready = exec:awk 'END {{ exit NR < 2 }}' {tries}\n"
+    with connect(masters) as client:
+        client.wait("api", "ready", timeout=DEADLINE)
+        masters.write(f"[daemon:api]\n{SLEEP}{worker}{database}")
+        client.apply(wait=True, timeout=DEADLINE)
+        assert client.status("db")["db"].ready
+
+
+@pytest.mark.timing
+def test_apply_notices_the_early_crash_of_a_daemon_that_a_pending_one_follows(masters):
+    masters.start(f"[daemon:api]\n{SLEEP}[daemon:proxy]\n{SLEEP}")
+    with connect(masters) as client:
+        client.wait(["api", "proxy"], "ready", timeout=DEADLINE)
+        api = "command = sh -c 'sleep 0.3; exit 1'\n"
+        masters.write(f"[daemon:api]\n{api}[daemon:proxy]\n{SLEEP}ready = fd:4\nafter = api\n")
+        with pytest.raises(ClientError) as failure:
+            client.apply(wait=True, timeout=DEADLINE)
+        assert failure.value.answer["failed"] == "api"
