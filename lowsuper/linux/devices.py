@@ -13,7 +13,7 @@ from stat import S_ISBLK
 from struct import Struct
 
 from lowsuper.linux import proc
-from lowsuper.linux.files import MAX_LINKS
+from lowsuper.linux.files import MAX_LINKS, suppress_errno
 from lowsuper.linux.netlink import NETLINK
 from lowsuper.linux.primitives import _socket
 
@@ -44,27 +44,20 @@ def discard_messages(fd: int) -> None:
     """Discard notifications. The caller rereads the state, so an overflow loses nothing."""
     for _ in range(_MAX_MESSAGES):
         try:
-            os.read(fd, 1)
+            with suppress_errno(ENOBUFS):
+                os.read(fd, 1)
         except BlockingIOError:
             return
-        except OSError as error:
-            if error.errno != ENOBUFS:
-                raise
 
 
 def query_link(name: str) -> tuple[int, int]:
     """Return the index and IFF_* flags of an interface, or zeros if it does not exist."""
     request = _INDEX.pack(os.fsencode(name), 0)
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
-    try:
+    with closing(sock), suppress_errno(ENODEV):
         index = _INDEX.unpack(ioctl(sock, _GET_INDEX, request))[1]
         return index, _FLAGS.unpack(ioctl(sock, _GET_FLAGS, request))[1]
-    except OSError as error:
-        if error.errno != ENODEV:
-            raise
-        return 0, 0
-    finally:
-        sock.close()
+    return 0, 0
 
 
 def count_carrier_changes(name: str) -> str:

@@ -12,13 +12,14 @@ it and exits; see `lowsuper_discard`. To be closed, a socket is sent in such a m
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import EBUSY
-from select import POLLIN, poll
+from select import POLLIN
 from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux.native import lib
+from lowsuper.linux.files import close_all
+from lowsuper.linux.native import lib, poll_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.unix import pack_fds
 
@@ -125,9 +126,7 @@ def flush() -> None:
     if pid := _close_unclosed(None):
         pidfd = lib.lowsuper_pidfd_open(pid)
         if pidfd >= 0:
-            poller = poll()
-            poller.register(pidfd, POLLIN)
-            poller.poll(EXIT_TIMEOUT_MS)
+            poll_fd(pidfd, POLLIN, EXIT_TIMEOUT_MS)
             os.close(pidfd)
         with suppress(ChildProcessError):  # SIGCHLD is ignored
             os.waitpid(pid, os.WNOHANG)
@@ -154,14 +153,10 @@ def _enclose() -> None:
     """Replace unclosed sockets with one socket in which they are queued."""
     fds = _unclosed[:SCM_MAX_FD]
     sender, receiver = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_DGRAM)
-    try:
+    with closing(receiver), closing(sender):
         sender.sendmsg([b"\0"], pack_fds(fds))
         _unclosed[: len(fds)] = [receiver.detach()]
-    finally:
-        sender.close()
-        receiver.close()
-    for fd in fds:
-        os.close(fd)
+    close_all(fds)
 
 
 def _discard_message(fd: int, size: int, limit: int | None = MAX_CHILDREN) -> int:

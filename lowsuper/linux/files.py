@@ -1,4 +1,4 @@
-"""Scoped descriptors, atomic file replacement and idempotent removal."""
+"""Scoped descriptors and errors, atomic file replacement and idempotent removal."""
 
 from __future__ import annotations
 
@@ -30,6 +30,19 @@ def kernel_errors(call: str, subject: str = "", advice: str = "") -> Iterator[No
         yield
     except OSError as error:
         raise KernelError(call, error.errno or 0, subject, advice) from error
+
+
+class suppress_errno:  # noqa: N801  # used like a function
+    """Like `contextlib.suppress`, for an OSError or KernelError with one of these numbers."""
+
+    def __init__(self, *errnos: int) -> None:
+        self._errnos = errnos
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, OSError) and error.errno in self._errnos
 
 
 def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:

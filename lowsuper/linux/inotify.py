@@ -66,9 +66,8 @@ READ_BYTES = 64 * 1024
 MAX_EVENT_SIZE = 16 + 256
 MAX_READS = 100  # more than enough to drain a full queue (fs.inotify.max_queued_events)
 MAX_WAKES = 40  # per second; more count as a flood
-THROTTLE_INTERVAL: Ns = (
-    SECOND // 20
-)  # between reads during a flood, and between callbacks for one file
+# Between reads during a flood, and between callbacks for one file.
+THROTTLE_INTERVAL: Ns = SECOND // 20
 BURST = 4  # undelayed callbacks; creating, writing and closing a pidfile are three events
 TICK: Ns = SECOND // 50  # two ticks of the coarsest file timestamp clock
 ARM_TRIES = 3
@@ -211,9 +210,7 @@ class FileWatcher:
         self._fd = -1
         self._entries: dict[int, WatchedFile] = {}
         self._last_id = 0
-        self._subscribers: dict[
-            int, dict[bytes | None, set[int]]
-        ] = {}  # entry IDs by watch and name
+        self._subscribers: dict[int, dict[bytes | None, set[int]]] = {}  # entry IDs by watch, name
         self._key = ("watch", id(self))  # timer key
         self._window_start: Ns = 0  # start of the current one-second window
         self._wakes = 0  # wake-ups in that window
@@ -367,9 +364,8 @@ class FileWatcher:
 
     def _insert(self, path: str, callback: Callable[[], None], kind: int, mask: int) -> WatchedFile:
         self._last_id += 1
-        entry = self._entries[self._last_id] = WatchedFile(
-            self._last_id, path, callback, kind, mask
-        )
+        entry = WatchedFile(self._last_id, path, callback, kind, mask)
+        self._entries[self._last_id] = entry
         return entry
 
     # Kernel watches.
@@ -543,9 +539,8 @@ class FileWatcher:
         """Process queued events, and stop throttling if there were none."""
         if self._process_events():
             if self._is_paused:  # false if a callback closed the watcher
-                self._loop.set_timer(
-                    self._key, self._loop.now() + THROTTLE_INTERVAL, self._on_pause_end
-                )
+                at = self._loop.now() + THROTTLE_INTERVAL
+                self._loop.set_timer(self._key, at, self._on_pause_end)
             return
         self._is_paused, self._wakes = False, 0
         self._loop.watch(self._fd, READ, self._on_wake)
@@ -600,9 +595,8 @@ class FileWatcher:
             if entry is None:
                 continue
             if entry_id in changed or entry_id in created:
-                self._check(
-                    entry, just_created=entry_id not in changed and entry_id not in rerouted
-                )
+                just_created = entry_id not in changed and entry_id not in rerouted
+                self._check(entry, just_created=just_created)
             else:
                 self._arm(entry)
                 self._check(entry, keep_watches=True)

@@ -91,9 +91,8 @@ class Listener:
             return
         if not _may_bind:
             raise KernelError(option, ENOENT, endpoint.text, "the socket was not inherited")
-        family = {"tcp": _socket.AF_INET, "tcp6": _socket.AF_INET6}.get(
-            endpoint.kind, _socket.AF_UNIX
-        )
+        families = {"tcp": _socket.AF_INET, "tcp6": _socket.AF_INET6}
+        family = families.get(endpoint.kind, _socket.AF_UNIX)
         with kernel_errors(option, endpoint.text):
             sock = _socket.socket(family, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
             self.fd = move_high(sock.detach())
@@ -196,9 +195,8 @@ class Listener:
         """
         # `_accept` is the primitive behind socket.socket.accept.
         fd, _ = self.socket._accept()  # type: ignore[attr-defined]
-        connection = _socket.socket(
-            self.socket.family, _socket.SOCK_STREAM, 0, fileno=move_high(fd)
-        )
+        fd = move_high(fd)
+        connection = _socket.socket(self.socket.family, _socket.SOCK_STREAM, 0, fileno=fd)
         connection.setblocking(False)
         return connection
 
@@ -257,9 +255,7 @@ class Listener:
 
 
 _open: dict[str, Listener] = {}  # active listeners, by address
-_unclaimed: dict[
-    str, SavedListener
-] = {}  # inherited or detached sockets that no Listener has claimed
+_unclaimed: dict[str, SavedListener] = {}  # inherited or detached, and not claimed by a Listener
 _may_bind = True
 
 
@@ -487,9 +483,8 @@ class ConnectionAcceptor:
                     continue
                 # Pending clients keep the socket readable, so pause to avoid a busy loop.
                 self._stop_accepting()
-                self._loop.set_timer(
-                    self._keys[0], self._loop.now() + ACCEPT_RETRY_DELAY, self._start_accepting
-                )
+                at = self._loop.now() + ACCEPT_RETRY_DELAY
+                self._loop.set_timer(self._keys[0], at, self._start_accepting)
                 return
             try:
                 self._on_client(client)
@@ -523,9 +518,8 @@ class ConnectionAcceptor:
                     self._log_line(f"cannot watch {path}: {error.strerror}")
                     continue
                 # Another process is still removing the files one by one.
-                self._loop.set_timer(
-                    self._keys[1], self._loop.now() + RECHECK_DELAY, self._check_files
-                )
+                at = self._loop.now() + RECHECK_DELAY
+                self._loop.set_timer(self._keys[1], at, self._check_files)
             else:
                 self._watch_ids.append(watch_id)
 
@@ -545,9 +539,8 @@ class ConnectionAcceptor:
                 self._problem = str(error)
                 self._log_line(f"cannot recreate removed socket {path}: {error}; will retry")
             self._unwatch()
-            self._loop.set_timer(
-                self._keys[1], self._loop.now() + RECREATE_RETRY_DELAY, self._check_files
-            )
+            at = self._loop.now() + RECREATE_RETRY_DELAY
+            self._loop.set_timer(self._keys[1], at, self._check_files)
         else:
             if recreated:
                 self._log_line(f"{path} was removed or replaced; recreated it")

@@ -31,6 +31,7 @@ from time import monotonic_ns, sleep
 
 from lowsuper.core.base.errors import exit_on_debugger_quit
 from lowsuper.linux import native
+from lowsuper.linux.files import suppress_errno
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -141,11 +142,9 @@ class EventLoop:
         return -1
 
     def _unregister(self, fd: int) -> None:
-        try:
+        # After these errors, close() or the next iteration unregisters it.
+        with suppress_errno(ENOMEM, ENOSPC):
             self._epoll.unregister(fd)
-        except OSError as error:
-            if error.errno not in (ENOMEM, ENOSPC):
-                raise  # otherwise close() or the next iteration unregisters it
 
     def watch_signals(
         self, signals: Iterable[int], callback: Callable[[native.SignalInfo], None]

@@ -110,9 +110,8 @@ def set_attributes(tree_fd: int, attributes: int, subject: str) -> None:
     See mount_setattr(2); Linux 5.12.
     """
     flags = _AT_EMPTY_PATH | _AT_RECURSIVE
-    _check_result(
-        lib.lowsuper_mount_setattr(tree_fd, b"", flags, attributes, 0), "mount_setattr", subject
-    )
+    result = lib.lowsuper_mount_setattr(tree_fd, b"", flags, attributes, 0)
+    _check_result(result, "mount_setattr", subject)
 
 
 def map_ids(tree_fd: int, userns_fd: int, subject: str) -> None:
@@ -141,9 +140,8 @@ def clone_tree(path: str, *, recursive: bool = True) -> int:
     Linux 5.2.
     """
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | (_AT_RECURSIVE if recursive else 0)
-    return _check_result(
-        lib.lowsuper_open_tree(AT_FDCWD, os.fsencode(path), flags), "open_tree", path
-    )
+    result = lib.lowsuper_open_tree(AT_FDCWD, os.fsencode(path), flags)
+    return _check_result(result, "open_tree", path)
 
 
 def attach(tree_fd: int, target_fd: int, subject: str) -> None:
@@ -151,10 +149,8 @@ def attach(tree_fd: int, target_fd: int, subject: str) -> None:
 
     See move_mount(2); Linux 5.2.
     """
-    flags = _MOVE_FROM_FD | _MOVE_TO_FD
-    _check_result(
-        lib.lowsuper_move_mount(tree_fd, b"", target_fd, b"", flags), "move_mount", subject
-    )
+    result = lib.lowsuper_move_mount(tree_fd, b"", target_fd, b"", _MOVE_FROM_FD | _MOVE_TO_FD)
+    _check_result(result, "move_mount", subject)
 
 
 def attach_at(tree_fd: int, path: str) -> None:
@@ -220,15 +216,10 @@ def _is_initramfs() -> bool:
 def _overmount_root() -> None:
     """Move the working directory's mount onto / and chroot into it."""
     flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-    cwd_fd = os.open(".", flags)
-    root_fd = os.open("/", flags)
-    try:
+    with closing_fd(os.open(".", flags)) as cwd_fd, closing_fd(os.open("/", flags)) as root_fd:
         attach(cwd_fd, root_fd, "/")
         os.chroot(".")
         os.chdir("/")
-    finally:
-        os.close(root_fd)
-        os.close(cwd_fd)
 
 
 def pivot_to_cwd() -> None:

@@ -7,8 +7,10 @@ should access the C extension through this one.
 from __future__ import annotations
 
 import os
+import sys
 from errno import EAGAIN, EINVAL, ENOSYS, ENOTTY, EPERM
 from fcntl import F_DUPFD_CLOEXEC, fcntl
+from select import poll
 from time import CLOCK_MONOTONIC
 
 from lowsuper.core.base.errors import KernelError, UnsupportedError
@@ -66,6 +68,13 @@ def _check_result(result: int, call: str, subject: str = "") -> int:
     if result < 0:
         raise KernelError(call, -result, subject)
     return result
+
+
+def poll_fd(fd: int, events: int, timeout_ms: float) -> bool:
+    """Wait for `events` or a hangup on one descriptor; return False on timeout. See poll(2)."""
+    poller = poll()
+    poller.register(fd, events)
+    return bool(poller.poll(timeout_ms))
 
 
 def move_high(fd: int) -> int:
@@ -158,12 +167,9 @@ def timerfd_settime(fd: int, at: int, *, wall: bool = False) -> None:
 def timerfd_read(fd: int) -> int:
     """Return how often the timer has fired since the last read; 0 if it has not."""
     try:
-        return int.from_bytes(os.read(fd, 8), "little" if _LITTLE_ENDIAN else "big")
+        return int.from_bytes(os.read(fd, 8), sys.byteorder)
     except BlockingIOError:
         return 0
-
-
-_LITTLE_ENDIAN = memoryview(b"\1\0").cast("H")[0] == 1
 
 
 def inotify_create() -> int:
@@ -173,9 +179,8 @@ def inotify_create() -> int:
 
 def inotify_add(fd: int, path: str, mask: int) -> int:
     """Add an inotify watch for `path` and return the watch descriptor."""
-    return _check_result(
-        lib.lowsuper_inotify_add(fd, os.fsencode(path), mask), "inotify_add_watch", path
-    )
+    result = lib.lowsuper_inotify_add(fd, os.fsencode(path), mask)
+    return _check_result(result, "inotify_add_watch", path)
 
 
 def inotify_remove(fd: int, watch: int) -> None:

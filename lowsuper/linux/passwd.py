@@ -22,7 +22,6 @@ from lowsuper.linux.files import closing_fd
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pwd import struct_passwd
     from typing import Any, TypeVar
 
     LookupCache = dict[tuple[object, ...], Any]
@@ -180,34 +179,20 @@ def find_user(name: str) -> User | None:
     return _cached_lookup("_find_user", _find_user, name)
 
 
-def _find_user(name: str) -> User | None:
-    import pwd
-
-    try:
-        entry = pwd.getpwnam(name)
-    except (KeyError, ValueError):
-        return None
-    return _copy(entry)
-
-
 def find_user_by_uid(uid: int) -> User | None:
     """Look up a user by UID; return None if unknown."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_uid == uid), None)
-    return _cached_lookup("_find_user_by_number", _find_user_by_number, uid)
+    return _cached_lookup("_find_user_by_number", _find_user, uid)
 
 
-def _find_user_by_number(uid: int) -> User | None:
+def _find_user(user: str | int) -> User | None:
     import pwd
 
     try:
-        entry = pwd.getpwuid(uid)
+        entry = pwd.getpwnam(user) if isinstance(user, str) else pwd.getpwuid(user)
     except (KeyError, ValueError):
         return None
-    return _copy(entry)
-
-
-def _copy(entry: struct_passwd) -> User:
     return User(entry.pw_name, entry.pw_uid, entry.pw_gid, entry.pw_dir, entry.pw_shell)
 
 

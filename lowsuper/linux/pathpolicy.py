@@ -12,7 +12,7 @@ from contextlib import suppress
 from errno import EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import close_all, closing_fd
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
@@ -128,8 +128,7 @@ def _probe(path: str, bits: int, exposed: bytes) -> Path | None:
     found.root_fd, found.exposed = -1, directories
     with suppress(OSError):
         lib.lowsuper_path_resolve(_encode(path), bits, found)
-        for fd in {found.fd, found.dir_fd} - {-1}:
-            os.close(fd)
+        close_all({found.fd, found.dir_fd} - {-1})
     return found if found.refusal.reason == lib.LOWSUPER_REFUSED_EXPOSED else None
 
 

@@ -11,7 +11,7 @@ from errno import ECHILD, EINVAL, ENOSYS, EPERM, ESRCH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native, proc
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, suppress_errno
 from lowsuper.linux.native import ExitInfo, peek_child, peek_status, reap
 
 __all__ = [
@@ -79,20 +79,13 @@ def send_signal(pidfd: int, signal: int, *, group: bool = False) -> bool:
         KernelError: EPERM, or EINVAL for an invalid signal.
     """
     if group:
-        try:
+        with suppress_errno(ESRCH):
             _signal_group(pidfd, signal)
-        except OSError as error:
-            if error.errno != ESRCH:
-                raise
-        else:
             return True
-    try:
+    with suppress_errno(ESRCH):
         native.pidfd_send_signal(pidfd, signal)
-    except KernelError as error:
-        if error.errno != ESRCH:
-            raise
-        return False
-    return True
+        return True
+    return False
 
 
 def _signal_group(pidfd: int, signal: int) -> None:
@@ -118,22 +111,16 @@ def signal_non_child(pidfd: int, signal: int, *, group: bool = True) -> bool:
     Raises:
         KernelError: EPERM, or EINVAL for an invalid signal.
     """
-    for to_group in (True, False) if group else (False,):
-        try:
-            native.pidfd_send_signal(pidfd, signal, group=to_group)
-        except KernelError as error:
-            if error.errno not in (ESRCH, EINVAL) or (error.errno == EINVAL and not to_group):
-                raise
-        else:
+    if group:
+        with suppress_errno(ESRCH, EINVAL):
+            native.pidfd_send_signal(pidfd, signal, group=True)
             return True
-    return False
+    return send_signal(pidfd, signal)
 
 
 def has_exited(pidfd: int) -> bool:
     """Return whether a process has exited, even if it has not been reaped."""
-    poll = select.poll()
-    poll.register(pidfd, select.POLLIN)
-    return bool(poll.poll(0))
+    return native.poll_fd(pidfd, select.POLLIN, 0)
 
 
 def exit_status(pidfd: int) -> int | None:
@@ -147,11 +134,8 @@ def exit_status(pidfd: int) -> int | None:
     Raises:
         KernelError: The descriptor is not a pidfd.
     """
-    try:
+    with suppress_errno(ECHILD):
         return peek_status(pidfd)
-    except KernelError as error:
-        if error.errno != ECHILD:
-            raise
     info = exit_info(pidfd)
     return None if info is None else info.status
 
@@ -175,12 +159,9 @@ def exit_info(pidfd: int) -> ExitInfo | None:
 
     See `native.pidfd_get_info`.
     """
-    try:
+    with suppress_errno(ESRCH):
         return native.pidfd_get_info(pidfd)
-    except KernelError as error:
-        if error.errno != ESRCH:
-            raise
-        return None
+    return None
 
 
 def peek_changed_child() -> tuple[int, bool]:

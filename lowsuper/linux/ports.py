@@ -16,6 +16,7 @@ from errno import EADDRINUSE, EINVAL
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
@@ -76,13 +77,9 @@ def reclaim(reservations: Iterable[tuple[str, str, int]]) -> None:
 def _reserve_unbound() -> int:
     for _ in range(MAX_ATTEMPTS):
         port = UNBOUND_PORTS[int.from_bytes(os.urandom(4)) % len(UNBOUND_PORTS)]
-        try:
+        with suppress_errno(EADDRINUSE):
             _try_port(port)
             _hide_port(port)
-        except OSError as error:
-            if error.errno != EADDRINUSE:
-                raise
-        else:
             return port
     raise KernelError("bind", EADDRINUSE, f"ports {UNBOUND_PORTS[0]} to {UNBOUND_PORTS[-1]}")
 

@@ -16,13 +16,13 @@ import os
 import time
 from errno import EACCES, EINVAL, ENOENT, ENOTTY, EPERM, ESRCH
 from fcntl import ioctl
-from select import POLLIN, poll
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.identity import ProcessId, ProcessInfo
 from lowsuper.linux import native, proc
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.pidfd import has_exited
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def open_process(pid: int) -> tuple[int, ProcessInfo] | None:
         return None  # larger than any pid
     try:
         process = _read_process(pid, pidfd)
-        if process is not None and is_alive(pidfd):
+        if process is not None and not has_exited(pidfd):
             pinned, pidfd = pidfd, -1
             return pinned, process
     finally:
@@ -81,11 +81,13 @@ def open_process(pid: int) -> tuple[int, ProcessInfo] | None:
     return None
 
 
-def is_alive(pidfd: int) -> bool:
-    """Return whether the process that a pidfd refers to is still running."""
-    poller = poll()
-    poller.register(pidfd, POLLIN)
-    return not poller.poll(0)
+def find_process(pid: int) -> ProcessInfo | None:
+    """Like `open_process`, but return only the attributes. The PID 0 names no process."""
+    opened = open_process(pid) if pid else None
+    if opened is None:
+        return None
+    os.close(opened[0])
+    return opened[1]
 
 
 def _read_process(pid: int, pidfd: int) -> ProcessInfo | None:
@@ -143,11 +145,6 @@ def _open_directory(pid: int) -> int:
         raise KernelError("open", error.errno or 0, f"/proc/{pid}") from None
 
 
-def _read_at(directory_fd: int, name: str, size: int) -> bytes:
-    with closing_fd(os.open(name, READ, dir_fd=directory_fd)) as fd:
-        return os.read(fd, size)
-
-
 def _read_exe(directory_fd: int, name: str) -> tuple[str, tuple[int, int] | None]:
     """Return the executable's path and (device, inode), or ("", None) if unreadable."""
     try:
@@ -161,7 +158,8 @@ def _read_exe(directory_fd: int, name: str) -> tuple[str, tuple[int, int] | None
 def _read_argv(directory_fd: int, name: str) -> tuple[str, ...]:
     """Return the arguments that fit in MAX_CMDLINE bytes, or () if unavailable."""
     try:
-        data = _read_at(directory_fd, name, MAX_CMDLINE)
+        with closing_fd(os.open(name, READ, dir_fd=directory_fd)) as fd:
+            data = os.read(fd, MAX_CMDLINE)
     except OSError:
         return ()  # the process has exited; the caller checks for that
     arguments = data.split(b"\0")

@@ -20,7 +20,7 @@ from errno import ELOOP, ENOTDIR
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import pathpolicy
-from lowsuper.linux.files import MAX_LINKS
+from lowsuper.linux.files import MAX_LINKS, closing_fd
 from lowsuper.linux.native import lib
 
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -113,10 +113,8 @@ def is_trusted(path: str, dir_fd: int) -> bool:
         fd = open_trusted(path)
     except (OSError, UntrustedPathError):
         return False
-    try:
+    with closing_fd(fd):
         return os.path.samestat(os.fstat(fd), os.fstat(dir_fd))
-    finally:
-        os.close(fd)
 
 
 def open_trusted(path: str, *, sticky: bool = False, create: bool = False) -> int:
@@ -187,10 +185,8 @@ class _PathResolver:
             if not stat.S_ISLNK(os.fstat(fd).st_mode):
                 self._enter(fd)
                 continue
-            try:
+            with closing_fd(fd):
                 target = self._read_link(fd)
-            finally:
-                os.close(fd)
             self.follow("/".join((target, *names[index + 1 :])))
             return
 

@@ -31,9 +31,8 @@ _INET_RESPONSE = Struct("=B3x4x16s16xI8x12xII")
 _COOKIE_OFFSET = 44  # of idiag_cookie in struct inet_diag_msg
 _CGROUP_ID, _V6_ONLY = 21, 11  # INET_DIAG_*
 
-_UNIX_REQUEST = Struct(
-    "=BBHIIIII"
-)  # struct unix_diag_req: family, ..., states, inode, show, cookie
+# struct unix_diag_req: family, ..., states, inode, show, cookie.
+_UNIX_REQUEST = Struct("=BBHIIIII")
 _UNIX_RESPONSE = Struct("=BBBxI8x")  # struct unix_diag_msg: family, type, state, inode
 _ANY_COOKIE = (0xFFFFFFFF, 0xFFFFFFFF)  # INET_DIAG_NOCOOKIE
 _SHOW = 3  # UDIAG_SHOW_NAME | UDIAG_SHOW_VFS

@@ -21,6 +21,8 @@ from lowsuper.core.events import (
     ProcessNotFound,
 )
 from lowsuper.linux import procfs, statedir
+from lowsuper.linux.files import close_all
+from lowsuper.linux.pidfd import has_exited
 from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.adopt import Adopter
@@ -97,9 +99,7 @@ class SmartDaemonManager:
             create_run=create_run,
             post=post,
         )
-        self._stale: dict[
-            str, tuple[int, Ns]
-        ] = {}  # a pidfile's ctime, and until when to ignore it
+        self._stale: dict[str, tuple[int, Ns]] = {}  # a pidfile's ctime; until when to ignore it
         self._adoptions: ManualAdoptions | None = None  # created on first use
 
     # Configuration.
@@ -170,14 +170,9 @@ class SmartDaemonManager:
         entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
         if self._registry.store.load(path)[0] is not None:
             return
-        opened = procfs.open_process(pid)
-        if opened is not None:
-            pidfd, process = opened
-            os.close(pidfd)
-            if procfs.monotonic_start_time(process.id.start) <= alive_at:
-                entry.record = DaemonRecord(
-                    path, records.boot_id(), main=process.id, exe=process.exe
-                )
+        process = procfs.find_process(pid)
+        if process is not None and procfs.monotonic_start_time(process.id.start) <= alive_at:
+            entry.record = DaemonRecord(path, records.boot_id(), main=process.id, exe=process.exe)
 
     # Manual adoption, which overrides the pidfile.
 
@@ -207,16 +202,15 @@ class SmartDaemonManager:
             return None
         reading = read_pidfile(entry.path)
         pidfd, process, reason = adoption
-        if not procfs.is_alive(pidfd):
+        if has_exited(pidfd):
             return None
         is_inner = entry.spec.ns_pid and not entry.spec.daemonize
         finding = ""
         if reading.pid != (process.inner_pid if is_inner else process.id.pid):
             detail = f"contains pid {reading.pid}" if reading.pid else reading.reason
             finding = f"the pidfile {entry.path} {detail}"
-        return self._adopter.adopt(
-            entry, (os.dup(pidfd), process), AdoptionDecision("named", reason, finding)
-        )
+        decision = AdoptionDecision("named", reason, finding)
+        return self._adopter.adopt(entry, (os.dup(pidfd), process), decision)
 
     # Actions requested by the state machine.
 
@@ -284,10 +278,8 @@ class SmartDaemonManager:
         if entry.run != run:
             entry.run, entry.daemon_run = run, None
         try:
-            if entry.lock is None:
-                held = self._registry.take_lock(entry)
-                if held is not None:
-                    return held
+            if entry.lock is None and (held := self._registry.take_lock(entry)) is not None:
+                return held
             result = self._adopt_requested(entry) or self._check_pidfile(entry)
         except (LowsuperError, OSError) as error:
             return LookupFailed(run, f"cannot check pidfile {entry.path}: {error}")
@@ -316,9 +308,8 @@ class SmartDaemonManager:
             os.close(opened[0])
             return PidfileWriteFailed(run, f"cannot write pidfile {entry.path}: {error}")
         entry.written_pid = pid
-        return self._adopter.accept(
-            entry, daemon_run, opened, "the pidfile was written by lowsuper"
-        )
+        reason = "the pidfile was written by lowsuper"
+        return self._adopter.accept(entry, daemon_run, opened, reason)
 
     def remove_daemon_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
         """Remove a pidfile that lowsuper wrote, unless it now contains another pid."""
@@ -379,20 +370,16 @@ class SmartDaemonManager:
         if launch.domain_type == "cgroup":
             return
         entry.survives = launch.channel_fd < 0
-        kind, keeper = "", None
         try:
-            opened = procfs.open_process(launch.pid)
+            keeper = procfs.find_process(launch.pid)
         except OSError as error:
             # Without a record, the keeper dies with the master.
-            self._log_line(
-                f"{spec.name}: {error}; the next master will restart the "
-                "daemon instead of adopting it"
-            )
+            consequence = "the next master will restart the daemon instead of adopting it"
+            self._log_line(f"{spec.name}: {error}; {consequence}")
             return
-        if opened is not None:
-            os.close(opened[0])
-            kind, keeper = launch.domain_type, opened[1].id
-        record = _launch_record(entry, ready_file).replace(keeper_kind=kind, keeper=keeper)
+        record = _launch_record(entry, ready_file)
+        if keeper is not None:
+            record = record.replace(keeper_kind=launch.domain_type, keeper=keeper.id)
         self._registry.save(entry, record)
 
     # Process lookup.
@@ -428,19 +415,16 @@ class SmartDaemonManager:
                     entry.stale_pid = reading.pid
                     self._mark_stale(entry, reading)
                 return result
-            if not procfs.is_alive(chosen[0]):
-                gone = (
-                    f"the pidfile {entry.path} refers to pid {reading.pid}, which has just exited"
-                )
-                return self._adopter.handle_absent(
-                    entry, decision.replace(finding=gone, noteworthy=True)
-                )
+            if has_exited(chosen[0]):
+                problem = f"refers to pid {reading.pid}, which has just exited"
+                finding = f"the pidfile {entry.path} {problem}"
+                absent = decision.replace(finding=finding, noteworthy=True)
+                return self._adopter.handle_absent(entry, absent)
             if _is_watched(entry, chosen) and decision.finding:
                 return ProcessNotFound(entry.run, decision.finding, True, True)
             return self._adopter.adopt(entry, (os.dup(chosen[0]), chosen[1]), decision)
         finally:
-            for pidfd in {opened[0] for opened in (named, recorded) if opened is not None}:
-                os.close(pidfd)
+            close_all({opened[0] for opened in (named, recorded) if opened is not None})
 
     def _read_current(self, entry: SmartDaemonEntry) -> PidfileContents:
         """Read the pidfile, ignoring a pid that the previous run left in it."""

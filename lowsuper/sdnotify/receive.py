@@ -19,7 +19,7 @@ from lowsuper.linux import discard, procfs
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
-from lowsuper.linux.pidfd import is_running
+from lowsuper.linux.pidfd import has_exited, is_running
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.spawn import wait_readable
 from lowsuper.sdnotify.addresses import NotifySockets
@@ -180,20 +180,16 @@ class NotifyServer:
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
         daemon_run.before_exit = self._read_last_messages
-        if spec.name in self._saved_peers:
-            main, peer.interval, peer.is_ready, peer.status, peer.phase = self._saved_peers.pop(
-                spec.name
-            )
+        if (saved := self._saved_peers.pop(spec.name, None)) is not None:
+            main, peer.interval, peer.is_ready, peer.status, peer.phase = saved
             self._peers.set_main(peer, *main)
             last_ping, peer.extended_deadline = self._deadlines.pop(spec.name, (0, 0))
             if last_ping:
                 peer.last_ping, peer.watchdog_armed = last_ping, True
                 peer.needs_first_ping = False
                 # Pings may have been dropped while no program was reading the socket.
-                grace = min(peer.interval, RESUME_GRACE)
-                self._set_watchdog_timer(
-                    peer, max(last_ping + peer.interval, self._loop.now() + grace)
-                )
+                earliest = self._loop.now() + min(peer.interval, RESUME_GRACE)
+                self._set_watchdog_timer(peer, max(last_ping + peer.interval, earliest))
 
     def replace_run(self, name: str, daemon_run: TrackedRun) -> None:
         """Accept notifications from a run that another object tracks from now on."""
@@ -409,7 +405,7 @@ class NotifyServer:
                 self._loop.set_timer(RETRY_KEY, now + SECOND // 4, self._retry_ready)
             return
         if peer is not None:
-            self._apply_message(peer, uid, data, is_truncated=len(data) > MAX_DATAGRAM)
+            self._apply_message(peer, uid, data)
 
     def _retry_ready(self) -> None:
         senders, self._unidentified = self._unidentified, set()
@@ -456,10 +452,8 @@ class NotifyServer:
 
     # Message handling.
 
-    def _apply_message(
-        self, peer: NotifyPeer, uid: int, data: bytes, *, is_truncated: bool
-    ) -> None:
-        if is_truncated:
+    def _apply_message(self, peer: NotifyPeer, uid: int, data: bytes) -> None:
+        if len(data) > MAX_DATAGRAM:
             self._log_once(peer, "long", f"ignored a notification longer than {MAX_DATAGRAM} bytes")
             return
         before = peer.status, peer.phase
@@ -505,19 +499,15 @@ class NotifyServer:
     def _apply_watchdog(self, peer: NotifyPeer, fields: dict[bytes, bytes]) -> None:
         interval = _parse_number(fields.get(b"WATCHDOG_USEC"))
         if interval is not None:
-            duration = 0 if interval in _DISABLED else min(interval * 1000, MAX_WATCHDOG)
-            peer.interval = duration
+            peer.interval = 0 if interval in _DISABLED else min(interval * 1000, MAX_WATCHDOG)
             self._disarm_watchdog(peer)
             self._ping_watchdog(peer)
-        match fields.get(b"WATCHDOG"):
-            case b"1":
-                self._ping_watchdog(peer)
-            case b"trigger":
-                if not peer.watchdog_armed:
-                    peer.last_ping = self._loop.now()
-                self._expire_watchdog(peer)
-            case _:
-                pass
+        if fields.get(b"WATCHDOG") == b"1":
+            self._ping_watchdog(peer)
+        elif fields.get(b"WATCHDOG") == b"trigger":
+            if not peer.watchdog_armed:
+                peer.last_ping = self._loop.now()
+            self._expire_watchdog(peer)
 
     def _apply_main_pid(self, peer: NotifyPeer, uid: int, value: bytes) -> None:
         """Apply MAINPID= if the process is in the daemon's kill domain or `reload_command`.
@@ -539,7 +529,7 @@ class NotifyServer:
             pidfd, process = opened
             with closing_fd(pidfd):
                 is_permitted = not is_command or uid in (0, process.uid)
-                if is_permitted and self._is_own(peer, pid, pidfd) and procfs.is_alive(pidfd):
+                if is_permitted and self._is_own(peer, pid, pidfd) and not has_exited(pidfd):
                     self._peers.set_main(peer, pid, process.id.inode)
                     if self.on_main_pid is not None:
                         self.on_main_pid(peer.name, pidfd, process)

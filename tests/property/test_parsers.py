@@ -145,7 +145,7 @@ def read_notification(data: bytes) -> None:
     )
     spec = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "k", "v"))
     peer = NotifyPeer(spec, 0, Quiet(), adopted=False)
-    heard._apply_message(peer, 0, data, is_truncated=False)
+    heard._apply_message(peer, 0, data)
     assert peer.status.isprintable()
     assert all(line.isprintable() for line in said)
 
