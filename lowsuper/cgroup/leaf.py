@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from errno import EACCES, EBUSY, ENODEV, ENOENT, ENOTEMPTY, EOPNOTSUPP, EPERM, ESRCH
+from errno import EACCES, EBUSY, ENODEV, ENOENT, ENOTEMPTY, EOPNOTSUPP, EPERM
 
 from lowsuper.cgroup.paths import DIRECTORY, directory_of, format_size
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
 from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
@@ -87,12 +87,9 @@ class LeafCgroup:
         """Return whether the cgroup or a descendant contains a process other than a zombie."""
         if self._events_fd < 0:
             return is_populated(self.directory_fd)
-        try:
+        with suppress_errno(ENOENT, ENODEV):
             return b"populated 1" in os.pread(self._events_fd, 256, 0)
-        except OSError as error:
-            if error.errno not in (ENOENT, ENODEV):
-                raise
-            return False  # only an empty cgroup can have been removed
+        return False  # only an empty cgroup can have been removed
 
     def remove_if_empty(self) -> bool:
         """Remove the cgroup if it has no live processes; return whether it was removed.
@@ -156,6 +153,10 @@ class LeafCgroup:
             return f"memory.max {format_size(int(max_size))}"
         return "host memory or a parent cgroup's limit"
 
+    def fence(self, until: Ns) -> bool:
+        """Set the kill deadline; return False if it cannot be enforced."""
+        return self.set_kill_deadline is not None and self.set_kill_deadline(self, until)
+
     def kill(self) -> None:
         """Kill every process in the cgroup, even if frozen (cgroup.kill, Linux 5.14)."""
         write_at(self.directory_fd, "cgroup.kill", b"1")
@@ -213,14 +214,9 @@ def remove_cgroup(name: str, dir_fd: int, depth: int = 0) -> bool:
     A populated cgroup keeps all its children, because a running daemon may have created them for
     later use.
     """
-    try:
-        os.rmdir(name, dir_fd=dir_fd)
-    except FileNotFoundError:
-        return True
-    except OSError as error:
-        if error.errno not in (EBUSY, ENOTEMPTY):
-            raise
-    else:
+    with suppress_errno(EBUSY, ENOTEMPTY):
+        with suppress(FileNotFoundError):
+            os.rmdir(name, dir_fd=dir_fd)
         return True
     if not depth:
         return False
@@ -291,10 +287,5 @@ def read_at(dir_fd: int, path: str, max_size: int = 0) -> bytes:
 def write_at(dir_fd: int, path: str, text: bytes) -> None:
     """Write to a cgroup file, ignoring ESRCH for a process that has already exited."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC, dir_fd=dir_fd)
-    try:
+    with closing_fd(fd), kernel_errors("write", path), suppress(ProcessLookupError):
         os.write(fd, text)
-    except OSError as error:
-        if error.errno != ESRCH:
-            raise KernelError("write", error.errno or 0, path) from error
-    finally:
-        os.close(fd)

@@ -31,7 +31,7 @@ from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import outlives_master
 from lowsuper.linux import proc, systemd
-from lowsuper.linux.files import closing_fd, kernel_errors
+from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -184,9 +184,8 @@ def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
             _leave_master_leaf(tree)
         if error.errno != EBUSY:
             raise
-        raise KernelError(
-            error.call, EBUSY, error.subject, _explain_busy(path, os.getpid())
-        ) from error
+        advice = _explain_busy(path, os.getpid())
+        raise KernelError(error.call, EBUSY, error.subject, advice) from error
 
 
 def _add_controllers_when_empty(directory_fd: int, path: str, wanted: set[str]) -> None:
@@ -209,21 +208,15 @@ def _add_controllers_when_empty(directory_fd: int, path: str, wanted: set[str]) 
 
 def _add_controllers(directory_fd: int, path: str, wanted: set[str]) -> None:
     for controller in sorted(wanted - _read_words(directory_fd, SUBTREE)):
-        try:
+        with kernel_errors("write", f"+{controller} to {path}/{SUBTREE}"):
             _write(directory_fd, SUBTREE, f"+{controller}")
-        except OSError as error:
-            subject = f"+{controller} to {path}/{SUBTREE}"
-            raise KernelError("write", error.errno or 0, subject) from error
 
 
 def _move_to_master_leaf(tree: CgroupTree) -> None:
     """Move our processes from the parent cgroup into the `master` leaf."""
-    try:
+    # It may have been created earlier by this or a previous master.
+    with kernel_errors("mkdir", f"{tree.path}/{MASTER}"), suppress(FileExistsError):
         os.mkdir(MASTER, 0o755, dir_fd=tree.base_fd)
-    except FileExistsError:
-        pass  # created earlier by this or a previous master
-    except OSError as error:
-        raise KernelError("mkdir", error.errno or 0, f"{tree.path}/{MASTER}") from error
     with closing_fd(os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)) as leaf_fd:
         for _ in range(MAX_MOVE_PASSES):
             pids = [pid for pid in _members(tree.parent) if _is_movable(pid, os.getpid())]
@@ -234,12 +227,9 @@ def _move_to_master_leaf(tree: CgroupTree) -> None:
 
 
 def _move(directory_fd: int, pid: int) -> None:
-    try:
+    # The process may already have exited.
+    with kernel_errors("write", f"{pid} to cgroup.procs"), suppress(ProcessLookupError):
         _write(directory_fd, "cgroup.procs", str(pid))
-    except ProcessLookupError:
-        return  # the process has already exited
-    except OSError as error:
-        raise KernelError("write", error.errno or 0, f"{pid} to cgroup.procs") from error
 
 
 def _members(path: str) -> list[int]:
@@ -266,15 +256,12 @@ def disable_controllers(tree: CgroupTree) -> None:
         _remove_controllers(tree.smart_fd, enabled)
     for fd in (tree.dumb_fd, tree.base_fd):
         _remove_controllers(fd, enabled)
-    if not _is_in_master_leaf(tree):
+    if own_directory() != f"{tree.path}/{MASTER}":
         return
     if _list_children(tree.parent) == [tree.name]:
         _remove_controllers(tree.parent_fd, enabled)
-    try:
+    with suppress_errno(EBUSY):  # other child cgroups still use controllers
         _leave_master_leaf(tree)
-    except KernelError as error:
-        if error.errno != EBUSY:  # EBUSY: other child cgroups still use controllers
-            raise
 
 
 def _leave_master_leaf(tree: CgroupTree) -> None:
@@ -285,19 +272,11 @@ def _leave_master_leaf(tree: CgroupTree) -> None:
             _move(tree.parent_fd, pid)
 
 
-def _is_in_master_leaf(tree: CgroupTree) -> bool:
-    return own_directory() == f"{tree.path}/{MASTER}"
-
-
 def _remove_controllers(directory_fd: int, enabled: set[str]) -> None:
     for controller in enabled & _read_words(directory_fd, SUBTREE):
-        try:
+        # EBUSY: a child cgroup still uses the controller.
+        with kernel_errors("write", f"-{controller} to {SUBTREE}"), suppress_errno(EBUSY):
             _write(directory_fd, SUBTREE, f"-{controller}")
-        except OSError as error:
-            if error.errno != EBUSY:  # EBUSY: a child cgroup still uses the controller
-                raise KernelError(
-                    "write", error.errno or 0, f"-{controller} to {SUBTREE}"
-                ) from error
 
 
 def _list_children(path: str) -> list[str]:
@@ -357,14 +336,8 @@ def _explain_busy(path: str, master: int) -> str:
     names = [f"{pid} ({_read(f'/proc/{pid}/comm').strip()})" for pid in others[:MAX_LISTED]]
     more = f" and {len(others) - MAX_LISTED} more" if len(others) > MAX_LISTED else ""
     processes = f"{', '.join(names)}{more}" if others else "other processes"
-    return (
-        f"{path} also contains {processes}; start lowsuper in a dedicated "
-        f"cgroup {_dedicated_cgroup_hint()}"
-    )
-
-
-def _dedicated_cgroup_hint() -> str:
-    return f"with {_SCOPE}" if systemd.is_booted() else "or set cgroup = PATH"
+    hint = f"with {_SCOPE}" if systemd.is_booted() else "or set cgroup = PATH"
+    return f"{path} also contains {processes}; start lowsuper in a dedicated cgroup {hint}"
 
 
 def _is_within_delegated(path: str) -> bool:
@@ -434,10 +407,11 @@ class MasterCgroup:
         """Write cgroup settings, enabling controllers in the parent as needed."""
         if not settings:
             return
-        directory_fd = os.open(self.path, DIRECTORY)
         parent = self.path.rpartition("/")[0]
-        parent_fd = os.open(parent, DIRECTORY)
-        try:
+        with (
+            closing_fd(os.open(self.path, DIRECTORY)) as directory_fd,
+            closing_fd(os.open(parent, DIRECTORY)) as parent_fd,
+        ):
             missing = find_controllers(settings) - _read_words(directory_fd, "cgroup.controllers")
             for controller in sorted(missing - _read_words(parent_fd, "cgroup.controllers")):
                 subject = f"+{controller} to {parent}/{SUBTREE}"
@@ -450,18 +424,11 @@ class MasterCgroup:
                 advice = _explain_busy(parent, os.getpid())
                 raise KernelError(error.call, EBUSY, error.subject, advice) from error
             write_settings(directory_fd, self.path, settings)
-        finally:
-            os.close(parent_fd)
-            os.close(directory_fd)
 
     def _enter(self) -> None:
         """Move this process into the cgroup, or into a leaf if subtree controllers forbid that."""
-        try:
+        with kernel_errors("write", f"{self.path}/cgroup.procs"), suppress_errno(EBUSY):
             _write(None, f"{self.path}/cgroup.procs", "0")
-        except OSError as error:
-            if error.errno != EBUSY:
-                raise KernelError("write", error.errno or 0, f"{self.path}/cgroup.procs") from error
-        else:
             return
         leaf = f"{self.path}/{PREFIX}{self._instance}/{MASTER}"
         with kernel_errors("write", f"{leaf}/cgroup.procs"):
@@ -479,19 +446,16 @@ class MasterCgroup:
         except OSError:
             return
         name = f"{PREFIX}{self._instance}"
-        try:
-            with closing_fd(os.open(name, DIRECTORY, dir_fd=parent_fd)) as base_fd:
-                remove_instance(name, base_fd, parent_fd)
-        except FileNotFoundError:
-            pass  # never created, or already removed
-        finally:
-            os.close(parent_fd)
+        with (
+            closing_fd(parent_fd),
+            suppress(FileNotFoundError),  # never created, or already removed
+            closing_fd(os.open(name, DIRECTORY, dir_fd=parent_fd)) as base_fd,
+        ):
+            remove_instance(name, base_fd, parent_fd)
         if _is_marked(self.path):
-            try:
+            # EBUSY: processes are still running.
+            with kernel_errors("rmdir", self.path), suppress_errno(EBUSY, ENOENT):
                 os.rmdir(self.path)
-            except OSError as error:
-                if error.errno not in (EBUSY, ENOENT):  # EBUSY: processes are still running
-                    raise KernelError("rmdir", error.errno or 0, self.path) from error
 
 
 def require_master_cgroup(spec: MasterSpec, wanted: set[str]) -> None:

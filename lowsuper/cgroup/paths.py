@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.core.base.record import Record
@@ -69,11 +70,9 @@ def instance_parent(instance: str) -> str:
 def is_delegated(path: str) -> bool:
     """Return whether systemd has marked a cgroup as delegated."""
     for name in ("trusted.delegate", "user.delegate"):
-        try:
+        with suppress(OSError):  # the attribute is missing or unreadable
             if os.getxattr(path, name) == b"1":
                 return True
-        except OSError:
-            continue  # the attribute is missing or unreadable
     return False
 
 
@@ -105,12 +104,8 @@ def find_leaf(path: str) -> tuple[str, LeafPath] | None:
     for index in range(len(parts) - 3, -1, -1):
         instance, kind, leaf = parts[index : index + 3]
         daemon, _, run = leaf.rpartition(".")
-        if (
-            instance.startswith(PREFIX)
-            and kind in ("dumb", "smart")
-            and daemon
-            and parse_leaf(leaf, daemon)
-        ):
+        is_in_instance = instance.startswith(PREFIX) and kind in ("dumb", "smart")
+        if is_in_instance and daemon and parse_leaf(leaf, daemon):
             leaf_path = LeafPath(instance.removeprefix(PREFIX), kind, daemon, run)
             return "/".join(parts[: index + 3]), leaf_path
     return None

@@ -38,7 +38,8 @@ from lowsuper.cgroup.paths import (
 )
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
 from lowsuper.linux import locks, safepath
-from lowsuper.linux.native import move_high
+from lowsuper.linux.files import close_all
+from lowsuper.linux.native import move_high, poll_fd
 from lowsuper.linux.pidfd import is_running
 
 TYPE_CHECKING = False
@@ -168,8 +169,7 @@ class CgroupTree:
         """Unlock the subtree and, with `remove`, delete its empty cgroups."""
         if remove:
             remove_instance(self.name, self.base_fd, self.parent_fd)
-        for fd in (self.dumb_fd, self.smart_fd, self.base_fd, self.parent_fd):
-            os.close(fd)
+        close_all((self.dumb_fd, self.smart_fd, self.base_fd, self.parent_fd))
 
 
 def open_tree(
@@ -280,8 +280,7 @@ def _remove_abandoned(parent: str, name: str) -> None:
     except OSError:
         return  # already removed, owned by another user, or in use
     finally:
-        for fd in reversed(fds):
-            os.close(fd)
+        close_all(reversed(fds))
 
 
 def _open_new(leaf: str, parent_fd: int) -> int:
@@ -310,8 +309,6 @@ def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:
 
 def _wait_until_empty(leaf: LeafCgroup, seconds: float = 5.0) -> None:
     """Wait for killed processes to exit, giving up on any that are stuck in the kernel."""
-    poll = select.poll()
-    poll.register(leaf.events_fd(), select.POLLPRI)
-    deadline = monotonic() + seconds
+    events_fd, deadline = leaf.events_fd(), monotonic() + seconds
     while leaf.is_populated() and (remaining := deadline - monotonic()) > 0:
-        poll.poll(remaining * 1000)
+        poll_fd(events_fd, select.POLLPRI, remaining * 1000)
