@@ -69,10 +69,7 @@ class SocketActivation:
     """Starts on-demand daemons when a client connects and stops them when idle."""
 
     def __init__(
-        self,
-        loop: EventLoop,
-        owner: SocketActivationCallbacks,
-        sockets: SocketOwner,
+        self, loop: EventLoop, owner: SocketActivationCallbacks, sockets: SocketOwner
     ) -> None:
         self._loop, self._owner, self._find_sockets = loop, owner, sockets.find_sockets
         self._repair = sockets.repair_sockets
@@ -180,9 +177,8 @@ class SocketActivation:
     def _awaits_connection(self, spec: DaemonSpec, state: State | None) -> bool:
         """Return whether the next connection should start this stopped daemon."""
         self._forget(spec.name)
-        is_idle = isinstance(state, Down) or (
-            isinstance(state, Finished) and state.outcome != FAILED
-        )
+        has_succeeded = isinstance(state, Finished) and state.outcome != FAILED
+        is_idle = isinstance(state, Down) or has_succeeded
         if not is_idle or spec.name in self._held or spec.name in self._requested:
             return False
         if (before := self._backlogs.pop(spec.name, None)) is not None:
@@ -230,9 +226,8 @@ class SocketActivation:
         try:
             self._arrivals.arm(spec.name, [each.fd for each in self._find_sockets(spec)])
         except KernelError as error:
-            self._warn_once(
-                f"{spec.name}: {error}; idle_stop may fail to detect short-lived connections"
-            )
+            risk = "idle_stop may fail to detect short-lived connections"
+            self._warn_once(f"{spec.name}: {error}; {risk}")
             return False
         return True
 
@@ -243,9 +238,8 @@ class SocketActivation:
 
     def _schedule_sample(self, spec: DaemonSpec, state: IdleState) -> None:
         self._idle[spec.name] = state
-        self._loop.set_timer(
-            (IDLE_TIMER, spec.name), state.at, partial(self._stop_if_idle, spec.name)
-        )
+        stop = partial(self._stop_if_idle, spec.name)
+        self._loop.set_timer((IDLE_TIMER, spec.name), state.at, stop)
         self._changed.add(spec.name)
 
     def _forget(self, name: str) -> None:
@@ -267,15 +261,12 @@ class SocketActivation:
             self._warn_once(f"{name}: cannot list connections: {error}; idle_stop is delayed")
         if has_arrived or is_connected:
             now = self._loop.now()  # the master may have been suspended since `now` was read
+        before, timeout = self._idle[name], spec.idle_stop
         state = idleness.sample(
-            self._idle[name],
-            now,
-            spec.idle_stop,
-            has_arrived=has_arrived,
-            is_connected=is_connected,
+            before, now, timeout, has_arrived=has_arrived, is_connected=is_connected
         )
         self._schedule_sample(spec, state)
-        return state, now, spec.idle_stop
+        return state, now, timeout
 
     def _is_on_trial(self, name: str) -> bool:
         return name in trials.find_names(self._owner.supervisor.master)

@@ -13,6 +13,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Exited, KillDomainEmpty, SpawnFailed
+from lowsuper.linux.files import close_all
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import NSINIT, SHIM, SpawnPlan
 from lowsuper.process.secret_files import mount_credentials
@@ -83,8 +84,7 @@ def spawn_command(
                 send_fence(child.channel_fd, fence, timer_fd)
         return plan, child
     finally:
-        for fd in opened:
-            os.close(fd)
+        close_all(opened)
 
 
 class CommandRun:

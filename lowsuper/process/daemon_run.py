@@ -14,10 +14,10 @@ from __future__ import annotations
 import os
 from errno import ECHILD
 
-from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGCONT, SIGKILL
 from lowsuper.core.events import ExecOk, Exited, KillDomainEmpty, SpawnFailed
 from lowsuper.linux import pidfd as process
+from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import HANGUP, READ, URGENT
 from lowsuper.linux.native import pid_of
@@ -41,6 +41,13 @@ if TYPE_CHECKING:
 UNKNOWN_STATUS = 1 << 8  # wait status of exit(1): an unknown result must not look like success
 
 
+def read_child_status(pidfd: int) -> int | None:
+    """Return a child's raw wait status without reaping it, or None if it is still running."""
+    with suppress_errno(ECHILD):
+        return process.peek_status(pidfd)
+    return UNKNOWN_STATUS  # reaped before its status could be recorded
+
+
 def discard_event(_event: DaemonEvent) -> None:
     """Discard an event of a released run."""
 
@@ -52,21 +59,21 @@ class DaemonRun:
         "_child",
         "_child_gone",
         "_child_status",
-        "_domain_type",
         "_error_fd",
         "_executed",
         "_is_stopping",
         "_killed",
-        "_leaf",
         "_loop",
         "_main_gone",
-        "_main_pid",
         "_main_pidfd",
         "_main_status",
         "_plan",
         "_post",
         "_recipients",
         "before_exit",
+        "domain_type",
+        "known_pid",
+        "leaf",
         "name",
         "over",
         "run",
@@ -88,13 +95,15 @@ class DaemonRun:
         """Take ownership of the child and the leaf cgroup, and watch their descriptors."""
         self._loop, self.run, self._plan, self._child = loop, run, plan, child
         self.name = plan.name
-        self._leaf, self._domain_type, self._post = leaf, domain_type, post
+        self.leaf = leaf  # the run keeps ownership
+        self.domain_type, self._post = domain_type, post
         self._error_fd = child.error_fd
         self._child_gone = self._main_gone = self.over = False
         self._is_stopping = self._killed = self._executed = False
         self._child_status = child.status
         self._main_status: int | None = None
-        self._main_pid, self._main_pidfd = 0, -1
+        self.known_pid = 0  # of the main process, even after its exit; 0 if not known yet
+        self._main_pidfd = -1
         self._recipients: SignalRecipients | None = None  # of the last stop signal
         self.before_exit: Callable[[], None] | None = None  # may call `redirect`
         if child.error_fd >= 0:
@@ -103,11 +112,11 @@ class DaemonRun:
         if child.channel_fd >= 0:
             loop.watch(child.channel_fd, READ, self.on_channel)
         else:
-            self._main_pid = child.pid
+            self.known_pid = child.pid
 
     def save_state(self) -> SavedRun:
         """Return the state for `resume` after a re-exec."""
-        child, leaf = self._child, self._leaf
+        child, leaf = self._child, self.leaf
         return {
             "child": (
                 child.pid,
@@ -115,11 +124,9 @@ class DaemonRun:
                 InheritedFd(self._error_fd),
                 InheritedFd(child.channel_fd),
             ),
-            "leaf": None
-            if leaf is None
-            else (leaf.path, InheritedFd(leaf.directory_fd), leaf.limited),
-            "rung": self._domain_type,
-            "main_pid": self._main_pid,
+            "leaf": (leaf.path, InheritedFd(leaf.directory_fd), leaf.limited) if leaf else None,
+            "rung": self.domain_type,
+            "main_pid": self.known_pid,
             "main_pidfd": InheritedFd(self._main_pidfd),
             "child_gone": self._child_gone,
             "main_gone": self._main_gone,
@@ -132,15 +139,15 @@ class DaemonRun:
     def resume(self, saved: SavedRun) -> None:
         """Restore the state saved by `save_state`."""
         self._executed = bool(saved["ran"])
-        self._main_pid, self._main_pidfd = saved["main_pid"], saved["main_pidfd"]
+        self.known_pid, self._main_pidfd = saved["main_pid"], saved["main_pidfd"]
         self._main_status = saved["main_status"]
         self._main_gone, self._is_stopping = bool(saved["main_gone"]), bool(saved["is_ending"])
         self._killed = bool(saved["killed"])
         if saved["child_gone"]:
             self._child_gone = True
             self._loop.unwatch(self._child.pidfd)
-            if self._leaf is not None:
-                self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+            if self.leaf is not None:
+                self._loop.watch(self.leaf.events_fd(), URGENT, self.on_leaf)
 
     def use_plan(self, plan: SpawnPlan) -> None:
         """Set the plan that describes the outcome of a start that began before a re-exec."""
@@ -153,13 +160,13 @@ class DaemonRun:
     def report_start(self) -> None:
         """Post the start event now if it is pending. The program must be known to have run."""
         self.on_exec_result()
-        if not self._main_pid:
+        if not self.known_pid:
             self.on_channel()
 
     def on_leaf_entered(self) -> None:
         """Watch the leaf cgroup again after processes were moved into it."""
-        if self.over and self._leaf is not None:
-            self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+        if self.over and self.leaf is not None:
+            self._loop.watch(self.leaf.events_fd(), URGENT, self.on_leaf)
             self.over = False
 
     def on_exec_result(self) -> None:
@@ -187,10 +194,10 @@ class DaemonRun:
 
     def _post_started(self) -> None:
         """Post the start event once exec has succeeded and the main pid is known."""
-        if self._executed and self._main_pid:
+        if self._executed and self.known_pid:
             uid = os.geteuid() if self._plan.uid is None else self._plan.uid
             gid = os.getegid() if self._plan.gid is None else self._plan.gid
-            self._post(ExecOk(self.run, self._main_pid, uid, gid, self._domain_type))
+            self._post(ExecOk(self.run, self.known_pid, uid, gid, self.domain_type))
 
     def on_channel(self) -> None:
         """Handle pending messages from the shim or namespace init."""
@@ -198,7 +205,7 @@ class DaemonRun:
             match message:
                 case spawn.MainStarted(pid=pid, pidfd=pidfd):
                     # A process that was already reaped has no pid; use the keeper's.
-                    self._main_pid, self._main_pidfd = pid if pid > 0 else self._child.pid, pidfd
+                    self.known_pid, self._main_pidfd = pid if pid > 0 else self._child.pid, pidfd
                     self._post_started()
                 case spawn.MainExited(
                     status=status, has_remaining=has_remaining, last_signal=signal
@@ -214,10 +221,9 @@ class DaemonRun:
                     return
 
     def _post_exit(self, status: int, has_remaining: bool) -> None:
-        if self._error_fd >= 0:
-            self.on_exec_result()
+        self.on_exec_result()
         self._main_gone = True
-        oom = "" if self._leaf is None else self._leaf.find_oom()
+        oom = "" if self.leaf is None else self.leaf.find_oom()
         if has_remaining and self.before_exit is not None:
             self.before_exit()
         self._post(Exited(self.run, status, has_remaining, oom))
@@ -227,27 +233,21 @@ class DaemonRun:
         if self._child_gone:
             return
         if self._child_status is None:
-            self._child_status = self._peek_status()
+            self._child_status = read_child_status(self._child.pidfd)
         status = self._child_status
         if status is None:
             return
         has_remaining = False
         if self._child.channel_fd >= 0:
             self.on_channel()
-        elif self._leaf is not None:
-            has_remaining = self._watch_remaining(self._leaf, status)
+        elif self.leaf is not None:
+            has_remaining = self._watch_remaining(self.leaf, status)
         self._child_gone = True
         # The pidfd stays readable and would wake the loop until the whole run is over.
         self._loop.unwatch(self._child.pidfd)
         if self._child.channel_fd >= 0:
             self._loop.unwatch(self._child.channel_fd)
-            self.over = True
-            if self._main_gone:
-                self._post(KillDomainEmpty(self.run))
-            else:
-                main = self._main_status
-                self._post_exit(status if main is None else main, has_remaining=False)
-            return
+            status = status if self._main_status is None else self._main_status
         self.over = not has_remaining
         if not self._main_gone:
             self._post_exit(status, has_remaining)
@@ -275,19 +275,10 @@ class DaemonRun:
         was_stopped = self._is_stopping or self._killed
         return not (was_stopped and leaf.remove_if_empty()) and leaf.is_populated()
 
-    def _peek_status(self) -> int | None:
-        """Return the child's raw wait status, or None if it is still running."""
-        try:
-            return process.peek_status(self._child.pidfd)
-        except KernelError as error:
-            if error.errno != ECHILD:
-                raise
-            return UNKNOWN_STATUS  # reaped before its status could be recorded
-
     def on_leaf(self) -> None:
         """Handle a cgroup.events change: finish the run if the cgroup is empty."""
-        if self._leaf is not None and not self.over and not self._leaf.is_populated():
-            self._loop.unwatch(self._leaf.events_fd())
+        if self.leaf is not None and not self.over and not self.leaf.is_populated():
+            self._loop.unwatch(self.leaf.events_fd())
             self.over = True
             self._post(KillDomainEmpty(self.run))
 
@@ -308,12 +299,7 @@ class DaemonRun:
     @property
     def main_pid(self) -> int:
         """The pid of the main process, or 0 if it has exited or is not known yet."""
-        return 0 if self._main_gone else self._main_pid
-
-    @property
-    def known_pid(self) -> int:
-        """The pid of the main process, even after its exit, or 0 if not known yet."""
-        return self._main_pid
+        return 0 if self._main_gone else self.known_pid
 
     @property
     def known_pidfd(self) -> int:
@@ -326,19 +312,9 @@ class DaemonRun:
         return self._child.pid if self._child.channel_fd >= 0 else 0
 
     @property
-    def domain_type(self) -> str:
-        """The kill domain type."""
-        return self._domain_type
-
-    @property
     def channel_fd(self) -> int:
         """The channel to the shim or namespace init, or -1. The run keeps ownership."""
         return self._child.channel_fd
-
-    @property
-    def leaf(self) -> LeafCgroup | None:
-        """The leaf cgroup, if any. The run keeps ownership."""
-        return self._leaf
 
     def has_remaining_processes(self) -> bool:
         """Return whether processes remain in the kill domain after the main process exited."""
@@ -346,7 +322,7 @@ class DaemonRun:
             return False
         if self._child.channel_fd >= 0 or not self._child_gone:
             return True
-        return self._leaf is not None and self._leaf.is_populated()
+        return self.leaf is not None and self.leaf.is_populated()
 
     def signal(
         self, signal: int, *, group: bool = True, recipients: SignalRecipients | None = None
@@ -364,7 +340,7 @@ class DaemonRun:
         if self._main_gone:
             self.signal_remaining(signal, self._recipients or recipients, group=group)
             return
-        if group and self._main_pid:
+        if group and self.known_pid:
             self._is_stopping = True
             self._recipients = self._group_recipients(signal)
         if not group and self._main_pidfd >= 0:
@@ -403,15 +379,15 @@ class DaemonRun:
                 return None  # fast path: thousands of daemons may be stopping
             from lowsuper.process.signals import record_recipients
 
-            return record_recipients(signal, self._main_pid, pids)
+            return record_recipients(signal, self.known_pid, pids)
         except OSError:
             return None  # signalling twice is better than not at all
 
     def members(self) -> list[int]:
         """Return the pids of all visible processes in the kill domain."""
         has_keeper = self._child.channel_fd >= 0
-        if not has_keeper and self._leaf is not None:
-            return self._leaf.members()
+        if not has_keeper and self.leaf is not None:
+            return self.leaf.members()
         from lowsuper.process.signals import list_descendants
 
         if has_keeper:
@@ -423,14 +399,14 @@ class DaemonRun:
         """Send SIGKILL to every process in the kill domain."""
         if self.over:
             return
-        if self._domain_type == "shim":
+        if self.domain_type == "shim":
             # The shim must stay alive, or its descendants would escape.
             spawn.send_kill(self._child.channel_fd)
             return
         try:
-            if self._leaf is not None:
+            if self.leaf is not None:
                 self._killed = True
-                self._leaf.kill()
+                self.leaf.kill()
         finally:
             if not self._main_gone or self._child.channel_fd >= 0:
                 # The child may not be in its cgroup yet. Killing an init kills its namespace.
@@ -450,14 +426,10 @@ class DaemonRun:
             return True
         if self._child.channel_fd >= 0:
             return spawn.send_fence(self._child.channel_fd, until)
-        leaf = self._leaf
-        if (
-            leaf is None
-            or leaf.set_kill_deadline is None
-            or not leaf.set_kill_deadline(leaf, until)
-        ):
+        leaf = self.leaf
+        if leaf is None or not leaf.fence(until):
             return False
-        if self._main_gone or not self._executed or leaf.contains(self._main_pid):
+        if self._main_gone or not self._executed or leaf.contains(self.known_pid):
             return True
         return has_exited(self._child.pidfd)
 
@@ -467,10 +439,10 @@ class DaemonRun:
         A leaf is not reused if it has limits or was ever killed. Since Linux 6.14, a process dies
         immediately if it is cloned into a cgroup that has been killed more often than its parent's.
         """
-        leaf = self._leaf
+        leaf = self.leaf
         if leaf is None or not self.over or self._killed or leaf.limited or leaf.is_removed:
             return None
-        self._leaf = None
+        self.leaf = None
         leaf.reset_oom_baseline()
         return leaf
 
@@ -478,8 +450,8 @@ class DaemonRun:
         """Close all descriptors of a finished or abandoned run."""
         for fd in (self._error_fd, self._child.pidfd, self._child.channel_fd, self._main_pidfd):
             self._loop.close_fd(fd)
-        if self._leaf is not None:
-            if self._leaf.is_watched:
-                self._loop.unwatch(self._leaf.events_fd())
-            self._leaf.release()
+        if self.leaf is not None:
+            if self.leaf.is_watched:
+                self._loop.unwatch(self.leaf.events_fd())
+            self.leaf.release()
         self._post = discard_event  # break the reference cycle through the callback

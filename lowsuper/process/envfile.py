@@ -239,11 +239,8 @@ def _read_quoted(text: str, lines: Iterator[tuple[int, str]], location: str) -> 
     """
     quote, rest = text[0], text[1:]
     inner: list[str] = []
-    while True:
-        end = _find_closing_quote(rest, quote)
-        inner.append(rest[:end] if end >= 0 else rest + "\n")
-        if end >= 0:
-            break
+    while (end := _find_closing_quote(rest, quote)) < 0:
+        inner.append(rest + "\n")
         _, following = next(lines, (0, None))
         if following is None:
             raise KernelError(CALL, EINVAL, location, "unterminated quote")
@@ -251,7 +248,7 @@ def _read_quoted(text: str, lines: Iterator[tuple[int, str]], location: str) -> 
     trailing = rest[end + 1 :]
     if trailing.strip() and not (trailing[0].isspace() and trailing.lstrip()[0] == "#"):
         raise KernelError(CALL, EINVAL, location, "unexpected text after the closing quote")
-    value = "".join(inner)
+    value = "".join(inner) + rest[:end]
     if "\0" in value:
         raise KernelError(CALL, EINVAL, location, "value contains a NUL byte")
     return value if quote == "'" else _unescape(value)

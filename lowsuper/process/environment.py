@@ -224,17 +224,14 @@ class ExecContext:
         Raises:
             OSError: The `chdir` directory cannot be entered.
         """
-        self._set_environment(spec.env)
+        self.environment = self.environment_with(spec.env)
         os.umask(self._umask if spec.umask is None else spec.umask)
         self.directory.enter(spec)
 
     def restore(self, env: tuple[EnvChange, ...]) -> None:
         """Rebuild the environment and undo any directory change made by a hook."""
-        self._set_environment(env)
-        self.directory.reset()
-
-    def _set_environment(self, env: tuple[EnvChange, ...]) -> None:
         self.environment = self.environment_with(env)
+        self.directory.reset()
 
     def environment_with(self, env: tuple[EnvChange, ...]) -> Environment:
         """Return the environment that daemons inherit from a configuration with these changes."""
@@ -261,9 +258,8 @@ class ExecContext:
             return environment
         if self._located[:2] != (environment, path):  # daemons usually share both
             is_indirect = daemon.root is None and ".." in path.split("/")
-            change = EnvChange(
-                "PWD", canonical_path(path) if is_indirect else os.path.normpath(path)
-            )
+            pwd = canonical_path(path) if is_indirect else os.path.normpath(path)
+            change = EnvChange("PWD", pwd)
             self._located = environment, path, change_environment(environment, (change,))
         return self._located[2]
 
@@ -299,7 +295,7 @@ class ExecContext:
         self._umask = saved["umask"]
         self._user_variables = tuple(EnvChange(*each) for each in saved["user"])
         self.restore_hook_variables(saved)
-        self._set_environment(spec.env)
+        self.environment = self.environment_with(spec.env)
         changes: list[str] = []
         if "directory" in saved:
             self.directory.start_owner, changes = saved["directory"]

@@ -25,6 +25,7 @@ from lowsuper.core.base.errors import (
 )
 from lowsuper.core.base.record import Record
 from lowsuper.linux import mount
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.loop import HANGUP
 from lowsuper.linux.native import RESOLVE_IN_ROOT, openat2
 from lowsuper.process.command_run import spawn_command
@@ -148,11 +149,9 @@ def _open_ptmx(pid: int) -> int:
     """Allocate a pseudoterminal, preferably one that has a name in the daemon's /dev/pts."""
     with ExitStack() as stack:
         with suppress(OSError):
-            root_fd = os.open(f"/proc/{pid}/root", os.O_PATH)
-            stack.callback(os.close, root_fd)
-            fd = openat2(
-                root_fd, "/dev/pts/ptmx", os.O_PATH | os.O_CLOEXEC, resolve=RESOLVE_IN_ROOT
-            )
+            root_fd = stack.enter_context(closing_fd(os.open(f"/proc/{pid}/root", os.O_PATH)))
+            flags = os.O_PATH | os.O_CLOEXEC
+            fd = openat2(root_fd, "/dev/pts/ptmx", flags, resolve=RESOLVE_IN_ROOT)
             stack.callback(os.close, fd)
             status = os.fstat(fd)
             if S_ISCHR(status.st_mode) and status.st_rdev == PTMX:  # the daemon controls the path

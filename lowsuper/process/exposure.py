@@ -110,9 +110,8 @@ def _find_existing(path: str) -> str:
 def add_warnings(spec: MasterSpec, inputs: Iterable[InputFile]) -> MasterSpec:
     """Return a configuration with the warnings about its containers among its notices."""
     warnings = (each for each in check_inputs(spec, inputs) if not each.is_error)
-    return spec.replace(
-        notices=tuple(dict.fromkeys((*spec.notices, *warnings, *check_files(spec))))
-    )
+    notices = dict.fromkeys((*spec.notices, *warnings, *check_files(spec)))
+    return spec.replace(notices=tuple(notices))
 
 
 def check_files(spec: MasterSpec) -> list[ConfigProblem]:

@@ -13,7 +13,7 @@ from errno import EAGAIN, ECONNRESET
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import closing_fd, kernel_errors
-from lowsuper.linux.native import ffi, lib
+from lowsuper.linux.native import ffi, lib, poll_fd
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.spawn import ChannelClosed, pack, wait_readable
 
@@ -134,9 +134,8 @@ class GuardProcess:
         acknowledge: bool = False,
     ) -> None:
         """Update the deadline and flags of a registered domain; see `add`."""
-        self._send(
-            lib.LOWSUPER_GUARD_RENEW, domain, _flags(survives, published, acknowledge), deadline
-        )
+        flags = _flags(survives, published, acknowledge)
+        self._send(lib.LOWSUPER_GUARD_RENEW, domain, flags, deadline)
 
     def drop(self, domain: int) -> None:
         """Unregister a domain without killing it. An unknown ID is ignored."""
@@ -174,7 +173,7 @@ class GuardProcess:
         message.op, message.id, message.deadline_ns = op, domain, deadline
         message.flags = flags
         result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
-        if result == -EAGAIN and wait_writable(self.channel_fd, TIMEOUT_MS):
+        if result == -EAGAIN and poll_fd(self.channel_fd, select.POLLOUT, TIMEOUT_MS):
             # A burst of requests had filled the socket buffer.
             result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
         if result:
@@ -207,13 +206,6 @@ def publish_deadline(kill_fd: int, deadline: Ns) -> bool:
     except OSError:
         return False
     return True
-
-
-def wait_writable(fd: int, timeout_ms: int) -> bool:
-    """Wait until `fd` is writable; return False on timeout."""
-    poll = select.poll()
-    poll.register(fd, select.POLLOUT)
-    return bool(poll.poll(timeout_ms))
 
 
 def start_guard(spawner: Spawner, instance_fd: int, parent_fd: int, name: str) -> GuardProcess:

@@ -7,7 +7,6 @@ once, when the first daemon needs it.
 from __future__ import annotations
 
 import os
-import select
 from contextlib import suppress
 from errno import EBUSY, EOPNOTSUPP, ETIME, ETIMEDOUT
 from time import CLOCK_BOOTTIME, clock_gettime_ns
@@ -25,7 +24,7 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.guard import GuardProcess, start_guard
 from lowsuper.process.plan import EXEC, NSINIT, SHIM
-from lowsuper.process.spawn import ChildProcess
+from lowsuper.process.spawn import ChildProcess, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -322,9 +321,8 @@ class KillDomainManager:
         if self._guard is None and not smart:
             self._start_guard(self._tree)
         leaf = self._tree.create_leaf(name, smart=smart)
-        leaf.set_kill_deadline, leaf.defer_removal = (
-            (self.fence_smart, None) if smart else self._plain_callbacks
-        )
+        callbacks = (self.fence_smart, None) if smart else self._plain_callbacks
+        leaf.set_kill_deadline, leaf.defer_removal = callbacks
         return leaf
 
     def _remove_in_guard(self, leaf: LeafCgroup) -> bool:
@@ -407,7 +405,7 @@ class KillDomainManager:
         if guard is not None:
             send_signal(guard.pidfd, SIGKILL)
             # Never run two guards: the old one would enforce outdated deadlines.
-            _wait_for_exit(guard.pidfd)
+            wait_readable(guard.pidfd, TIMEOUT_MS)
             self._forget_guard(guard)
         try:
             self._ensure_guard()
@@ -495,16 +493,12 @@ class KillDomainManager:
         the guard stays and cleans up after the master exits. The guard also stays while it has
         deadlines to enforce.
         """
-        keep_guard = self._delegated or bool(self._fences)
-        for step in (
-            self._close_fences,
-            self._stop_guard if not keep_guard else None,
-            self._close_tree,
-            self._leave,
-        ):
+        steps = [self._close_fences, self._stop_guard, self._close_tree, self._leave]
+        if self._delegated or self._fences:
+            steps.remove(self._stop_guard)
+        for step in steps:
             try:
-                if step is not None:
-                    step()
+                step()
             except OSError as error:  # the remaining steps must still run
                 self._log_line(str(error))
 
@@ -518,7 +512,8 @@ class KillDomainManager:
         if guard is None:
             return
         guard.quit()
-        _wait_and_reap(guard.pidfd)
+        wait_readable(guard.pidfd, TIMEOUT_MS)
+        process.reap(guard.pidfd)
         self._forget_guard(guard)
 
     def _leave(self) -> None:
@@ -571,15 +566,3 @@ def leave_master_cgroup(cgroup: MasterCgroup, log_line: Callable[[str], None]) -
         cgroup.leave()
     except OSError as error:
         log_line(str(error))
-
-
-def _wait_for_exit(pidfd: int) -> None:
-    """Wait up to TIMEOUT_MS for a child to exit."""
-    poll = select.poll()
-    poll.register(pidfd, select.POLLIN)
-    poll.poll(TIMEOUT_MS)
-
-
-def _wait_and_reap(pidfd: int) -> None:
-    _wait_for_exit(pidfd)
-    process.reap(pidfd)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import EADDRINUSE
-from select import POLLRDHUP, poll
+from select import POLLRDHUP
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.reload.succession import addresses_conflict
@@ -16,6 +16,7 @@ from lowsuper.core.spec.values import ListenSocket
 from lowsuper.linux import socket_recovery
 from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.linux.listener import Listener, close_each, is_displaced, is_inherited, prebind
+from lowsuper.linux.native import poll_fd
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
@@ -81,10 +82,8 @@ class ListenSockets:
             self._set_access(listener, self._find_mode(), KEEP_OWNER)
         for daemon in spec.daemons:
             if daemon.listen and daemon.pidfile is None and daemon.legion is None:
-                try:
+                with suppress(KernelError):
                     self.open(daemon)
-                except KernelError:
-                    continue
         self._update_owners()
         unbound = wanted - self._listeners.keys()
         self._displaced = _select_conflicting((self._displaced | obsolete) - wanted, unbound)
@@ -234,9 +233,8 @@ class ListenSockets:
     def find_conflicting(self, daemon: DaemonSpec) -> list[Endpoint]:
         """Return the sockets, open or just closed, that a daemon's unbound addresses displace."""
         missing = [each.endpoint for each in daemon.listen if each.endpoint not in self._listeners]
-        return (
-            [*_select_conflicting((*self._listeners, *self._displaced), missing)] if missing else []
-        )
+        known = (*self._listeners, *self._displaced)
+        return [*_select_conflicting(known, missing)] if missing else []
 
     def displace(
         self, daemon: DaemonSpec, unused: list[Endpoint], before_close: Callable[[int], None]
@@ -271,6 +269,4 @@ def _select_conflicting(old: Iterable[Endpoint], new: Collection[Endpoint]) -> s
 
 def _is_shut_down(listener: Listener) -> bool:
     """Return whether a daemon called shutdown(2), which affects every copy of the socket."""
-    poller = poll()
-    poller.register(listener.fd, POLLRDHUP)
-    return bool(poller.poll(0))
+    return poll_fd(listener.fd, POLLRDHUP, 0)

@@ -155,7 +155,7 @@ class NamespaceView:
     def locate(self, path: str) -> str:
         """Return the master's name for a daemon's absolute path. Use it only to observe a file."""
         root = self._find_root(path)
-        return _follow_links(path, lambda each: root + each) if root else path
+        return root + resolve_links(path, lambda each: root + each) if root else path
 
     def connect(self, sock: _socket.socket, path: str, uid: int) -> int:
         """Connect to the Unix socket at a daemon's absolute path; return 0 or an errno value.
@@ -275,7 +275,7 @@ def host_path(spec: DaemonSpec, path: str) -> str:
     """Map a daemon's absolute path to a host path, using its configured root and mounts."""
     if has_own_root(spec):
         with suppress(OSError):
-            return _follow_links(path, lambda each: _map_path(spec, each))
+            return _map_path(spec, resolve_links(path, lambda each: _map_path(spec, each)))
     return _map_path(spec, path)
 
 
@@ -289,11 +289,6 @@ def _map_path(spec: DaemonSpec, path: str) -> str:
         # A source that is a link must not be taken for a link in the daemon's root.
         return bind.source.rstrip("/") + rest if rest else canonical_path(bind.source)
     return (spec.root or "").rstrip("/") + path
-
-
-def _follow_links(path: str, locate: Callable[[str], str]) -> str:
-    """Like `resolve_links`, but return the master's name for the result."""
-    return locate(resolve_links(path, locate))
 
 
 def resolve_links(path: str, locate: Callable[[str], str]) -> str:

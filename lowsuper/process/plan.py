@@ -383,10 +383,10 @@ def describe_step(plan: SpawnPlan, step: str, arg: int) -> str:  # noqa: PLR0911
     """
     match step:
         case "chdir":
-            return (plan.chdir or b"").decode("utf-8", "surrogateescape")
+            return _decode(plan.chdir)
         case "execve":
             program = plan.argv[0] if len(plan.programs) > 1 else plan.programs[0]
-            return plan.shown_program or program.decode("utf-8", "surrogateescape")
+            return plan.shown_program or _decode(program)
         case "log":
             return _decode(plan.log)
         case "tty":
@@ -399,8 +399,7 @@ def describe_step(plan: SpawnPlan, step: str, arg: int) -> str:  # noqa: PLR0911
             return ",".join(map(str, plan.groups or ()))
         case "fds" if 0 <= arg < len(plan.fds):
             source = plan.fds[arg]
-            path = source.path.decode("utf-8", "surrogateescape")
-            return f"{path or source.fd} as descriptor {source.target}"
+            return f"{_decode(source.path) or source.fd} as descriptor {source.target}"
         case "rlimits" if 0 <= arg < len(plan.limits):
             return _describe_limit(plan.limits[arg])
         case _:

@@ -46,9 +46,8 @@ def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec, resolver: str = "") ->
     for bind in plan.mounts:
         is_disposable = spec.standard_mounts or hides(spec, os.fsdecode(bind.target))
         mounts.append(bind.replace(flags=_CREATE) if is_disposable else bind)
-    mounts.sort(
-        key=lambda each: os.path.normpath(each.target).rstrip(b"/").count(b"/")
-    )  # parents first
+    # Parents first.
+    mounts.sort(key=lambda each: os.path.normpath(each.target).rstrip(b"/").count(b"/"))
     if spec.standard_mounts and spec.protect_system:
         # A first pass creates the mount points while the root is still writable. It uses tmpfs
         # as a placeholder, because sysfs cannot be mounted on itself.

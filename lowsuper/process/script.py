@@ -108,12 +108,8 @@ def needs_script(program: str) -> bool:
     first, because /bin/httpd may be busybox.
     """
     name = base_name(program)
-    return (
-        name in _WRAPPERS
-        or name.startswith(_MULTI_CALL)
-        or name.startswith(_LOADERS)
-        or _find_syntax(name) is not None
-    )
+    is_generic = name in _WRAPPERS or name.startswith((*_MULTI_CALL, *_LOADERS))
+    return is_generic or _find_syntax(name) is not None
 
 
 def find_script(argv: tuple[str, ...], program: str) -> str:

@@ -18,6 +18,7 @@ from errno import EINVAL, EPERM
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.protection import TMP_DIRECTORIES
 from lowsuper.linux import mount
+from lowsuper.linux.files import close_all, closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import lib, move_high
 from lowsuper.process.plan import SpawnMount, encode
@@ -75,8 +76,7 @@ class SharedTmp:
 
     def discard(self, name: str) -> None:
         """Release a daemon's directories. Its processes keep their mounts."""
-        for fd in self._fds.pop(name, ()):
-            os.close(fd)
+        close_all(self._fds.pop(name, ()))
 
     def rename(self, name: str, new_name: str) -> None:
         """Keep a running daemon's directories under a new name."""
@@ -107,8 +107,7 @@ def _create() -> list[int]:
                 fds.append(move_high(fd))
                 mount.attach_at(fds[-1], "/")
     except OSError:
-        for fd in fds:
-            os.close(fd)
+        close_all(fds)
         raise
     return fds
 
@@ -130,9 +129,7 @@ def _excursion() -> Iterator[int]:
     with ExitStack() as stack:
 
         def hold(path: str, flags: int) -> int:
-            fd = os.open(path, flags)
-            stack.callback(os.close, fd)
-            return fd
+            return stack.enter_context(closing_fd(os.open(path, flags)))
 
         process_fd, namespace_fd = hold("/proc/self", _DIRECTORY), hold("/proc/self/ns/mnt", 0)
         root_fd, directory_fd = hold("/", _DIRECTORY), hold(".", _DIRECTORY)

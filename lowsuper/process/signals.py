@@ -7,13 +7,13 @@ the first signal are signalled: those in another group, or created later.
 
 from __future__ import annotations
 
-import os
 from errno import EMFILE, ENFILE, ESRCH
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGSTOP
 from lowsuper.linux import native, proc
+from lowsuper.linux.files import close_all
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 from lowsuper.linux.procfs import is_descendant, parent_of
 
@@ -60,12 +60,9 @@ def record_recipients(signal: int, group: int, pids: Iterable[int]) -> SignalRec
     """
     if signal == SIGABRT:
         return None
-    snapshots = {
-        pid: snapshot for pid in pids if pid not in (0, group) and (snapshot := _snapshot(pid))
-    }
-    return SignalRecipients(
-        signal, {pid: snapshot for pid, snapshot in snapshots.items() if snapshot.group == group}
-    )
+    others = record_members(signal, (pid for pid in pids if pid != group)).members
+    members = {pid: snapshot for pid, snapshot in others.items() if snapshot.group == group}
+    return SignalRecipients(signal, members)
 
 
 def record_members(signal: int, pids: Iterable[int]) -> SignalRecipients:
@@ -219,8 +216,7 @@ def _signal_batch(list_members: Callable[[], Iterable[int]], pids: list[int], si
             if pid in members:
                 send_signal(pidfd, signal)
     finally:
-        for pidfd in pidfds.values():
-            os.close(pidfd)
+        close_all(pidfds.values())
 
 
 def list_descendants(keeper_pid: int) -> list[int]:

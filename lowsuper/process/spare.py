@@ -17,6 +17,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon.spare_policy import find_dependencies, stays_active, wants_spare
+from lowsuper.linux.files import close_all
 from lowsuper.linux.pidfd import reap, send_signal
 from lowsuper.process.spawn import ChildProcess, wait_readable
 
@@ -163,8 +164,7 @@ class SpareProcessPool:
         if self._waiting.get(name) is spare:
             del self._waiting[name]
         self._exiting.pop(child.pid, None)
-        for fd in (child.pidfd, child.error_fd, child.channel_fd):
-            os.close(fd)
+        close_all((child.pidfd, child.error_fd, child.channel_fd))
         with suppress(OSError):  # another process is in the cgroup; the next master cleans it up
             spare.leaf.release()
 

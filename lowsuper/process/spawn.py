@@ -20,7 +20,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import pathpolicy
-from lowsuper.linux.native import ffi, lib, pid_of, reap
+from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
+from lowsuper.linux.native import ffi, lib, pid_of, poll_fd, reap
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.process import oom
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan
@@ -33,11 +34,8 @@ if TYPE_CHECKING:
 
 HELPER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "lowsuper-helper")
 
-AUTO, CLONE3, CLONE = (
-    lib.LOWSUPER_METHOD_AUTO,
-    lib.LOWSUPER_METHOD_CLONE3,
-    lib.LOWSUPER_METHOD_CLONE,
-)
+AUTO = lib.LOWSUPER_METHOD_AUTO
+CLONE3, CLONE = lib.LOWSUPER_METHOD_CLONE3, lib.LOWSUPER_METHOD_CLONE
 """The clone system call to use. AUTO detects it; the others are for tests."""
 
 _ROLES = {
@@ -255,15 +253,11 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
     return header + limits + rest + plan.filter + join + texts[0], *texts[1:]
 
 
+_NOT_EXECUTABLE = f"{HELPER} must be executable, and its file system must not be mounted noexec"
+_NOT_A_LEAF = "a cgroup that enables controllers for its children cannot contain processes"
 _ADVICE = {
-    (
-        "execveat",
-        EACCES,
-    ): f"{HELPER} must be executable, and its file system must not be mounted noexec",
-    (
-        "clone3",
-        EBUSY,
-    ): "a cgroup that enables controllers for its children cannot contain processes",
+    ("execveat", EACCES): _NOT_EXECUTABLE,
+    ("clone3", EBUSY): _NOT_A_LEAF,
     ("clone3", EPERM): "a pid namespace needs CAP_SYS_ADMIN",
     ("clone", EPERM): "a pid namespace needs CAP_SYS_ADMIN",
     ("clone3", ENOSPC): "too many pid namespaces; see user.max_pid_namespaces",
@@ -288,12 +282,8 @@ class Spawner:
         Raises:
             KernelError: The helper cannot be opened.
         """
-        try:
+        with kernel_errors("open", helper, "the lowsuper installation is incomplete"):
             self._helper_fd = os.open(helper, os.O_PATH | os.O_CLOEXEC)
-        except OSError as error:
-            raise KernelError(
-                "open", error.errno or 0, helper, "the lowsuper installation is incomplete"
-            ) from None
         try:
             self._master_fd = open_pidfd(os.getpid())
         except KernelError:
@@ -411,11 +401,9 @@ class Spawner:
         finally:
             request.way = clone_method
         os.close(child.error_fd)
-        try:
+        with closing_fd(child.pidfd):
             wait_readable(child.pidfd, -1)
             return reap(child.pidfd) == 0
-        finally:
-            os.close(child.pidfd)
 
 
 _EMPTY_PLAN = pack(SpawnPlan(name="", role=EXEC, programs=(), argv=(), envp=(), fds=()))
@@ -501,13 +489,10 @@ def send_fence(channel_fd: int, until: Ns, timer_fd: int = -1) -> bool:
         False if the keeper is not reading requests. A keeper that has exited needs no deadline;
         its exit is about to be reported and is handled by the restart policy.
     """
-    try:
+    with suppress_errno(EAGAIN):
         _command(channel_fd, lib.LOWSUPER_FENCE, 0, until, timer_fd)
-    except KernelError as error:
-        if error.errno != EAGAIN:
-            raise
-        return False
-    return True
+        return True
+    return False
 
 
 def _command(channel_fd: int, op: int, value: int, until: Ns = 0, fd: int = -1) -> bool:
@@ -523,6 +508,4 @@ def _command(channel_fd: int, op: int, value: int, until: Ns = 0, fd: int = -1) 
 
 def wait_readable(fd: int, timeout_ms: int) -> bool:
     """Wait until `fd` is readable or has hung up. A timeout of -1 waits indefinitely."""
-    poll = select.poll()
-    poll.register(fd, select.POLLIN)
-    return bool(poll.poll(timeout_ms))
+    return poll_fd(fd, select.POLLIN, timeout_ms)

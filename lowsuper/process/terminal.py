@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 import termios
+from contextlib import suppress
 from select import POLLIN, poll
 
 from lowsuper.core.base.errors import EXIT_FAILED
@@ -116,10 +117,9 @@ def _signal_group(pid: int, signal: int) -> None:
 
 
 def _send_status(channel: _socket.socket, text: str) -> None:
-    try:
+    # If the caller has exited, `monitor_command` detects that.
+    with suppress(BrokenPipeError, ConnectionResetError):
         channel.send(text.encode())
-    except (BrokenPipeError, ConnectionResetError):
-        return  # the caller has exited; `monitor_command` detects that
 
 
 # The calling process.
@@ -131,9 +131,8 @@ class TerminalJob:
     def __init__(self, *extra_signals: int) -> None:
         """Open the terminal and a signalfd for the forwarded signals and `extra_signals`."""
         self.mask: set[int] = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
-        self.signal_fd = native.signalfd_create(
-            (*FORWARDED_SIGNALS, _signal.SIGCONT, *extra_signals)
-        )
+        signals = (*FORWARDED_SIGNALS, _signal.SIGCONT, *extra_signals)
+        self.signal_fd = native.signalfd_create(signals)
         # Needed to call tcsetpgrp(3) from the background, and for `suspend`.
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _STOPS)
         self._channel: _socket.socket | None = None
@@ -251,10 +250,9 @@ class TerminalJob:
 
     def _send(self, signal: int) -> None:
         assert self._channel is not None
-        try:
+        # Race: the monitor may have exited; the next read reports that.
+        with suppress(BrokenPipeError, ConnectionResetError):
             self._channel.send(b"%d" % signal)
-        except (BrokenPipeError, ConnectionResetError):
-            return  # Race: the monitor has exited; the next read reports that.
 
     def _on_stop(self, signal: int) -> None:
         """Suspend this process because the command has stopped; return once continued."""
@@ -314,7 +312,5 @@ class TerminalJob:
     def _restore_modes(self) -> None:
         """Restore the terminal settings after the command was killed."""
         if self._modes is not None:
-            try:
+            with suppress(termios.error):  # the terminal has hung up
                 termios.tcsetattr(0, termios.TCSADRAIN, self._modes)
-            except termios.error:
-                return  # the terminal has hung up

@@ -71,13 +71,9 @@ def check_switchable(
         ("gid", daemon.group, wanted.gid, master.gid),
     )
     reason = "cannot switch user or group after the master has dropped its privileges"
+    advice = "set master-as-root = true"
     return [
-        ConfigProblem(
-            daemon.origin.of_key(key, text),
-            reason,
-            daemon.name,
-            "set master-as-root = true",
-        )
+        ConfigProblem(daemon.origin.of_key(key, text), reason, daemon.name, advice)
         for key, text, daemon_id, master_id in pairs
         if text is not None and daemon_id != master_id
     ]
@@ -100,13 +96,11 @@ def resolve_master(spec: MasterSpec) -> UserIdentity | None:
 
 def resolve_options(spec: MasterSpec) -> UserIdentity | None:
     """Resolve the options `uid`, `gid`, `add-gid` and `no-initgroups`, or raise SpawnPlanError."""
-    origin = ConfigOrigin(
-        spec.files[0] if spec.files else "command line", 0, "uid", spec.user or ""
-    )
+    file = spec.files[0] if spec.files else "command line"
+    origin = ConfigOrigin(file, 0, "uid", spec.user or "")
     try:
-        return resolve_identity(
-            _configured_user(spec), spec.group, origin, add_groups=spec.add_groups
-        )
+        user = _configured_user(spec)
+        return resolve_identity(user, spec.group, origin, add_groups=spec.add_groups)
     except SpawnPlanError as error:
         origins = {(source.key, source.value): source for source in spec.origins}
         problems = [
@@ -280,9 +274,8 @@ def _find_user(user: str, number: int | None, *, needs_entry: bool) -> User | No
         reason = "cannot determine the primary group: uid has no passwd entry"
         raise _UnknownIdError("uid", user, reason, "set gid as well")
     suggestion = nearest_name(user, passwd.list_users())
-    raise _UnknownIdError(
-        "uid", user, "unknown user", f"did you mean {suggestion}?" if suggestion else ""
-    )
+    advice = f"did you mean {suggestion}?" if suggestion else ""
+    raise _UnknownIdError("uid", user, "unknown user", advice)
 
 
 def find_group(group: str, key: str) -> int:
@@ -330,6 +323,5 @@ def resolve_gid(group: str) -> int:
 
 def _to_plan_error(error: _UnknownIdError) -> SpawnPlanError:
     key, value, reason, advice = error.args
-    return SpawnPlanError(
-        ConfigProblem(ConfigOrigin("", 0, key, value), f"{value}: {reason}", advice=advice)
-    )
+    origin = ConfigOrigin("", 0, key, value)
+    return SpawnPlanError(ConfigProblem(origin, f"{value}: {reason}", advice=advice))

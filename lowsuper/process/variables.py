@@ -89,9 +89,8 @@ def parse_honcho(text: str, path: str) -> dict[str, str]:
         try:
             tokens = list(shlex.shlex(line, posix=True))
         except ValueError:
-            raise KernelError(
-                envfile.CALL, EINVAL, f"{path}:{number}", "unterminated quote or escape"
-            ) from None
+            advice = "unterminated quote or escape"
+            raise KernelError(envfile.CALL, EINVAL, f"{path}:{number}", advice) from None
         if len(tokens) > 2 and tokens[1] == "=" and tokens[0].isidentifier():
             values[tokens[0]] = "".join(tokens[2:]).replace(r"\n", "\n").replace(r"\t", "\t")
     return values
@@ -120,9 +119,8 @@ def read_dotenvs(spec: DaemonSpec, variables: Mapping[str, str], uid: int) -> li
     changes: list[EnvChange] = []
     for path in spec.envfile:
         visible = {each.name: each.value or "" for each in spec.env} | dict(variables)
-        changes += parse_foreign(
-            envfile.read_bytes(path, uid), path, spec.envfile_syntax, visible, changes
-        )
+        data = envfile.read_bytes(path, uid)
+        changes += parse_foreign(data, path, spec.envfile_syntax, visible, changes)
     return changes
 
 

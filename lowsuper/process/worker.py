@@ -8,7 +8,7 @@ master and is killed when the master exits. The master reaps it like any other c
 from __future__ import annotations
 
 import os
-from errno import EAGAIN, ECHILD
+from errno import EAGAIN
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
@@ -16,7 +16,7 @@ from lowsuper.linux import native, pidfd
 from lowsuper.linux.fork import fork_worker
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _socket
-from lowsuper.process.daemon_run import UNKNOWN_STATUS
+from lowsuper.process.daemon_run import read_child_status
 from lowsuper.process.spawn import ChildProcess, wait_readable
 
 TYPE_CHECKING = False
@@ -46,9 +46,8 @@ def fork(work: Callable[[], int], *, has_messages: bool = False) -> ChildProcess
         else:
             ours, theirs = os.pipe2(os.O_CLOEXEC)
     except OSError as error:
-        raise KernelError(
-            "socketpair" if has_messages else "pipe2", error.errno or EAGAIN
-        ) from None
+        call = "socketpair" if has_messages else "pipe2"
+        raise KernelError(call, error.errno or EAGAIN) from None
     ours = native.move_high(ours)
     try:
         pid, worker_pidfd = fork_worker(work, theirs)
@@ -131,13 +130,7 @@ class Worker:
         """Call `on_exit` if the worker has exited. Its output can still be read."""
         if (callback := self._exit_callback) is None:
             return
-        try:
-            status = pidfd.peek_status(self._pidfd)
-        except KernelError as error:
-            if error.errno != ECHILD:
-                raise
-            status = UNKNOWN_STATUS  # already reaped
-        if status is not None:
+        if (status := read_child_status(self._pidfd)) is not None:
             self._close_pidfd()
             callback(status)
 
