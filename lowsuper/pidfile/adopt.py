@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import PidfileChanged, ProcessFound, ProcessNotFound
 from lowsuper.linux import procfs
+from lowsuper.linux.files import close_all
 from lowsuper.pidfile import records
 from lowsuper.pidfile.domain import (
     CgroupKillDomain,
@@ -60,9 +60,8 @@ class Adopter:
         """Handle a lookup that accepted no process, adopting any left from an earlier start."""
         has_exited = False
         if entry.daemon_run is None:
-            leaves = self._drop_foreign(
-                entry, self._domain_finder.open_leaves(entry.spec.name, entry.record)
-            )
+            leaves = self._domain_finder.open_leaves(entry.spec.name, entry.record)
+            leaves = self._drop_foreign(entry, leaves)
             # A recorded main process would have been accepted if it were still running.
             has_exited = entry.record is not None and entry.record.main is not None
             first = find_launched_pid(leaves) if entry.spec.daemonize and not has_exited else 0
@@ -93,10 +92,8 @@ class Adopter:
         if entry.lock is not None and decision.reason not in (RECORDED, IN_DOMAIN):
             entry.lock.write_settings("")  # the process may not stem from the last launch
         if entry.daemon_run is None:
-            leaves = self._drop_foreign(
-                entry, self._domain_finder.leaves_of(entry.spec.name, entry.record, process)
-            )
-            keeper, leaves = self._open_keeper(entry, leaves)
+            leaves = self._domain_finder.leaves_of(entry.spec.name, entry.record, process)
+            keeper, leaves = self._open_keeper(entry, self._drop_foreign(entry, leaves))
             self._start_adopted_run(entry, leaves, keeper)
             if not leaves and keeper < 0:
                 self._track_groups(entry)
@@ -181,8 +178,7 @@ class Adopter:
     def _has_commands(self, entry: SmartDaemonEntry) -> bool:
         """Return whether the recorded shim of a reload command is still running."""
         pidfds = self._domain_finder.open_commands(entry.record)
-        for pidfd in pidfds:
-            os.close(pidfd)
+        close_all(pidfds)
         return bool(pidfds)
 
     def _drop_foreign(self, entry: SmartDaemonEntry, leaves: list[LeafCgroup]) -> list[LeafCgroup]:
@@ -232,9 +228,8 @@ class Adopter:
             daemon_run.adopt(CgroupKillDomain(self._loop, leaves, daemon_run.on_domain))
             entry.record = before.replace(leaf=leaves[0].path, keeper_kind="", keeper=None)
         elif keeper >= 0:
-            daemon_run.adopt(
-                KeeperKillDomain(self._loop, before.keeper_kind, keeper, daemon_run.on_domain)
-            )
+            domain = KeeperKillDomain(self._loop, before.keeper_kind, keeper, daemon_run.on_domain)
+            daemon_run.adopt(domain)
         else:
             entry.record = before.replace(leaf="", keeper_kind="", keeper=None)
         entry.is_saved = entry.is_saved and entry.record == before
@@ -242,9 +237,5 @@ class Adopter:
 
 def _identify_commands(daemon_run: SmartDaemonRun) -> tuple[ProcessId, ...]:
     """Return the shims of the reload commands that have started a successor."""
-    shims = []
-    for command in daemon_run.commands:
-        if command.command is None and (opened := procfs.open_process(command.pid)):
-            os.close(opened[0])
-            shims.append(opened[1].id)
-    return tuple(shims)
+    shims = (procfs.find_process(each.pid) for each in daemon_run.commands if each.command is None)
+    return tuple(shim.id for shim in shims if shim is not None)

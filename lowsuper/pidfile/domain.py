@@ -228,10 +228,8 @@ class CgroupKillDomain:
 
     def fence(self, until: Ns, pid: int) -> bool:
         """Set the kill deadline; return False on failure or if a nonzero `pid` is outside."""
-        for leaf in self._leaves:
-            if leaf.set_kill_deadline is None or not leaf.set_kill_deadline(leaf, until):
-                return False
-        return not pid or any(leaf.contains(pid) for leaf in self._leaves)
+        is_fenced = all(leaf.fence(until) for leaf in self._leaves)
+        return is_fenced and (not pid or any(leaf.contains(pid) for leaf in self._leaves))
 
     def release(self) -> None:
         """Stop watching the cgroups and remove those that are empty."""
@@ -284,9 +282,8 @@ class KeeperKillDomain:
         if pid <= 0:
             return []
         descendants = list_descendants(pid)
-        return (
-            [pid, *descendants] if self.domain_type == "pidns" and _is_daemon(pid) else descendants
-        )
+        is_member = self.domain_type == "pidns" and _is_daemon(pid)
+        return [pid, *descendants] if is_member else descendants
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the domain."""

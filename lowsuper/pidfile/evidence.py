@@ -165,9 +165,7 @@ class EvidenceCollector:
             if record is not None and matches(record, process, records.boot_id()):
                 return other.name
         ancestor = next((each for each in procfs.ancestors_of(pid) if each in self._children), 0)
-        opened = procfs.open_process(ancestor) if ancestor else None
-        if opened is None:
-            return ""
-        os.close(opened[0])
-        has_keeper = opened[1].exe_id == self.helper and procfs.is_descendant(pid, ancestor)
+        keeper_process = procfs.find_process(ancestor)
+        is_helper = keeper_process is not None and keeper_process.exe_id == self.helper
+        has_keeper = is_helper and procfs.is_descendant(pid, ancestor)
         return "another daemon of this master" if has_keeper else ""

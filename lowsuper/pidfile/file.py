@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from errno import (
     EACCES,
     EAGAIN,
@@ -34,7 +35,7 @@ from errno import (
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.report.log_events import PIDFILE_MISSING
 from lowsuper.linux import native, pathpolicy, safepath
-from lowsuper.linux.files import closing_fd, write_and_rename
+from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno, write_and_rename
 from lowsuper.pidfile.verify import PidfileContents
 
 TYPE_CHECKING = False
@@ -95,9 +96,8 @@ def read_pidfile(path: str) -> PidfileContents:
     try:
         dir_fd, name = _open_parent(path, "inspect")
     except FileNotFoundError:
-        return PidfileContents(
-            reason=f"{PIDFILE_MISSING}, and neither does its directory", missing=True
-        )
+        reason = f"{PIDFILE_MISSING}, and neither does its directory"
+        return PidfileContents(reason=reason, missing=True)
     except OSError as error:
         return PidfileContents(reason=_explain(error))
     with closing_fd(dir_fd):
@@ -148,14 +148,10 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
 
 def _open_entry(dir_fd: int, name: str) -> int:
     """Open a directory entry with O_PATH, without following links or crossing mounts."""
-    try:
-        return native.openat2(
-            dir_fd, name, PATH_FLAGS, resolve=native.WITHOUT_LINKS | native.RESOLVE_NO_XDEV
-        )
-    except KernelError as error:
-        # EPERM comes from a seccomp filter that predates openat2; O_PATH itself never causes it.
-        if error.errno not in (ENOSYS, EPERM):
-            raise
+    resolve = native.WITHOUT_LINKS | native.RESOLVE_NO_XDEV
+    # EPERM comes from a seccomp filter that predates openat2; O_PATH itself never causes it.
+    with suppress_errno(ENOSYS, EPERM):
+        return native.openat2(dir_fd, name, PATH_FLAGS, resolve=resolve)
     fd = os.open(name, PATH_FLAGS, dir_fd=dir_fd)
     if _mount_id(fd) != _mount_id(dir_fd):
         os.close(fd)
@@ -218,9 +214,8 @@ def _mount_id(fd: int) -> str:
 def _read_start(fd: int, status: os.stat_result) -> bytes:
     """Validate the file behind an O_PATH descriptor and return its first bytes."""
     if not stat.S_ISREG(status.st_mode):
-        raise _InvalidPidfileError(
-            FILE_TYPE_REASONS.get(stat.S_IFMT(status.st_mode), "is not a regular file")
-        )
+        reason = FILE_TYPE_REASONS.get(stat.S_IFMT(status.st_mode), "is not a regular file")
+        raise _InvalidPidfileError(reason)
     if status.st_nlink > 1:
         raise _InvalidPidfileError("has more than one hard link")
     if status.st_size > MAX_BYTES:
@@ -336,20 +331,15 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
         return ""
     except OSError as error:
         raise pathpolicy.wrap("unlink", path, error) from error
-    try:
+    with closing_fd(dir_fd), kernel_errors("unlink", path), suppress(FileNotFoundError):
         if _is_device(dir_fd, name):
             return ""
         contents = _read_at(dir_fd, name)
         if pid in (None, contents.pid):
             os.unlink(name, dir_fd=dir_fd)
-            return ""
-    except FileNotFoundError:
-        return ""
-    except OSError as error:
-        raise KernelError("unlink", error.errno or 0, path) from error
-    finally:
-        os.close(dir_fd)
-    return "" if contents.missing or contents.pid else contents.reason
+        elif not (contents.missing or contents.pid):
+            return contents.reason
+    return ""
 
 
 def write_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) -> set[str]:

@@ -7,8 +7,6 @@ identity and, once it has exited, its status.
 
 from __future__ import annotations
 
-import os
-
 from lowsuper.core.events import PidfileChanged
 from lowsuper.linux import procfs
 from lowsuper.linux.loop import HANGUP, READ
@@ -78,7 +76,9 @@ class LauncherTracker:
             return None
         if record.launcher_status is not None:
             return record.launcher_status
-        launcher, status = record.launcher or _identify(run.launched_pid), run.launcher_status
+        launcher, status = record.launcher, run.launcher_status
+        if launcher is None and (process := procfs.find_process(run.launched_pid)) is not None:
+            launcher = process.id
         if status is None and launcher is not None and (is_released or not run.launched_pid):
             status = self._watch(entry, launcher)
         updated = record.replace(launcher=launcher, launcher_status=status)
@@ -113,11 +113,3 @@ class LauncherTracker:
         """Stop watching all commands."""
         for pidfile in tuple(self._watches):
             self.forget(pidfile)
-
-
-def _identify(pid: int) -> ProcessId | None:
-    opened = procfs.open_process(pid) if pid else None
-    if opened is None:
-        return None
-    os.close(opened[0])
-    return opened[1].id

@@ -86,9 +86,8 @@ class ManualAdoptions:
             except KernelError as error:
                 if error.errno != EPERM:
                     raise
-                raise AdoptionError(
-                    f"lowsuper does not have permission to signal process {pid}"
-                ) from None
+                reason = f"lowsuper does not have permission to signal process {pid}"
+                raise AdoptionError(reason) from None
             if not is_alive:
                 raise AdoptionError(f"process {pid} has just exited")
             self.cancel_adoption(spec.name)
@@ -103,16 +102,10 @@ class ManualAdoptions:
     def _refusal_reason(self, spec: DaemonSpec, process: ProcessInfo) -> Generator[None, None, str]:
         """Return why a process cannot be adopted as this daemon, even by root, or ""."""
         master_pid, path = os.getpid(), locate_file(spec.pidfile or "")
-        in_domain, other = self._domain_finder.classify(
-            spec.name, self._registry.store.load(path)[0], process
-        )
-        claim = PidfileClaim(
-            PidfileContents(process.id.pid, owner=0),
-            master_pid,
-            in_domain,
-            other,
-            helpers=(self._helper,),
-        )
+        record, _ = self._registry.store.load(path)
+        in_domain, other = self._domain_finder.classify(spec.name, record, process)
+        reading = PidfileContents(process.id.pid, owner=0)
+        claim = PidfileClaim(reading, master_pid, in_domain, other, helpers=(self._helper,))
         refusal = refusal_reason(process, claim.replace(has_init=spec.ns_pid and spec.ns_init))
         if refusal or in_domain:
             return refusal
@@ -127,20 +120,15 @@ class ManualAdoptions:
             if matches(recorded, process, records.boot_id()):
                 yield
                 if locate_file(recorded.pidfile) != path:
-                    return (
-                        "the process is already recorded as the daemon with "
-                        f"pidfile {recorded.pidfile}"
-                    )
+                    owner = f"the daemon with pidfile {recorded.pidfile}"
+                    return f"the process is already recorded as {owner}"
             yield
         return ""
 
     def _find_keeper_of(self, process: ProcessInfo) -> str:
         """Describe the helper of any master that is an ancestor of the process, or return ""."""
         for ancestor in procfs.ancestors_of(process.id.pid):
-            opened = procfs.open_process(ancestor) if ancestor > 1 else None
-            if opened is None:
-                continue
-            os.close(opened[0])
-            if opened[1].exe_id == self._helper:
+            keeper = procfs.find_process(ancestor) if ancestor > 1 else None
+            if keeper is not None and keeper.exe_id == self._helper:
                 return f"the daemon running under lowsuper helper process {ancestor}"
         return ""

@@ -112,8 +112,7 @@ class GroupKillDomain:
 
     def _close_exited(self) -> None:
         while self._exited:
-            pidfd = self._exited.pop()
-            self._loop.close_fd(pidfd)
+            self._loop.close_fd(self._exited.pop())
 
     def _watch_another(self, previous: ProcessId, group: Group) -> None:
         """Watch a live member of a group, if there is one, after the exit of `previous`."""
@@ -134,10 +133,10 @@ class GroupKillDomain:
         """Remember the descendants of a process that are in its group."""
         group, found = _group_of(parent.pid), []
         for pid in list_descendants(parent.pid):
-            if _group_of(pid) == group and (opened := procfs.open_process(pid)):
-                os.close(opened[0])
-                if procfs.is_descendant(pid, parent.pid):  # the listed pid may have been reused
-                    found.append(opened[1].id)
+            process = procfs.find_process(pid) if _group_of(pid) == group else None
+            # The listed pid may have been reused.
+            if process is not None and procfs.is_descendant(pid, parent.pid):
+                found.append(process.id)
         if found and _is_member(parent, group):  # and so may the parent's
             self._seen |= dict.fromkeys(found, group)
 

@@ -131,14 +131,12 @@ def parse(text: str) -> DaemonRecord:
     version, *lines = text.split("\n")
     if version != VERSION:
         is_other = version.startswith(VERSION.rpartition(" ")[0] + " ") and lines
-        raise InvalidRecordError(
-            "has an unsupported version" if is_other else "has an invalid format"
-        )
+        reason = "has an unsupported version" if is_other else "has an invalid format"
+        raise InvalidRecordError(reason)
     ready_file, stale_pid = _pop_numbers(lines, READY_FILE), _pop_numbers(lines, STALE_PID)
     launcher, status = _pop_value(lines, LAUNCHER), _pop_numbers(lines, STATUS)
-    commands = [
-        _parse_process(value or "") for value in iter(lambda: _pop_value(lines, COMMAND), None)
-    ]
+    shims = iter(lambda: _pop_value(lines, COMMAND), None)
+    commands = [_parse_process(value or "") for value in shims]
     group = _pop_numbers(lines, GROUP)
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
         raise InvalidRecordError("is truncated or too long")
@@ -367,9 +365,8 @@ class RecordStore:
             close_all(fds)
             raise held from error
         except InvalidRecordError as error:
-            raise KernelError(
-                "lock", EPERM, f"{self.directory}/{name}", f"the file {error}"
-            ) from error
+            path = f"{self.directory}/{name}"
+            raise KernelError("lock", EPERM, path, f"the file {error}") from error
         except OSError as error:
             close_all(fds)
             raise self._wrap_error("lock", error, name) from error

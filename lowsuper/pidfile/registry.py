@@ -8,6 +8,7 @@ from errno import ESRCH
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import PidfileLocked, PidfileUnlocked
 from lowsuper.linux import statedir
+from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.inotify import IN_CLOSE_WRITE
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import open_pidfd
@@ -84,11 +85,15 @@ class SmartDaemonEntry:
             entry.record = records.parse(saved["record"])
         return entry
 
-    def release_lock(self) -> None:
-        """Release the lock, or stop waiting for it."""
+    def stop_waiting(self) -> None:
+        """Stop watching the master that holds the lock."""
         if self.lock_waiter is not None:
             self.lock_waiter.close()
             self.lock_waiter = None
+
+    def release_lock(self) -> None:
+        """Release the lock, or stop waiting for it."""
+        self.stop_waiting()
         if self.lock is not None:
             self.lock.release()
             self.lock = None
@@ -194,15 +199,12 @@ class PidfileRegistry:
                 if error.errno not in records.UNWRITABLE_ERRNOS:
                     raise
                 # The lock file cannot be created. Every pidfile check tries again.
-                self._log_once(
-                    entry,
-                    f"{error}; continuing without a lock, so another master "
-                    "could manage the same pidfile",
-                )
+                risk = "another master could manage the same pidfile"
+                self._log_once(entry, f"{error}; continuing without a lock, so {risk}")
                 break
         if entry.lock is None and held is not None:
             return PidfileLocked(entry.run, held.holder)
-        self._forget_holder(entry)
+        entry.stop_waiting()
         if entry.record is None:
             entry.record, problem = self.store.load(entry.path)
             entry.is_saved = entry.record is not None
@@ -211,23 +213,15 @@ class PidfileRegistry:
         return None
 
     def _watch_holder(self, entry: SmartDaemonEntry, pid: int) -> None:
-        self._forget_holder(entry)
-        path, on_change = self.store.lock_path(entry.path), self._unlock_callback(entry)
-        entry.lock_waiter = LockWaiter(self._loop, self._watcher, path, pid, on_change)
-
-    def _forget_holder(self, entry: SmartDaemonEntry) -> None:
-        if entry.lock_waiter is not None:
-            entry.lock_waiter.close()
-            entry.lock_waiter = None
-
-    def _unlock_callback(self, entry: SmartDaemonEntry) -> Callable[[], None]:
         name, run = entry.spec.name, entry.run
 
         def on_change() -> None:
             if entry.run == run:
                 self._post(name, PidfileUnlocked(run))
 
-        return on_change
+        entry.stop_waiting()
+        path = self.store.lock_path(entry.path)
+        entry.lock_waiter = LockWaiter(self._loop, self._watcher, path, pid, on_change)
 
     def save(self, entry: SmartDaemonEntry, record: DaemonRecord) -> None:
         """Save a daemon's record, then allow its keeper process to outlive the master.
@@ -240,11 +234,8 @@ class PidfileRegistry:
         try:
             self.store.save(record)
         except (LowsuperError, OSError) as error:
-            self._log_once(
-                entry,
-                f"{error}; the next master will have to rely on the "
-                "pidfile alone to identify the daemon",
-            )
+            risk = "the next master will have to rely on the pidfile alone to identify the daemon"
+            self._log_once(entry, f"{error}; {risk}")
             return
         entry.is_saved, entry.last_error = True, ""
         if not entry.survives and entry.daemon_run is not None:
@@ -267,11 +258,7 @@ class PidfileRegistry:
 
 def _try_open_pidfd(pid: int) -> int:
     """Return a pidfd, or -1 if the process is unknown or has exited."""
-    if pid <= 0:
-        return -1
-    try:
-        return open_pidfd(pid)
-    except KernelError as error:
-        if error.errno != ESRCH:
-            raise
-        return -1
+    if pid > 0:
+        with suppress_errno(ESRCH):
+            return open_pidfd(pid)
+    return -1

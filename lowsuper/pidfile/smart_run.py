@@ -114,7 +114,6 @@ class SmartDaemonRun:
         "_exit_posted",
         "_exited",
         "_is_replaced",
-        "_launch",
         "_loop",
         "_pidfd",
         "_post",
@@ -129,6 +128,7 @@ class SmartDaemonRun:
         "commands",
         "identity",
         "is_plain",
+        "launch",
         "launcher_status",
         "name",
         "over",
@@ -151,20 +151,14 @@ class SmartDaemonRun:
         `timeout` is the result of `reap_timeout`. `status_source` supplies exit statuses that the
         kernel does not report.
         """
-        self._status_source = status_source
-        self._loop, self.name, self.run, self._post, self._timeout = (
-            loop,
-            name,
-            run,
-            post,
-            timeout,
-        )
-        self._launch: DaemonRun | None = None
+        self._loop, self.name, self.run = loop, name, run
+        self._post, self._timeout, self._status_source = post, timeout, status_source
+        self.launch: DaemonRun | None = None  # the run of the launched process, if any
         self._domain: AdoptedKillDomain | None = None
         self.identity = NO_PROCESS  # of the main process
         self._recipients: SignalRecipients | None = None  # of the last stop signal
         self._wrapper_stop: SignalRecipients | None = None  # the members when it was signalled
-        self._pidfd = -1  # of the main process; -1 if `_launch` watches it
+        self._pidfd = -1  # of the main process; -1 if `launch` watches it
         self._exited = False  # the main process has exited
         self._exit_posted = False  # its exit event has been posted
         self._reaping = False  # waiting for its parent to reap it
@@ -181,30 +175,30 @@ class SmartDaemonRun:
     @property
     def pids(self) -> tuple[int, ...]:
         """The pids that this run may have in the master's table of exit callbacks."""
-        return (self.pid, *(self._launch.pids if self._launch is not None else ()))
+        return (self.pid, *(self.launch.pids if self.launch is not None else ()))
 
     def owns(self, callback: Callable[[], None]) -> bool:
         """Return whether an exit callback belongs to this run."""
         if callback == self.on_main_exit:
             return True
-        return self._launch is not None and self._launch.owns(callback)
+        return self.launch is not None and self.launch.owns(callback)
 
     # Setup.
 
     def set_launch(self, launch: DaemonRun) -> None:
         """Take ownership of the launched run, which must post its events to `on_launch`."""
-        self._launch = launch
+        self.launch = launch
 
     def take_over(self, launch: DaemonRun) -> None:
         """Take ownership of the run of a plain daemon, which may have been running for long."""
-        self._launch, self.is_plain = launch, True
+        self.launch, self.is_plain = launch, True
         self._exited = self._exit_posted = bool(launch.known_pid) and not launch.main_pid
         launch.redirect(self.on_launch)
 
     def report_start(self) -> None:
         """Post the start event of the launched process now, if it is pending."""
-        if self._launch is not None and not self._launch.over:
-            self._launch.report_start()
+        if self.launch is not None and not self.launch.over:
+            self.launch.report_start()
 
     def save_state(self) -> SavedSuccessor:
         """Return what a plain daemon's run needs after a re-exec, in addition to its launch."""
@@ -222,9 +216,8 @@ class SmartDaemonRun:
         if self._pidfd >= 0 and not self._exited:
             self._loop.watch(self._pidfd, READ, self.on_main_exit)
         for pidfd, channel_fd in saved["commands"]:
-            self.commands.append(
-                CommandKillDomain(self._loop, pidfd, channel_fd, self.on_command_end)
-            )
+            command = CommandKillDomain(self._loop, pidfd, channel_fd, self.on_command_end)
+            self.commands.append(command)
 
     def adopt(self, domain: AdoptedKillDomain) -> None:
         """Take ownership of the kill domain of a daemon that is already running.
@@ -238,7 +231,7 @@ class SmartDaemonRun:
         if identity == self.identity and not self._exited:
             os.close(pidfd)
             return
-        self._unwatch_main()
+        self._pidfd = self._loop.close_fd(self._pidfd)
         self._loop.cancel_timer(("keeper", id(self)))
         if self._status_source is not None:
             self._status_source.forget(identity.pid)
@@ -259,18 +252,13 @@ class SmartDaemonRun:
         domain.command, leaf = None, self.leaf
         # A pid namespace can have a cgroup for its limits, but is not tracked through it.
         if leaf is not None and domain.move_into(leaf) and self.domain_type == "cgroup":
-            if self._launch is not None:
-                self._launch.on_leaf_entered()
+            if self.launch is not None:
+                self.launch.on_leaf_entered()
             domain.fence(0)
             domain.let_survive()  # it only reaps them from now on
             domain.release()
             self.commands.remove(domain)
         command.disown(self.pid)
-
-    @property
-    def launch(self) -> DaemonRun | None:
-        """The run of the launched process, if any."""
-        return self._launch
 
     @property
     def expects_successor(self) -> bool:
@@ -299,44 +287,44 @@ class SmartDaemonRun:
 
     def let_survive(self) -> bool:
         """Allow the keeper process to outlive the master; return False if it is gone."""
-        if self._launch is None:
+        if self.launch is None:
             return True
-        return not self._released and spawn.send_survive(self._launch.channel_fd)
+        return not self._released and spawn.send_survive(self.launch.channel_fd)
 
     @property
     def is_original(self) -> bool:
         """Whether the main process stems from the launch, instead of being found or a successor."""
-        return self._launch is not None and not (self._is_replaced or self.is_plain)
+        return self.launch is not None and not (self._is_replaced or self.is_plain)
 
     @property
     def launched_pid(self) -> int:
         """The pid of the launched program while it runs; 0 if there is none."""
-        return self._launch.main_pid if self._launch is not None else 0
+        return self.launch.main_pid if self.launch is not None else 0
 
     @property
     def known_pid(self) -> int:
         """The pid from the pidfile if known, otherwise that of the launched process, or 0."""
-        if self.pid or self._launch is None:
+        if self.pid or self.launch is None:
             return self.pid
-        return self._launch.known_pid
+        return self.launch.known_pid
 
     @property
     def known_pidfd(self) -> int:
         """The pidfd for `known_pid`, or -1. The run keeps ownership."""
-        if self._pidfd >= 0 or self._launch is None:
+        if self._pidfd >= 0 or self.launch is None:
             return self._pidfd
-        return self._launch.known_pidfd
+        return self.launch.known_pidfd
 
     @property
     def keeper_pid(self) -> int:
         """The pid of the shim or namespace init that this master launched, or 0."""
-        return 0 if self._launch is None or self._launch.over else self._launch.keeper_pid
+        return 0 if self.launch is None or self.launch.over else self.launch.keeper_pid
 
     @property
     def leaf(self) -> LeafCgroup | None:
         """The daemon's leaf cgroup, if any. The run keeps ownership."""
-        if self._launch is not None:
-            return self._launch.leaf
+        if self.launch is not None:
+            return self.launch.leaf
         return self._domain.leaf if isinstance(self._domain, CgroupKillDomain) else None
 
     @property
@@ -347,8 +335,8 @@ class SmartDaemonRun:
     @property
     def domain_type(self) -> str:
         """The kill domain type, or "process" if there is no cgroup or keeper."""
-        if self._launch is not None:
-            return self._launch.domain_type
+        if self.launch is not None:
+            return self.launch.domain_type
         if self._domain is not None and self.groups is None:
             return self._domain.domain_type
         return "shim" if self.commands else "process"
@@ -385,7 +373,7 @@ class SmartDaemonRun:
         """Handle the exit of a reload command's shim."""
         ended = [each for each in self.commands if each.is_empty()]
         if not self._has_remaining():
-            self._exit_posted |= self._launch is None and self._pidfd < 0  # as in `on_domain`
+            self._exit_posted |= self.launch is None and self._pidfd < 0  # as in `on_domain`
             self._on_empty()
         for command in ended:
             self.commands.remove(command)
@@ -443,8 +431,8 @@ class SmartDaemonRun:
     def _is_keeper_busy(self) -> bool:
         if self.command_pids:
             return True
-        if self._launch is not None:
-            return self._launch.channel_fd >= 0 and not self._launch.over
+        if self.launch is not None:
+            return self.launch.channel_fd >= 0 and not self.launch.over
         return isinstance(self._domain, KeeperKillDomain) and not self._domain.is_empty()
 
     def _on_keeper_timeout(self) -> None:
@@ -494,8 +482,8 @@ class SmartDaemonRun:
 
     def _find_oom(self) -> str:
         """Return which memory limit caused an OOM kill in this run, or ""."""
-        if self._launch is not None and self._launch.leaf is not None:
-            return self._launch.leaf.find_oom()
+        if self.launch is not None and self.launch.leaf is not None:
+            return self.launch.leaf.find_oom()
         return self._domain.find_oom() if isinstance(self._domain, CgroupKillDomain) else ""
 
     def _has_remaining(self) -> bool:
@@ -503,8 +491,8 @@ class SmartDaemonRun:
         try:
             if self.command_pids:
                 return True
-            if self._launch is not None:
-                return self._launch.has_remaining_processes()
+            if self.launch is not None:
+                return self.launch.has_remaining_processes()
             return self._domain is not None and not self._domain.is_empty()
         except OSError:
             return True  # the domain is watched and will report when it is empty
@@ -522,14 +510,14 @@ class SmartDaemonRun:
             pass  # the pending exit event signals the remaining processes; avoid doing it twice
         elif self._exit_posted and self.commands:
             signal_remaining(self.members, signal, self._recipients, group=group)
-        elif self._launch is not None and self._pidfd >= 0 and self._launch.main_pid:
+        elif self.launch is not None and self._pidfd >= 0 and self.launch.main_pid:
             # A wrapper has outlived the main process, and is now one of the remaining processes.
             if group:
                 with suppress(OSError):
                     self._wrapper_stop = record_members(signal, self.members())
-            self._launch.signal_remaining(signal, self._recipients, group=group)
-        elif self._launch is not None:
-            self._launch.signal(signal, group=group, recipients=self._recipients)
+            self.launch.signal_remaining(signal, self._recipients, group=group)
+        elif self.launch is not None:
+            self.launch.signal(signal, group=group, recipients=self._recipients)
         elif self._domain is not None and not self.over:
             self._domain.signal(signal, self._recipients if group else None)
 
@@ -537,12 +525,12 @@ class SmartDaemonRun:
         """Send SIGCONT to the main process and its process group."""
         if self._pidfd >= 0 and not self._exited:
             signal_non_child(self._pidfd, SIGCONT, group=self._owns_group())
-        elif self._launch is not None:
-            self._launch.wake()
+        elif self.launch is not None:
+            self.launch.wake()
 
     def members(self) -> list[int]:
         """Return the pids of all visible processes of the run."""
-        launch = None if self._launch is None or self._launch.over else self._launch
+        launch = None if self.launch is None or self.launch.over else self.launch
         domains = (launch, self._domain, *self.commands)
         return list({pid for domain in domains if domain is not None for pid in domain.members()})
 
@@ -576,8 +564,8 @@ class SmartDaemonRun:
 
     def kill(self) -> None:
         """Send SIGKILL to the main process and the whole kill domain."""
-        if self._launch is not None:
-            self._launch.kill()
+        if self.launch is not None:
+            self.launch.kill()
         if self._domain is not None and not self.over:
             self._domain.kill()
         for command in self.commands:
@@ -606,31 +594,31 @@ class SmartDaemonRun:
 
     def _fence_domain(self, until: Ns, main_pid: int, *, has_commands: bool) -> bool:
         """Fence the run's own domain; return whether that covers `main_pid`, unless it is 0."""
-        if self._launch is not None:
-            return self._launch.fence(until) and (not main_pid or self._is_inside(main_pid))
+        if self.launch is not None:
+            return self.launch.fence(until) and (not main_pid or self._is_inside(main_pid))
         if has_commands and (self._domain is None or self.groups is not None):
             return not main_pid
         return isinstance(self._domain, CgroupKillDomain) and self._domain.fence(until, main_pid)
 
     def _is_inside(self, pid: int) -> bool:
         """Return whether a process is in the kill domain that this master created for the run."""
-        assert self._launch is not None
-        if self._launch.over:
+        assert self.launch is not None
+        if self.launch.over:
             return False
-        if not self._launch.keeper_pid:
-            return self._launch.leaf is not None and self._launch.leaf.contains(pid)
-        return procfs.is_descendant(pid, self._launch.keeper_pid)
+        if not self.launch.keeper_pid:
+            return self.launch.leaf is not None and self.launch.leaf.contains(pid)
+        return procfs.is_descendant(pid, self.launch.keeper_pid)
 
     def take_leaf(self) -> None:
         """Return None: the cgroup of a smart daemon is never reused."""
 
     def release(self) -> None:
         """Close all descriptors and leave any remaining processes running."""
-        self._unwatch_main()
+        self._pidfd = self._loop.close_fd(self._pidfd)
         self._reaping = False
         self._loop.cancel_timer(("keeper", id(self)))
-        if self._launch is not None:
-            self._launch.release()
+        if self.launch is not None:
+            self.launch.release()
         if self._domain is not None:
             self._domain.release()
         while self.commands:
@@ -641,9 +629,6 @@ class SmartDaemonRun:
     def _drop_callback(self) -> None:
         if self._released and not self._status_pending:
             self._post = discard_event  # break the reference cycle through the callback
-
-    def _unwatch_main(self) -> None:
-        self._pidfd = self._loop.close_fd(self._pidfd)
 
 
 def wait_for_reaping(

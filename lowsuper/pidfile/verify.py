@@ -135,9 +135,8 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     if _is_uwsgi_shell(process, claim.text):
         return VerificationResult(True, "the process is a shell running the configured command")
     mismatch = find_mismatch(process, claim.program)
-    return VerificationResult(
-        not mismatch, mismatch or f"the process runs {_name_of(claim.program)}"
-    )
+    reason = mismatch or f"the process runs {_name_of(claim.program)}"
+    return VerificationResult(not mismatch, reason)
 
 
 def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
@@ -293,10 +292,8 @@ def _describe(
         return f"refers to pid {reading.pid}, a zombie not yet reaped by {claim.zombie_parent}"
     if named is None or verdict is None:
         return f"refers to pid {reading.pid}, which is not running"
-    return (
-        f"refers to pid {describe_process(reading.pid, named)}, which is "
-        f"not trusted: {verdict.reason}"
-    )
+    process = describe_process(reading.pid, named)
+    return f"refers to pid {process}, which is not trusted: {verdict.reason}"
 
 
 def describe_process(number: int, process: ProcessInfo) -> str:
