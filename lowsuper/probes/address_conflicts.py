@@ -19,6 +19,7 @@ from time import monotonic_ns
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.model import joins_network
 from lowsuper.linux import procfs, sockdiag
+from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.holders import describe_process, link_target, read_link, search_holders
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.primitives import _socket
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.spec.values import ProbeSpec
     from lowsuper.linux.sockdiag import BoundSocket
@@ -153,10 +153,8 @@ class AddressConflicts:
         return self._describe(bounds, inodes)
 
     def _is_own(self, pid: int) -> bool:
-        daemon_run = self._run
-        if pid == daemon_run.known_pid or (
-            daemon_run.leaf is not None and daemon_run.leaf.contains(pid)
-        ):
+        daemon_run, leaf = self._run, self._run.leaf
+        if pid == daemon_run.known_pid or (leaf is not None and leaf.contains(pid)):
             return True
         top = daemon_run.keeper_pid or daemon_run.known_pid
         return top > 1 and procfs.is_descendant(pid, top)
@@ -165,7 +163,7 @@ class AddressConflicts:
         holders = [
             (process.id.start, link, process)
             for pid, link in sorted(self._holders)[:MAX_HOLDERS]
-            if (process := _read_process(pid)) is not None
+            if (process := procfs.find_process(pid)) is not None
         ]
         if not holders:
             uid = bounds[0].uid
@@ -173,7 +171,7 @@ class AddressConflicts:
             return "" if self._adopted else f"an unknown process{owner}"
         start, link, oldest = min(holders, key=lambda each: each[0])
         if self._adopted:
-            main = _read_process(self._run.known_pid)
+            main = procfs.find_process(self._run.known_pid)
             if main is None or main.id.start <= start:
                 return ""
         description = describe_process(oldest.id.pid, oldest.comm)
@@ -227,17 +225,12 @@ def query_sockets(
 ) -> tuple[BoundSocket, ...]:
     """Run a sock_diag(7) query in `view` or the master's namespace; () if unsupported."""
     kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
-    try:
-        if view is None:
-            sock = _socket.socket(NETLINK, kind, SOCK_DIAG)
-        else:
-            sock = view.open_socket(NETLINK, kind, SOCK_DIAG)
+    open_socket = _socket.socket if view is None else view.open_socket
+    with suppress_errno(*_UNSUPPORTED_ERRNOS):
+        sock = open_socket(NETLINK, kind, SOCK_DIAG)
         with closing(NetlinkClient(sock)) as netlink:
             return query(netlink)
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED_ERRNOS:
-            raise
-        return ()
+    return ()
 
 
 def split_target(target: str) -> tuple[tuple[str, int], ...]:
@@ -245,11 +238,3 @@ def split_target(target: str) -> tuple[tuple[str, int], ...]:
     host, _, port = target.removeprefix("//").partition("/")[0].rpartition(":")
     hosts = ("127.0.0.1", "::1") if host == "localhost" else (host.strip("[]"),)
     return tuple((each, int(port)) for each in hosts)
-
-
-def _read_process(pid: int) -> ProcessInfo | None:
-    opened = procfs.open_process(pid)
-    if opened is None:
-        return None
-    os.close(opened[0])
-    return opened[1]

@@ -72,13 +72,8 @@ class ExecProbe:
             fds = (FdSource(0, null_fd), FdSource(1, null_fd), FdSource(2, write_fd))
             command = CommandRun(self._context, POLICY, self._on_result)
             deadline = loop.now() + self._prober.timeout
-            command.start(
-                self._plan.replace(fds=fds),
-                pid=self._view.pid,
-                deadline=deadline,
-                fence=fence,
-                timer_fd=timer_fd,
-            )
+            plan, pid = self._plan.replace(fds=fds), self._view.pid
+            command.start(plan, pid=pid, deadline=deadline, fence=fence, timer_fd=timer_fd)
             return command
 
     def _on_stderr(self) -> None:
@@ -116,10 +111,8 @@ class ExecProbe:
             return f"timed out after {format_duration(self._prober.timeout)} and was killed"
         if (failure := result.failure) is not None:
             return f"{failure.step} {failure.subject}: {os.strerror(failure.errno)}"
-        signal = result.status & 0x7F
-        outcome = (
-            f"was killed by signal {signal}" if signal else f"exited with {result.status >> 8}"
-        )
+        signal, code = result.status & 0x7F, result.status >> 8
+        outcome = f"was killed by signal {signal}" if signal else f"exited with {code}"
         first_line = self._stderr.decode("utf-8", "replace").strip().partition("\n")[0]
         first_line = "".join(char if char.isprintable() else "?" for char in first_line)
         return f"{outcome}: {first_line}" if first_line else outcome

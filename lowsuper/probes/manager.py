@@ -70,13 +70,11 @@ class ProbeManager:
         self._watcher = FileWatcher(context.loop)
         self._probers: dict[str, ProbeRunner] = {}
         self._checks: dict[str, ProbeRunner] = {}
-        self._http_worker: HttpWorker | None = None
+        self._http_worker = HttpWorker(context.loop, context.spawner)
         self._pipes: dict[str, ReadinessPipe] = {}
         self._pending_baselines: dict[str, Baseline] = {}  # for daemons that are being started
         self._baselines: dict[str, tuple[TrackedRun, Baseline]] = {}
-        self._resumed: dict[
-            str, FileSignature
-        ] = {}  # marks of smart daemons, from before a re-exec
+        self._resumed: dict[str, FileSignature] = {}  # marks of smart daemons, before a re-exec
         self._logged_conflicts: dict[str, str] = {}  # the last logged address conflict per daemon
         self._unprobed: dict[str, tuple[DaemonSpec, AddressConflicts]] = {}  # runs not ready yet
         self._suspended: set[str] = set()
@@ -187,13 +185,7 @@ class ProbeManager:
         if pipe is not None:
             pipe.close()
 
-    def start(
-        self,
-        spec: DaemonSpec,
-        run: RunId,
-        pid: int,
-        launch: LaunchContext,
-    ) -> None:
+    def start(self, spec: DaemonSpec, run: RunId, pid: int, launch: LaunchContext) -> None:
         """Start the readiness probe of a run. `pid` is its main process, or 0 if unknown."""
         self.cancel(spec.name)
         prober = ProbeRunner(
@@ -245,22 +237,16 @@ class ProbeManager:
 
         def start() -> None:
             self._overlapped.discard(spec.name)
-            if spec.name in self._suspended:
-                postpone()
-            elif observer is None or observer.begin_check(spec.name):
+            is_suspended = spec.name in self._suspended
+            if not is_suspended and (observer is None or observer.begin_check(spec.name)):
                 # An address conflict is irrelevant here: the daemon is unhealthy either way.
                 self._start_probe(prober, spec, health, (None, None), find_target)
             else:
                 postpone()
 
+        report = self._report_unknown
         prober = ProbeRunner(
-            self._loop,
-            spec.name,
-            run,
-            post,
-            once=True,
-            timeout=timeout,
-            report=self._report_unknown,
+            self._loop, spec.name, run, post, once=True, timeout=timeout, report=report
         )
         self._checks[spec.name] = prober
         finish()  # the previous check may have been cancelled
@@ -297,7 +283,7 @@ class ProbeManager:
             start, lambda: self._start_probe(prober, spec, probe_spec, baseline, find_target)
         )
 
-    def _create_probe(  # noqa: PLR0917  # the inputs of all probe types
+    def _create_probe(  # noqa: PLR0911, PLR0917  # all probe types and their inputs
         self,
         prober: ProbeRunner,
         view: NamespaceView,
@@ -307,17 +293,23 @@ class ProbeManager:
         launch: LaunchContext,
     ) -> Probe:
         target, (file_state, conflicts) = probe_spec.target, baseline
+        if conflicts is not None and probe_spec.kind in ("tcp", "unix", "http"):
+            # `conflicts` is None if `ready` was configured after the start.
+            conflicts.on_started(view, launch.find_plan())
         match probe_spec.kind:
             case "file":
-                path = resolve(spec, launch.directory, target)
-                return FileProbe(
-                    prober, PathWatch(self._watcher, view, path), target, before=file_state
+                watch = PathWatch(self._watcher, view, resolve(spec, launch.directory, target))
+                return FileProbe(prober, watch, target, before=file_state)
+            case "tcp" | "http":
+                worker = self._http_worker if probe_spec.kind == "http" else None
+                return TcpProbe(
+                    prober, self._loop, view, target, conflicts=conflicts, http_worker=worker
                 )
-            case "tcp" | "unix" | "http":
-                if conflicts is not None:  # None if `ready` was configured after the start
-                    conflicts.on_started(view, launch.find_plan())
-                return self._connect(
-                    prober, view, spec, probe_spec, launch.directory, conflicts=conflicts
+            case "unix":
+                path = target if target.startswith("@") else resolve(spec, launch.directory, target)
+                _, uid = self._find_output(spec)
+                return UnixProbe(
+                    prober, self._watcher, view, path, target, conflicts=conflicts, uid=uid
                 )
             case "exec":
                 probe_plan = build_probe_plan(target, view, launch)
@@ -325,9 +317,8 @@ class ProbeManager:
             case "fd":
                 pipe = self._pipes.get(spec.name)
                 if pipe is None or pipe.run != prober.run:
-                    raise KernelError(
-                        "pipe", 0, spec.name, "the daemon was started without a readiness pipe"
-                    )
+                    advice = "the daemon was started without a readiness pipe"
+                    raise KernelError("pipe", 0, spec.name, advice)
                 return PipeProbe(prober, pipe, target)
             case "notify":
                 return NotifyProbe(prober)
@@ -335,32 +326,6 @@ class ProbeManager:
                 return self.get_log_probes().start(prober, spec, file_state)
             case _:
                 raise AssertionError(f"unknown probe type: {probe_spec}")
-
-    def _connect(
-        self,
-        prober: ProbeRunner,
-        view: NamespaceView,
-        spec: DaemonSpec,
-        probe_spec: ProbeSpec,
-        directory: str,
-        *,
-        conflicts: AddressConflicts | None,
-    ) -> Probe:
-        """Start a TCP, HTTP or Unix socket probe."""
-        target = probe_spec.target
-        if probe_spec.kind != "unix":
-            http_worker = self._ensure_http_worker() if probe_spec.kind == "http" else None
-            return TcpProbe(
-                prober, self._loop, view, target, conflicts=conflicts, http_worker=http_worker
-            )
-        path = target if target.startswith("@") else resolve(spec, directory, target)
-        _, uid = self._find_output(spec)
-        return UnixProbe(prober, self._watcher, view, path, target, conflicts=conflicts, uid=uid)
-
-    def _ensure_http_worker(self) -> HttpWorker:
-        if self._http_worker is None:
-            self._http_worker = HttpWorker(self._loop, self._context.spawner)
-        return self._http_worker
 
     def _post_result(self, name: str, event: DaemonEvent) -> None:
         """Post a probe result. Also log an address conflict, which may make the daemon exit."""
@@ -405,8 +370,7 @@ class ProbeManager:
             self.cancel(name)
         for name in list(self._checks):
             self.cancel_check(name)
-        if self._http_worker is not None:
-            self._http_worker.close()
+        self._http_worker.close()
         for name in list(self._pipes):
             self.close_pipe(name)
         if self.log_probes is not None:
@@ -419,9 +383,8 @@ def take_baseline(spec: DaemonSpec) -> Baseline:
     ready = spec.ready
     assert ready is not None, "no readiness probe is configured"
     if ready.kind == "file":
-        return file_signature(
-            host_path(spec, resolve(spec, current_directory(), ready.target))
-        ), None
+        path = host_path(spec, resolve(spec, current_directory(), ready.target))
+        return file_signature(path), None
     if ready.kind not in ("tcp", "unix", "http"):
         return None, None
     conflicts = AddressConflicts(NamespaceView(spec, 0))

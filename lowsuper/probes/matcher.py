@@ -53,9 +53,8 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
         polled = [job for job in jobs.values() if job.log is not None]
         if monotonic() >= poll_at:
             progress = sum(job.poll() for job in polled)
-            interval = (
-                0 if progress else min(max(2 * interval, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL)
-            )
+            slower = min(max(2 * interval, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL)
+            interval = 0 if progress else slower
             poll_at = monotonic() + interval
         if not select([channel], [], [], max(0, poll_at - monotonic()) if polled else None)[0]:
             continue

@@ -167,11 +167,8 @@ class OutputProbe:
     def next_request(self) -> tuple[int, Any, int]:
         """Return the operation, its argument, and a descriptor to pass or -1."""
         if self._capture is None or not self._is_registered:
-            return (
-                WATCH,
-                (self._expression, bool(self._spec.log_timestamps), self._source),
-                self._fd,
-            )
+            argument = self._expression, bool(self._spec.log_timestamps), self._source
+            return WATCH, argument, self._fd
         self._sent = self._capture.lines.rfind(b"\n", 0, CHUNK) + 1
         return LINES, bytes(self._capture.lines[: self._sent]), -1
 

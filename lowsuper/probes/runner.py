@@ -128,9 +128,8 @@ class ProbeRunner:
     def retry(self, call: Callable[[], None]) -> None:
         """Schedule `call` with exponential backoff."""
         self.wait(self._retry_delay, call)
-        self._retry_delay = min(
-            2 * self._retry_delay, self.timeout if self._once else MAX_RETRY_DELAY
-        )
+        limit = self.timeout if self._once else MAX_RETRY_DELAY
+        self._retry_delay = min(2 * self._retry_delay, limit)
 
     def reset_backoff(self) -> None:
         """Reset the retry delay to its minimum."""

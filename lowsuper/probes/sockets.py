@@ -96,11 +96,8 @@ class UnixProbe:
             self._prober.fail(f"{self._title} does not exist")
         else:
             # listen(2) causes no inotify event, so poll.
-            self._fail(describe_failure(errno, self._title))
-
-    def _fail(self, reason: str) -> None:
-        self._prober.fail(f"{self._title}: {reason}")
-        self._prober.retry(self._start)
+            self._prober.fail(f"{self._title}: {describe_failure(errno, self._title)}")
+            self._prober.retry(self._start)
 
     def _connect(self, kind: int) -> int:
         sock = self._view.open_socket(_socket.AF_UNIX, kind)
