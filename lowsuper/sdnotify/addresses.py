@@ -62,19 +62,13 @@ class NotifySockets:
     def prepare(self) -> None:
         """Try to bind the socket in the runtime directory."""
         if self._path:
-            self._try_path()
+            with suppress(OSError):
+                self._open(self._path)
 
     def reopen(self, spec: DaemonSpec) -> None:
         """Try to bind each address that the previous master may have given an adopted daemon."""
         self.prepare()
         self._try_stable_address(spec)
-
-    def _try_path(self) -> OSError | None:
-        try:
-            self._open(self._path)
-        except OSError as error:
-            return error
-        return None
 
     def _try_stable_address(self, spec: DaemonSpec) -> bool:
         """Bind the stable abstract socket if a daemon can be adopted; return whether it is open."""
@@ -98,9 +92,7 @@ class NotifySockets:
             return False
         if any(self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts):
             return False
-        if has_private_mounts(spec):
-            return not hides(spec, self._path)
-        return True
+        return not (has_private_mounts(spec) and hides(spec, self._path))
 
     def address_for(self, spec: DaemonSpec, netns: str = "") -> str:
         """Return a daemon's NOTIFY_SOCKET address, binding the socket if necessary.
@@ -112,13 +104,13 @@ class NotifySockets:
         """
         has_net = not uses_host_network(spec)
         if self._can_see_path(spec):
-            error = self._try_path()
-            if error is None:
-                return self._path
-            if has_net:
-                raise error
-            self._log_line(f"{error}; an abstract socket is used instead")
-            self._path = ""
+            try:
+                return self._open(self._path)
+            except OSError as error:
+                if has_net:
+                    raise
+                self._log_line(f"{error}; an abstract socket is used instead")
+                self._path = ""
         if spec.network is not None:
             with visit_netns(netns):  # the socket keeps the namespace, and so its number, in use
                 return self._open(f"@lowsuper/notify/net-{os.stat(netns).st_ino}")

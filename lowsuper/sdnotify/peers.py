@@ -199,11 +199,8 @@ def find_top_pid(daemon_run: TrackedRun) -> int:
     """Return the pid of a run's keeper or, without one, of its running main process; else 0."""
     if keeper := daemon_run.keeper_pid:
         return keeper
-    return (
-        daemon_run.known_pid
-        if daemon_run.known_pidfd >= 0 and not has_exited(daemon_run.known_pidfd)
-        else 0
-    )
+    is_running = daemon_run.known_pidfd >= 0 and not has_exited(daemon_run.known_pidfd)
+    return daemon_run.known_pid if is_running else 0
 
 
 def is_from_command(daemon_run: TrackedRun, pid: int) -> bool:

@@ -95,27 +95,17 @@ class NotifyQueue:
 class NotifyClient:
     """Reports the master's state and watchdog pings to the service manager."""
 
-    def __init__(self, address: str, *, interval: Ns, pid: int) -> None:
-        """Open a socket to the service manager.
+    def __init__(self, loop: EventLoop, outbox: NotifyQueue, *, interval: Ns, pid: int) -> None:
+        """Take ownership of `outbox`, and start sending watchdog pings from the event loop.
 
         Args:
-            address: The value of NOTIFY_SOCKET.
             interval: The time between watchdog pings, or 0 for none.
             pid: The value for MAINPID=, or 0 to omit it.
-
-        Raises:
-            KernelError: The address is invalid.
         """
-        self._outbox = NotifyQueue(address, KEY)
+        self._loop, self._outbox = loop, outbox
         self._interval, self._pid = interval, pid
         self._phase, self._status = BOOTING, ""
-        self._loop: EventLoop
-
-    def attach(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
-        """Attach to the event loop and start sending watchdog pings from it."""
-        self._loop = loop
-        self._outbox.attach(loop, log_line)
-        if self._interval:
+        if interval:
             self._ping_watchdog()
 
     def report_phase(self, phase: str, status: str) -> None:
@@ -166,22 +156,18 @@ def open_notify_client(
         return None
     pid = os.getpid()
     watchdog_usec, watchdog_pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
-    wanted = (
-        watchdog_usec.isdigit()
-        and len(watchdog_usec) < 20
-        and (in_background or watchdog_pid in ("", str(pid)))
-    )
+    is_valid = watchdog_usec.isdigit() and len(watchdog_usec) < 20
+    is_ours = in_background or watchdog_pid in ("", str(pid))
+    timeout = int(watchdog_usec) * 1000 if is_valid and is_ours else 0
     # Half the timeout, as sd_watchdog_enabled(3) recommends.
-    interval = (
-        max(int(watchdog_usec) * 1000 // 2, SECOND // 1000) if wanted and int(watchdog_usec) else 0
-    )
+    interval = max(timeout // 2, SECOND // 1000) if timeout else 0
     try:
-        client = NotifyClient(address, interval=interval, pid=pid if in_background else 0)
+        outbox = NotifyQueue(address, KEY)
     except OSError as error:
         log_line(f"{error}; readiness will not be reported to the service manager")
         return None
-    client.attach(loop, log_line)
-    return client
+    outbox.attach(loop, log_line)
+    return NotifyClient(loop, outbox, interval=interval, pid=pid if in_background else 0)
 
 
 def report_main_pid(address: str, pid: int) -> None:
