@@ -17,7 +17,7 @@ from lowsuper.core.daemon import Backoff, Up
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
     from typing import Protocol
 
     from lowsuper.core.base.units import Ns
@@ -124,20 +124,15 @@ class FragmentCache:
         self._current: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
         self._previous: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
 
-    def find(self, view: DaemonSnapshot, key: tuple[object, ...]) -> tuple[str, ...] | None:
-        """Return a daemon's cached fragment, or None if it is missing or stale."""
-        cached = self._previous.get(view.spec.name)
+    def get(
+        self, view: DaemonSnapshot, render: Callable[[DaemonSnapshot], tuple[str, ...]]
+    ) -> tuple[str, ...]:
+        """Return a daemon's fragment, calling `render` if it is missing or stale."""
+        key, cached = view.key, self._previous.get(view.spec.name)
         if cached is None or cached[0] != key:
-            return None
+            cached = key, render(view)
         self._current[view.spec.name] = cached
         return cached[1]
-
-    def store(
-        self, view: DaemonSnapshot, key: tuple[object, ...], fragment: tuple[str, ...]
-    ) -> tuple[str, ...]:
-        """Cache a fragment and return it."""
-        self._current[view.spec.name] = key, fragment
-        return fragment
 
     def evict_unused(self) -> None:
         """Evict the fragments that were not used since the previous call."""
@@ -158,18 +153,17 @@ class JsonPage:
 
     def add(self, view: DaemonSnapshot) -> None:
         """Add a daemon to the page."""
-        key = view.key
-        fragment = self._cache.find(view, key)
-        if fragment is None:
-            details = describe_daemon(view.spec, view.state, view.history, view.info)
-            command = details.pop("command")
-            restarts, pid = details.pop("restarts"), details.pop("pid")
-            if isinstance(view.state, Up):  # even after a fork, because 0 means "not running"
-                pid = view.state.pid
-            respawns = restarts_done(view)
-            fields = {"cmd": command, "pid": pid or 0, "respawns": respawns, "restarts": restarts}
-            fragment = self._cache.store(view, key, (self._format({**fields, **details}, 2),))
-        self._texts += fragment
+        self._texts += self._cache.get(view, self._render)
+
+    def _render(self, view: DaemonSnapshot) -> tuple[str, ...]:
+        details = describe_daemon(view.spec, view.state, view.history, view.info)
+        command = details.pop("command")
+        restarts, pid = details.pop("restarts"), details.pop("pid")
+        if isinstance(view.state, Up):  # even after a fork, because 0 means "not running"
+            pid = view.state.pid
+        respawns = restarts_done(view)
+        fields = {"cmd": command, "pid": pid or 0, "respawns": respawns, "restarts": restarts}
+        return (self._format({**fields, **details}, 2),)
 
     def finish(self, instance: MasterSnapshot) -> bytes:
         """Return the complete JSON document and reset for the next one."""
@@ -233,11 +227,6 @@ _LEGION = (
     ("lowsuper_legion_votes", "votes", "Number of nodes known to agree on the lord (leader)."),
     ("lowsuper_legion_quorum", "quorum", "Number of votes required to elect a lord."),
 )
-_START_TIME = (
-    "lowsuper_daemon_start_time_seconds",
-    "gauge",
-    "Start time of the daemon, as Unix time.",
-)
 
 
 class MetricsPage:
@@ -253,8 +242,7 @@ class MetricsPage:
 
     def add(self, view: DaemonSnapshot) -> None:
         """Add a daemon to the page."""
-        key = view.key
-        fragment = self._cache.find(view, key) or self._cache.store(view, key, self._render(view))
+        fragment = self._cache.get(view, self._render)
         for lines, line in zip(self._lines, fragment, strict=True):
             if line:
                 lines.append(line)
@@ -296,8 +284,9 @@ class MetricsPage:
         ]
         for (family, kind, text), items in zip(_FAMILIES, lines, strict=True):
             out += (f"# TYPE {family} {kind}\n# HELP {family} {text}\n", *items)
-        family, kind, text = _START_TIME
-        out.append(f"# TYPE {family} {kind}\n# UNIT {family} seconds\n# HELP {family} {text}\n")
+        family = "lowsuper_daemon_start_time_seconds"
+        text = "Start time of the daemon, as Unix time."
+        out.append(f"# TYPE {family} gauge\n# UNIT {family} seconds\n# HELP {family} {text}\n")
         out += [
             f'{family}{{daemon="{escape_label(daemon)}"}} {seconds(wall + since):.3f}\n'
             for daemon, since in start_times

@@ -350,11 +350,9 @@ class StatsServer:
         try:
             port = self._open(option, endpoint, mode)
         except KernelError as error:
-            if (
-                previous is None
-                or error.errno != EADDRINUSE
-                or not may_clash(previous[0], endpoint)
-            ):
+            if previous is None or error.errno != EADDRINUSE:
+                raise
+            if not may_clash(previous[0], endpoint):
                 raise
             self._close(option)
             try:
