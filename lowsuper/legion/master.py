@@ -122,22 +122,19 @@ class LegionManager:
         self._resigned: frozenset[str] = frozenset()  # legions in which this node only votes
         self._can_rejoin = True  # false for the agent of an earlier release
         self._awaits_join = False  # the agent may vote, but not stand for election yet
-        self._received_expiry: dict[
-            str, Ns
-        ] = {}  # expiry of the last lease received, even if unused
+        self._received_expiry: dict[str, Ns] = {}  # of the last lease received, even if unused
         self._hook_failed: set[str] = set()  # legions whose lord hooks have failed
         self._busy: dict[str, bool] = {}  # last value sent to the agent
         self._statuses: dict[str, messages.LegionStatus] = {}
-        self._agent = AgentProcess(context, owner.open_promise_file)
+        self._agent = AgentProcess(
+            context, owner.open_promise_file, self._on_message, self._on_agent_exit
+        )
         self._started: Ns = 0
         self._restart_delay = MIN_RESTART_DELAY
         self._restart_pending = self._quitting = self._stopping = False
-        self._lord_nodes: dict[
-            str, messages.NodeInfo
-        ] = {}  # lord hooks have run, unlord hooks have not
-        self._unlord_pending: set[str] = (
-            set()
-        )  # legions whose agent exited without sending the unlord event
+        # The legions whose lord hooks have run, and whose unlord hooks have not.
+        self._lord_nodes: dict[str, messages.NodeInfo] = {}
+        self._unlord_pending: set[str] = set()  # the agent exited without the unlord event
         self._queue: list[QueuedHook] = []
         self._running: dict[HookRunner, QueuedHook] = {}
         self._commands = CommandFences(context.children, self.on_daemon_changed)
@@ -189,9 +186,8 @@ class LegionManager:
         """Describe the operation that must finish before a re-exec; empty if there is none."""
         if self._list_hooks():
             return "a legion hook is running"
-        if self._agent.is_running and (
-            self._quitting or self._awaits_join or not self._agent.has_started
-        ):
+        is_starting = self._awaits_join or not self._agent.has_started
+        if self._agent.is_running and (self._quitting or is_starting):
             return "the legion agent is restarting"
         return ""
 
@@ -249,9 +245,7 @@ class LegionManager:
         if agent is None:
             return
         is_compatible = snapshot.tongue == messages.PROTOCOL_VERSION
-        self._agent.resume(
-            agent, self._on_message, self._on_agent_exit, is_compatible=is_compatible
-        )
+        self._agent.resume(agent, is_compatible=is_compatible)
         if not is_compatible:
             self._restart_agent("the legion agent is from an incompatible release")
 
@@ -357,11 +351,9 @@ class LegionManager:
         self._unlord_pending &= self._joined.keys()
         legions = (each.replace(valor=self._valor(each.name)) for each in self._spec.legions)
         spec = self._spec.replace(legions=tuple(legions))
-        stop_timeouts = {
-            name: Ns(stop_timeouts + SLACK) for name, stop_timeouts in self._stop_timeouts.items()
-        }
+        stop_timeouts = {name: timeout + SLACK for name, timeout in self._stop_timeouts.items()}
         try:
-            self._agent.start(spec, stop_timeouts, self._on_message, self._on_agent_exit)
+            self._agent.start(spec, stop_timeouts)
         except OSError as error:
             self._fail(str(error))
             return
@@ -403,15 +395,12 @@ class LegionManager:
         now = monotonic_ns()
         if now - self._started > STABLE_UPTIME:
             self._restart_delay = MIN_RESTART_DELAY
-        delay, self._restart_delay = (
-            self._restart_delay,
-            min(2 * self._restart_delay, MAX_RESTART_DELAY),
-        )
+        delay = self._restart_delay
+        self._restart_delay = min(2 * delay, MAX_RESTART_DELAY)
         self._context.log_line(f"{NAME}: {reason}; retrying in {delay // SECOND} s")
+        note = "the legion agent is not running"
         for name, view in self._statuses.items():
-            self._statuses[name] = view.replace(
-                state="follower", note="the legion agent is not running", nodes=()
-            )
+            self._statuses[name] = view.replace(state="follower", note=note, nodes=())
         self._loop.set_timer(_RETRY_TIMER, Ns(now + delay), self._start)
 
     def _quit(self, reason: str) -> None:
@@ -485,11 +474,8 @@ class LegionManager:
     def _set_lease_timer(self, name: str) -> None:
         """Set the timer that stops the daemons in time if the lease is not renewed."""
         remaining = self._leases[name].until - self._stop_timeouts[name] - now_boot()
-        self._loop.set_timer(
-            (_LEASE_TIMER, name),
-            Ns(monotonic_ns() + remaining),
-            lambda: self._on_lease_timer(name),
-        )
+        at = monotonic_ns() + remaining
+        self._loop.set_timer((_LEASE_TIMER, name), at, lambda: self._on_lease_timer(name))
 
     def _on_lease_timer(self, name: str) -> None:
         lease = self._leases.get(name)
@@ -560,9 +546,8 @@ class LegionManager:
                 self._context.log_event(LegionLogLine(name, entry.text))
             elif len(self._queue) < MAX_QUEUED_HOOKS:
                 hook = Hook("legion", Exec(entry.command, safe=True), entry.origin)
-                self._queue.append(
-                    QueuedHook(name, event, hook, hook_variables(event, legion, node))
-                )
+                changes = hook_variables(event, legion, node)
+                self._queue.append(QueuedHook(name, event, hook, changes))
             else:
                 self._context.log_line(
                     f"{entry.origin.key}: hook skipped: too many hooks are queued"
@@ -643,12 +628,8 @@ def _has_expired(until: Ns) -> bool:
 
 def max_stop_timeout(daemons: Iterable[DaemonSpec], legion: str) -> Ns:
     """Return the longest stop timeout among a legion's daemons."""
-    timeouts = [
-        daemon.stop_timeout
-        for daemon in daemons
-        if daemon.legion == legion and daemon.stop_timeout is not None
-    ]
-    return max(timeouts, default=Ns(0))
+    timeouts = (daemon.stop_timeout for daemon in daemons if daemon.legion == legion)
+    return max((each for each in timeouts if each is not None), default=0)
 
 
 def hook_variables(

@@ -43,47 +43,55 @@ MESSAGE_BATCH = 16  # messages per loop iteration, so that the agent cannot star
 class AgentProcess:
     """The master's handle on the legion agent process and its socket."""
 
-    def __init__(self, context: ProcessContext, open_promise_file: Callable[[], int]) -> None:
-        """Start nothing yet. `open_promise_file` returns a new descriptor, or -1."""
+    def __init__(
+        self,
+        context: ProcessContext,
+        open_promise_file: Callable[[], int],
+        on_message: Callable[[Record], None],
+        on_exit: Callable[[int], None],
+    ) -> None:
+        """Start nothing yet.
+
+        Args:
+            open_promise_file: Returns a new descriptor, or -1.
+            on_message: Called with each message from the agent.
+            on_exit: Called with the wait status, after the last message.
+        """
         self._context, self._loop = context, context.loop
         self._open_promise_file = open_promise_file
+        self._on_message, self._on_exit = on_message, on_exit
         self._run: DaemonRun | None = None
         self._user_key: tuple[str | None, str] | None = None  # cache key for `_user`
         self._user = 0, 0
         self._channel: _socket.socket | None = None
         self.has_started = False  # exec succeeded
         self._is_compatible = True
-        self._on_message: Callable[[Record], None]
-        self._on_exit: Callable[[int], None]
 
     @property
     def is_running(self) -> bool:
         """Whether an agent process exists."""
         return self._run is not None
 
-    def start(
-        self,
-        spec: MasterSpec,
-        stop_timeouts: Mapping[str, Ns],
-        on_message: Callable[[Record], None],
-        on_exit: Callable[[int], None],
-    ) -> None:
+    def start(self, spec: MasterSpec, stop_timeouts: Mapping[str, Ns]) -> None:
         """Start the agent, which at most votes until it receives `messages.Join`.
 
         Args:
             spec: Master configuration.
             stop_timeouts: Longest daemon stop timeout, by legion name.
-            on_message: Called with each message from the agent.
-            on_exit: Called with the wait status, after the last message.
 
         Raises:
             OSError: The process cannot be spawned.
             PlanError: The configured user does not exist.
         """
-        self._on_message, self._on_exit = on_message, on_exit
         self.has_started, self._is_compatible = False, True
-        daemon_run = self._run = self._spawn(spec, stop_timeouts)
+        self._track(*self._spawn(spec, stop_timeouts))
+
+    def _track(self, plan: SpawnPlan, child: ChildProcess) -> DaemonRun:
+        daemon_run = self._run = DaemonRun(
+            self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
+        )
         self._context.children.watch(daemon_run.pid, daemon_run.on_exit)
+        return daemon_run
 
     def save_state(self) -> SavedAgent | None:
         """Return the state that `resume` needs after a re-exec, or None if no agent is running."""
@@ -92,35 +100,22 @@ class AgentProcess:
         channel = -1 if self._channel is None else self._channel.fileno()
         return {"life": self._run.save_state(), "channel": InheritedFd(channel)}
 
-    def resume(
-        self,
-        saved: SavedAgent,
-        on_message: Callable[[Record], None],
-        on_exit: Callable[[int], None],
-        *,
-        is_compatible: bool,
-    ) -> None:
+    def resume(self, saved: SavedAgent, *, is_compatible: bool) -> None:
         """Reconnect to the running agent after a re-exec.
 
-        The callbacks are the same as for `start`. If `is_compatible` is false, the agent's messages
-        are discarded.
+        If `is_compatible` is false, the agent's messages are discarded.
         """
-        self._on_message, self._on_exit = on_message, on_exit
         self.has_started, self._is_compatible = True, is_compatible
         plan = SpawnPlan(name=NAME, role=EXEC, programs=(), argv=(), envp=(), fds=())
-        child = ChildProcess(*saved["life"]["child"])
-        daemon_run = DaemonRun(
-            self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
-        )
-        daemon_run.resume(saved["life"])
-        self._run = daemon_run
-        self._context.children.watch(daemon_run.pid, daemon_run.on_exit)
+        self._track(plan, ChildProcess(*saved["life"]["child"])).resume(saved["life"])
         if saved["channel"] >= 0:
             self._channel = _socket.socket(fileno=saved["channel"])
             self._channel.setblocking(False)
             self._loop.watch(saved["channel"], READ, self._on_channel)
 
-    def _spawn(self, spec: MasterSpec, stop_timeouts: Mapping[str, Ns]) -> DaemonRun:
+    def _spawn(
+        self, spec: MasterSpec, stop_timeouts: Mapping[str, Ns]
+    ) -> tuple[SpawnPlan, ChildProcess]:
         user_key = spec.legion_user, spec.name
         if user_key != self._user_key:  # cached, because a user lookup may need the network
             self._user, self._user_key = find_agent_user(spec), user_key
@@ -168,16 +163,13 @@ class AgentProcess:
                 os.close(promise_fd)
         self._channel = master_end
         self._loop.watch(master_end.fileno(), READ, self._on_channel)
-        return DaemonRun(
-            self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
-        )
+        return plan, child
 
     def _on_run_event(self, event: DaemonEvent) -> None:
         match event:
             case SpawnFailed():
-                self._context.log_event(
-                    StartFailed(NAME, event.step, event.errno, event.subject, None)
-                )
+                failure = StartFailed(NAME, event.step, event.errno, event.subject, None)
+                self._context.log_event(failure)
             case ExecOk():
                 self.has_started = True
             case Exited(status=status):

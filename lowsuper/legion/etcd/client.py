@@ -337,9 +337,7 @@ class EtcdClient:
         return LordKeyConflict(pending.serial, read_holder(pairs[0]) if pairs else None)
 
     def _read_keys(self, client: Etcd3Client, serial: int) -> Response:
-        end = self._prefix[:-1] + b"0"  # "0" follows "/"
-        body = {"key": encode64(self._prefix), "range_end": encode64(end)}
-        response = self._post(client, "kv/range", body)
+        response = self._post(client, "kv/range", self._key_range())
         self._check_cluster(response["header"])
         holder, members, released = None, list[Member](), 0
         for pair in response.get("kvs", ()):
@@ -354,21 +352,16 @@ class EtcdClient:
         revision = int(response["header"]["revision"])
         return KeysRead(serial, revision, holder, tuple(members), released)
 
+    def _key_range(self) -> dict[str, Any]:
+        end = self._prefix[:-1] + b"0"  # "0" follows "/"
+        return {"key": encode64(self._prefix), "range_end": encode64(end)}
+
     def _watch(self, client: Etcd3Client, pending: PendingRequest, revision: int) -> Response:
-        end = self._prefix[:-1] + b"0"
-        create: dict[str, Any] = {
-            "key": encode64(self._prefix),
-            "range_end": encode64(end),
-            "start_revision": revision + 1,
-        }
+        body = {"create_request": self._key_range() | {"start_revision": revision + 1}}
         timeouts = (request_timeout(self._config) / SECOND, pending.timeout / SECOND)
+        url = client.get_url("watch")
         try:
-            with client.session.post(
-                client.get_url("watch"),
-                json={"create_request": create},
-                stream=True,
-                timeout=timeouts,
-            ) as response:
+            with client.session.post(url, json=body, stream=True, timeout=timeouts) as response:
                 return self._read_watch_stream(pending, response)
         except requests.Timeout:
             return WatchEnded(pending.serial)
@@ -421,11 +414,8 @@ def read_member(uuid: bytes, pair: dict[str, Any], max_scroll: int) -> Member | 
         text = uuid.decode("ascii")
     except (LookupError, ValueError, TypeError, RecursionError):
         return None
-    if (
-        not (isinstance(name, str) and isinstance(scroll, str) and type(valor) is int)
-        or not 0 <= valor <= 65535
-        or max(len(name), len(text)) > MAX_NAME
-    ):
+    is_valid = isinstance(name, str) and isinstance(scroll, str) and type(valor) is int
+    if not is_valid or not 0 <= valor <= 65535 or max(len(name), len(text)) > MAX_NAME:
         return None
     if len(scroll.encode("utf-8", "surrogatepass")) > max_scroll:
         scroll = ""
@@ -483,11 +473,8 @@ def describe_error(error: BaseException, timeout: Ns) -> str:
 def _explain_cause(cause: BaseException) -> str:
     match cause:
         case ssl.SSLCertVerificationError():
-            reason = sanitize(cause.verify_message)
-            return (
-                "certificate verification failed: "
-                f"{reason}{_VERIFY_ADVICE.get(cause.verify_code, _SET_CA)}"
-            )
+            advice = _VERIFY_ADVICE.get(cause.verify_code, _SET_CA)
+            return f"certificate verification failed: {sanitize(cause.verify_message)}{advice}"
         case ssl.SSLError():
             reason = sanitize(cause.reason or str(cause))
             advice = next((text for word, text in _TLS_ADVICE if word in reason.upper()), "")

@@ -95,10 +95,7 @@ class RequestThread:
         self._requests.put(None)
 
     def _run(self) -> None:
-        while True:
-            pending = self._requests.get()
-            if pending is None:
-                break
+        while (pending := self._requests.get()) is not None:
             response = self._client.execute(pending)
             self.is_idle = True
             self._on_response(response)

@@ -84,9 +84,8 @@ class UdpDriver(ElectionDriver):
             KernelError: The socket cannot be created.
             UnsupportedError: The cipher is unavailable.
         """
-        no_lord_warning = NoLordWarning(
-            Ns(legion.tolerance + legion.freq), status.NO_QUORUM, now_boot()
-        )
+        grace = legion.tolerance + legion.freq
+        no_lord_warning = NoLordWarning(grace, status.NO_QUORUM, now_boot())
         super().__init__(legion.name, send, no_lord_warning, legion.freq)
         self._legion, self._store = legion, store
         self._cipher = create_cipher(legion)
