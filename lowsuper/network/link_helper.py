@@ -97,11 +97,8 @@ def ownership_conflict(alias: str, own_alias: str) -> str:
     """
     instance, _, owner = alias.rpartition(":")
     if instance != own_alias.rpartition(":")[0]:
-        return (
-            f"belongs to {instance}"
-            if alias.startswith(ALIAS_PREFIX)
-            else "was not created by lowsuper"
-        )
+        is_ours = alias.startswith(ALIAS_PREFIX)
+        return f"belongs to {instance}" if is_ours else "was not created by lowsuper"
     if alias == own_alias:
         return ""
     pid, _, rest = owner.partition(".")
@@ -144,17 +141,15 @@ class LinkBuilder:
         created: list[tuple[NetlinkSocket, int]] = []
         try:
             for link in links:
-                created += (
-                    self._create_veth(link) if link.kind == VETH else self._create_macvlan(link)
-                )
+                create = self._create_veth if link.kind == VETH else self._create_macvlan
+                created += create(link)
         except LinkError:
             for undo in reversed(self._undo):
                 try:
                     undo()
                 except self._error as error:
-                    report(
-                        "note", f"{self._own_alias}: cannot remove a link during rollback: {error}"
-                    )
+                    note = f"{self._own_alias}: cannot remove a link during rollback: {error}"
+                    report("note", note)
             raise
         _wait_up(created)
 
@@ -183,39 +178,30 @@ class LinkBuilder:
         if link.mtu is not None:
             for end in ends:
                 end["mtu"] = link.mtu
-        self._host_link_command(
-            f"create veth pair {name}", link, "add", kind="veth", **ends[0], peer=ends[1]
-        )
+        with self._translate_errors(f"create veth pair {name}", link):
+            self.host.link("add", kind="veth", **ends[0], peer=ends[1])
         index = self._index(self.host, name, link)
         self._undo.append(lambda: self.host.link("del", index=index))
-        self._host_link_command(
-            f"set the alias of {name}", link, "set", index=index, ifalias=self._own_alias
-        )
+        with self._translate_errors(f"set the alias of {name}", link):
+            self.host.link("set", index=index, ifalias=self._own_alias)
         if link.bridge is not None:
             bridge = self._index(self.host, link.bridge, link, "bridge")
-            step = f"attach {name} to bridge {link.bridge}"
-            self._host_link_command(step, link, "set", index=index, address=PORT_MAC, master=bridge)
+            with self._translate_errors(f"attach {name} to bridge {link.bridge}", link):
+                self.host.link("set", index=index, address=PORT_MAC, master=bridge)
         self._add_addresses(self.host, index, link.peer_addresses, link)
         inner = self._configure_jail_end(link)
-        self._host_link_command(f"bring up {name}", link, "set", index=index, state="up")
+        with self._translate_errors(f"bring up {name}", link):
+            self.host.link("set", index=index, state="up")
         self._add_gateways(inner, link)
         return [(self.host, index), (self.jail, inner)]
 
     def _create_macvlan(self, link: NetworkLink) -> list[tuple[NetlinkSocket, int]]:
         assert link.parent is not None
         fields: dict[str, object] = {} if link.mtu is None else {"mtu": link.mtu}
-        self._host_link_command(
-            f"create a macvlan on {link.parent}",
-            link,
-            "add",
-            kind=MACVLAN,
-            macvlan_mode="bridge",
-            ifname=link.name,
-            address=link.mac,
-            link=self._index(self.host, link.parent, link),
-            net_ns_fd=NETNS_FD,
-            **fields,
-        )
+        fields |= {"ifname": link.name, "address": link.mac, "net_ns_fd": NETNS_FD}
+        parent = self._index(self.host, link.parent, link)
+        with self._translate_errors(f"create a macvlan on {link.parent}", link):
+            self.host.link("add", kind=MACVLAN, macvlan_mode="bridge", link=parent, **fields)
         found = self._index(self.jail, link.name, link)
         self._undo.append(lambda: self.jail.link("del", index=found))
         inner = self._configure_jail_end(link)
@@ -259,12 +245,6 @@ class LinkBuilder:
             yield
         except self._error as error:
             raise LinkError(step, link.name, *_read_error(error)) from None
-
-    def _host_link_command(
-        self, step: str, link: NetworkLink, command: str, /, **fields: object
-    ) -> None:
-        with self._translate_errors(step, link):
-            self.host.link(command, **fields)
 
     def _find(self, sock: NetlinkSocket, name: str) -> LinkMessage | None:
         """Return the link with the given name, or None."""

@@ -82,8 +82,7 @@ def open_netns(pid: int, pidfd: int) -> int:
     if wait_readable(pidfd, 0):
         os.close(fd)
         raise KernelError("open", ESRCH, f"/proc/{pid}/ns/net")
-    own, target = os.stat("/proc/self/ns/net"), os.fstat(fd)
-    if (own.st_dev, own.st_ino) == (target.st_dev, target.st_ino):
+    if os.path.samestat(os.stat("/proc/self/ns/net"), os.fstat(fd)):
         os.close(fd)
         raise AssertionError("a jail with network links must have its own network namespace")
     return fd

@@ -6,13 +6,14 @@ Links are created from outside the jail; see `network.links`.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import EINVAL, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, pathpolicy
+from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.namespaces import visit_netns
 
@@ -75,14 +76,10 @@ def bring_up_loopback() -> None:
         KernelError: An ioctl failed.
     """
     sock = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM | _socket.SOCK_CLOEXEC)
-    try:
+    with closing(sock), kernel_errors("ioctl", "to bring up the loopback interface"):
         ifreq = ioctl(sock.fileno(), _GET_FLAGS, _REQUEST.pack(b"lo", 0))
         name, flags = _REQUEST.unpack(ifreq)
         ioctl(sock.fileno(), _SET_FLAGS, _REQUEST.pack(name, flags | _UP))
-    except OSError as error:
-        raise KernelError("ioctl", error.errno or 0, "to bring up the loopback interface") from None
-    finally:
-        sock.close()
 
 
 def allow_ping() -> None:

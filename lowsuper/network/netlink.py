@@ -13,6 +13,7 @@ from struct import Struct
 from time import monotonic
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient, read_attributes
 from lowsuper.linux.primitives import _socket
 
@@ -143,11 +144,8 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     if family == _socket.AF_INET6:
         attributes[IFA_FLAGS] = _NUMBER.pack(NODAD)  # usable immediately
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
-    try:
+    with suppress_errno(EEXIST):
         netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, attributes)
-    except OSError as error:
-        if error.errno != EEXIST:
-            raise
 
 
 def set_mtu(netlink: NetlinkClient, index: int, mtu: int) -> None:
@@ -201,11 +199,8 @@ def remove_route(netlink: NetlinkClient, index: int, destination: str, metric: i
     """Remove an IPv4 route if it exists."""
     length, attributes = _describe_route(index, destination, metric)
     body = _ROUTE.pack(_socket.AF_INET, length, 0, 0, MAIN, BOOT, SCOPE_ANY, UNICAST, 0)
-    try:
+    with suppress_errno(ESRCH):
         netlink.execute(DELETE_ROUTE, 0, body, attributes)
-    except OSError as error:
-        if error.errno != ESRCH:
-            raise
 
 
 def remove_address(netlink: NetlinkClient, index: int, text: str) -> None:
@@ -214,8 +209,5 @@ def remove_address(netlink: NetlinkClient, index: int, text: str) -> None:
     family, packed = pack_address(address)
     attributes = {IFA_LOCAL: packed, IFA_ADDRESS: packed}
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
-    try:
+    with suppress_errno(EADDRNOTAVAIL):
         netlink.execute(DELETE_ADDRESS, 0, body, attributes)
-    except OSError as error:
-        if error.errno != EADDRNOTAVAIL:
-            raise

@@ -50,10 +50,9 @@ def update_name_servers(
         _write(f"{SOURCES_DIR}/{source}", " ".join(servers) + f"\n{domain}\n")
         sources = sorted(os.listdir(SOURCES_DIR), key=lambda each: _rank(each, order))
         entries = list(map(_read, sources))
-        merged = _join(names for names, _ in entries)
-        return (
-            write_servers(merged, " ".join(_join(names for _, names in entries))) if merged else ""
-        )
+        servers = _join(names for names, _ in entries)
+        domains = _join(names for _, names in entries)
+        return write_servers(servers, " ".join(domains)) if servers else ""
 
 
 def _rank(source: str, order: Sequence[str]) -> int:
