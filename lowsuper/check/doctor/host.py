@@ -164,9 +164,8 @@ def _check_restrictions(status: dict[str, str]) -> Iterator[ReportRow]:
         yield ReportRow("securebits", DEGRADED, "unknown", effect, "pip install python-prctl")
     elif bits:
         effect = "daemons inherit the securebits and may lack capabilities even as root"
-        yield ReportRow(
-            "securebits", DEGRADED, f"{bits:#x}", effect, "start lowsuper without securebits"
-        )
+        advice = "start lowsuper without securebits"
+        yield ReportRow("securebits", DEGRADED, f"{bits:#x}", effect, advice)
     else:
         yield ReportRow("securebits", OK, "none")
     restrictions = []
@@ -199,13 +198,8 @@ def _check_seccomp(status: dict[str, str]) -> ReportRow:
     effect = (
         "daemons with the seccomp key also get no_new_privs; jailed daemons get no default filter"
     )
-    return ReportRow(
-        name,
-        DEGRADED,
-        "CAP_SYS_ADMIN is missing",
-        effect,
-        "run lowsuper as root with CAP_SYS_ADMIN",
-    )
+    advice = "run lowsuper as root with CAP_SYS_ADMIN"
+    return ReportRow(name, DEGRADED, "CAP_SYS_ADMIN is missing", effect, advice)
 
 
 def _check_limits() -> Iterator[ReportRow]:
@@ -260,11 +254,11 @@ def _find_process_limits() -> Iterator[tuple[str, int]]:
 
 def _check_proc() -> ReportRow:
     name = "/proc"
-    options = _find_mount_options("/proc")
+    # The last mount at a path is the topmost one.
+    options = {mount.mount_point: mount.super_options for mount in _read_mounts()}.get("/proc")
     if options is None:
-        return ReportRow(
-            name, MISSING, "not mounted", "lowsuper cannot run", "mount -t proc proc /proc"
-        )
+        advice = "mount -t proc proc /proc"
+        return ReportRow(name, MISSING, "not mounted", "lowsuper cannot run", advice)
     hidden = [each for each in options.split(",") if each.startswith("hidepid=")]
     if not hidden or hidden[0] in ("hidepid=0", "hidepid=off"):
         return ReportRow(name, OK, "shows all processes")
@@ -274,24 +268,17 @@ def _check_proc() -> ReportRow:
     return ReportRow(name, DEGRADED, hidden[0], effect, "mount -o remount,hidepid=0 /proc")
 
 
-def _find_mount_options(mount_point: str) -> str | None:
-    """Return the options of the topmost mount at a path, or None if nothing is mounted."""
-    return {mount.mount_point: mount.super_options for mount in _read_mounts()}.get(mount_point)
-
-
 def _check_tiocsti() -> ReportRow:
     """Check whether TIOCSTI can inject terminal input. See ioctl_tty(2)."""
     name = "terminals"
     legacy_tiocsti = read_number("/proc/sys/dev/tty/legacy_tiocsti")  # since Linux 6.2
     if legacy_tiocsti == 0:
         return ReportRow(name, OK, "TIOCSTI requires CAP_SYS_ADMIN")
-    observed = "TIOCSTI is allowed" + (
-        "" if legacy_tiocsti == 1 else " (cannot be disabled before Linux 6.2)"
-    )
+    observed, advice = "TIOCSTI is allowed", "sysctl dev.tty.legacy_tiocsti=0"
+    if legacy_tiocsti != 1:
+        observed += " (cannot be disabled before Linux 6.2)"
+        advice = "enter only jails that you trust"
     effect = "a program run with lowsuper enter can inject input into your terminal"
-    advice = "enter only jails that you trust"
-    if legacy_tiocsti == 1:
-        advice = "sysctl dev.tty.legacy_tiocsti=0"
     return ReportRow(name, DEGRADED, observed, effect, advice)
 
 
@@ -311,13 +298,11 @@ def _check_runtime_directory() -> ReportRow:
     reason = _check_directory(path)
     if reason:
         effect = "no control socket: subcommands such as status cannot reach the master"
-        return ReportRow(
-            name, DEGRADED, f"{path}: {reason}", effect, "set runtime-dir to another directory"
-        )
-    kind = (
-        "on a tmpfs" if proc.is_in_memory(path) else "not on a tmpfs: stale files survive a reboot"
-    )
-    return ReportRow(name, OK, f"{path}, {kind}")
+        advice = "set runtime-dir to another directory"
+        return ReportRow(name, DEGRADED, f"{path}: {reason}", effect, advice)
+    if proc.is_in_memory(path):
+        return ReportRow(name, OK, f"{path}, on a tmpfs")
+    return ReportRow(name, OK, f"{path}, not on a tmpfs: stale files survive a reboot")
 
 
 def _check_state_directory() -> ReportRow:
@@ -350,21 +335,15 @@ def _find_existing(path: str) -> str:
 def _check_systemd_unit() -> ReportRow:
     """Check KillMode= and Delegate= of the systemd unit that contains this process."""
     name = "systemd unit"
-    path = next(
-        (
-            line.split(":", 2)[2]
-            for line in _read_text("/proc/self/cgroup").splitlines()
-            if line.startswith(("0::", "1:name=systemd:"))
-        ),
-        "",
-    )
+    lines = _read_text("/proc/self/cgroup").splitlines()
+    managed = (line for line in lines if line.startswith(("0::", "1:name=systemd:")))
+    path = next((line.split(":", 2)[2] for line in managed), "")
     unit = next((part for part in reversed(path.split("/")) if part.endswith(".service")), "")
     if not systemd.is_booted():
         return ReportRow(name, OK, "systemd is not running")
     if not unit:
-        return ReportRow(
-            name, OK, "not running as a systemd service; the master's unit was not checked"
-        )
+        observed = "not running as a systemd service; the master's unit was not checked"
+        return ReportRow(name, OK, observed)
     settings = systemd.read_unit(unit, "KillMode", "Delegate")
     if not settings:
         return ReportRow(name, OK, f"{unit}; cannot read its settings with systemctl")
@@ -379,9 +358,8 @@ def _check_systemd_unit() -> ReportRow:
         advice.append("Delegate=yes")
     if not effects:
         return ReportRow(name, OK, observed)
-    return ReportRow(
-        name, DEGRADED, observed, "; ".join(effects), f"set {', '.join(advice)} in the unit"
-    )
+    fix = f"set {', '.join(advice)} in the unit"
+    return ReportRow(name, DEGRADED, observed, "; ".join(effects), fix)
 
 
 def _check_modules() -> Iterator[ReportRow]:

@@ -151,9 +151,9 @@ def probe_syscalls() -> Iterator[ReportRow]:
     fatal_effect = "lowsuper cannot start"
     for name, action, version in (
         ("pidfd_open", _try_pidfd, "5.3"),
-        ("close_range", _try_close_range, "5.9"),
+        ("close_range", lambda: native.close_range(1000, 1000), "5.9"),
         ("signalfd, timerfd", _try_event_fds, "2.6.27"),
-        ("subreaper", _try_subreaper, "3.4"),
+        ("subreaper", native.set_child_subreaper, "3.4"),
     ):
         outcome = run_probe(action)
         advice = advice_for_errno(outcome.errno, f"use Linux {version} or later")
@@ -180,17 +180,9 @@ def _try_pidfd() -> None:
     native.pidfd_send_signal(pidfd, 0)
 
 
-def _try_close_range() -> None:
-    native.close_range(1000, 1000)
-
-
 def _try_event_fds() -> None:
     native.signalfd_create((SIGKILL + 1,))
     native.timerfd_create()
-
-
-def _try_subreaper() -> None:
-    native.set_child_subreaper()
 
 
 def _try_group_signal() -> None:
@@ -332,9 +324,8 @@ def probe_domains(rows: list[ReportRow]) -> Iterator[ReportRow]:
     advice = "" if cgroups.is_usable else "see the cgroup v2 row of this report"
     if not cgroups.is_usable and pids.state == OK:
         advice += ", or set ns_pid = true for each daemon"
-    yield ReportRow(
-        "kill domain", state, f"{observed}: {reason}; ns_pid = true {ns_pid}", effect, advice
-    )
+    observed += f": {reason}; ns_pid = true {ns_pid}"
+    yield ReportRow("kill domain", state, observed, effect, advice)
 
 
 class _CgroupProbe:
@@ -388,13 +379,8 @@ class _CgroupProbe:
         observed = (
             "CLONE_INTO_CGROUP fails: clone3 is blocked, or cgroup.kill was used on this cgroup"
         )
-        return ReportRow(
-            name,
-            DEGRADED,
-            observed,
-            effect,
-            "see the clone3 row, or start lowsuper in a new cgroup",
-        )
+        advice = "see the clone3 row, or start lowsuper in a new cgroup"
+        return ReportRow(name, DEGRADED, observed, effect, advice)
 
     def probe_controllers(self) -> ReportRow:
         name = "cgroup controllers"

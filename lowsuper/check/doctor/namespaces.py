@@ -42,19 +42,11 @@ def probe_namespaces() -> Iterator[ReportRow]:
         outcome = run_probe(lambda flag=flag: mount.unshare(flag))  # type: ignore[misc]
         effect = effects.get(name, f"jails and daemons that need {name} namespaces cannot start")
         advice = advice_for_errno(outcome.errno, f"use a kernel with CONFIG_{name.upper()}_NS")
-        observed = WORKS
         if outcome.errno and os.geteuid() and os.path.exists(f"/proc/self/ns/{name}"):
-            outcome = outcome.replace(
-                call=f"supported, but requires root; unshare as uid {os.getuid()}"
-            )
-        yield outcome_to_row(
-            f"namespace {'mount' if name == 'mnt' else name}",
-            outcome,
-            state=MISSING,
-            effect=effect,
-            advice=advice,
-            observed=observed,
-        )
+            call = f"supported, but requires root; unshare as uid {os.getuid()}"
+            outcome = outcome.replace(call=call)
+        title = f"namespace {'mount' if name == 'mnt' else name}"
+        yield outcome_to_row(title, outcome, state=MISSING, effect=effect, advice=advice)
 
 
 def probe_idmapped_mounts(root: str) -> ReportRow:
