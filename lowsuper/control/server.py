@@ -205,7 +205,8 @@ class ControlServer:
         """Like `add_client`, but reject a client that lacks permission or exceeds a limit."""
         problem = self._check_admission(peer)
         if problem is not None:
-            _send_rejection(client, error_response(problem))
+            with suppress(OSError):
+                client.send(error_response(problem), SEND_FLAGS)
             discard.close_connection(client)
             return
         self.add_client(client, peer, data, rules)
@@ -220,12 +221,10 @@ class ControlServer:
         """Return the error with which to reject a client, or None to accept it."""
         if peer.commands is not None and not peer.commands:
             return RequestError(NOT_PERMITTED, _not_permitted(peer))
-        limit = (
-            self._max_connections if peer.uid == 0 else self._max_connections - RESERVED_FOR_ROOT
-        )
-        if len(self._connections) >= limit or (
-            peer.uid != 0 and self._users.get(peer.uid, 0) >= MAX_CONNECTIONS_PER_USER
-        ):
+        is_root = peer.uid == 0
+        limit = self._max_connections - (0 if is_root else RESERVED_FOR_ROOT)
+        has_too_many = not is_root and self._users.get(peer.uid, 0) >= MAX_CONNECTIONS_PER_USER
+        if len(self._connections) >= limit or has_too_many:
             return RequestError(TOO_MANY, "too many connections; close some or try again later")
         return None
 
@@ -445,17 +444,15 @@ class ControlServer:
             self._update_permissions(connection)
             chunk = next(job)
         except StopIteration:
-            self._finish_job(connection)
-            return
+            pass
         except RequestError as error:
             connection.out.append(error_response(error))
-            self._finish_job(connection)
-            return
         except (LowsuperError, OSError, ImportError) as error:  # imports can fail in a jail
             connection.out.append(error_response(RequestError(FAILED, str(error))))
-            self._finish_job(connection)
+        else:
+            self._handle_chunk(connection, chunk)
             return
-        self._handle_chunk(connection, chunk)
+        self._finish_job(connection)
 
     def _handle_chunk(self, connection: ClientConnection, chunk: bytes | int) -> None:
         if isinstance(chunk, bytes):
@@ -558,9 +555,8 @@ def _save_client(connection: ClientConnection) -> SavedClient | None:
             progress["pending"] = connection.pending
             if request.timeout is not None:
                 remaining = max(0, request.timeout - (monotonic_ns() - connection.since))
-                line = (
-                    f"{encode(decode(line.decode()) | {'timeout': remaining / SECOND})}\n".encode()
-                )
+                fields = decode(line.decode()) | {"timeout": remaining / SECOND}
+                line = f"{encode(fields)}\n".encode()
         elif not (request.command == "shutdown" and request.watch):
             return None
     return InheritedFd(connection.fd), (line + connection.data).decode("latin-1"), progress
@@ -588,12 +584,6 @@ def _not_permitted(peer: ClientIdentity, command: str = "") -> str:
         return f"only root and the master's owner may run {quote(command)}"
     operation = f"run {quote(command)}" if command else "use the control socket"
     return f"uid {peer.uid} is not permitted to {operation}; see the control-allow option"
-
-
-def _send_rejection(socket: _socket.socket, line: bytes) -> None:
-    """Send an error to a rejected client, ignoring any failure."""
-    with suppress(OSError):
-        socket.send(line, SEND_FLAGS)
 
 
 def _open_limit() -> int:
