@@ -93,9 +93,8 @@ def perform_action(action: FileAction) -> str:
             try:
                 _modify_path(action)
             except OSError as error:
-                raise pathpolicy.wrap(
-                    _CALLS.get(type(action), "mkdir"), action.path, error
-                ) from None
+                call = _CALLS.get(type(action), "mkdir")
+                raise pathpolicy.wrap(call, action.path, error) from None
         case _:
             assert_never(action)
     return ""
@@ -246,11 +245,9 @@ def _mount(action: Mount) -> None:
 
 
 def _call_mount(action: Mount, source: str, target: str) -> None:
+    paths = os.fsencode(source), os.fsencode(target)
     fstype, data = os.fsencode(action.fstype), os.fsencode(action.data)
-    result = lib.lowsuper_mount(
-        os.fsencode(source), os.fsencode(target), fstype, action.flags, data
-    )
-    _check_result(result, "mount", action.target)
+    _check_result(lib.lowsuper_mount(*paths, fstype, action.flags, data), "mount", action.target)
 
 
 def _bind(action: Mount, source: str, target: ResolvedPath) -> None:
@@ -289,9 +286,8 @@ def _unmount_one(path: str, flags: int) -> None:
     with pathpolicy.pin("umount", directory or ".", "replace") as parent:
         entry = os.path.join(parent.path, name)
         if flags & UMOUNT_NOFOLLOW or not _is_link(entry):
-            _check_result(
-                lib.lowsuper_umount(os.fsencode(entry), flags | UMOUNT_NOFOLLOW), "umount", path
-            )
+            result = lib.lowsuper_umount(os.fsencode(entry), flags | UMOUNT_NOFOLLOW)
+            _check_result(result, "umount", path)
             return
     with pathpolicy.pin("umount", path, "replace") as target:
         real_path = canonical_path(target.path)

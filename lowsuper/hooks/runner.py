@@ -17,6 +17,7 @@ from lowsuper.core.events import HookFinished
 from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
 from lowsuper.hooks.file_actions import run_in_worker
+from lowsuper.linux.files import close_all
 from lowsuper.log import relay
 from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import SHIM, FdSource, build_plan
@@ -105,8 +106,7 @@ class HookRunner:
             try:
                 command.start(self._add_relays(plan, opened))
             finally:
-                for fd in opened:
-                    os.close(fd)
+                close_all(opened)
         except OSError as error:
             self._finish(-1, str(error))
         else:

@@ -78,11 +78,8 @@ class DaemonScheduler:
         self._update_clock()
         for name, daemon in self._specs.items():
             previous = before.get(name)
-            if (
-                previous is None
-                or _schedule_settings(previous) != _schedule_settings(daemon)
-                or zone != self._zone
-            ):
+            is_same = previous and _schedule_settings(previous) == _schedule_settings(daemon)
+            if not is_same or zone != self._zone:
                 self._schedule_first(daemon, is_new=previous is None)
             elif name in runs:
                 self._next_runs[name] = runs[name]
@@ -112,9 +109,8 @@ class DaemonScheduler:
                 )
             daemon = self._specs[name]
             if run.every:
-                self._next_runs[name] = decide.next_interval_run(
-                    run, self._now, _random_delay(daemon, run.every)
-                )
+                delay = _random_delay(daemon, run.every)
+                self._next_runs[name] = decide.next_interval_run(run, self._now, delay)
             else:
                 self._schedule_calendar(daemon, self._now.wall)
             self._enqueue(name)
@@ -149,11 +145,10 @@ class DaemonScheduler:
         if not self._latest_time:
             today = strftime("%Y-%m-%d %H:%M", localtime(self._now.wall // SECOND))
             direction = "forward" if step > 0 else "back"
-            line = (
+            self._owner.log_line(
                 f"the clock was set {direction} to {today}; rescheduling without catching up on "
                 "missed runs"
             )
-            self._owner.log_line(line)
         for name, run in tuple(self._next_runs.items()):
             if not run.every:
                 self._schedule_calendar(self._specs[name], self._now.wall)
@@ -164,9 +159,8 @@ class DaemonScheduler:
         now = self._now
         if daemon.every is not None:
             first = now.boot if is_new else now.boot + daemon.every
-            self._next_runs[daemon.name] = NextRun(
-                first, daemon.every, _random_delay(daemon, daemon.every)
-            )
+            delay = _random_delay(daemon, daemon.every)
+            self._next_runs[daemon.name] = NextRun(first, daemon.every, delay)
         elif daemon.starts_late and is_new:
             self._schedule_calendar(daemon, now.wall - now.wall % MINUTE - 1)
         else:

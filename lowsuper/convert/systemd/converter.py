@@ -137,9 +137,8 @@ def _convert_post_start(unit: Unit) -> None:
     reason = "runs as a separate daemon, with its own namespaces and without MAINPID"
     unit.report("ExecStartPost", f"{reason}; its failure does not stop the service")
     unit.daemon, options = job, list(daemon.config.lines)
-    systemd_exec.apply(
-        unit, _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
-    )
+    bypass = _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
+    systemd_exec.apply(unit, bypass)
     # The service has already reported the losses of these settings, and added their hooks.
     job.lines = [
         line for line in job.lines if isinstance(line, Setting) or line not in daemon.lines

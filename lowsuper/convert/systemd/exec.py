@@ -64,13 +64,14 @@ def apply(unit: Unit, bypass: str) -> None:
     _convert_credentials(unit)
     _convert_streams(unit)
     systemd_limits.apply(unit)
+    created = [path for paths in directories.values() for path in paths]
     if bypass != "+":
-        _convert_sandbox(unit, [path for paths in directories.values() for path in paths])
+        _convert_sandbox(unit, created)
         is_root = bool(bypass) or user in ("", "root", "0")
         if not is_root and not daemon.get("no_new_privs") and _implies_no_new_privileges(unit):
             daemon.set("no_new_privs", "true")
         _convert_capabilities(unit, is_root=is_root)
-    _convert_working_directory(unit, user, [x for paths in directories.values() for x in paths])
+    _convert_working_directory(unit, user, created)
 
 
 def _implies_no_new_privileges(unit: Unit) -> bool:
@@ -202,9 +203,8 @@ def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]
             daemon.comment_on("EnvironmentFile", value, "ignored; the path must be absolute")
             continue
         if re.search(r"[*?[]", path):
-            daemon.comment_on(
-                "EnvironmentFile", value, "no wildcards; add an envfile for each file"
-            )
+            reason = "no wildcards; add an envfile for each file"
+            daemon.comment_on("EnvironmentFile", value, reason)
         daemon.set("envfile", path)
     if has_files:
         daemon.set("envfile_syntax", "systemd")

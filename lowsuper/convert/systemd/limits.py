@@ -100,9 +100,8 @@ def _convert_percentage(unit: Unit, key: str, percentage: float) -> str:
     if key == "TasksMax" and percentage > _DEFAULT_TASKS_PERCENTAGE:
         return ""  # this only raises systemd's default limit, and lowsuper has none
     if key == "TasksMax":
-        total = min(
-            int(unit.read(f"/proc/sys/kernel/{each}")) for each in ("pid_max", "threads-max")
-        )
+        files = ("/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max")
+        total = min(int(unit.read(file)) for file in files)
     elif key.startswith("Memory"):
         total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     else:

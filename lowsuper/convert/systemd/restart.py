@@ -53,10 +53,8 @@ def read_statuses(unit: Unit, key: str) -> list[str]:
     """Return a list of exit codes and signal names."""
     statuses: list[str] = []
     for word in unit.words(key):
-        code = str(
-            _EXIT_NAMES.index(word) if word in _EXIT_NAMES else getattr(os, f"EX_{word}", word)
-        )
-        if code.isdecimal():
+        value = _EXIT_NAMES.index(word) if word in _EXIT_NAMES else getattr(os, f"EX_{word}", word)
+        if (code := str(value)).isdecimal():
             statuses.append(code)
         elif (name := word.removeprefix("SIG")) in signal_numbers():
             statuses.append(f"SIG{name}")

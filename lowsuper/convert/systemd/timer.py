@@ -94,8 +94,7 @@ def _set_interval(daemon: DaemonSection, setting: UnitSetting, *, has_schedule: 
 
 def _set_calendar(daemon: DaemonSection, settings: Sequence[UnitSetting]) -> bool:
     """Add an `at` setting for each `OnCalendar` value; return whether any was added."""
-    zones: list[str] = []
-    has_schedule = False
+    common_zone: str | None = None  # None until a schedule has been added
     for setting in settings:
         text, daemon.config.location = setting.value, setting.location
         try:
@@ -103,16 +102,16 @@ def _set_calendar(daemon: DaemonSection, settings: Sequence[UnitSetting]) -> boo
         except ConvertError as error:
             daemon.comment_on("OnCalendar", text, str(error))
             continue
-        if has_schedule and zones != [zone]:
+        if common_zone not in (None, zone):
             daemon.comment_on("OnCalendar", text, "another time zone needs another daemon")
             continue
         if warning:
             daemon.comment_on("OnCalendar", text, warning)
         daemon.set("at", fields)
-        zones, has_schedule = [zone], True
-    if zones and zones[0]:
-        daemon.set("timezone", zones[0])
-    return has_schedule
+        common_zone = zone
+    if common_zone:
+        daemon.set("timezone", common_zone)
+    return common_zone is not None
 
 
 def convert_calendar(text: str) -> tuple[str, str, str]:
@@ -140,9 +139,8 @@ def convert_calendar(text: str) -> tuple[str, str, str]:
     *rest, month, day = ["*", "*", *re.split("[-~]", date)]
     if rest[-1] != "*":
         raise ConvertError("schedules with a year are not supported")
-    warning = (
-        "" if re.fullmatch("0+", second) else "seconds are ignored; the job starts on the minute"
-    )
+    is_on_minute = re.fullmatch("0+", second)
+    warning = "" if is_on_minute else "seconds are ignored; the job starts on the minute"
     days = _convert_days(day, weekdays, from_end=from_end)
     fields = (_convert_field("minute", minute), _convert_field("hour", hour), days[0])
     return " ".join((*fields, _convert_field("month", month), days[1])), zone, warning

@@ -218,9 +218,8 @@ class Unit:
             self.settings += read_lines(content, file)
         self._specifiers = _name_specifiers(name, path)
         self._specifiers |= {} if self.is_user_unit else _SYSTEM_SPECIFIERS
-        self._section = {"timer": "Timer", "socket": "Socket"}.get(
-            name.rpartition(".")[2], "Service"
-        )
+        kind = name.rpartition(".")[2]
+        self._section = {"timer": "Timer", "socket": "Socket"}.get(kind, "Service")
         self._by_key: dict[str, list[UnitSetting]] = {}
         self._unread = dict.fromkeys(self.settings)
         for each in self.settings:
