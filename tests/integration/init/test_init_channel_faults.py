@@ -23,7 +23,9 @@ def connection():
 
 
 def configure(channel, **settings):
-    channel.adapt(Mock(machine=MachineSpec(**settings), jail=None, logto=None, logto2=None))
+    channel.adapt(
+        Mock(machine=MachineSpec(**settings), daemons=(), jail=None, logto=None, logto2=None)
+    )
 
 
 def test_shutdown_finishes_if_the_seed_and_the_log_are_unwritable(connection, tmp_path):
