@@ -112,6 +112,20 @@ def test_exponential_delay_starts_over_after_a_stable_run(keys):
 
 
 @pytest.mark.parametrize(
+    ("keys", "code", "delays"),
+    [
+        ("exponential_backoff = true", 1, [0, 0.5, 1]),
+        ("exponential_backoff = true", 0, [0, 0, 0]),
+        ("exponential_backoff = true\nbackoff = 1s..1m", 1, [1, 1, 1]),
+        ("", 1, [0, 0, 0]),
+    ],
+)
+def test_only_exponential_delay_grows_after_long_runs_that_fail_unready(keys, code, delays):
+    (spec,) = load_text(f"[daemon:a]\ncommand = a\nready = notify\n{keys}").daemons
+    assert list_delays(spec, [(40, code)] * 3) == delays
+
+
+@pytest.mark.parametrize(
     ("key", "delay"), [("backoff = 1s..1m", 16), ("exponential_backoff = true", 0)]
 )
 def test_only_exponential_backoff_starts_over_after_an_unhealthy_stable_run(key, delay):
