@@ -216,6 +216,7 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
         "image": "oci-archive:/a.tar",
         "hosts": "127.0.0.1 db",
         "log_stderr": "/var/log/y",
+        "publish": "8080:80",
     }.get(key.names[0] if key.names[0].startswith(("rlimit_", "cgroup_")) else key.field, "1")
     for name in key.names:
         more = ",ready=pidfile" if name == "start_timeout" else ""
@@ -228,6 +229,8 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
             more = "umask=022"
         if name in ("image", "entrypoint", "hosts"):
             more = "image=oci-archive:/a.tar"
+        if name in ("network", "publish"):
+            more = "network=1"
         if name == "idle_stop":
             more = "listen=127.0.0.1:80,start=on-demand"
         first = f"attach-daemon2 = cmd=x,name=x,{more},{name}={value}\n"

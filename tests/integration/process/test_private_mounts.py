@@ -115,7 +115,8 @@ def test_standard_mounts_create_their_mount_points(masters, tmp_path):
     (root / "etc/resolv.conf").symlink_to("/run/missing")
     patch = (
         "from lowsuper.process import private_mounts as m; add = m.add_private_mounts\n"
-        "m.add_private_mounts = lambda plan, spec: add(plan, spec.replace(standard_mounts=True))"
+        "m.add_private_mounts = lambda plan, spec, *more: "
+        "add(plan, spec.replace(standard_mounts=True), *more)"
     )
     keys = f"root = {root}\nns_pid = true\nprotect_system = strict\nmounts = /etc/passwd:/a/b"
     config = masters.write(f"[uwsgi]\n{DAEMON}{keys}")

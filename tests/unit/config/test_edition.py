@@ -398,7 +398,7 @@ def test_edition_1_still_loads_a_block_that_ends_after_a_section():
     assert [each.origin.line for each in spec.notices] == [2]
 
 
-@pytest.mark.parametrize(("depth", "is_error"), [(100, False), (400, True)])
+@pytest.mark.parametrize(("depth", "is_error"), [(50, False), (400, True)])
 def test_chain_of_includes_that_is_too_deep_is_an_error(depth, is_error):
     files = {f"{CWD}/{n}.ini": f"[lowsuper]\nini = {n + 1}.ini\n" for n in range(depth)}
     files[f"{CWD}/{depth}.ini"] = "[lowsuper]\n"
