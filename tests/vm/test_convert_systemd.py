@@ -92,6 +92,7 @@ def start_converted(host, config):
     return f"lowsuper -n {file}"
 
 
+@pytest.mark.slow
 def test_services_exit_and_restart_as_under_systemd(host, tmp_path):
     host.write(f"{DIRECTORY}/once", EXIT_ONCE)
     names, config = [], "[daemon:idle]\ncommand = sleep 1000\n"
@@ -137,6 +138,7 @@ while :; do sleep 0.1; done
 """
 
 
+@pytest.mark.slow
 def test_service_starts_and_stops_as_under_systemd(host):
     port = 7306  # the machine has its own network namespace
     files = {

@@ -114,6 +114,7 @@ def test_the_checker_finds_known_faults(tmp_path, previous):
     assert sum(found) >= len(KNOWN_FAULTS) - 2, campaign.violations
 
 
+@pytest.mark.slow
 @needs_root
 def test_slow_stop_during_startup_does_not_delay_an_on_demand_start(tmp_path, needs_compiler):
     daemons = [

@@ -60,6 +60,7 @@ def test_error_at_startup_is_reported_or_survived(tmp_path):
         assert try_one(tmp_path / str(number), injection, at_start=True) == ""
 
 
+@pytest.mark.slow
 def test_failed_event_loop_causes_a_reexec(masters):
     """After three recoveries within a minute, the master shuts down cleanly."""
     master = masters.start(TEXT.format(0).rpartition("attach")[0])

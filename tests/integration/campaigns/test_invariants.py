@@ -54,6 +54,7 @@ def find_child(master, name):
     return wait_until(lambda: [p for p in children_of(master.pid) if name_of(p) == name], name)[0]
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("fault", ["stopped master", "killed master", "killed relay"])
 def test_output_with_a_log_probe_is_complete(masters, fault):
     master = masters.start(web(f"echo 0; {WAIT}; seq 200000; touch done", "ready = log:0", ROTATED))
@@ -89,6 +90,7 @@ def test_stale_pidfile_in_a_pid_namespace_is_ignored_until_freq(masters, is_rewr
     assert status(masters).ready
 
 
+@pytest.mark.slow
 def test_adopted_daemon_is_not_ready_because_of_a_stale_file(masters):
     masters.allow_survivors()
     (masters.directory / "ready").touch()

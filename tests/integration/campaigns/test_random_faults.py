@@ -18,6 +18,7 @@ def program(open_directory, needs_compiler) -> str:
     return build(open_directory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_master_survives_random_faults(tmp_path, program, seed):
     live(tmp_path, program, seed, rounds=2)

@@ -156,6 +156,7 @@ def start(host, text, is_settled):
     return daemons
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "context", slow_except(CONTEXTS, "uid", "uid option", "private_tmp", "root", "image", "jail")
 )

@@ -112,6 +112,7 @@ def test_nothing_to_check_is_a_usage_error(capfd):
     assert main(["--help"]) == 0
 
 
+@pytest.mark.slow_matrix
 @needs_root
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
 def test_example_is_valid_apart_from_missing_host_prerequisites(path, capfd):

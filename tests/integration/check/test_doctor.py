@@ -85,6 +85,7 @@ def hiding(tmp_path, *modules):
     return os.environ | {"PYTHONPATH": str(tmp_path)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prctl", ["prctl", "_prctl"])
 def test_report_is_complete_without_optional_modules(usual, tmp_path, prctl):
     env = hiding(tmp_path, prctl, "pyroute2", "cryptography", "etcd3gw", "cronsim", "yaml")
@@ -104,6 +105,7 @@ def test_configuration_is_checked_without_prctl(tmp_path, options, is_needed):
 LEGION = f"--legion=k 127.0.0.1:1 1 aes-256-gcm:{'0123456789abcdef' * 2}"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("module", "option", "code"),
     [
@@ -207,6 +209,7 @@ def test_container_without_namespaces_has_no_jails():
     assert rows["pivot_root"]["advice"] == "see namespace mount"
 
 
+@pytest.mark.slow
 @needs_root
 def test_missing_mount_calls_are_distinguished():
     rows = doctor(prefix=refusing(ENOSYS, MOUNT_SETATTR))[1]
@@ -323,6 +326,7 @@ def test_jail_is_created_without_mount_setattr(masters, tmp_path):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @needs_root
 @pytest.mark.parametrize("errno", [ENOSYS, EPERM])
 @pytest.mark.parametrize(
@@ -360,6 +364,7 @@ def test_kernel_without_pidfds_is_reported_as_unsupported(masters, tmp_path, jai
 # With a configuration.
 
 
+@pytest.mark.slow
 def test_only_features_that_the_file_needs_count(tmp_path, usual):
     file = tmp_path / "test.ini"
     file.write_text("[uwsgi]\nattach-daemon = true\n")
@@ -370,6 +375,7 @@ def test_only_features_that_the_file_needs_count(tmp_path, usual):
     assert usual[1].keys() == rows.keys()
 
 
+@pytest.mark.slow
 @needs_root
 def test_file_that_needs_a_missing_feature_fails(tmp_path):
     need(UNSHARE != 0, "a known number of unshare")
@@ -393,6 +399,7 @@ def test_invalid_file_is_reported_as_check_does(tmp_path):
     assert "test.ini:2: " in done.stderr
 
 
+@pytest.mark.slow
 def test_table_is_plain_in_a_pipe_and_colored_on_a_terminal():
     done = subprocess.run([*DOCTOR], capture_output=True, text=True, timeout=DEADLINE, check=False)
     assert "\033" not in done.stdout

@@ -59,6 +59,7 @@ def test_paused_daemon_stops_gracefully():
         assert error.value.code == "not-possible"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("end", ["disconnect", "reexec", "shutdown"])
 def test_smart_daemon_is_never_left_paused(masters, tmp_path, end):
     masters.allow_survivors()
@@ -120,6 +121,7 @@ def test_free_ports_are_distinct_unbound_and_stable():
             assert not master.apply()["changes"]["changed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["ready = tcp:", "listen = "])
 def test_holder_of_a_port_is_named_if_the_daemon_fails_immediately(key):
     with socket.create_server(("127.0.0.1", 0)) as server:

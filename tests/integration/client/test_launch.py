@@ -93,6 +93,7 @@ def test_concurrent_launches_are_isolated(file):
         assert two.status()["web"].state == "running"
 
 
+@pytest.mark.slow
 def test_text_and_dictionary_are_configurations(tmp_path):
     with lowsuper.launch(WEB) as master:
         assert master.logs("web") == [f"at {master.address}"]

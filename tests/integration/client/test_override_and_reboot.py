@@ -53,6 +53,7 @@ def test_overrides_nest_and_are_undone_after_an_exception(tmp_path):
         assert not master.diff()["changed"]
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("keys", ["", "replicas = 2\n", "overlap = true\n"])
 def test_override_leaves_no_trial_to_wait_for(keys):
@@ -67,6 +68,7 @@ def test_override_leaves_no_trial_to_wait_for(keys):
         assert all(x.pid != before[x.name].pid for x in during.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edition", [1, 2])
 def test_failed_override_leaves_the_original_running(edition):
     with lowsuper.launch(WEB.replace("= 2", f"= {edition}")) as master:
@@ -91,6 +93,7 @@ def test_master_that_switches_its_user_cannot_change_the_overrides():
         assert read_env(master)["MODE"] == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_reboot_keeps_the_address_ports_and_directory(crash, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -111,6 +114,7 @@ def test_reboot_keeps_the_address_ports_and_directory(crash, tmp_path, monkeypat
     assert not os.path.exists(master.directory)
 
 
+@pytest.mark.slow
 def test_failed_reboot_can_be_repeated():
     with lowsuper.launch({"once": {"type": "oneshot", "command": "mkdir %(run-dir)/a"}}) as master:
         with pytest.raises(lowsuper.LaunchError):
@@ -123,6 +127,7 @@ def test_failed_reboot_can_be_repeated():
     assert not os.path.exists(master.directory)
 
 
+@pytest.mark.slow
 def test_reboot_spares_a_smart_daemon_from_before_the_launch(tmp_path):
     with subprocess.Popen(["sleep", "1000"]) as old:
         try:

@@ -95,6 +95,7 @@ def project(tmp_path):
         assert guest.run("ss -Hltn") == network.run("ss", "-Hltn") == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("user", [None, "vagrant"], ids=["local", "machine"])
 def test_api_is_the_same_in_both_places(project, user):
     find_program("redis-server")
@@ -180,6 +181,7 @@ def test_api_is_the_same_in_both_places(project, user):
     project.run(tests, where=["--lowsuper-ssh-config", project.ssh_config] if user else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
 def test_override_expose_and_fetch(project, where):
     project.write("services.ini", f"[lowsuper]\nedition = 2\n{WEB}".replace('"%d"', "."))
@@ -236,6 +238,7 @@ def test_exec_bypasses_the_login_shell(project):
     project.run(tests)
 
 
+@pytest.mark.slow
 def test_machine_on_the_same_kernel_is_not_rebooted(project):
     project.guest.run("cd /run/guest/bin; echo 'touch /run/rebooted' >reboot; chmod 755 reboot")
     tests = """
@@ -253,6 +256,7 @@ def test_machine_on_the_same_kernel_is_not_rebooted(project):
     project.guest.run("test ! -e /run/rebooted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
 def test_misspelled_section_is_reported(project, where):
     misspelled = "[deamon:db]\ncommand = sleep 1000\n"
@@ -269,6 +273,7 @@ def test_example_project(project):
     project.run("", "test_app.py")
 
 
+@pytest.mark.slow
 def test_reloaded_jail_is_stopped(project):
     for name in ("bin", "dev", "proc", "tmp"):
         (project.path / "jail" / name).mkdir(parents=True)
@@ -286,6 +291,7 @@ def test_reloaded_jail_is_stopped(project):
     project.run(tests)
 
 
+@pytest.mark.slow
 def test_copied_files(project):
     (project.path / "env").mkdir()
     for name in ("env/pyvenv.cfg", "../linked", "../listed", "../unlisted"):
@@ -313,6 +319,7 @@ def test_absolute_links_and_read_only_directory_without_sudo(project):
     project.run(tests, "test_it.py")  # pytest would otherwise search all of /usr/bin
 
 
+@pytest.mark.slow
 def test_function_scope_without_sudo(project):
     project.ssh_config.write_text(project.guest.ssh_config("guest"))
     tests = """
@@ -325,6 +332,7 @@ def test_function_scope_without_sudo(project):
     project.run(tests, "-olowsuper_scope=function")
 
 
+@pytest.mark.slow
 def test_workers_share_one_vagrant_command(project):
     project.write("vagrant", f'#!/bin/sh\necho "$*" >>../calls; cat {project.ssh_config}')
     (project.path / "vagrant").chmod(0o755)
@@ -335,6 +343,7 @@ def test_workers_share_one_vagrant_command(project):
     assert "db is halted" in project.run(FETCH, status=4, where=["--lowsuper-vagrant=db"])
 
 
+@pytest.mark.slow
 def test_provisioned_daemons_never_serve_the_tests(project):
     lazy = "[daemon:lazy]\ncommand = sleep 999\nlisten = 127.0.0.1:7000\nstart = on-demand"
     project.guest.run(
@@ -353,11 +362,13 @@ def test_provisioned_daemons_never_serve_the_tests(project):
         project.guest.run("lowsuper shutdown")
 
 
+@pytest.mark.slow
 def test_daemon_that_cannot_start(project):
     project.write("services.ini", "[daemon:db]\ncommand = cat /no-data\ntype = oneshot\n")
     assert "cat: /no-data" in project.run(NOTHING, status=1)
 
 
+@pytest.mark.slow
 def test_failure_report_and_guest_pid(project):
     tests = """
         def test_kill(services):
@@ -369,6 +380,7 @@ def test_failure_report_and_guest_pid(project):
         assert text in output
 
 
+@pytest.mark.slow
 def test_own_services_fixture_does_not_run_locally_unnoticed(project):
     fixture = """
         @pytest.fixture
@@ -380,6 +392,7 @@ def test_own_services_fixture_does_not_run_locally_unnoticed(project):
     project.run(f"@pytest.fixture\ndef services(services): return services\n{FETCH}")
 
 
+@pytest.mark.slow
 def test_crash_at_the_final_stop_and_exit_of_the_master(project):
     project.write(
         "fault", "trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"
@@ -403,6 +416,7 @@ restart = never
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", [[], None], ids=["local", "machine"])
 def test_faults_are_isolated(project, where):
     project.write("services.ini", FAULTY)
@@ -440,6 +454,7 @@ def test_faults_are_isolated(project, where):
     assert "response:200" in output
 
 
+@pytest.mark.slow
 def test_envfile_that_was_created_with_umask_002(project):
     project.write("env", "A=1\n")
     (project.path / "env").chmod(0o664)
@@ -466,6 +481,7 @@ def test_patches_and_special_characters_in_paths(project):
     project.run(tests)
 
 
+@pytest.mark.slow
 def test_killed_pytest_leaves_no_directories(project):
     tests = """
         def test_slow(services):
@@ -483,6 +499,7 @@ def test_killed_pytest_leaves_no_directories(project):
     assert not any(map(os.path.exists, paths))
 
 
+@pytest.mark.slow
 def test_failed_cancellation_is_reported(project):
     wrapper = f'case "$*" in *"-O cancel"*) exit 1;; esac; exec {find_program("ssh")} "$@"'
     project.write("ssh", f"#!/bin/sh\n{wrapper}\n")
@@ -491,6 +508,7 @@ def test_failed_cancellation_is_reported(project):
     assert "cannot stop forwarding" in output
 
 
+@pytest.mark.slow
 def test_busy_local_port(project):
     project.write("services.ini", FIXED)
     output = project.run(f"busy = socket.create_server(('127.0.0.1', 8080))\n{NOTHING}", status=1)
@@ -499,6 +517,7 @@ def test_busy_local_port(project):
     assert "1 error" in output
 
 
+@pytest.mark.slow
 def test_lost_connection_is_not_mistaken_for_an_outage(project):
     project.write(
         "services.ini", f"{FIXED}stopsignal = CONT\nstop_timeout = 2s\n"
@@ -519,6 +538,7 @@ def test_lost_connection_is_not_mistaken_for_an_outage(project):
     assert "1 failed, 1 passed" in project.run(tests, "-olowsuper_scope=function", status=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_ready", [True, False])
 def test_interrupt_stops_the_daemons(project, is_ready):
     project.write("services.ini", WEB if is_ready else WEB.replace(":8080\n", ":1\n"))
@@ -532,6 +552,7 @@ def test_interrupt_stops_the_daemons(project, is_ready):
     assert project.guest.run("ss -Hltn") == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "expected"),
     [("DenyUsers=vagrant", "Permission denied"), ("DisableForwarding=yes", "AllowTcpForwarding")],
@@ -541,11 +562,13 @@ def test_unusable_sshd(project, option, expected):
     assert expected in project.run(NOTHING, status=1)
 
 
+@pytest.mark.slow
 def test_machine_must_be_unambiguous(project):
     project.ssh_config.write_text("Host a\nHost b\nHost *\n  ProxyCommand false\n")
     assert "a, b" in project.run(NOTHING, status=4)
 
 
+@pytest.mark.slow
 def test_machine_that_shares_the_network_and_files(project):
     project.guest.run("mkdir /tmp/project")
     process = project.guest.prefix[1].partition("=")[2].removesuffix("/ns/mnt")

@@ -114,6 +114,7 @@ def test_session_daemons_are_shared_and_omitted_from_a_report_if_silent(project,
     assert len({pid for pid, *_ in read_seen(tmp_path)}) == 1
 
 
+@pytest.mark.slow
 def test_daemons_are_up_for_each_module_with_the_nearest_file(project, tmp_path):
     test = "from seen import note\ndef test_one(services):\n    note(services)\n"
     files = {
@@ -130,6 +131,7 @@ def test_daemons_are_up_for_each_module_with_the_nearest_file(project, tmp_path)
     assert sorted(said for *_, said in seen) == ["serving above"] * 2 + ["serving below"]
 
 
+@pytest.mark.slow
 def test_each_xdist_worker_has_separate_daemons(project, tmp_path):
     test = "from seen import note\ndef test_one(services):\n    note(services)\n"
     files = {f"test_{name}.py": test for name in "ab"}
@@ -139,6 +141,7 @@ def test_each_xdist_worker_has_separate_daemons(project, tmp_path):
     assert len({pid for pid, *_ in seen}) == len({address for _, address, _ in seen}) == 2
 
 
+@pytest.mark.slow
 def test_start_failure_is_reported_as_error(project):
     text = "[daemon:web]\ncommand = sh -c 'echo no disk; exit 3'\nready = file:/no/such\n"
     test = "def test_one(services):\n    pass\n"
@@ -148,6 +151,7 @@ def test_start_failure_is_reported_as_error(project):
     assert "launch.py" not in output  # internal frames are hidden from the traceback
 
 
+@pytest.mark.slow
 def test_custom_fixture_traceback_hides_library_frames(project):
     test = """
 import lowsuper, pytest
@@ -170,6 +174,7 @@ def test_unknown_scope_is_rejected(project, scope):
     assert f"lowsuper_scope = {scope}:" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["30", "30.5", '"30"'])
 def test_timeout_in_native_toml_is_a_number_or_a_string(project, value):
     files = {
@@ -186,6 +191,7 @@ def read_failures(directory):
     return {case.get("name") for case in cases for each in case if each.tag in ("failure", "error")}
 
 
+@pytest.mark.slow
 def test_only_unrequested_exits_cause_a_warning(project):
     output = project(CRASHES, "-n", "1")
     assert "5 passed" in output
@@ -193,6 +199,7 @@ def test_only_unrequested_exits_cause_a_warning(project):
     assert [line.rpartition("::")[2] for line in warned] == ["test_fixture:", "test_crash:"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--lowsuper-on-crash=fail", "-Werror::UserWarning:test_a"])
 def test_crash_can_fail_the_test(project, tmp_path, option):
     project(CRASHES, option, "--junitxml=junit.xml", code=1)
@@ -200,6 +207,7 @@ def test_crash_can_fail_the_test(project, tmp_path, option):
     assert "why b" in (tmp_path / "junit.xml").read_text()
 
 
+@pytest.mark.slow
 def test_crash_is_not_hidden_by_skip_stop_or_custom_fixture(project, tmp_path):
     (tmp_path / "fault.sh").write_text(
         "ulimit -c 0; trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"
@@ -244,6 +252,7 @@ def test_custom(dependent):
     assert read_failures(tmp_path) == {"test_skip", "test_stop", "test_custom"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fixture", "passes"), [("services", 1), ("services", 0), ("custom", 1)])
 def test_crash_during_the_final_stop_is_reported(project, tmp_path, fixture, passes):
     (tmp_path / "fault.sh").write_text(
@@ -265,6 +274,7 @@ def test_last({fixture}):
     assert "SIGSEGV" in project(files, "--lowsuper-on-crash=fail", code=1)
 
 
+@pytest.mark.slow
 def test_tests_after_the_masters_exit_do_not_pass_silently(project, tmp_path):
     test = """
 def test_shutdown(services): services.shutdown()
@@ -287,6 +297,7 @@ def test_junit_report_has_output_and_history(project, tmp_path, options):
     assert "why web" in failure
 
 
+@pytest.mark.slow
 def test_crash_before_monitoring_starts_fails_even_an_xpass(project):
     test = """
 import contextlib, lowsuper, pytest
@@ -308,12 +319,14 @@ def test_one(services):
     assert "SIGKILL" in project(files, "test_b.py", "--lowsuper-on-crash=fail", code=1)
 
 
+@pytest.mark.slow
 def test_unknown_crash_action_is_rejected(project):
     project({}, "-o", "lowsuper_on_crash=abort", code=4)
     test = "import pytest\n@pytest.mark.lowsuper_on_crash\ndef test_a(): pass\n"
     assert "1 error" in project({"test_a.py": test}, code=1)
 
 
+@pytest.mark.slow
 def test_arbitrary_bytes_reach_xdist_and_junit_reports(project, tmp_path):
     (tmp_path / "bytes").write_bytes(bytes(range(256)) + "€".encode() * 9000 + b"\nend\0\xe9\n")
     test = """
@@ -335,6 +348,7 @@ def test_passes(services):
     assert "    end\\x00\\xe9" in (tmp_path / "junit.xml").read_text()
 
 
+@pytest.mark.slow
 def test_plugin_works_with_the_distributions_pytest(project, tmp_path):
     """Debian 12 has pytest 7.2 and pluggy 1.0. The other tests use the latest release."""
     need(os.path.exists("/usr/bin/pytest-3"), "Debian's python3-pytest")
@@ -364,6 +378,7 @@ def test_editable_installation_adds_no_import_hook():
     assert "lowsuper" not in subprocess.check_output([sys.executable, "-c", code], text=True)
 
 
+@pytest.mark.slow
 def test_automatic_loading_causes_no_warning(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
     test = "def test_a(pytestconfig):\n    assert pytestconfig.getini('lowsuper_file')\n"
@@ -429,6 +444,7 @@ def count_stopped(services):
 """
 
 
+@pytest.mark.slow
 def test_signals_of_an_earlier_test_excuse_no_crash(project, tmp_path):
     tests = """
 def test_signals(services):
@@ -536,12 +552,14 @@ def test_next(services): assert services.status()["lazy"].state == "listening"
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ISOLATED)
 def test_isolation_restores_the_state_before_the_test(project, case):
     files = {**AFTERMATH, "test_a.py": AFTERMATH_HEADER + ISOLATED[case]}
     project(files, "-olowsuper_isolate=true", "--lowsuper-on-crash=ignore")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edition", ["", "[lowsuper]\nedition = 2\n"])
 def test_summary_names_the_crash_that_failed_the_start(project, edition):
     text = "[daemon:b]\ncommand = true\nrequires = a\n[daemon:a]\nready = file:never\n"

@@ -90,6 +90,7 @@ def master_of(front):
 # Command execution and exit status.
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("script", "code"), [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 137), ("kill -15 $$", 143)]
 )
@@ -107,6 +108,7 @@ def test_unavailable_command_is_reported(run, tmp_path):
     assert f"lowsuper: run: {tmp_path}/plain: Permission denied\n" in result.stderr
 
 
+@pytest.mark.slow
 def test_setup_errors_have_distinct_exit_codes(run, tmp_path):
     assert run("strict = true\nno-such = 1\n", "echo", "hi").returncode == 78
     result = run("exec-as-root = false\n" + ONE, "echo", "hi")
@@ -131,6 +133,7 @@ def test_command_output_comes_last(run):
     assert result.stderr.splitlines()[-1] == "last"
 
 
+@pytest.mark.slow
 def test_quiet_prints_only_failures(run):
     text = "attach-daemon2 = name=web,cmd=sh -c 'echo {}; sleep 0.3; {}'\n"
     result = run(text.format("hello", "exec sleep 100"), "echo", "command", options=["--quiet"])
@@ -171,6 +174,7 @@ def test_command_inherits_caller_state(run, tmp_path):
     assert selection.subn("", found.stdout) == (plain.stdout, 2)
 
 
+@pytest.mark.slow
 def test_pytest_finds_the_daemons_ready(run, tmp_path):
     (tmp_path / "test_it.py").write_text(
         "import os\n"
@@ -380,6 +384,7 @@ def test_logs_and_reasons_are_kept(run, tmp_path):
     assert (keep / "a+b.log").exists()
 
 
+@pytest.mark.slow
 def test_smart_daemons_are_stopped_unless_adopted(masters, begin, tmp_path):
     masters.allow_survivors()
     text = (

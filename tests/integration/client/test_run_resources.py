@@ -67,6 +67,7 @@ def test_command_and_daemons_receive_free_ports(begin):
     assert web in log.splitlines()  # the other daemon's output
 
 
+@pytest.mark.slow
 def test_concurrent_runs_are_isolated(begin):
     text = PORTS.replace("[lowsuper]", "[lowsuper]\ninstance = mine")
     ask = "import lowsuper; print(lowsuper.connect().status()['web'].pid)"

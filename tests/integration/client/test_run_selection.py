@@ -93,6 +93,7 @@ def test_file_with_the_name_of_another_master(project):
     assert project.state() == "running"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "script", ["$L stop db -n dev", "$L stop db -n $DEV", "LOWSUPER_SOCKET=$DEV $L stop db"]
 )
@@ -101,6 +102,7 @@ def test_explicit_selection_takes_precedence(project, script):
     assert project.state() == "stopped"
 
 
+@pytest.mark.slow
 def test_nested_run_has_its_own_master(project):
     script = """$L run -q "$CASE" -- sh -c '$L stop -q db; $L is-active db'; $L is-active db"""
     assert project.run(script).stdout == "stopped\nrunning\n"
@@ -114,6 +116,7 @@ def test_master_without_a_socket_is_not_substituted(project, path):
     assert project.state() == "running"
 
 
+@pytest.mark.slow
 def test_successor_on_the_same_path_is_not_substituted(project):
     script = """
         $L shutdown -q
@@ -128,6 +131,7 @@ def test_successor_on_the_same_path_is_not_substituted(project):
     assert state == "running"
 
 
+@pytest.mark.slow
 def test_daemon_and_hook_reach_their_own_master(project):
     text = f"""{DB}
 [daemon:cache]
@@ -147,6 +151,7 @@ def test_selection_is_not_a_configuration_change(project):
     assert project.run("$L diff").stdout == "no changes\n"
 
 
+@pytest.mark.slow
 @needs_root
 def test_command_reaches_a_jailed_master(project, tmp_path):
     text = f"[lowsuper]\nnamespace = {make_root(tmp_path / 'root')}\n{DB}"
@@ -166,6 +171,7 @@ def test_daemon_of_an_ordinary_master_prefers_that_master(project):
     assert project.state() == "running"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["LOWSUPER_SOCKET", "LOWSUPER_INSTANCE"])
 def test_empty_selection_overrides_the_environment(project, variable):
     script = (

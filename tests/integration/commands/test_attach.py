@@ -31,6 +31,7 @@ def attach(masters, data: bytes) -> subprocess.CompletedProcess:
     return subprocess.run(command, input=data, capture_output=True, timeout=DEADLINE, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["", "log = {T}/log", "log = ring"])
 def test_debugger_session(masters, keys):
     (masters.directory / "app.py").write_text(PROGRAM)
@@ -105,6 +106,7 @@ def test_attach_in_stop_command_does_not_repeat_the_log(masters, keys):
     assert (text.count("started"), text.count("got stop")) == (1, 1)
 
 
+@pytest.mark.slow
 def test_ruby_debugger_reads_piped_input_although_it_writes_to_a_terminal(masters):
     ruby = find_program("ruby")
     script = 'puts "terminal: #{$stdout.tty?}"; answer = 617; require "debug"; binding.break'

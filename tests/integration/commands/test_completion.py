@@ -92,6 +92,7 @@ def test_bash_offers_subcommands_names_and_options(shell, tmp_path):
     assert shell.bash("lowsuper diff ") == []
 
 
+@pytest.mark.slow
 def test_fish_offers_subcommands_names_and_options(shell):
     need_shell("fish")
     assert {"start", "status"} <= set(shell.fish("lowsuper sta"))
@@ -102,6 +103,7 @@ def test_fish_offers_subcommands_names_and_options(shell):
     assert shell.fish("lowsuper status --color n") == ["never"]
 
 
+@pytest.mark.slow
 def test_zsh_offers_subcommands_names_and_options(shell, tmp_path):
     """In a pseudo terminal, as zsh completes nowhere else."""
     need_shell("zsh")

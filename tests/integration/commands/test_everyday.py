@@ -41,6 +41,7 @@ def test_stop_and_restart_name_the_dependents_on_standard_error(masters):
     assert "web-2: " in done.stderr
 
 
+@pytest.mark.slow
 def test_restart_waits_for_the_dependents_only_on_a_terminal(masters):
     web = "command = sleep 1000\nrequires = db\nready = exec:rm {T}/gate"
     master = masters.begin(f"[daemon:db]\ncommand = sleep 1000\n[daemon:web]\n{web}\n")
@@ -75,6 +76,7 @@ def test_logs_offers_both_streams(masters, log):
     assert {"normal", "traceback"} <= {*shell.pipe("logs", "--both", "web").stdout.split()}
 
 
+@pytest.mark.slow
 def test_job_reaches_its_own_master_if_that_has_the_daemon(masters):
     web = "[daemon:web]\ncommand = sleep 1000\n"
     other = masters.start(f"{web}[daemon:db]\ncommand = sleep 1000\n", name="other.ini")
@@ -99,6 +101,7 @@ def test_runtime_directory_of_a_job_overrides_its_own_master(masters):
     own.expect_no_event("DaemonStopping", name="web")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("kind", ["type = oneshot", "every = 1h"])
 @pytest.mark.parametrize("script", ["{0} restart db", "{0} stop db && {0} start db"])
 def test_job_survives_its_own_request_to_stop_a_dependency(masters, kind, script):

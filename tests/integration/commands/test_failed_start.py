@@ -20,6 +20,7 @@ def shell(masters, monkeypatch):
     return Shell(masters.directory / ".run")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("log", ["", "log = {T}/log"])
 @pytest.mark.parametrize(
     ("keys", "will_retry"), [("backoff = 1h", True), ("restart = never", False)]
@@ -67,6 +68,7 @@ def test_successful_exit_is_not_counted_as_a_failed_start(masters):
     assert not master.has_line("could not be started")
 
 
+@pytest.mark.slow
 def test_reload_does_not_count_a_surplus_smart_replica(masters, shell):
     masters.allow_survivors()
     smart = "[daemon:s]\ncommand = sleep 1000\npidfile = {T}/s%(replica).pid\ndaemonize = true\n"
@@ -80,6 +82,7 @@ def stack(name, command, keys=""):
     return f"[daemon:{name}]\ncommand = {command}\nreplicas = 2\nmin_uptime = 0.1s\n{keys}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [(), ("web-2",)])
 def test_failed_apply_names_the_command_that_stops_a_kept_dependency(masters, shell, others):
     db = "[daemon:db]\ncommand = sleep 1001\n"
@@ -98,6 +101,7 @@ def test_failed_apply_names_the_command_that_stops_a_kept_dependency(masters, sh
     assert "lowsuper stop" not in shell.pipe("apply").stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("web",), ("web-1", "web-2")])
 def test_renamed_set_that_is_kept_can_be_stopped(masters, shell, names):
     listen = "listen = {T}/socket\n"

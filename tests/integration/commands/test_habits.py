@@ -28,6 +28,7 @@ def host(tmp_path):
         yield found
 
 
+@pytest.mark.slow
 def test_advice_on_how_to_begin_works(host):
     lines = re.search("lines (.*?), (.*?), (.*?) and (.*?);", host.output("lowsuper run", 125))
     text = "\n".join(lines.groups()).replace("COMMAND", "sleep 1000")
@@ -51,6 +52,7 @@ def test_default_file_of_another_user_is_refused(host, setup):
     host.output("lowsuper check --exec", 125)
 
 
+@pytest.mark.slow
 def test_other_configuration_replaces_the_default_file(host):
     host.output("cd a; echo invalid >>lowsuper.ini; lowsuper check", 78)
     host.output("lowsuper run --attach-control-daemon /bin/true")
@@ -59,6 +61,7 @@ def test_other_configuration_replaces_the_default_file(host):
     host.output("lowsuper run -- true")
 
 
+@pytest.mark.slow
 def test_two_projects_are_not_confused(host):
     host.output(f"cd a; {START}; lowsuper reexec")
     host.output("cd ../b/src; lowsuper stop web", 1)
@@ -81,6 +84,7 @@ def test_installed_file_is_reachable_from_a_project(host):
     host.output("cd a; lowsuper ../b/lowsuper.ini --daemonize2 log && lowsuper shutdown")
 
 
+@pytest.mark.slow
 def test_file_as_operand(host):
     host.output(f"cd a; {START}; cd ../b; {START}")
     host.output(r"printf '[daemon:x.ini]\ncommand = sleep 9\nstart = manual\n' >>lowsuper.ini")
@@ -100,6 +104,7 @@ def test_background_start_prints_the_errors_of_check(host, option):
     assert host.output("lowsuper shutdown -q; cat reads") == "read\n"
 
 
+@pytest.mark.slow
 def test_background_start_and_its_end_get_working_advice(host):
     option = re.search("as in (.*)", host.output("cd a; lowsuper run -d", 78))[1]
     host.output(f"lowsuper run {option} && lowsuper wait web")

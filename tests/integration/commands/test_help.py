@@ -86,6 +86,7 @@ def test_examples_are_listed_and_printed(capfd):
     assert run_cli(capfd, "example", "../cli.py")[0] == 1
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("verb", ["convert", "example", "disable", "enable", "attach"])
 def test_file_named_like_newer_subcommand_still_runs(masters, verb):
     path = masters.write("control = x\nattach-control-daemon = sh -c 'exit 3'\n", verb)

@@ -10,6 +10,7 @@ COUNT = 40  # more than the connections of a user, and than the workers that fol
 TALKER = "trap 'echo new' USR1; echo old; while :; do sleep 1000 & wait; done"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["", "log = {T}/%(replica).log", "log = {T}/shared.log"])
 def test_one_client_follows_all_daemons(masters, log):
     silent = "[daemon:silent]\ncommand = sleep 1000\nlog = null\n"

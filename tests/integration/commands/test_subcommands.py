@@ -84,6 +84,7 @@ def test_status_in_a_narrow_terminal_fits(fake, shell):
     assert max(map(len, text.splitlines())) == 40
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("names", "code"),
     [(["web"], 0), (["db"], 3), (["web", "old"], 3), (["w*"], 0), (["nope"], 4), ([], 0)],
@@ -305,6 +306,7 @@ def test_events_are_one_object_a_line(fake, shell):
     assert process.returncode == 130
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("verb", "names", "code", "words"),
     [
@@ -576,6 +578,7 @@ sys.exit(code)
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_status_of_a_thousand_daemons_is_quick(runtime):
     # The target is 2.5, measured by `figure_status.py`. Allow for concurrent tests here.

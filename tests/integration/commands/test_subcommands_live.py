@@ -43,6 +43,7 @@ def daemons(*lines: str) -> str:
     return "".join(f"attach-daemon2 = {line}\n" for line in lines)
 
 
+@pytest.mark.slow
 def test_common_subcommands_work_with_a_real_master(masters, shell):
     master = masters.start(daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1001"))
     pid = master.pid_of("web")
@@ -162,6 +163,7 @@ def test_stop_of_a_stubborn_daemon_ends_at_its_deadline(masters, shell):
     assert "SIGKILL" in shell.pipe("status", "web").stdout
 
 
+@pytest.mark.slow
 def test_progress_lists_pending_daemons(masters, shell, tmp_path):
     file = tmp_path / "there"
     slow, web = f"name=slow,cmd=sleep 1000,ready=file:{file}", "name=web,cmd=sleep 9,requires=slow"
@@ -232,6 +234,7 @@ def test_wait_exited_returns_when_the_daemon_exits(masters, shell):
     master.wait_event("DaemonDied", name="web", status=killed(signal.SIGTERM))
 
 
+@pytest.mark.slow
 def test_reload_and_apply_load_a_changed_file(masters, shell):
     first = daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1001")
     master = masters.start(first)
@@ -255,6 +258,7 @@ def test_reload_and_apply_load_a_changed_file(masters, shell):
     wait_gone(web)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("more", ["", ",stop_group=false", ",pidfile={T}/pid,daemonize=true"])
 @pytest.mark.parametrize("domain_type", ["", "kill-domain = shim\n"])
 def test_stop_works_after_sigstop(masters, shell, tmp_path, domain_type, more):
@@ -398,6 +402,7 @@ def test_python_client_controls_a_master(masters, runtime):
     assert master.wait() == 0
 
 
+@pytest.mark.slow
 def test_several_masters_are_all_shown_and_found_by_their_daemons(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1"), name="one.ini")
     masters.start(daemons("name=mail,cmd=sleep 1000", "name=db,cmd=sleep 1"), name="two.ini")
@@ -466,6 +471,7 @@ def test_unauthorized_user_gets_error(open_masters, monkeypatch):
     assert "control-allow" in done.stderr
 
 
+@pytest.mark.slow
 def test_every_query_prints_one_json_object(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     for words in (

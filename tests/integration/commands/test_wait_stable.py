@@ -46,6 +46,7 @@ def test_exit_status(shell):
     assert found == expected
 
 
+@pytest.mark.slow
 def test_period_begins_again_after_a_restart(shell):
     started = time.monotonic()
     shell.pipe("start", "late", "--no-block")

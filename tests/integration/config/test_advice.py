@@ -216,6 +216,7 @@ def test_advice_works(masters, check, case):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @needs_root
 def test_advice_for_an_image_works(tmp_path):
     text = (

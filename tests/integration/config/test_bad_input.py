@@ -152,6 +152,7 @@ def test_bad_input_at_the_start_exits_with_78_and_one_line(masters: Masters, row
     master.expect_silence("Traceback|started")
 
 
+@pytest.mark.slow_matrix
 @each_stage
 def test_bad_input_at_a_reload_leaves_the_daemons_alone(masters, row):
     text, pattern = BAD[row]
@@ -166,6 +167,7 @@ def test_bad_input_at_a_reload_leaves_the_daemons_alone(masters, row):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @each_stage
 def test_check_finds_bad_input(masters, row):
     text, pattern = BAD[row]
@@ -264,6 +266,7 @@ def test_bad_command_line(masters, words, reason):
     assert master.has_line("command line: error: .*" + reason.partition(": ")[2])
 
 
+@pytest.mark.slow
 def test_garbage_never_causes_a_traceback(masters):
     """Random bytes as a file, seeded."""
     chance = random.Random(7)

@@ -9,6 +9,8 @@ import os
 import pwd
 import subprocess
 
+import pytest
+
 from lowsuper.convert.command import convert
 from tests.integration.real_files import compare
 from tests.support.masters import DAEMONS, IS_ROOT, needs_root, wait_text
@@ -104,6 +106,7 @@ stdout_logfile={T}/signals
 """
 
 
+@pytest.mark.slow
 def test_programs_exit_and_restart_as_under_supervisord(masters):
     directory = masters.directory
     text = ENDS.replace("{D}", str(DAEMONS)).replace("{T}", str(directory))
@@ -185,6 +188,7 @@ other-one: cd / && exec {D}/show.py {T}/other ~ "${NOBODY:-none}" '@(/etc/passwd
 """  # noqa: E501
 
 
+@pytest.mark.slow
 def test_processes_have_the_same_environment_as_under_honcho(masters):
     directory = masters.directory
     text = PROCFILE.replace("{D}", str(DAEMONS)).replace("{T}", str(directory))
@@ -215,6 +219,7 @@ events=PROCESS_STATE
 """
 
 
+@pytest.mark.slow
 @needs_root
 def test_missing_programs_are_replaced_by_stubs(tmp_path):
     (tmp_path / "all.conf").write_text(ABSENT)

@@ -21,6 +21,7 @@ from tests.support.effort import times
 from tests.support.masters import DEADLINE, IS_ROOT, needs_root, wait_text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(times(1)))
 def test_generated_programs_run_as_under_supervisord(open_masters, seed):
     directory, rng = open_masters.directory, random.Random(seed)

@@ -39,6 +39,7 @@ def random_dotenv(rng, prefix, values):
     return "".join(f"{prefix}{number}={rng.choice(values)}\n" for number in range(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(times(4)))
 def test_generated_procfile_matches_honcho(masters, seed):
     rng, directory = random.Random(seed), masters.directory
@@ -140,6 +141,7 @@ services:
     wait_text(directory / "probed", "a test db://local\n")
 
 
+@pytest.mark.slow
 @needs_root
 def test_services_run_in_their_image_with_a_shared_volume(tmp_path):
     script = 'IFS=,; echo "$*" >/data/arguments'

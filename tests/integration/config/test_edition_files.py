@@ -74,6 +74,7 @@ daemon:web:
 """
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("name", "text", "line"),
     [
@@ -106,6 +107,7 @@ def test_file_means_what_it_appears_to_mean(masters, name, text, line):
         wait_text(directory / "logs/master.log", f"{STAMP}lowsuper: ready")
 
 
+@pytest.mark.slow
 @needs_root
 @in_both_layouts
 def test_variables_come_from_the_image(tmp_path, layout):
@@ -130,6 +132,7 @@ def test_restart_reports_a_release_that_crashes_at_once(masters):
     assert (restart.wait(), "bad release" in restart.text) == (1, True)
 
 
+@pytest.mark.slow
 def test_variables_expand_at_each_start_and_after_a_reexec(masters):
     envfile, log = masters.directory / ".env", masters.directory / "web.log"
     envfile.write_text("A=1\n")

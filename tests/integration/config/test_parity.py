@@ -552,6 +552,7 @@ TABLE = [
 ]
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("row", TABLE, ids=[row[0] for row in TABLE])
 def test_parity(masters, row):
     what, uwsgi, ours, check = row

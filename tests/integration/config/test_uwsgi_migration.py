@@ -47,6 +47,7 @@ def assert_no_request_failed(shell):
     shell.check(Step("request && touch enough && wait $client && sort -u results", "ok"))
 
 
+@pytest.mark.slow
 def test_both_migrations(shell):
     beside, under = (DOCS / "lowsuper-uwsgi.7.rst").read_text().split("RUNNING UWSGI UNDER")
     write, start_uwsgi, *move, start_lowsuper, wait = parse_guide(beside)

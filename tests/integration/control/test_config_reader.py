@@ -56,6 +56,7 @@ def find_reader(master, part) -> int:
     raise AssertionError(f"nobody reads: {children.read_text()}\n{master.text}")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("verb", ["diff", "reload", "apply"])
 @needs_root
 def test_blocked_configuration_read_does_not_block_the_master(masters, part, verb):

@@ -329,6 +329,7 @@ sys.addaudithook(
 """
 
 
+@pytest.mark.slow
 def test_idle_master_imports_nothing_and_never_wakes(masters):
     path = masters.write(sleeper("web"))
     master = masters.adopt(PatchedMaster(PRINT_IMPORTS, str(path), cwd=masters.directory))

@@ -117,6 +117,7 @@ def test_log_that_is_not_a_regular_file(masters, put, expected):
         assert time.monotonic() - began < DEADLINE / 2
 
 
+@pytest.mark.slow
 def test_concurrent_requests_each_get_a_response(masters):
     log = masters.directory / "web.log"
     masters.start(WEB.format(f",log={log}"))

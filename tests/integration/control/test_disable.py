@@ -67,6 +67,7 @@ def test_waiting_for_all_daemons_skips_those_that_cannot_start(masters):
     assert failure.value.code == "timeout"
 
 
+@pytest.mark.slow
 def test_daemon_stays_stopped_until_it_is_enabled(masters):
     master = masters.start(TWO)
     shell = Shell(masters.directory / ".run")
@@ -160,6 +161,7 @@ def test_new_master_stops_a_smart_daemon_that_still_runs(masters):
     wait_gone(pid)
 
 
+@pytest.mark.slow
 def test_concurrent_requests_are_all_stored(masters):
     names = [f"d{number}" for number in range(6)]
     master = masters.start(STATE + "".join(map(daemon, names)))
@@ -263,6 +265,7 @@ def test_ordinary_user_keeps_the_record_at_home(open_masters, not_root, monkeypa
     assert record.load(pytest.fail) == ("a",)
 
 
+@pytest.mark.slow
 @needs_root
 def test_record_of_a_jail_is_kept_outside(own_mounts, masters):
     root = make_root(masters.directory / "root")
@@ -314,6 +317,7 @@ def test_enable_covers_replicas_that_are_absent(masters, typed):
     assert not list((masters.directory / "state").glob("*.disabled"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["state-dir = {T}/moved", "instance = test"])
 def test_record_follows_a_reload_that_changes_its_place(masters, option):
     master = masters.start(TWO + daemon("c"))
@@ -339,6 +343,7 @@ def test_reload_is_refused_if_the_record_cannot_follow(masters):
     assert "\na\n" in record_of(masters).read_text()
 
 
+@pytest.mark.slow
 def test_masters_without_a_file_do_not_share_a_record(masters):
     shell = Shell(masters.directory / ".run")
     options = "--state-dir", str(masters.directory / "state"), "--attach-daemon"
@@ -349,6 +354,7 @@ def test_masters_without_a_file_do_not_share_a_record(masters):
         assert master.stop() == 0
 
 
+@pytest.mark.slow
 @needs_root
 def test_record_of_a_jail_is_repaired_and_moved(own_mounts, masters):
     root = make_root(masters.directory / "root")

@@ -478,6 +478,7 @@ def test_prometheus_reads_metrics(masters, tmp_path):
 UWSGITOP = shutil.which("uwsgitop", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.skipif(not UWSGITOP, reason="needs: uwsgitop")
 @pytest.mark.parametrize("kind", ["unix", "tcp", "http"])
 def test_uwsgitop_shows_the_master(masters, tmp_path, kind):

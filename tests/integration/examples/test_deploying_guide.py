@@ -78,6 +78,7 @@ def start_shop(shell, file, edit):
             shell.check(step)
 
 
+@pytest.mark.slow
 def test_deploying_guide(shell):
     shell.run_guide("deploying.rst")
 

@@ -63,6 +63,7 @@ def find_responder(client: Host) -> str:
     return retry(lambda: client.run(*command), subprocess.CalledProcessError, timeout=15)
 
 
+@pytest.mark.slow
 def test_address_fails_over_when_its_node_stops(masters, switch):
     client, hosts = switch
     directory = masters.directory

@@ -234,6 +234,7 @@ const server = require("http").createServer((request, answer) => {
 """
 
 
+@pytest.mark.slow
 def test_node_service_restarts_after_failure(open_masters):
     if shutil.which("node") is None:
         pytest.skip("needs: node")
@@ -253,6 +254,7 @@ def test_node_service_restarts_after_failure(open_masters):
     wait_text(directory / "site.log", "failed as asked")
 
 
+@pytest.mark.slow
 def test_postgresql_survives_its_master_and_is_adopted(open_masters):
     open_masters.allow_survivors()
     data = open_masters.directory / "data"
@@ -271,6 +273,7 @@ def test_postgresql_survives_its_master_and_is_adopted(open_masters):
     wait_file(data / "postmaster.pid", gone=True)
 
 
+@pytest.mark.slow
 def test_services_of_a_test_suite(open_masters):
     directory = open_masters.directory
     data = directory / "data"
@@ -299,6 +302,7 @@ end
 """
 
 
+@pytest.mark.slow
 def test_sidekiq_job_interrupted_by_a_restart_is_completed(open_masters):
     directory = open_masters.directory
     (directory / "jobs.rb").write_text(JOBS)

@@ -87,6 +87,7 @@ def test_celery_finishes_its_task_when_it_is_stopped(masters, directory, celery)
     assert result.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", slow_except(["solo", PREFORK], PREFORK))
 def test_celery_runs_tasks_before_and_after_its_master_is_replaced(
     masters, directory, celery, pool

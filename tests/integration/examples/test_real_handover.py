@@ -120,6 +120,7 @@ def test_upgrade_of_nghttpx(masters, domain_type, is_smart):
     stop(masters, master, pid)
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize("domain_type", ["shim", "pidns"])
 def test_upgrade_of_nginx(open_masters, domain_type):

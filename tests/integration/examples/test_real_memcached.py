@@ -185,6 +185,7 @@ def smart(open_masters, memcached):
     return open_masters, command, pidfile, Memory(path / "memcached.sock")
 
 
+@pytest.mark.slow
 def test_smart_memcached_full_lifecycle(smart):
     """The second example of uWSGI's documentation."""
     masters, command, pidfile, memory = smart
@@ -218,6 +219,7 @@ def test_smart_memcached_full_lifecycle(smart):
     memory.work()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 def test_smart_memcached_in_every_kill_domain(smart, domain_type):
     """In a PID namespace, memcached writes its namespace-local pid to the pidfile."""
@@ -243,6 +245,7 @@ def test_smart_memcached_in_every_kill_domain(smart, domain_type):
     assert is_alive(new)
 
 
+@pytest.mark.slow
 def test_memcached_in_the_foreground_that_lowsuper_daemonizes(open_masters, memcached):
     open_masters.allow_survivors()
     path = open_masters.directory

@@ -83,6 +83,7 @@ def pids_of(directory):
     return [read_pid(directory / f"mongo{n}.pid") for n in (1, 2)]
 
 
+@pytest.mark.slow
 def test_forking_server_full_lifecycle(masters, mongod):
     masters.allow_survivors()
     directory = masters.directory
@@ -100,6 +101,7 @@ def test_forking_server_full_lifecycle(masters, mongod):
     assert "nclean" in log.read_text()
 
 
+@pytest.mark.slow
 def test_server_shuts_down_cleanly_when_notified(masters, mongod):
     """MongoDB leaves a stale pidfile, which must not be attributed to the next instance."""
     masters.allow_survivors()

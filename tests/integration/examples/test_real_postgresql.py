@@ -148,6 +148,7 @@ def test_postgresql_full_lifecycle_with_uid_key(open_masters, cluster):
     assert_is_postgres(pid)
 
 
+@pytest.mark.slow
 def test_postgresql_full_lifecycle_with_master_uid(open_masters, cluster):
     """The example of uWSGI's documentation: the master itself becomes postgres."""
     master, pid = check_smart_lifecycle(
@@ -199,6 +200,7 @@ def test_touch_shuts_postgresql_down_cleanly_and_starts_it_again(open_masters, c
     assert not cluster.count_log("was interrupted")
 
 
+@pytest.mark.slow
 def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cluster):
     text = (
         f"attach-daemon2 = cmd={cluster.command},pidfile={cluster.pidfile},uid=postgres,"
@@ -223,6 +225,7 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
     assert not cluster.count_log("was interrupted")
 
 
+@pytest.mark.slow
 def test_shut_down_postgresql_is_restarted(open_masters, cluster):
     """An external shutdown removes the pidfile before the process exits.
 

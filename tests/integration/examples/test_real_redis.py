@@ -120,6 +120,7 @@ def test_redis_and_memcached_as_other_users_together(open_masters, redis):
     assert not master.family()
 
 
+@pytest.mark.slow
 def test_smart_redis_full_lifecycle(masters, redis):
     """With `daemonize yes` it puts itself into the background."""
     masters.allow_survivors()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.guides import Shell
 from tests.support.masters import need, needs_root
 
 
+@pytest.mark.slow
 @needs_root
 def test_tutorial(tmp_path):
     with Shell(tmp_path) as shell:

@@ -124,6 +124,7 @@ def start(machine, masters):
     return run
 
 
+@pytest.mark.slow
 def test_command_finds_the_daemons_and_their_ports(machine, start):
     start(SERVICES)
     (machine.directory / "page").write_text("hello")
@@ -244,6 +245,7 @@ def test_invalid_arguments_are_reported(machine):
     assert "sh with-machine.sh" in machine.run("--help").stdout
 
 
+@pytest.mark.slow
 def test_crash_just_before_the_command_is_reported(machine, masters, monkeypatch):
     text = "[daemon:a]\ncommand = sleep 1000\nrestart = never\n"
     master = masters.start(text, prefix=machine.network.prefix)

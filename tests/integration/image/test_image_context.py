@@ -91,6 +91,7 @@ def test_successful_exit_is_not_taken_for_a_fork(masters, tmp_path):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["command = /bin/slep 1", "command = slep 1", "chdir = /out/none"])
 def test_apply_keeps_a_container_whose_replacement_cannot_start(masters, tmp_path, keys):
     build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"])
@@ -114,6 +115,7 @@ def test_program_below_the_shell_of_a_command_list_gets_the_stop_signal(masters,
     assert master.wait() == 0
 
 
+@pytest.mark.slow
 def test_pre_start_does_not_see_the_files_of_the_previous_run(masters, tmp_path):
     build_image(tmp_path / "app.tar", Cmd=["sh", "-c", "touch /lock; exec sleep 1000"])
     keys = f"mounts = {tmp_path}:/out\npre_start = ls /lock /etc/group >>/out/seen; true"
@@ -126,6 +128,7 @@ def test_pre_start_does_not_see_the_files_of_the_previous_run(masters, tmp_path)
     assert "lock" not in (tmp_path / "seen").read_text()
 
 
+@pytest.mark.slow
 def test_program_in_the_background_is_probed_and_stopped_in_its_container(masters, tmp_path):
     build_image(tmp_path / "app.tar", Cmd=["sh", "-c", "sleep 1000 & echo $! >/pid"])
     keys = "health = exec:echo $MAINPID- >>/out/probed\nhealth_every = 200ms\nmounts = {T}:/out"
@@ -138,6 +141,7 @@ def test_program_in_the_background_is_probed_and_stopped_in_its_container(master
     assert master.wait() == 0
 
 
+@pytest.mark.slow
 def test_small_limits_leave_room_for_the_setup_of_commands(masters, tmp_path):
     build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"], User="61234:61234")
     keys = "rlimit_nofile = 8\nrlimit_nproc = 2\npre_start = sleep 0"
@@ -159,6 +163,7 @@ def test_root_of_the_host_can_repair_a_container_that_has_a_user(masters, tmp_pa
     master.stop()
 
 
+@pytest.mark.slow
 def test_command_of_a_stopped_container_keeps_its_files_across_a_run(masters, tmp_path):
     build_image(tmp_path / "app.tar", files={"/data/seed": "seed\n"}, Cmd=["sleep", "1000"])
     master = start_image(masters, "start = manual\nmounts = {T}/data:/data:copy")

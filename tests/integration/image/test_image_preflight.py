@@ -62,6 +62,7 @@ def test_check_reports_a_missing_pre_start_program(host):
     assert "pre_start" in host.output("lowsuper check app.ini", 78)
 
 
+@pytest.mark.slow
 def test_check_warns_about_a_missing_probe_program(host):
     for program, is_reported in (("missing", True), ("sleep 0", False)):
         host.write(f"{DAEMON}env_expand = A=${{B:-x}}\nhealth = exec:{program}")

@@ -50,6 +50,7 @@ def test_image_provides_the_defaults(host, layout):
     assert host.output("stat -c %u /run/out/stopped") == "4321\n"
 
 
+@pytest.mark.slow
 def test_keys_override_the_image(host):
     script = "#!/bin/sh\necho $* $(id -u) $PWD $COLOR >/out/result\n"
     host.build_cached(
@@ -64,6 +65,7 @@ def test_keys_override_the_image(host):
     assert host.run_once(f"{LAYOUTS['jail']}command = /show d") == "d 77 / red"
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_stop_waits_for_the_entry_point_script_but_not_for_its_server(host, layout):
     script = """#!/bin/sh
@@ -125,6 +127,7 @@ def test_container_that_is_killed_before_it_is_ready_is_reported(host, keys, act
     assert host.output("cat log").count("initialization") == warnings
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys",
     [
@@ -235,6 +238,7 @@ def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, stat
     host.stop()
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_new_image_is_named_by_its_digest_and_its_crash_is_reported(host, layout):
     host.start_service(f"edition = 2\n{layout}")
@@ -250,6 +254,7 @@ def test_new_image_is_named_by_its_digest_and_its_crash_is_reported(host, layout
     host.stop()
 
 
+@pytest.mark.slow
 def test_prune_keeps_only_the_latest_pending_update(host):
     host.start_service(LAYOUTS["daemon"])
     for version in "23":
@@ -263,6 +268,7 @@ def test_prune_keeps_only_the_latest_pending_update(host):
     host.stop()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "damage",
     [
@@ -300,6 +306,7 @@ def test_reload_repairs_a_damaged_image(host, layout):
     host.stop()
 
 
+@pytest.mark.slow
 def test_repair_keeps_the_root_of_a_running_overlay(host):
     host.start_service(LAYOUTS["daemon"])
     inodes = f"stat -c %i {CACHE}/roots/* {CACHE}/roots/*/rootfs"
@@ -321,6 +328,7 @@ def test_stray_entries_in_the_cache_are_ignored(host):
     assert host.images() == []
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_next_start_removes_the_overlay_of_a_killed_master(host, layout):
     host.start_service(layout)
@@ -332,6 +340,7 @@ def test_next_start_removes_the_overlay_of_a_killed_master(host, layout):
     host.stop()
 
 
+@pytest.mark.slow
 def test_probes_and_commands_share_the_overlay_across_reexec(host):
     host.build_service("1")
     keys = "ready = exec:cat /dirty\npost_stop = sleep 0.3; cat /dirty >/out/last\n"
@@ -344,6 +353,7 @@ def test_probes_and_commands_share_the_overlay_across_reexec(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_overlapping_runs_have_separate_overlays(host):
     host.start_service(LAYOUTS["daemon"] + "overlap = true\nmin_uptime = 0\nready = file:/dirty")
     host.build_service("2")
@@ -353,6 +363,7 @@ def test_overlapping_runs_have_separate_overlays(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_failed_fetch_changes_nothing(host):
     host.build_service("1")
     host.output(f"mkdir {CACHE}; mount -t tmpfs -o size=24m,mode=700 none {CACHE}")
@@ -377,6 +388,7 @@ def test_failed_fetch_changes_nothing(host):
     host.stop()
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_check_fetches_nothing_and_warns_about_volumes(host, layout):
     host.build(Cmd=["id"], Volumes={"/precious": {}, "/out/kept": {}})
@@ -393,6 +405,7 @@ def test_check_fetches_nothing_and_warns_about_volumes(host, layout):
         assert key in host.run("lowsuper check app.ini")[1]
 
 
+@pytest.mark.slow
 def test_job_with_its_own_command_gets_no_warning_about_volumes(host):
     host.build_cached(Cmd=["id"], Volumes={"/precious": {}})
     for keys, warns in (
@@ -470,6 +483,7 @@ def test_postgresql_from_a_registry_keeps_its_data_and_restarts_offline(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_reload_survives_mistakes_in_a_jails_mounts(host):
     host.start_service(LAYOUTS["jail"])
     host.wait("cat /run/out/runs", "1")
@@ -489,6 +503,7 @@ def test_reload_survives_mistakes_in_a_jails_mounts(host):
     host.stop()
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_diff_reports_an_image_that_is_not_cached(host, layout):
     host.start_service(layout)
@@ -499,6 +514,7 @@ def test_diff_reports_an_image_that_is_not_cached(host, layout):
     host.stop()
 
 
+@pytest.mark.slow
 def test_refused_reload_announces_no_restart(host):
     host.start_service(LAYOUTS["jail"])
     host.output(f"rm {CACHE}/references/*; truncate -s 1000 app.tar")
@@ -507,6 +523,7 @@ def test_refused_reload_announces_no_restart(host):
     host.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["apply", "reload"])
 def test_each_problem_of_a_refused_configuration_has_a_line(host, command):
     host.start_service(LAYOUTS["daemon"])
@@ -518,6 +535,7 @@ def test_each_problem_of_a_refused_configuration_has_a_line(host, command):
     host.stop()
 
 
+@pytest.mark.slow
 def test_requests_report_why_a_jail_cannot_be_recreated(host):
     host.build_service("1")
     host.output("mkdir /run/source")
@@ -531,6 +549,7 @@ def test_requests_report_why_a_jail_cannot_be_recreated(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_diff_and_check_of_a_jail_whose_image_is_not_cached(host):
     host.start_service(LAYOUTS["jail"])
     host.write(f"image-dir = /run/other\n{LAYOUTS['jail']}")
@@ -539,6 +558,7 @@ def test_diff_and_check_of_a_jail_whose_image_is_not_cached(host):
     host.stop()
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_start_from_the_cache_imports_no_heavy_modules(host, layout):
     host.build(Cmd=["sh", "-c", "echo 'two  words' >/out/result"])
@@ -602,6 +622,7 @@ def test_image_user_can_open_the_readiness_pipe_by_name(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_exec_enters_the_instance_that_serves_after_a_failed_restart(host):
     host.build_cached(Cmd=["sh", "-c", "mkdir /out/once && touch /first && exec sleep 1000"])
     host.start(LAYOUTS["daemon"] + "overlap = true\nready = exec:test -e /first\nrestart = never")

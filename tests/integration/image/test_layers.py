@@ -60,6 +60,7 @@ def disk_usage(host):
     return int(host.output(f"du -sk {CACHE}").split()[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--format v2s2", "--dest-compress-format zstd"])
 def test_rebuild_costs_only_its_new_layer(host, options):
     name, log = f"{host.start_registry()}/app", host.directory / "registry.log"
@@ -104,6 +105,7 @@ def test_shared_root_equals_a_separately_unpacked_one(host):
     host.output(f"test {root}/data/kept -ef {other}/data/kept")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout",
     [*LAYOUTS.values(), f"namespace-user = true\n{LAYOUTS['jail']}"],
@@ -119,6 +121,7 @@ def test_container_sees_the_link_counts_and_attributes_of_its_image(host, layout
     assert host.run_once(f"{layout}command = sh /out/script >/out/result").split() == expected
 
 
+@pytest.mark.slow
 def test_shared_file_keeps_its_extended_attributes(host):
     capability = "\1\0\0\2\0\4" + "\0" * 14  # cap_net_bind_service=ep
     headers = {"SCHILY.xattr.security.capability": capability}
@@ -130,12 +133,14 @@ def test_shared_file_keeps_its_extended_attributes(host):
     host.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["rm -r inodes", "mv inodes old && cp -rp old inodes"])
 def test_root_works_without_a_usable_inode_layer(host, change):
     host.output(f"(cd {pull(host, IMAGE)}/.. && {change})")
     assert host.run_once(f"{LAYOUTS['daemon']}command = cat /data/kept >/out/result") == "base"
 
 
+@pytest.mark.slow
 def test_pull_that_cannot_hide_links_shares_no_files(host):
     pull(host, derive(host, "other", {"/other": ""}))
     host.output(f"setpriv --bounding-set -sys_admin lowsuper image pull {IMAGE}")
@@ -151,6 +156,7 @@ def test_container_cannot_change_a_shared_file(host, layout):
     assert describe(host, other) == before
 
 
+@pytest.mark.slow
 def test_update_prints_the_digest_for_a_rollback(host):
     command = f"lowsuper image pull {derive(host, 'app', {'/one': '1'})}"
     short = host.output(command).split()[-1][:19]
@@ -167,6 +173,7 @@ def test_signature_policy_applies_to_a_cached_image(host):
     assert "policy" in host.output(f"lowsuper image pull {IMAGE}", 1)
 
 
+@pytest.mark.slow
 def test_prune_frees_only_the_layers_that_no_image_has(host):
     pull(host, derive(host, "old", {"/large": LARGE}))
     host.run_once(f"{LAYOUTS['daemon']}command = touch /out/result")
@@ -180,6 +187,7 @@ def test_prune_frees_only_the_layers_that_no_image_has(host):
     assert host.output(f"find {CACHE} -mindepth 2") == ""
 
 
+@pytest.mark.slow
 def test_damaged_layer_is_fetched_again(host):
     pull(host, derive(host, "v1", {"/one": "1"}))
     host.output(f"find {CACHE}/layers -maxdepth 1 -type f -exec truncate -s 20 {{}} +")
@@ -187,6 +195,7 @@ def test_damaged_layer_is_fetched_again(host):
     assert host.output(f"cat {root}/one {root}/two").strip() == "12"
 
 
+@pytest.mark.slow
 def test_killed_pull_leaves_the_cache_unchanged(host):
     pull(host, IMAGE)
     before, reference = describe(host, CACHE), derive(host, "new", {"/data/changed": LARGE})
@@ -197,6 +206,7 @@ def test_killed_pull_leaves_the_cache_unchanged(host):
     host.output(f"test -s {pull(host, reference)}/data/changed")
 
 
+@pytest.mark.slow
 def test_cache_of_an_earlier_release_gains_its_layers(host):
     host.preload()
     pull(host, IMAGE)

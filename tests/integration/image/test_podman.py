@@ -97,6 +97,7 @@ def is_known_difference(line: str) -> bool:
     return kind in ("mount", "device") and rest.startswith((*PODMAN_MOUNTS, *NEWER_MASKS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", slow_except(IMAGES, "root", "name", "unknown-number"))
 def test_process_sees_the_same_as_under_podman(host, image):
     config = IMAGES[image]

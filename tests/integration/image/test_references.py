@@ -48,6 +48,7 @@ def test_spellings_of_a_name_are_equivalent(expected, spellings):
     assert {normalize(f"docker://{each}") for each in names} == {f"docker://{expected}"}
 
 
+@pytest.mark.slow
 def test_rollback_by_the_registrys_digest_works_offline(host):
     name, digests = f"{host.start_registry()}/app", []
     for version in ("old", "new"):
@@ -88,6 +89,7 @@ def test_records_of_earlier_releases_are_found_and_merged(host):
     assert host.images() == [(0, False), (1, False)]
 
 
+@pytest.mark.slow
 def test_zstd_layers_are_unpacked(host):
     build(host, "zstd")
     host.output(f"skopeo copy --dest-decompress {IMAGE} dir:plain")
@@ -96,6 +98,7 @@ def test_zstd_layers_are_unpacked(host):
     assert run(host, "oci:zstd:app") == "zstd"
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_check_rejects_another_architecture(host, layout):
     host.build(Cmd=["id"], architecture="wasm")

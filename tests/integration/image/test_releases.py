@@ -35,6 +35,7 @@ def test_switched_link_is_a_change_that_needs_a_reload(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_reload_refuses_a_release_without_the_program(host):
     host.start(CURRENT)
     assert "/app/serve" in host.output("ln -sfn broken /run/current; ! lowsuper reload")
@@ -45,6 +46,7 @@ def test_reload_refuses_a_release_without_the_program(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_reload_refuses_an_image_without_the_program(host):
     host.start(LAYOUTS["jail"])
     host.build(Cmd=["missing"])
@@ -52,6 +54,7 @@ def test_reload_refuses_an_image_without_the_program(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_program_behind_a_mounted_link_is_found_for_an_image(host):
     host.start(f"{LAYOUTS['daemon']}mounts = /run/current:/app\ncommand = /app/serve")
     host.output("ln -sfn r2 /run/current; lowsuper reload")

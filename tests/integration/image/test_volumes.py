@@ -74,6 +74,7 @@ def test_hosts_key_adds_names(host, layout):
     assert host.run_once(layout + "hosts = 127.0.0.1 web db") == "127.0.0.1 web db"
 
 
+@pytest.mark.slow
 def test_daemon_without_hosts_starts_on_a_full_disk(host):
     script = "grep -q ' /etc/hosts .* ro,' /proc/mounts && cat /etc/hosts >/out/result"
     host.build(Cmd=["sh", "-c", script])
@@ -98,6 +99,7 @@ def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_second_run_of_a_file_does_not_share_a_volume(host):
     host.build_cached(Cmd=["sleep", "1000"])
     host.output("export DATA=one")
@@ -126,6 +128,7 @@ def test_link_of_a_container_does_not_redirect_the_log(host, layout):
     assert host.output("cat /run/private/file") == ""
 
 
+@pytest.mark.slow
 def test_volume_is_created_on_a_disk_that_is_mounted_later(host):
     host.build_cached(files={"/data/seed": "seed\n"}, Cmd=["sleep", "1000"])
     host.output("mkdir /run/volumes")
@@ -145,6 +148,7 @@ def test_device_nodes_are_not_copied(host):
     assert host.run_once(VOLUME) == "seed"
 
 
+@pytest.mark.slow
 def test_master_waits_for_another_one_that_fills_the_volume(host):
     host.build(files={"/data/seed": "seed\n"}, Cmd=["sh", "-c", "ls -A /data >/out/result"])
     host.write(f"{VOLUME}\ncontrol = true")
@@ -169,6 +173,7 @@ def test_volume_that_is_the_mount_point_of_a_hook_is_filled(host):
     assert host.run_once(text) == "seed"
 
 
+@pytest.mark.slow
 def test_lost_volume_is_not_replaced(host):
     host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     host.start(VOLUME)
@@ -178,6 +183,7 @@ def test_lost_volume_is_not_replaced(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_lost_volume_is_not_replaced_after_reexec(host):
     host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
     host.start(f"{VOLUME}\nrestart = never")
@@ -217,6 +223,7 @@ def test_changed_mount_is_shown_with_its_options(options):
     assert format_value("mounts", "", parse_mounts(f"/a:/b{options}")) == f"/a:/b{options}"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys",
     [
@@ -243,6 +250,7 @@ def test_refused_apply_creates_no_volume(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_apply_adds_a_volume_unless_it_cannot_be_created(host):
     host.build_cached(files={"/data/sleep": "#!/bin/sh\nexec sleep 1000\n"}, Cmd=["/data/sleep"])
     host.start(LAYOUTS["daemon"])

@@ -62,6 +62,7 @@ def cluster(open_directory):
     shutil.rmtree(place)
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_image_starts_in_order_and_stops_within_the_docker_timeout(
     masters, cluster, make_init_program

@@ -75,6 +75,7 @@ def read_status(pid, name):
 # Lifecycle of the master.
 
 
+@pytest.mark.slow
 def test_master_has_the_console_a_session_and_no_blocked_signal(start):
     init = start()
     master = init.next_master()
@@ -174,6 +175,7 @@ def test_master_can_request_the_emergency_shell(start):
 # Shutdown.
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("arguments", "number", "kind", "end"),
     [

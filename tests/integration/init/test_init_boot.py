@@ -261,6 +261,7 @@ def test_file_of_a_machine_without_lowsuper_init_runs_its_daemons_only(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_dhcp_lease_sets_address_route_and_name_servers(start):
     machine = start(
         "[machine]\nlink = eth0,dhcp\n[daemon:dhcp-eth0]\ncommand = sleep 1000\n",
@@ -316,6 +317,7 @@ exec busybox udhcpd -f /run/$1.conf
 """
 
 
+@pytest.mark.slow
 def test_two_links_share_routes_and_name_servers(start, tmp_path):
     (tmp_path / "etc" / "serve").write_text(SERVE)
     text = "[machine]\nlink = eth0,dhcp\nlink = eth1,dhcp\nnameserver = 10.8.8.8\n"

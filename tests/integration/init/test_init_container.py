@@ -93,6 +93,7 @@ def test_signals_are_forwarded_to_the_command(entry, tmp_path):
         assert process.wait(DEADLINE) == 0
 
 
+@pytest.mark.slow_matrix
 def test_orphans_are_reaped(entry, place):
     _, command = entry
     # The last process of all sees no zombie but its own siblings.

@@ -61,6 +61,7 @@ def list_addresses(machine):
     return [each["local"] for each in link["addr_info"]]
 
 
+@pytest.mark.slow
 def test_settings_take_effect_and_other_keys_get_a_warning(start):
     machine = start(f"{LOCAL}rtc = false\n")
     machine.wait_line("local.ini:7: warning: rtc")
@@ -99,6 +100,7 @@ def test_replaced_interface_gets_the_address_again(start):
     assert list_addresses(machine) == ["10.1.2.3"]
 
 
+@pytest.mark.slow
 def test_dhcp_client_runs_until_a_boot_has_set_the_address(start, tmp_path):
     machine = start("[machine]\n")
     client = machine.wait_started("dhcp-eth0")

@@ -58,6 +58,7 @@ def test_failed_mount_is_reported_and_refuses_writes(start):
     assert is_writable(machine)
 
 
+@pytest.mark.slow
 def test_reload_accepts_the_log_file_that_was_unavailable_at_boot(start, tmp_path):
     log = "[lowsuper]\nlogto = /data/log\nlog-maxsize = 1000000"
     machine = start("mount = /dev/absent:/data:ext4", log, LoggingMachine)
@@ -122,6 +123,7 @@ def test_fifo_beside_the_random_seed_does_not_block_the_boot(start, tmp_path):
     ctl(machine, "is-active", "ssh")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "; A comm", "[machine]\nlink = lo,dhcp\n[lowsuper]\n"])
 def test_configuration_without_daemons_triggers_the_fallback(tmp_path, text):
     (directory := tmp_path / "etc/lowsuper").mkdir(parents=True)

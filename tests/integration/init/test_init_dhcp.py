@@ -61,6 +61,7 @@ def describe(machine):
     return int(machine.run("cat", "/sys/class/net/eth0/mtu")), routes, search
 
 
+@pytest.mark.slow
 def test_cable_moved_to_another_network_gets_a_new_lease(start):
     machine = start(
         "[machine]\nlink = eth0,dhcp\n[daemon:server]\ncommand = unshare --net sh /etc/serve\n"
@@ -72,6 +73,7 @@ def test_cable_moved_to_another_network_gets_a_new_lease(start):
     assert describe(machine) == (1500, {"default via 10.1.0.1", "10.1.0.0/24"}, ["c.example"])
 
 
+@pytest.mark.slow
 def test_renewal_replaces_the_routes_and_keeps_a_configured_mtu(start):
     machine = start("[machine]\nlink = eth0,dhcp,mtu=1300\n[daemon:dhcp-eth0]\ncommand = sleep 999")
 
@@ -101,6 +103,7 @@ def wait_until(machine, condition):
     machine.run("sh", "-c", f"until {condition}; do sleep 0.05; done")
 
 
+@pytest.mark.slow
 def test_lease_leaves_other_addresses_alone(start):
     machine = start(f"[machine]\nlink = eth0,address=10.7.0.9/24\nlink = eth0,dhcp\n{IDLE_CLIENT}")
     send_event(machine, "deconfig")
@@ -112,6 +115,7 @@ def test_lease_leaves_other_addresses_alone(start):
     assert not machine.run("ip", "route", "show", "default")
 
 
+@pytest.mark.slow
 def test_first_listed_link_with_a_carrier_takes_priority(start):
     clients = IDLE_CLIENT + IDLE_CLIENT.replace("eth0", "eth1")
     machine = start(f"[machine]\nlink = eth1,dhcp\nlink = eth0,dhcp\n{clients}", "eth0 eth1")
@@ -163,6 +167,7 @@ def test_static_settings_of_a_late_link_return_after_it_was_down(start):
     assert "10.1.0.9/24" in machine.run("ip", "address")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "number", "servers"),
     [("deconfig", 0, ["10.1.0.1"]), ("renew", 1, ["10.1.0.1", "10.0.0.1"])],

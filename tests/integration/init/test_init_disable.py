@@ -54,6 +54,7 @@ def test_record_survives_a_reboot_and_the_fallback_ignores_it(boot):
         disable_ssh(machine)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("user", "name"), [("", "disabled"), ("uid = 7\ngid = 7", "disabled-7")])
 def test_default_directory(boot, tmp_path, user, name):
     (tmp_path / "var").mkdir()

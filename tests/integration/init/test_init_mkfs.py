@@ -80,6 +80,7 @@ def test_disk_is_formatted_only_at_the_first_boot(attach, start):
     assert machine.run("cat", "/run/steps", "/data/kept") == "fsck 0\n"
 
 
+@pytest.mark.slow
 def test_late_disk_is_checked_and_mounted_after_it_is_formatted(attach, start, tmp_path):
     disk = attach(size=0)
     machine = start(*describe(disk, "until [ -e /run/go ]; do sleep 0.1; done"))

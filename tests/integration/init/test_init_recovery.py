@@ -66,6 +66,7 @@ def test_crash_is_reported_and_only_unfinished_oneshots_run_again(machine):
     assert machine.run("cat", "/run/runs").split() == ["format", "slow", "slow", "format"]
 
 
+@pytest.mark.slow
 def test_master_that_follows_a_normal_exit_runs_everything(machine):
     ctl(machine, "stop", "slow")
     machine.wait_ready()
@@ -89,6 +90,7 @@ DEPENDENTS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [DEPENDENTS], ids=["dependents"], indirect=True)
 def test_oneshot_runs_again_if_it_was_stopped_or_its_dependency_starts_again(machine):
     ctl(machine, "wait", "index", "migrate", "stopped")

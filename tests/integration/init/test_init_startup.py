@@ -48,6 +48,7 @@ def start(tmp_path):
         machine.end()
 
 
+@pytest.mark.slow
 def test_slow_failure_counts_as_a_failed_start(start):
     machine = start(f"[lowsuper]\n{COUNT}\nexec-as-root = sleep 0.1; false\n{APP}")
     machine.wait_started("ssh")

@@ -33,6 +33,7 @@ def test_power_command_waits_for_all_daemons(appliance, verb, end):
     assert appliance.wait() == end
 
 
+@pytest.mark.slow
 def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance):
     pid = appliance.expect(r"smart: started, pid (\d+)")[1]
     appliance.expect("ready: 2 daemons up")

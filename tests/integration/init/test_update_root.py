@@ -132,6 +132,7 @@ def old_script(request, tmp_path):
     return read_release(request.param, tmp_path / "release") / "vagrant/update-root.sh"
 
 
+@pytest.mark.slow_matrix
 def test_record_is_shared_with_earlier_releases(old_script):
     """Root a runs the earlier script, and root b runs today's."""
 

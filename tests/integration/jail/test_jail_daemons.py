@@ -67,6 +67,7 @@ def test_daemon_output_follows_a_reopened_log(masters, jail, tmp_path):
     wait_text(log, "42x")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("verb", ["wait", "start", "restart"])
 def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path, verb):
     os.mkfifo(gate := tmp_path / "gate")
@@ -78,6 +79,7 @@ def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path
     assert (code, patient.returncode) == (124, 0)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("condition", ["running", "ready"])
 @pytest.mark.parametrize("then", ["recreate", "shut down"])
 def test_wait_during_a_reload_refers_to_the_new_jail(masters, jail, tmp_path, condition, then):
@@ -136,6 +138,7 @@ def test_reload_lets_a_oneshot_daemon_finish(masters, jail, tmp_path):
     master.wait_started("new")
 
 
+@pytest.mark.slow
 def test_python_client_outlives_the_jail(masters, jail, command, tmp_path):
     master = masters.start(jail + DAEMON)
     with lowsuper.connect(str(tmp_path / "control")) as client:

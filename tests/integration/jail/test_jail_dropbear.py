@@ -81,6 +81,7 @@ def test_master_exit_terminates_sessions_and_their_children(master, connect, end
             os.close(pidfd)
 
 
+@pytest.mark.slow
 def test_reload_closes_sessions_and_accepts_new_logins(master, connect, port):
     session = connect()
     master.signal(signal.SIGHUP)

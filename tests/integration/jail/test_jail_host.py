@@ -125,6 +125,7 @@ def list_namespaces(pid: int) -> set[str]:
     return found.union(*map(list_namespaces, children_of(pid)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("users", ["false", "true"])
 def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users):
     """Nine of every ten jails are created by a reload, and one by a new master."""

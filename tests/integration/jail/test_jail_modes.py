@@ -234,6 +234,7 @@ DEEP = (
 )
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("whom", ["outer", "inner"])
 def test_kill_leaves_nothing(masters, root, way, whom):
@@ -277,6 +278,7 @@ def test_killing_the_outer_process_kills_an_unprivileged_master(masters, root, w
     master.wait_family_gone()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("way", WAYS)
 def test_reload_recreates_the_jail_from_the_new_file(masters, root, way):
     text = text_of(way.format(root=root), SLEEP)

@@ -93,6 +93,7 @@ def test_bridge_link_exists_from_first_hook_until_shutdown(masters, host, root):
     assert host.links() == before  # removed immediately, not by deferred kernel cleanup
 
 
+@pytest.mark.slow
 def test_two_jails_on_one_bridge_can_communicate(masters, host, tmp_path):
     before = host.links()
     first = masters.start(
@@ -126,6 +127,7 @@ def test_two_jails_on_one_bridge_can_communicate(masters, host, tmp_path):
     assert host.links() == before
 
 
+@pytest.mark.slow
 def test_link_to_the_host_without_a_bridge(masters, hosts, root):
     host = hosts()
     link = (
@@ -141,6 +143,7 @@ def test_link_to_the_host_without_a_bridge(masters, hosts, root):
     assert host.links() == {"lo"}
 
 
+@pytest.mark.slow
 def test_macvlan_is_on_a_link_of_the_host(masters, hosts, root):
     host = hosts(
         "ip link add lan0 type veth; ip link set veth0 name far0; ip addr add 10.8.0.1/24 dev far0;"
@@ -155,6 +158,7 @@ def test_macvlan_is_on_a_link_of_the_host(masters, hosts, root):
     assert host.links() == {"lo", "lan0", "far0"}
 
 
+@pytest.mark.slow
 def test_master_that_unshares_only_its_network_gets_a_link(masters, host):
     before = host.links()
     hook = f"exec-as-root = {PING} 10.9.0.1 && {PING} 127.0.0.1 && echo over"
@@ -166,6 +170,7 @@ def test_master_that_unshares_only_its_network_gets_a_link(masters, host):
     assert host.links() == before
 
 
+@pytest.mark.slow
 def test_post_jail_hook_finds_the_link(masters, host, root):
     link = f"{ON_BRIDGE},host-name=to-web"
     hook = f"exec-post-jail = {PING} 10.9.0.2 && {BUSYBOX} ip link show to-web"
@@ -204,6 +209,7 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
         assert host.links() == before
 
 
+@pytest.mark.slow
 def test_missing_bridge_is_fatal_and_leaves_no_link(masters, hosts, root):
     host = hosts()
     master = masters.begin(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
@@ -214,6 +220,7 @@ def test_missing_bridge_is_fatal_and_leaves_no_link(masters, hosts, root):
     assert host.links() == {"lo"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "link", "reason"),
     [
@@ -258,6 +265,7 @@ def test_link_of_another_instance_is_left_alone(masters, host, tmp_path):
     assert first.stop() == 0
 
 
+@pytest.mark.slow
 def test_stale_link_of_a_killed_master_is_replaced(masters, host, root):
     """The link outlives the master if the jail's network namespace is still referenced."""
     before = host.links()
@@ -323,6 +331,7 @@ def tamper(masters, host, hang, deadline, text):
     )
 
 
+@pytest.mark.slow
 def test_hung_helper_is_killed_and_its_links_are_removed(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 5_000_000_000, jail(root, ON_BRIDGE, DAEMON))
@@ -332,6 +341,7 @@ def test_hung_helper_is_killed_and_its_links_are_removed(masters, host, root, ha
     assert host.links() == before
 
 
+@pytest.mark.slow
 def test_stop_during_network_setup(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 60_000_000_000, jail(root, ON_BRIDGE, DAEMON))
@@ -341,6 +351,7 @@ def test_stop_during_network_setup(masters, host, root, hang):
     assert host.links() == before
 
 
+@pytest.mark.slow
 def test_killing_the_outer_process_kills_the_link_helper(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 60_000_000_000, jail(root, ON_BRIDGE, DAEMON))
@@ -446,6 +457,7 @@ def test_check_reports_missing_host_interfaces(hosts, root, tmp_path):
     assert check(ON_BRIDGE.replace("br0", "br1")).returncode == 0
 
 
+@pytest.mark.slow
 def test_bridge_keeps_its_address_when_a_jail_stops(masters, host, tmp_path):
     def start(number):
         link = f"namespace-net-link = veth:eth0,bridge=br0,mac=02:00:00:00:00:0{number}"
@@ -461,6 +473,7 @@ def test_bridge_keeps_its_address_when_a_jail_stops(masters, host, tmp_path):
     assert read_address() == before
 
 
+@pytest.mark.slow
 def test_macvlan_is_removed_from_a_namespace_that_outlives_the_jail(masters, hosts, root):
     host = hosts(f"{PAIR}; ip link set blue0 up; ip link set blue1 up")
     text = jail(root, "namespace-net-link = macvlan:eth0,link=blue0", DAEMON)

@@ -53,6 +53,7 @@ def configure(tmp_path):
     )
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("options", INVALID)
 def test_check_rejects_a_jail_that_fails(masters, configure, options, capfd):
     path = masters.write(configure(options))
@@ -61,6 +62,7 @@ def test_check_rejects_a_jail_that_fails(masters, configure, options, capfd):
     assert masters.launch(str(path)).wait() == 125
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("options", VALID)
 def test_check_accepts_a_jail_that_starts(masters, configure, options):
     assert check([str(masters.write(configure(options)))]) == 0
@@ -77,6 +79,7 @@ def test_read_only_root_needs_its_mount_points_or_an_overlay(masters, configure,
         subprocess.run(["umount", root], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cases", [INVALID[:6], INVALID[6:]])  # within the rate limit of reloads
 def test_rejected_reload_keeps_the_jail(masters, configure, tmp_path, cases):
     master = masters.start(configure("keep-mount = {data}:/created/inner"))

@@ -100,6 +100,7 @@ def test_dns_reaches_a_resolver_on_host_loopback(site):
     exchange(site.connect(jail, address, 53, UDP), server)
 
 
+@pytest.mark.slow
 def test_pasta_is_restarted_and_never_outlives_its_jail(site):
     master = site.begin("8080:80").wait_ready()
     host, jail, pasta = site.host.pid, find_jail_init(master), find_pasta(master)
@@ -187,6 +188,7 @@ def test_busy_port_prevents_the_start(site):
     assert "8081" in master.text
 
 
+@pytest.mark.slow
 def test_reload_with_an_unavailable_port_keeps_the_jail(site, tmp_path):
     site.listen(site.host.pid, "127.0.0.1", 8081)
     control = tmp_path / "control"

@@ -98,6 +98,7 @@ def test_exit_hook_of_a_reload_stops_the_master(masters, jail, phase):
     assert master.wait() == 3
 
 
+@pytest.mark.slow
 def test_reload_repeats_mkdir_and_keeps_stopped_daemons_stopped(masters, jail):
     daemons = "".join(f"[daemon:{name}]\ncommand = /bin/sleep 1000\n" for name in ("db", "web"))
     master = masters.start(f"{jail}hook-asap = mkdir:{{T}}/made\n{daemons}")
@@ -110,6 +111,7 @@ def test_reload_repeats_mkdir_and_keeps_stopped_daemons_stopped(masters, jail):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_restarts_only_the_active_manual_daemons(masters, jail):
     section = "[daemon:{}]\ncommand = /bin/sleep 1000\nstart = manual\n"
     master = masters.start(jail + "".join(map(section.format, ("on", "off", "idle"))))
@@ -122,6 +124,7 @@ def test_reload_restarts_only_the_active_manual_daemons(masters, jail):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_diff_compares_with_what_runs_in_the_jail(masters, jail, tmp_path):
     def write(command):
         replicas = f"[daemon:web]\ncommand = {command}\nreplicas = 2\n"
@@ -141,6 +144,7 @@ def test_diff_compares_with_what_runs_in_the_jail(masters, jail, tmp_path):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("keys", "command", "cause", "survivor"),
     [

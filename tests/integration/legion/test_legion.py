@@ -62,6 +62,7 @@ WAYS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", slow_except(WAYS, "multicast", "unicast6"))
 @pytest.mark.timing
 def test_takeover_is_immediate_when_the_lord_stops(legion, way):
@@ -82,6 +83,7 @@ def test_killed_lord_is_replaced(legion):
     assert legion.lord() == 2
 
 
+@pytest.mark.slow
 def test_isolated_lord_stops_its_daemon_before_another_starts(legion):
     begin(legion)
     legion.wire.isolate(1)
@@ -110,6 +112,7 @@ def test_lord_in_an_asymmetric_partition(legion, direction):
     assert legion.lord() == 2
 
 
+@pytest.mark.slow
 def test_daemon_that_ignores_sigterm_is_killed_before_another_starts(legion):
     pid = begin(legion, words="")
     legion.wire.isolate(1)
@@ -125,6 +128,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", slow_except(KINDS, "goes there and stays", "is a child of a shell")
 )
@@ -140,6 +144,7 @@ def test_every_daemon_type_stops_when_leadership_is_lost(legion, kind):
     expect_takeover(legion, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", slow_except(["master", "agent", "both"], "master", "agent"))
 def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who):
     pid = begin(legion, words="")
@@ -174,6 +179,7 @@ def test_replacement_guard_enforces_the_deadline(legion, fault):
     thaw(node.pid)
 
 
+@pytest.mark.slow
 def test_agent_that_is_killed_is_restarted(legion):
     begin(legion)
     agent = legion.agent_of(1)
@@ -182,6 +188,7 @@ def test_agent_that_is_killed_is_restarted(legion):
     expect_takeover(legion, 1)
 
 
+@pytest.mark.slow
 def test_smart_daemon_does_not_survive_a_stop(legion):
     legion.masters.allow_survivors()
     pid = begin(legion, smart=True)
@@ -190,6 +197,7 @@ def test_smart_daemon_does_not_survive_a_stop(legion):
     expect_takeover(legion, 1)
 
 
+@pytest.mark.slow
 def test_smart_daemon_of_a_killed_lord_is_killed_in_time(legion):
     legion.masters.allow_survivors()
     pid = begin(legion, smart=True)
@@ -198,6 +206,7 @@ def test_smart_daemon_of_a_killed_lord_is_killed_in_time(legion):
     expect_takeover(legion, 1)
 
 
+@pytest.mark.slow
 def test_smart_daemon_is_stopped_when_its_node_restarts(legion):
     legion.masters.allow_survivors()
     pid = begin(legion, smart=True, tolerance=30)
@@ -210,6 +219,7 @@ def test_smart_daemon_is_stopped_when_its_node_restarts(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_reload_starts_the_daemon_again_on_the_lord_only(legion):
     begin(legion)
     for node in legion.nodes.values():
@@ -220,6 +230,7 @@ def test_reload_starts_the_daemon_again_on_the_lord_only(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_reload_that_renames_the_daemon_runs_one_at_a_time(legion):
     """The daemon is named after its program and exits only on SIGKILL."""
     begin(legion, words="end=INT")
@@ -232,6 +243,7 @@ def test_reload_that_renames_the_daemon_runs_one_at_a_time(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_reload_with_another_quorum_starts_a_new_agent(legion):
     begin(legion)
     before = legion.agent_of(1)
@@ -243,6 +255,7 @@ def test_reload_with_another_quorum_starts_a_new_agent(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     begin(legion, quorum=0)
     legion.wire.isolate(1)
@@ -253,6 +266,7 @@ def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     assert legion.journal.pids
 
 
+@pytest.mark.slow
 def test_lord_hooks_run_first_and_a_failure_blocks_leadership(legion):
     hooks = "legion-lord = l exec:false\nlegion-death-on-lord-error = 60"
     for number in legion.wire.places:
@@ -265,6 +279,7 @@ def test_lord_hooks_run_first_and_a_failure_blocks_leadership(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_hook_that_hangs_does_not_cost_leadership(legion):
     more = "legion-lord = l exec:sleep 1000"
     for number in legion.wire.places:
@@ -275,6 +290,7 @@ def test_hook_that_hangs_does_not_cost_leadership(legion):
     expect_takeover(legion, 0)
 
 
+@pytest.mark.slow
 def test_unlord_hook_runs_also_when_the_agent_was_killed(legion):
     """The hook releases the address; if the whole master is killed, a setup hook does so."""
     said = legion.masters.directory / "said"
@@ -331,6 +347,7 @@ def run_cli(legion, *words):
     ).stdout
 
 
+@pytest.mark.slow
 def test_legion_is_shown(legion):
     begin(legion)
     assert run_cli(legion, "legion", "--is-lord", "l") == "l: lord\n"
@@ -346,6 +363,7 @@ def test_legion_is_shown(legion):
     legion.journal.wait(2)
 
 
+@pytest.mark.slow
 def test_legion_is_in_status_events_and_statistics(legion):
     sockets = f"{legion.masters.directory}/"
     more = f"stats = {sockets}stats\nstats-min = true\nmetrics = {sockets}metrics"
@@ -387,6 +405,7 @@ def read_socket(path, request=b""):
         return b"".join(iter(lambda: client.recv(65536), b"")).decode()
 
 
+@pytest.mark.slow
 def test_why_explains_that_the_node_is_not_the_lord(legion):
     legion.start(1)
     assert "starts when this node becomes the lord of legion l" in run_cli(legion, "why", DAEMON)

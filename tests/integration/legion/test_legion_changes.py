@@ -70,6 +70,7 @@ def test_longer_stop_timeout_and_moved_lines_cause_no_election(masters, options)
     assert not master.find_events("LeadershipLost")
 
 
+@pytest.mark.slow
 def test_apply_that_ends_the_leadership_awaits_no_daemon(masters, options):
     masters.start(options + JOB)
     with connect(socket_of(masters)) as control:
@@ -78,6 +79,7 @@ def test_apply_that_ends_the_leadership_awaits_no_daemon(masters, options):
         assert not control.request("apply")["runs"]
 
 
+@pytest.mark.slow
 def test_apply_of_a_release_together_with_a_legion_option_is_refused(masters, options):
     masters.start(options + JOB)
     with connect(socket_of(masters)) as control:
@@ -92,6 +94,7 @@ def test_apply_of_a_release_together_with_a_legion_option_is_refused(masters, op
         wait_until(lambda: wait_job(control) != pid, "the daemon was not restarted")
 
 
+@pytest.mark.slow
 def test_apply_fails_if_the_leadership_ends_before_its_first_poll(masters, options):
     masters.start(options + JOB)
     with connect(socket_of(masters)) as control:
@@ -105,6 +108,7 @@ def test_apply_fails_if_the_leadership_ends_before_its_first_poll(masters, optio
             control.await_up(response, time.monotonic() + 10)
 
 
+@pytest.mark.slow
 def test_reload_counts_a_smart_daemon_as_restarted(masters, options):
     smart = f"{JOB}pidfile = {masters.directory}/job.pid\ndaemonize = true\n"
     master = masters.start(options + smart)
@@ -116,6 +120,7 @@ def test_reload_counts_a_smart_daemon_as_restarted(masters, options):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("valor", [0, 10])
 def test_reload_stops_a_smart_daemon_that_joins_a_legion(masters, options, valor):
     smart = f"{JOB}pidfile = {masters.directory}/job.pid\ndaemonize = true\n"
@@ -131,6 +136,7 @@ def test_reload_stops_a_smart_daemon_that_joins_a_legion(masters, options, valor
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [("/bin/", "/missing/"), ("127.0.0.1", "192.0.2.1")])
 def test_missing_program_or_legion_address_is_refused(masters, options, old, new):
     masters.start(options + JOB)
@@ -142,6 +148,7 @@ def test_missing_program_or_legion_address_is_refused(masters, options, old, new
         assert control.status()["job"].pid == pid
 
 
+@pytest.mark.slow
 def test_legion_port_that_another_program_has_bound_is_refused(masters, options):
     masters.start(options + JOB)
     with connect(socket_of(masters)) as control, socket.socket(type=socket.SOCK_DGRAM) as other:
@@ -157,6 +164,7 @@ def test_legion_port_that_another_program_has_bound_is_refused(masters, options)
         wait_until(lambda: wait_job(control) != pid, "the daemon was not restarted")
 
 
+@pytest.mark.slow
 def test_missing_etcd_certificate_is_refused(masters, options):
     masters.start(options + JOB)
     with connect(socket_of(masters)) as control:
@@ -200,6 +208,7 @@ def test_invalid_etcd_tls_file_is_refused(masters, options):
     assert "_ssl" not in Path(f"/proc/{master.pid}/maps").read_text()
 
 
+@pytest.mark.slow
 def test_start_on_a_follower_ends_a_manual_stop(masters, options):
     masters.start(options.replace(" 10 ", " 0 ") + JOB)
     with connect(socket_of(masters)) as control:
@@ -240,6 +249,7 @@ def test_node_joins_after_its_startup_hooks(masters, options):
     assert path.read_text().split() == ["startup", "legion"]
 
 
+@pytest.mark.slow
 def test_node_votes_during_its_startup_hooks(masters):
     first, second = f"127.0.0.1:{free_port()}", f"127.0.0.2:{free_port()}"
     path, gate = masters.directory / "order", masters.directory / "gate"
@@ -253,6 +263,7 @@ def test_node_votes_during_its_startup_hooks(masters):
     assert path.read_text().split()[:3] == ["startup", "setup", "node-joined"]
 
 
+@pytest.mark.slow
 def test_unlord_hook_does_not_wait_for_a_slow_node_hook(masters):
     first, second = f"127.0.0.1:{free_port()}", f"127.0.0.2:{free_port()}"
     path = masters.directory / "order"
@@ -268,6 +279,7 @@ def test_unlord_hook_does_not_wait_for_a_slow_node_hook(masters):
     assert "legion-death" in lord.text
 
 
+@pytest.mark.slow
 def test_removing_a_hung_lord_hook_lets_the_daemons_start(masters, options):
     path, script = masters.directory / "pid", masters.directory / "hook"
     script.write_text(f"echo $$ > {path}; exec sleep 600\n")
@@ -283,6 +295,7 @@ def test_removing_a_hung_lord_hook_lets_the_daemons_start(masters, options):
         wait_job(control)
 
 
+@pytest.mark.slow
 def test_successor_that_was_started_by_hand_is_replaced(masters, options):
     path = masters.directory / "job.pid"
     master = masters.start(f"{options}{JOB}pidfile = {path}\ndaemonize = true\n")

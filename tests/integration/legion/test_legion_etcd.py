@@ -95,6 +95,7 @@ def test_lord_runs_hooks_and_reports_its_token_and_status(arena):
     assert first.wait("Occurred", event="node-left")["node"] == "second"
 
 
+@pytest.mark.slow
 def test_lord_that_stops_hands_over_immediately(arena):
     first, second = enter_two(arena)
     first.send("quit")
@@ -107,6 +108,7 @@ def test_lord_that_stops_hands_over_immediately(arena):
     assert second.drain()[-1]["kind"] != "Resign"
 
 
+@pytest.mark.slow
 def test_killed_lord_is_replaced_when_its_lease_expires(arena):
     first, second = enter_two(arena)
     until = lease_expiry(first)
@@ -116,6 +118,7 @@ def test_killed_lord_is_replaced_when_its_lease_expires(arena):
     assert second.wait("Occurred", event="node-left")["node"] == "first"
 
 
+@pytest.mark.slow
 def test_stopped_lord_detects_that_it_was_replaced(arena):
     first, second = enter_two(arena)
     first.signal(signal.SIGSTOP)
@@ -128,6 +131,7 @@ def test_stopped_lord_detects_that_it_was_replaced(arena):
     assert not [line for line in second.drain() if line["kind"] == "Resign"]
 
 
+@pytest.mark.slow
 def test_three_contend_and_each_is_killed_in_turn(arena):
     nodes = {name: arena.enter(node=name) for name in ("a", "b", "c")}
     for number in (1, 2, 3):
@@ -136,6 +140,7 @@ def test_three_contend_and_each_is_killed_in_turn(arena):
     assert len({entry["node"] for entry in arena.of("up")}) == 3
 
 
+@pytest.mark.slow
 def test_higher_valor_takes_over_after_the_daemon_has_exited(arena):
     low = arena.enter(node="low", valor=1)
     arena.wait(1)
@@ -148,6 +153,7 @@ def test_higher_valor_takes_over_after_the_daemon_has_exited(arena):
     assert down <= up < down + int(TTL * SECOND)
 
 
+@pytest.mark.slow
 def test_lord_hook_that_fails_yields_leadership(arena):
     first, second = enter_two(arena, suspension=60)
     first.send("fail")
@@ -157,6 +163,7 @@ def test_lord_hook_that_fails_yields_leadership(arena):
     assert second.wait("Occurred", event="node-left")["node"] == "first"
 
 
+@pytest.mark.slow
 def test_leadership_survives_the_death_of_the_etcd_leader(cluster, arena):
     first, _ = enter_two(arena, ttl=5.0)
     leader = cluster.find_leader()
@@ -184,6 +191,7 @@ def stopped(members):
             member.signal(signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_etcd_without_a_majority_stops_the_daemon_in_time(cluster, arena):
     first, second = enter_two(arena)
     with stopped(cluster.members[:2]):
@@ -233,6 +241,7 @@ def test_leadership_survives_an_unresponsive_server(cluster, arena):
         proxy.close()
 
 
+@pytest.mark.slow
 def test_slow_server_does_not_extend_the_lease(cluster, arena):
     """The validity of a late response is counted from the time of the request."""
     proxy = FaultyProxy(cluster.members[0].port)
@@ -265,6 +274,7 @@ def test_deleted_key_ends_leadership_immediately(cluster, arena):
     assert int(token) > int(lease["token"])
 
 
+@pytest.mark.slow
 def test_lease_of_a_disconnected_lord_is_awaited_when_its_key_is_deleted(cluster, arena):
     proxy = FaultyProxy(cluster.members[0].port)
     try:
@@ -281,6 +291,7 @@ def test_lease_of_a_disconnected_lord_is_awaited_when_its_key_is_deleted(cluster
         proxy.close()
 
 
+@pytest.mark.slow
 def test_restarted_node_awaits_the_lease_when_the_key_is_deleted(cluster, arena, tmp_path):
     promise_file = str(tmp_path / "second.legion")
     first = arena.enter(node="first")
@@ -357,6 +368,7 @@ def test_certificate_and_password_authentication(guarded, guarded_arena):
     assert "of-beat" not in str(first.drain())
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
@@ -383,6 +395,7 @@ def test_connection_error_is_reported(guarded, guarded_arena, changes, text):
     assert not guarded_arena.entries
 
 
+@pytest.mark.slow
 def test_expired_token_is_renewed(guarded, guarded_arena):
     first = guarded_arena.enter(**credentials_of(guarded))
     guarded_arena.wait(1)
@@ -397,6 +410,7 @@ def test_expired_token_is_renewed(guarded, guarded_arena):
     assert len(guarded_arena.of("up")) == 1
 
 
+@pytest.mark.slow
 def test_legion_survives_creation_of_etcd_users(tmp_path):
     need(shutil.which("etcd") is not None, "etcd (etcd-server)")
     cluster = Cluster(tmp_path, 1)
@@ -499,6 +513,7 @@ def test_errors_mean_the_same_in_each_version(mock, say):
     assert found == RequestFailed(7, "server error: etcdserver: no leader")
 
 
+@pytest.mark.slow
 def test_error_of_a_stream_is_an_object(mock):
     error = {"error": {"code": 5, "message": GONE}}
     for status in (200, 404):

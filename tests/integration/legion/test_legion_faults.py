@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 
+import pytest
+
 from tests.support.legion_faults import play
 from tests.support.masters import needs_root
 from tests.support.seeds import SEED
@@ -17,6 +19,7 @@ pytestmark = needs_root
 COUNT = int(os.environ.get("COUNT", "1"))
 
 
+@pytest.mark.slow
 def test_random_faults_on_real_nodes_never_cause_two_daemons(tmp_path):
     print(f"seed: {SEED}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(COUNT):

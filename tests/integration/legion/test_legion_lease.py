@@ -130,6 +130,7 @@ def test_probe_of_a_hung_master_is_killed_before_the_takeover(legion, tmp_path, 
     assert not alert.exists()
 
 
+@pytest.mark.slow
 def test_exec_commands_end_with_the_lease_that_a_reexec_keeps_renewing(legion, tmp_path):
     paths = tmp_path / "first", tmp_path / "second"
     begin(legion, job(""))
@@ -162,6 +163,7 @@ def test_graceful_handover_ends_an_exec_command(legion, tmp_path):
     client.communicate(timeout=TAKEOVER)
 
 
+@pytest.mark.slow
 def test_fence_of_a_command_is_renewed_across_a_reexec(legion, tmp_path):
     path = tmp_path / "pid"
     begin(legion, job(f"pre_start = {hanging(path)}"))
@@ -192,6 +194,7 @@ def test_killed_daemon_has_not_failed_and_its_post_stop_knows_of_the_loss(either
     either.journal.check()
 
 
+@pytest.mark.slow
 def test_graceful_handover_waits_for_post_stop(legion, tmp_path):
     path, script = tmp_path / "order", tmp_path / "post"
     script.write_text(f"sleep 0.5; echo $LOWSUPER_LEGION_LEASE >> {path}\n")
@@ -220,6 +223,7 @@ def test_one_way_partition_cancels_a_rolling_restart(either, direction):
     either.journal.check()
 
 
+@pytest.mark.slow
 def test_why_reports_that_a_failed_daemon_runs_nowhere(legion):
     begin(legion, job("restart = never", "false"), job(""))
     legion.nodes[1].wait_event("DaemonFailed", name="job")
@@ -298,6 +302,7 @@ def test_lord_keeps_its_lease_during_a_long_shutdown(either, tmp_path):
     assert path.read_text().split()[: count + 1] == ["held"] * count + ["next"]
 
 
+@pytest.mark.slow
 def test_post_stop_continues_after_the_lease_has_killed_a_command(legion, tmp_path):
     path, script, pid = tmp_path / "lease", tmp_path / "post", tmp_path / "pid"
     script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}\n")
@@ -308,12 +313,14 @@ def test_post_stop_continues_after_the_lease_has_killed_a_command(legion, tmp_pa
     assert wait_text(path, r"\w+", TAKEOVER)[0] == "lost"
 
 
+@pytest.mark.slow
 def test_why_reports_that_a_daemon_with_a_failed_dependency_runs_nowhere(legion):
     local = "[daemon:local]\ncommand = false\ntype = oneshot\nrestart = never"
     begin(legion, job(f"requires = local\n{local}"))
     assert "lord of legion l" in ask(legion, 1, "why", name="job")["decision"]
 
 
+@pytest.mark.slow
 def test_smart_daemon_that_was_started_by_hand_is_replaced(legion, tmp_path):
     path = tmp_path / "job.pid"
     begin(legion, job(f"pidfile = {path}\ndaemonize = true"))
@@ -332,6 +339,7 @@ def test_smart_daemon_that_was_started_by_hand_is_replaced(legion, tmp_path):
     assert legion.nodes[1].stop() == 0
 
 
+@pytest.mark.slow
 def test_lord_and_unlord_hooks_alternate_after_an_agent_crash(legion, tmp_path):
     path = tmp_path / "hooks"
     hooks = "\n".join(f"legion-{each} = l cmd:echo {each} >> {path}" for each in ("lord", "unlord"))

@@ -61,6 +61,7 @@ def test_two_nodes_of_one_host_do_not_fight_over_a_pidfile(wire, masters):
         legion.close()
 
 
+@pytest.mark.slow
 def test_node_joins_once_its_network_is_up(legion):
     legion.wire.places[1].busybox("ip", "link", "set", "wire", "down")
     node = legion.start(1, valor=30)
@@ -77,6 +78,7 @@ def test_node_joins_once_its_network_is_up(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_node_whose_agent_keeps_dying_leaves_leadership_to_others(legion):
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number)
@@ -101,6 +103,7 @@ def wait_agent(legion, number):
             legion.pass_time(0.05)
 
 
+@pytest.mark.slow
 def test_leadership_survives_a_lord_hook_longer_than_the_tolerance(legion):
     """uWSGI sends no announcements while a hook runs, and may lose leadership as a result."""
     go_on = f"{legion.masters.directory}/go-on"
@@ -147,6 +150,7 @@ def token_of(pid):
     return int(token.partition(b"=")[2])
 
 
+@pytest.mark.slow
 def test_etcd_token_increases_with_each_lord(legion, servers):
     first = begin_with_etcd(legion, servers)
     token, count = token_of(first), len(legion.journal.pids)
@@ -182,6 +186,7 @@ def test_isolated_etcd_lord_stops_its_daemon_before_another_starts(legion, serve
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_multicast_membership_follows_a_route_change(legion):
     place = legion.wire.places[1]
     place.busybox("ip", "route", "del", "224.0.0.0/4")
@@ -198,6 +203,7 @@ def test_multicast_membership_follows_a_route_change(legion):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_restarted_lord_does_not_wait_for_an_absent_node(legion):
     """The restarted node remembers the promises of its previous run."""
     for number in (1, 2, 3):

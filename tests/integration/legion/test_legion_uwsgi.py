@@ -28,6 +28,7 @@ def start(legion, kinds, **options):
         begin(number, valor=40 - 10 * number, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cipher", ["aes-128-cbc", "aes-256-cbc"])
 @pytest.mark.parametrize("kinds", ["lu", "ul"])
 def test_two_nodes_elect_the_higher_valor(legion, kinds, cipher):
@@ -52,6 +53,7 @@ def test_takeover_when_the_lord_stops_gracefully(legion, kinds):
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", slow_except(MIXTURES, "luu", "ulu"))
 def test_takeover_when_the_lord_is_killed(legion, kinds):
     start(legion, kinds)
@@ -61,6 +63,7 @@ def test_takeover_when_the_lord_is_killed(legion, kinds):
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", slow_except(["luu", "llu"], "luu"))
 def test_lowsuper_lord_that_is_cut_off_stops_before_another_starts(legion, kinds):
     start(legion, kinds)
@@ -71,6 +74,7 @@ def test_lowsuper_lord_that_is_cut_off_stops_before_another_starts(legion, kinds
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_higher_valor_takes_over_from_a_lowsuper_lord_without_an_overlap(legion):
     legion.start(2, valor=20)
     legion.start(3, valor=10)
@@ -81,6 +85,7 @@ def test_higher_valor_takes_over_from_a_lowsuper_lord_without_an_overlap(legion)
     legion.journal.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("third", ["l", "u"])
 def test_higher_valor_takes_over_from_a_uwsgi_lord_without_an_overlap(legion, third):
     """uWSGI starts a daemon as soon as it wins; lowsuper waits for the old instance to exit."""

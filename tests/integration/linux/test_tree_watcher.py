@@ -201,6 +201,7 @@ def without_collector():
     gc.enable()
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.usefixtures("without_collector")
 def test_large_tree_is_handled_in_short_steps(project):

@@ -50,6 +50,7 @@ def test_unusable_log_fails_the_start(masters, key):
         assert client.refused("wait", "web")[0] == "failed"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("text", [DAEMON + USER, USER + DAEMON], ids=["daemon", "master"])
 @pytest.mark.parametrize("kind", ["file", "pipe", "socket", "terminal"])
 def test_output_of_the_master(open_masters, kind, text):

@@ -105,6 +105,7 @@ def test_log_is_rotated_by_age(masters, tmp_path, done):
     assert not Path(f"{path}.2").exists()  # an empty file is not rotated by age
 
 
+@pytest.mark.slow
 def test_output_survives_the_logger(masters, tmp_path, done):
     path, count = tmp_path / "web.log", 300_000
     keys = {"log": path, "log_maxsize": "2M", "log_backups": 99}
@@ -123,6 +124,7 @@ def test_output_survives_the_logger(masters, tmp_path, done):
     master.expect_silence("web: pid")
 
 
+@pytest.mark.slow
 def test_smart_daemon_keeps_logging_whichever_process_is_killed(masters, tmp_path):
     masters.allow_survivors()
     path = tmp_path / "db.log"

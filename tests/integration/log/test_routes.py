@@ -52,6 +52,7 @@ def assert_complete(log, count):
     assert {*map(int, re.findall(r"line (\d+)\n", log.read_text()))} >= {*range(1, count)}
 
 
+@pytest.mark.slow_matrix
 @LOGS
 @pytest.mark.parametrize("more", ["", "uid = nobody", "uid = nobody\nlog_timestamps = false"])
 def test_logger_serves_files(open_masters, keys, more):
@@ -85,6 +86,7 @@ def test_daemons_start_when_the_logger_is_nearly_full(masters, tmp_path, keys):
     assert bool(helpers(master, "relay")) == ("log_maxsize" not in keys)
 
 
+@pytest.mark.slow
 def test_stalled_fifo_and_flood_do_not_delay_another_log(masters, tmp_path):
     os.mkfifo(tmp_path / "fifo")
     with open(tmp_path / "fifo", "r+b", 0):
@@ -159,6 +161,7 @@ def test_only_a_smart_daemon_can_read_its_output(masters, tmp_path):
     request(masters, "stop", "smart")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [LOG, f"{ROTATED}log_timestamps = false"])
 def test_logger_that_dies_during_a_reexec_costs_no_line_and_no_daemon(masters, tmp_path, keys):
     # The new program starts with a pause, in which only inherited descriptors hold the FIFO.
@@ -184,6 +187,7 @@ def test_logger_that_dies_during_a_reexec_costs_no_line_and_no_daemon(masters, t
     assert request(masters, "wait", "web")["daemons"][0]["pid"] == pid
 
 
+@pytest.mark.slow
 @LOGS
 def test_killed_logger_loses_no_line_of_a_flood(masters, tmp_path, keys):
     master = masters.begin(HEAD + daemon("seq 500000; exec sleep 1000", keys))
@@ -194,6 +198,7 @@ def test_killed_logger_loses_no_line_of_a_flood(masters, tmp_path, keys):
     assert len({*re.findall(r"Z (\d+)\n", log.read_text())}) == 500000
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("options", "keys"),
     [
@@ -247,6 +252,7 @@ def test_log_returns_with_its_directory(masters, tmp_path, keys):
     wait_until(lambda: notices(masters) not in ([], [dropping]), "the loss is not counted")
 
 
+@pytest.mark.slow_matrix
 @LOGS
 @pytest.mark.parametrize("trigger", ["touch", "apply"])
 def test_reopening_creates_a_deleted_directory(masters, tmp_path, keys, trigger):

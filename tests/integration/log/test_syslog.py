@@ -138,6 +138,7 @@ def test_missing_and_restarted_receiver(masters, tmp_path):
             assert receive(receiver) == ("30", "5")
 
 
+@pytest.mark.slow
 def test_burst_waits_for_a_slow_receiver(masters, tmp_path):
     with listen(tmp_path / "log") as receiver:
         masters.start(config("seq 20000; touch {T}/done; exec sleep 1000", "syslog:{T}/log"))
@@ -145,6 +146,7 @@ def test_burst_waits_for_a_slow_receiver(masters, tmp_path):
         assert [int(receive(receiver)[1]) for _ in range(20000)] == [*range(1, 20001)]
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_shutdown_of_a_jail_waits_for_a_slow_receiver(masters, tmp_path):
     root = make_root(tmp_path / "root")

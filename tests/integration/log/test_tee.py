@@ -170,6 +170,7 @@ def test_stdout_and_stderr_follow_those_of_the_master(masters, shell, tmp_path):
     assert sorted(shell.pipe("logs", "web").stdout.split()) == ["one", "two"]
 
 
+@pytest.mark.slow
 def test_no_line_is_lost_when_the_tee_is_killed(masters, out, tmp_path):
     done, count = tmp_path / "done", 200_000
     master = begin(masters, out, f"attach-daemon2 = name=web,cmd={WRITER} 0 {count} 100 {done}\n")

@@ -35,6 +35,7 @@ def writer(request, open_masters):
         without_logger(open_masters)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys", ["", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 1M", "uid = nobody"]
 )
@@ -60,6 +61,7 @@ def test_key_overrides_the_option_and_an_unterminated_line_is_ended(masters, tmp
     wait_text(tmp_path / "b", r"\Ab\n\Z")
 
 
+@pytest.mark.slow
 def test_flood_from_replicas_keeps_its_lines_whole(masters, tmp_path):
     keys = "type = oneshot\nreplicas = 2\nlog = {T}/log"
     master = masters.start(stamped(daemon("seq 100000", keys)))
@@ -106,6 +108,7 @@ def test_restarted_relay_keeps_its_settings_after_a_reexec(masters, tmp_path):
     wait_text(log, rf"\A{STAMP}tick\n")
 
 
+@pytest.mark.slow
 def test_logs_merges_by_time_and_filters(masters, tmp_path):
     for name, seconds in (("a", (1, 3)), ("b", (2, 4))):
         lines = (f"2020-01-01T00:00:0{each}.000Z {each}\n" for each in seconds)
@@ -277,6 +280,7 @@ def test_timestamps_with_little_address_space(masters, tmp_path):
     wait_text(tmp_path / "log", rf"\A{STAMP}tick\n")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("keys", ["uid = nobody", "log_timestamps = true"])
 @pytest.mark.usefixtures("writer")
 def test_log_has_no_half_line_on_a_full_disk(open_masters, keys):

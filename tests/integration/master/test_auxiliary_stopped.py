@@ -58,6 +58,7 @@ def expect_continued(master, pids):
     wait_until(lambda: not any(map(is_stopped, pids)), "still stopped", 20, master)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 def test_only_auxiliary_processes_are_continued(masters, domain_type):
     master, pids = start(masters, domain_type)

@@ -25,6 +25,7 @@ def pids(client):
     return {name: each.pid for name, each in client.status().items() if each.is_active}
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys", ["", "overlap = true", "backoff = 1ms..1ms", "pidfile = {}/pid\ndaemonize = true"]
 )

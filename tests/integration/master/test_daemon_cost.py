@@ -60,6 +60,7 @@ def count_calls(trace: str) -> int:
     return sum(not PER_ITERATION.match(line) for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.timing  # the number of calls during shutdown varies with scheduling
 def test_per_daemon_cost_is_within_budget(measure):
     measure(1)  # the first master may write the bytecode archive
@@ -72,6 +73,7 @@ def test_per_daemon_cost_is_within_budget(measure):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_start_of_a_daemon_with_a_log_is_within_budget(measure):
     measure(1)
@@ -94,6 +96,7 @@ def test_memory_of_an_idle_relay_is_within_budget(masters):
     assert sum(map(memory_of, relays)) / MANY <= RELAY_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["", "log_maxsize = 1M"], ids=["plain", "rotated"])
 def test_spawn_of_a_relay_does_not_copy_the_descriptors_of_other_daemons(masters, tmp_path, keys):
     """Otherwise the time to start daemons grows with the square of their number."""

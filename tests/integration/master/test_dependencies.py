@@ -34,6 +34,7 @@ requires = db
 """
 
 
+@pytest.mark.slow
 def test_client_waits_for_its_database_at_every_start(masters, shell):
     up = masters.directory / "up"
     up.touch()
@@ -76,6 +77,7 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     assert len([line for line in master.lines if "db: touch" in line]) == 1, master.text
 
 
+@pytest.mark.slow
 def test_apply_fixes_unready_daemon_and_waits(masters, shell):
     text = "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/"
     master = masters.begin(text + "never\n")
@@ -151,6 +153,7 @@ def test_start_waits_for_daemon_launched_by_another_service(masters):
             other.kill()
 
 
+@pytest.mark.slow
 def test_why_without_names_shows_unhealthy_daemons(masters, shell):
     master = masters.begin(
         "attach-daemon2 = name=good,cmd=sleep 1000\n"

@@ -125,6 +125,7 @@ def test_invalid_device_is_a_configuration_error(masters, name):
     assert master.wait() == 78
 
 
+@pytest.mark.slow
 def test_status_and_why_accept_device_names(masters):
     host = Host(masters, daemon("app", "wants = mount:/ mount:{T}/disk link:eth9"))
     disk = f"mount:{host.disk}"
@@ -142,6 +143,7 @@ def test_status_and_why_accept_device_names(masters):
     assert disk in host.ctl("why", "mount:/other", status=5)
 
 
+@pytest.mark.slow
 def test_wait_accepts_device_names(masters):
     host = Host(masters, daemon("app", "wants = mount:/ mount:{T}/disk"))
     disk = f"mount:{host.disk}"

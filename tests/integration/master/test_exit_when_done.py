@@ -8,6 +8,7 @@ ONCE = "[daemon:{0}]\ntype = oneshot\ncommand = {1}\n"
 SETUP = ONCE.format("setup", "true")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("daemons", "code"),
     [

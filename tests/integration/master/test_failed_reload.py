@@ -125,6 +125,7 @@ def test_address_may_conflict_with_the_socket_that_it_replaces(masters, command,
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("command", ["apply", "reload"])
 @pytest.mark.parametrize("is_listening", [True, False])
 def test_old_socket_remains_if_the_wider_address_is_unavailable(masters, command, is_listening):
@@ -148,6 +149,7 @@ def test_old_socket_remains_if_the_wider_address_is_unavailable(masters, command
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -170,6 +172,7 @@ def test_apply_refuses_a_change_that_is_certain_to_fail(masters, before, after):
         assert pids(client) == running
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("command", "keys", "change"),
     [
@@ -196,6 +199,7 @@ def test_no_change_stops_a_daemon_whose_program_is_gone(masters, command, keys, 
         client.stop("web", timeout=DEADLINE)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("before", "after"),
     [("chdir2 = /", "chdir2 = /usr"), ("chdir2 = /", ""), ("", "hook-as-user = putenv:RELEASE=2")],

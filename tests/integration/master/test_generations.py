@@ -176,6 +176,7 @@ def test_try_restart_skips_a_daemon_whose_dependency_was_stopped(masters):
         assert not any(pids(client).values())
 
 
+@pytest.mark.slow
 def test_old_process_cannot_pass_the_trial_on_a_shared_socket(masters):
     base, port = masters.directory, free_port()
     # Whichever process accepts the connection, every third answer is that of a faulty release.

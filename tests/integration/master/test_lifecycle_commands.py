@@ -127,6 +127,7 @@ def test_failed_reload_command_leaves_the_daemon_running(masters):
         assert is_alive(pid)
 
 
+@pytest.mark.slow
 def test_running_commands_survive_reexec(masters, trace):
     steps = ("pre_start", "stop_command", "post_stop", "on_failure")
     keys = "command = sleep 600\nstop_timeout = 10m\nrestart = never\n"

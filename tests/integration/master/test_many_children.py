@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import signal
 
+import pytest
+
 from lowsuper.master.runtime import MANY_CHILDREN
 from tests.support.masters import children_of, has_cgroups, name_of, need, send
 from tests.support.polling import wait_until
 
 
+@pytest.mark.slow
 def test_orphans_that_exit_in_quick_succession_are_reaped(masters):
     need(has_cgroups(), "cgroup v2")
     master = masters.start(

@@ -66,6 +66,7 @@ def test_owner_is_changed_by_name_and_number(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("deed", "said"),
     [
@@ -253,6 +254,7 @@ def test_directory_is_changed_for_later_hooks_and_daemons(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("phase", ["asap", "as-root", "as-user"])
 @pytest.mark.parametrize("code", [0, 5, 42])
 def test_exit_action_aborts_startup(masters, phase, code):

@@ -50,6 +50,7 @@ def test_atexit_hooks_run_after_all_daemon_processes_have_exited(masters):
     )
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("phase", PHASES)
 def test_failing_hook_is_fatal_and_reported(masters, phase):
     master = masters.begin(

@@ -5,6 +5,8 @@ import re
 import signal
 import socket
 
+import pytest
+
 from lowsuper.core.base.units import SECOND
 from tests.support.events import NONZERO, RELOAD_REFUSED
 from tests.support.masters import (
@@ -51,6 +53,7 @@ def test_reload_removes_a_daemon(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_changes_a_daemon(masters):
     master = masters.start("attach-daemon2 = cmd={D}/show.py {T}/old,name=one")
     old = shown(masters.directory / "old")
@@ -138,6 +141,7 @@ def test_reload_of_a_missing_file_changes_nothing(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_uses_reloadsignal_and_stop_the_stopsignal(masters):
     master = masters.start(
         "attach-daemon2 = cmd={D}/say_signals.py USR2 HUP,name=one,"
@@ -165,6 +169,7 @@ def test_reload_of_a_stubborn_daemon_kills_at_its_deadline(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_waits_for_old_process_to_release_port(masters):
     """The daemon keeps its port for a second: uWSGI starts the next one meanwhile."""
     port = free_port()

@@ -69,6 +69,7 @@ def test_moved_lines_do_not_affect_other_daemons(masters, shell):
     check()
 
 
+@pytest.mark.slow
 def test_rotated_pidfiles_release_no_run_twice(masters, shell):
     masters.allow_survivors()
 

@@ -89,6 +89,7 @@ def test_run_sees_the_exit_of_its_command_with_another_thread(masters, hook):
     assert master.wait() == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["user site", "environment"])
 def test_helper_finds_the_packages_of_its_master_and_no_others(masters, tmp_path, place):
     options = ("--without-pip", "--system-site-packages")  # which enables the user site
@@ -116,6 +117,7 @@ def test_profile_is_written(masters, tmp_path):
     assert "run_once" in pstats.Stats(f"{tmp_path}/profile").get_stats_profile().func_profiles
 
 
+@pytest.mark.slow
 def test_coverage_includes_forked_workers(masters, tmp_path):
     from coverage import CoverageData
 

@@ -122,6 +122,7 @@ def fail_to_replace(client, master, broken):
     return pid
 
 
+@pytest.mark.slow
 def test_failed_new_instance_leaves_previous_running(masters, web):
     master, broken, _ = web
     with Client(socket_of(masters)) as client:

@@ -81,6 +81,7 @@ def with_cache(masters, name, program="echo up; exec sleep 1000"):
     )
 
 
+@pytest.mark.slow
 def test_exchanged_dependency_makes_room_or_comes_back(masters):
     masters.start(with_cache(masters, "redis"))
     with connect(masters) as client:
@@ -107,6 +108,7 @@ def test_exchanged_dependency_makes_room_or_comes_back(masters):
         assert (serving(client)["web"], client.diff()["changed"]) == (before["web"], {})
 
 
+@pytest.mark.slow
 def test_stop_first_repairs_a_migration_that_needs_a_lock(masters):
     def text(version, keys=""):
         lock = f"flock -Fn {masters.directory}/lock"
@@ -129,6 +131,7 @@ def test_stop_first_repairs_a_migration_that_needs_a_lock(masters):
         assert (code, "stop_first" in output) == (1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["", "control = true", "overlap = true", "replicas = 2"])
 def test_auto_revert_restores_the_previous_generation(masters, keys):
     def text(version):
@@ -170,6 +173,7 @@ def test_cause_of_a_failed_trial_outlasts_an_immediate_retry(masters):
         assert "start_timeout" in str(client.why("web").failure)
 
 
+@pytest.mark.slow
 def test_probe_that_cannot_be_run_does_not_prevent_a_revert(masters):
     def text(version):
         probe = "true" if version == 1 else "cd / && /no/such/program"
@@ -200,6 +204,7 @@ def test_failure_names_an_indirect_dependency(masters):
         assert (code, "bad option" in output, "pg" in output.splitlines()[-1]) == (1, True, True)
 
 
+@pytest.mark.slow
 def test_output_stays_short_and_an_interrupt_leaves_the_deployment_running(masters):
     masters.start(f"[daemon:db]\n{SLEEP}")
     masters.write(
@@ -219,6 +224,7 @@ def test_output_stays_short_and_an_interrupt_leaves_the_deployment_running(maste
         assert client.status("gate")["gate"].state == "running"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_outage", [False, True])
 def test_replica_that_fails_its_check_is_held_unless_the_other_fails_too(masters, is_outage):
     faults = masters.directory / "faults"

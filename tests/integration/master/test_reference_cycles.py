@@ -193,6 +193,7 @@ def test_control_requests(masters, log):
     watched.assert_no_cycles(work)
 
 
+@pytest.mark.slow
 def test_reloads(masters):
     watched = WatchedMaster(masters, SLEEP)
 

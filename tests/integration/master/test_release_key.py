@@ -53,6 +53,7 @@ def apply_badly(masters, *options):
     return answer | {"result": {key: names for key, names in answer["result"].items() if names}}
 
 
+@pytest.mark.slow
 def test_only_apply_follows_the_link(masters):
     def find_release():
         web = client.status("web")["web"]
@@ -77,6 +78,7 @@ def test_only_apply_follows_the_link(masters):
         assert (find_release(), client.restart_warnings) == (new, [])
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys", ["chdir = /", "root = /", "image = oci-archive:/x", "[lowsuper]\nchroot = /usr"]
 )
@@ -95,6 +97,7 @@ def test_users_link_to_a_directory_of_root_fails_only_its_daemon(open_masters):
         assert ([*serving(client)], "uid 4321" in client.why("web").failure) == (["db"], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["ring", "web.log"])
 def test_failure_reports_the_end_and_the_output_of_the_failed_run(masters, log):
     others = "".join(f"[daemon:{name}]\nrelease = current\n{SLEEP}" for name in ("a", "b"))
@@ -127,6 +130,7 @@ def test_wait_after_a_failure_ends_at_the_timeout(masters):
         assert "min_uptime" in answer["message"]
 
 
+@pytest.mark.slow
 def test_commands_reach_the_old_process_after_a_revert(masters):
     with start(masters, f"{WEB}overlap = true\nreload_command = touch reloaded\n") as client:
         before = client.status("web")["web"]
@@ -158,6 +162,7 @@ def test_restored_file_starts_what_the_deployment_left_failed(masters, is_stoppe
         assert bool(serving(client)) != is_stopped
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("arguments", [["web"], ["--rolling", "web"], ["db"]], ids=str)
 def test_restart_spares_a_daemon_that_cannot_start_again(masters, arguments):
     with start(masters, f"{WEB}requires = db\n[daemon:db]\n{SLEEP}") as client:
@@ -175,6 +180,7 @@ def test_restart_needs_the_directory_of_a_log_unless_it_is_rotated(masters, keys
         assert client.status("web")["web"].ready
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("missing", ["env", "app", ""])
 def test_migration_that_was_not_executed_gets_no_output(masters, missing):
     migrate = "type = oneshot\nrestart = never\ncommand = ./app\nenvfile = env\nlog = log\n"
@@ -221,6 +227,7 @@ def test_plan_of_a_new_job_and_of_a_removed_smart_daemon(masters):
     assert plan == {"purge": {"method": "add"}, "cache": {"method": "remove", "survives": True}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["", "overlap = true\n"])
 def test_rollback_whose_migration_refuses_the_new_schema(masters, keys):
     migrate = "[daemon:migrate]\ntype = oneshot\nrestart = never\nrelease = current\n"

@@ -94,6 +94,7 @@ def test_pwd_names_the_working_directory(masters, site, option, key, expected):
     masters.start(text, env={"PWD": str(site)}).wait_output(f"{site}/{expected}$")
 
 
+@pytest.mark.slow
 def test_master_that_was_started_inside_the_link_follows_it(masters, site, monkeypatch):
     (site / "one/test.ini").write_text(f"{APP}touch = env\n")
     (site / "two/test.ini").write_text(f"{APP}env = RELEASE=new\n")
@@ -152,6 +153,7 @@ def test_reload_moves_the_files_of_the_master(masters, site):
     assert not list(site.glob("*/pidfile"))
 
 
+@pytest.mark.slow
 def test_changed_envfile_is_reported_until_the_daemon_restarts(masters, site):
     master = masters.start(f"chdir = current\n{APP}envfile = env\n")
     pid = master.pid_of("app")
@@ -172,6 +174,7 @@ OWN_ROOT = "mounts = {T}/two:{T}/two/sub\n"
 SMART = "pidfile = {T}/app.pid\ndaemonize = true\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "keys"),
     [

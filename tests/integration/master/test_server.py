@@ -58,6 +58,7 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(shell, systemctl, st
     assert (shell.run("kill -0 $(cat db.pid)")[0] == 0) == (not stopped)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrapper", "stopped"),
     [

@@ -33,6 +33,7 @@ def test_start_that_is_certain_to_fail_stops_nothing(masters, command):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("command", "text"),
     [

@@ -30,6 +30,7 @@ def edit(masters, name: str, text: str = "text") -> None:
     path.with_name(f"{path.name}~").rename(path)
 
 
+@pytest.mark.slow
 def test_change_restarts_only_the_running_daemons_that_watch_the_file(masters):
     watch = "watch = src/**/*.py\nwatch = other\n"
     master = masters.start(
@@ -119,6 +120,7 @@ def test_change_starts_a_failed_manual_daemon_but_not_an_unstarted_one(masters):
         assert client.status()["idle"].run == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("keys", "warns"),
     [

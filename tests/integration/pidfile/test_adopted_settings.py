@@ -59,6 +59,7 @@ def test_change_is_reported_and_left_to_apply(masters, domain, config, keys):
     assert not find_changed(masters)
 
 
+@pytest.mark.slow
 def test_change_is_remembered_until_it_is_undone(masters):
     pid = launch(masters)
     masters.start(EDITED).kill()
@@ -88,6 +89,7 @@ def test_unknown_settings_are_no_change(masters, text):
     assert not find_changed(masters)
 
 
+@pytest.mark.slow
 def test_settings_of_a_replaced_process_are_forgotten(masters):
     kill_all([launch(masters)])
     with subprocess.Popen(["sleep", "1001"], start_new_session=True) as process:

@@ -310,6 +310,7 @@ def test_full_disk_leaves_the_old_record(tmp_path):
     assert in_child(act) == (ENOSPC, True, [f"{make_key(PIDFILE)}.record"])
 
 
+@pytest.mark.slow
 def test_killed_writer_leaves_the_old_or_the_new_record(store):
     both = (LAUNCHED, RUNNING.replace(exe="/" + "x" * 3000))
 
@@ -676,6 +677,7 @@ def test_release_is_reported_and_an_attempt_is_not(store):
     again.release()
 
 
+@pytest.mark.slow
 def test_death_of_a_holder_is_reported_when_its_lock_is_free(store):
     store.lock(PIDFILE, "first").release()
     for _ in range(times(100)):

@@ -10,6 +10,7 @@ from tests.support.readiness import expect_idle
 from tests.support.smart_daemons import SELFD, SOLE
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 def test_master_of_smart_daemons_does_not_wake_up(masters, domain_type):
     """Covers launched, adopted, foreground and background daemons, and a plain daemon."""

@@ -199,6 +199,7 @@ def test_touch_restarts_the_daemon_and_all_its_processes(masters, domain_type, k
     assert case.journal.read_text().count("TERM") == 2
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_touch_kills_a_daemon_that_ignores_the_signal(masters, domain_type):
     """At the deadline the whole kill domain goes, of an adopted daemon too."""
@@ -290,6 +291,7 @@ def runs_helper(pid: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_descriptors_do_not_grow(masters):
     """Starts, adoptions, waiting masters and mismatched pidfiles leak no descriptors."""
     case = Case(masters)
@@ -379,6 +381,7 @@ def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_attempts_do_not_overlap(masters, domain_type):
     """A daemon that writes the wrong pid is stopped before the next attempt."""
@@ -396,6 +399,7 @@ def test_attempts_do_not_overlap(masters, domain_type):
 # The file.
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("text", ["", "nonsense\n", "1\n", None])
 @pytest.mark.parametrize("kind", slow_except(KINDS, "background", "smart2"))
 def test_pidfile_corrupted_while_the_daemon_runs(masters, kind, text):
@@ -447,6 +451,7 @@ def test_smart2_pidfile(masters):
 # Reloads that change the daemon.
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_daemon_removed_from_the_file_keeps_running(masters, domain_type):
     case = Case(masters, domain_type)
@@ -463,6 +468,7 @@ def test_daemon_removed_from_the_file_keeps_running(masters, domain_type):
     assert case.ups() == 1
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_another_pidfile_after_a_reload(masters, domain_type):
     """A daemon whose supervision changes is stopped first, so two instances never run."""
@@ -481,6 +487,7 @@ def test_another_pidfile_after_a_reload(masters, domain_type):
     case.wait_start_count(2)
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_plain_becomes_smart_and_plain_again(masters, domain_type):
     case = Case(masters, domain_type, "foreground")
@@ -504,6 +511,7 @@ def test_plain_becomes_smart_and_plain_again(masters, domain_type):
 # notifypid, control, upgrade.
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_notifypid(masters, domain_type):
     """Stop and reload each signal the daemon once, without waiting for its reaction."""
@@ -525,6 +533,7 @@ def test_notifypid(masters, domain_type):
     assert words == ["up", "USR2", "USR1"]
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 @pytest.mark.parametrize("adopted", [False, True])
 def test_control_protocol(masters, domain_type, adopted):
@@ -556,6 +565,7 @@ def write_seven(case: Case) -> Path:
     return path
 
 
+@pytest.mark.slow
 @each_domain_type
 def test_upgrade_in_place(masters, domain_type):
     """The master follows a successor in the same kill domain and starts no other instance."""
@@ -654,6 +664,7 @@ def test_untrusted_state_directory(masters, what):
     assert case.ups() == 0
 
 
+@pytest.mark.slow
 @needs_root
 def test_next_master_in_another_cgroup(masters):
     """The daemon stays in its leaf cgroup, which identifies it and is killed along with it."""
@@ -685,6 +696,7 @@ def test_next_master_in_another_cgroup(masters):
     assert not place.exists()
 
 
+@pytest.mark.slow
 def test_another_instance_name(masters):
     """The leaf of the earlier name is adopted with the daemon, and goes when it is empty."""
     need(has_cgroups(), "cgroup v2 that can be written")

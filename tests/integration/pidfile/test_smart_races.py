@@ -60,6 +60,7 @@ def start(masters, way, children, domain_type="cgroup", **keywords):
     return masters.start(domain_type_options(domain_type) + text, **keywords)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 @pytest.mark.parametrize("children", ["1", "1 2"])
@@ -80,6 +81,7 @@ def test_leftover_process_is_not_mistaken_for_the_daemon(masters, domain_type, w
     assert master.has_line("web: .*stopping leftover processes")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("children", ["1", "1 2"])
 @pytest.mark.parametrize("adopted", [False, True])
 def test_daemon_that_dies_during_reload_is_restarted(masters, adopted, children):
@@ -99,6 +101,7 @@ def test_daemon_that_dies_during_reload_is_restarted(masters, adopted, children)
     assert not any(map(is_alive, left))
 
 
+@pytest.mark.slow_matrix
 @needs_root
 @pytest.mark.parametrize(
     ("domain_type", "before"),
@@ -134,6 +137,7 @@ def test_daemon_that_exits_before_its_pidfile_is_written_is_logged_with_its_pid(
     assert "pid 0" not in master.text
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("wrapper", ["{} &", "{}; sleep 1000", "{} & exec sleep 1000"])
 @pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 def test_stop_that_coincides_with_a_crash_signals_a_worker_once(masters, domain_type, wrapper):

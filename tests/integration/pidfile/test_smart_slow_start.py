@@ -77,6 +77,7 @@ def test_one_launch_survives_freq_reload_and_master_restarts(masters, domain):
     assert app.finish_start() == 1
 
 
+@pytest.mark.slow_matrix
 @each_domain
 def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
     app = SlowDaemon(masters, domain, "freq = 100ms")
@@ -108,6 +109,7 @@ def test_next_master_stops_a_launch_with_its_stop_signal(masters, domain, name, 
     wait_until(lambda: app.state() == "stopped", "not stopped")
 
 
+@pytest.mark.slow_matrix
 @each_domain
 @pytest.mark.parametrize("stop_group", ["true", "false"])
 def test_stop_reaches_a_detached_worker_while_the_launcher_runs(masters, domain, stop_group):
@@ -128,6 +130,7 @@ def test_start_timeout_restarts_a_slow_launch(masters, freq):
     SlowDaemon(masters, "shim", f"freq = {freq}", "start_timeout = 300ms").wait_starts(2)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain", ["cgroup", "shim"])
 @pytest.mark.parametrize("crash", [(DEAD_PIDFILE, "exit 0"), (":", "kill -KILL $$")])
 def test_crashed_launch_with_a_remaining_worker_is_restarted(masters, domain, crash):
@@ -145,6 +148,7 @@ def test_next_master_restarts_a_crashed_launch(masters):
     assert app.finish_start() == 2
 
 
+@pytest.mark.slow_matrix
 @each_domain
 @pytest.mark.parametrize("daemonize", ["false", "true"])
 def test_failed_launcher_is_retried_without_its_worker(masters, domain, daemonize):

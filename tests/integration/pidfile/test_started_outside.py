@@ -140,6 +140,7 @@ def test_predecessor_in_a_shared_group_is_stopped(scene):
     assert is_alive(scene.read("other"))
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("state", ["stopped", "failed"])
 @pytest.mark.parametrize(("verb", "result"), [("stop", "stopped"), ("restart", "running")])
 def test_inactive_daemon_that_was_started_by_hand(scene, monkeypatch, state, verb, result):

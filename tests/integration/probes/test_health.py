@@ -8,6 +8,8 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.masters import (
@@ -31,6 +33,7 @@ def serve(port, name="web"):
     return f"[daemon:{name}]\ncommand = {command} --directory /proc/self/fdinfo\n{QUICK}"
 
 
+@pytest.mark.slow
 def test_stopped_server_fails_the_http_check_but_not_the_tcp_check(masters):
     first, second = free_port(), free_port()
     text = serve(first) + f"health = http://127.0.0.1:{first}/\nready = http://127.0.0.1:{first}/\n"

@@ -66,6 +66,7 @@ def worker_pid():
     return max(pid for pid in children_of(os.getpid()) if name_of(pid) == "lowsuper-http")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data", [OK, 2 * HINTS + OK, b"HTTP/1.0 302\n\n", OK.replace(b"OK", 300 * b"k")], ids=len
 )

@@ -82,6 +82,7 @@ def test_lack_of_descriptors_is_not_counted(masters, kind):
     assert (daemon["pid"], daemon["state"]) == (pid, "ready")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["envfile = ", pytest.param("credential = key:", marks=needs_root)])
 def test_check_uses_the_settings_of_the_running_process(masters, key):
     source = masters.directory / "source"
@@ -126,6 +127,7 @@ while True:
         master.wait_output("^reset$")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("log", LOGS)
 def test_line_in_a_burst(masters, log):
     filler = ("x" * 999 + "\n") * 600
@@ -134,6 +136,7 @@ def test_line_in_a_burst(masters, log):
     assert masters.start(f"{text}{log}\n").stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("log", LOGS[:3])
 def test_line_of_the_old_process_does_not_count(masters, log):
     script = "mkdir first || exec sleep 1000; while echo up; do touch checked; sleep 0.3; done"
@@ -153,6 +156,7 @@ def test_line_of_another_daemon_in_the_same_file_does_not_count(masters):
     wait_gone(master.wait_started("web"))
 
 
+@pytest.mark.slow
 def test_relayed_output_is_complete_across_reexec_and_stop(masters):
     script = (
         "trap 'seq $((i + 1)) 99999; exit' TERM; i=0;"

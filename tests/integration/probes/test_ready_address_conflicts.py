@@ -44,6 +44,7 @@ def expect_held(master, address):
     )
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("host", "target", "address"),
     [
@@ -181,6 +182,7 @@ def test_unix_socket_counts_once_the_daemon_has_recreated_it(masters, puppet):
         expect_ready(master)
 
 
+@pytest.mark.slow
 def test_file_from_a_previous_run_is_ignored(masters, puppet):
     path = masters.directory / "flag"
     path.touch()

@@ -27,6 +27,7 @@ def puppet(masters):
 LOGS = ("", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 4k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", LOGS)
 def test_line_of_each_kind_of_log(masters, puppet, log):
     """Output from before the start is ignored, whether from another program or an earlier run."""
@@ -70,6 +71,7 @@ def test_runaway_regular_expression_is_abandoned(masters):
     master.wait_event("StartTimedOut", name="web", detail=detail)
 
 
+@pytest.mark.slow
 def test_master_keeps_waiting_for_the_line_after_reexec(masters, puppet):
     text = f"[daemon:puppet]\ncommand = {puppet.command}\nready = log:^done variable\n"
     program = Path(sys.executable).with_name("lowsuper")

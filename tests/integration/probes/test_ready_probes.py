@@ -99,6 +99,7 @@ def test_unix_socket_of_the_daemons_user_behind_a_link(open_masters, keys, owner
             master.wait_line(f"{link}/sock.*uid 4322")
 
 
+@pytest.mark.slow
 def test_unix_socket_of_an_earlier_run_is_ignored(masters, puppet):
     path = masters.directory / "sock"
     with socket.socket(socket.AF_UNIX) as old:
@@ -137,6 +138,7 @@ def test_port_of_localhost_may_be_that_of_ipv6(masters, puppet):
         expect_ready(master)
 
 
+@pytest.mark.slow
 def test_command(masters, puppet):
     flag = masters.directory / "flag"
     master = begin(masters, puppet, f"ready=exec:test -e {flag}")
@@ -181,6 +183,7 @@ def test_missing_probe_command_is_reported(masters):
     masters.begin(text).wait_line("web: cannot run probe: such: execve /no/such: No such file")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain_type", KILL_DOMAINS)
 def test_descriptor(masters, puppet, domain_type):
     if domain_type == "pidns" and os.geteuid():
@@ -216,6 +219,7 @@ def test_pidfile(masters):
     assert path.exists()
 
 
+@pytest.mark.slow
 def test_daemon_that_dies_before_it_is_ready_is_restarted(masters, puppet):
     path = masters.directory / "flag"
     master = begin(masters, puppet, f"ready=file:{path}")
@@ -306,6 +310,7 @@ def test_stop_before_readiness(masters, puppet):
     assert master.wait() == 0
 
 
+@pytest.mark.slow
 def test_waiting_daemons_share_a_watcher(masters):
     """fs.inotify.max_user_instances is 128."""
     names = [f"d{number}" for number in range(200)]
@@ -358,6 +363,7 @@ def find_in_jail(master, name, variable):
     )
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize(
     ("probe", "command"),

@@ -48,6 +48,7 @@ def open_connection(address):
     return connection, int(connection.makefile().readline())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["tcp", "unix", "abstract"])
 def test_daemon_starts_on_connection_and_stops_when_idle(masters, server, kind):
     path = f"{masters.directory}/socket"
@@ -83,6 +84,7 @@ def reconnect_later(address, first):
     return open_connection(address)
 
 
+@pytest.mark.slow
 def test_connection_during_stop_is_served_by_the_next_process(masters, server):
     path = f"{masters.directory}/socket"
     master = masters.start(server(path))
@@ -125,6 +127,7 @@ def test_socket_that_is_unavailable_is_reported_by_a_start(masters, server):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_and_reexec_keep_waiting_daemons_and_sockets(masters, server):
     path = f"{masters.directory}/socket"
     text = server(path)

@@ -31,6 +31,7 @@ def show(masters, text, **keywords):
 # Termination.
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(("word", "code"), [("0", 0), ("7", 7), ("-s KILL", 137), ("-s INT", 130)])
 @pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 def test_control_daemon_stops_the_master_with_its_status(masters, word, code, domain_type):
@@ -65,6 +66,7 @@ def test_master_exits_after_the_leftovers_of_a_control_daemon(masters):
     assert not master.family()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys",
     [
@@ -108,6 +110,7 @@ def test_stopped_control_daemon_leaves_the_status_0(masters):
 # Signals.
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("signal_name", ["QUIT", "SIGUSR1", "2", "sigint"])
 def test_stopsignal_by_name_and_number(masters, signal_name):
     """uWSGI parses a signal name as 0 and sends no signal."""
@@ -254,6 +257,7 @@ def test_daemon_has_exactly_0_1_2(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain_type", ["pidns", "cgroup", "shim"])
 def test_daemon_starts_with_clean_signals(masters, domain_type):
     if not IS_ROOT:
@@ -322,6 +326,7 @@ def test_daemon_inherits_the_masters_output(masters):
 # Working directory and environment.
 
 
+@pytest.mark.slow
 def test_chdir_of_the_instance_and_of_the_daemon(masters):
     inner = masters.directory / "inner"
     inner.mkdir()

@@ -295,6 +295,7 @@ def wait_full(read_fd, minimum=2048):
             return
 
 
+@pytest.mark.slow
 def test_dropped_lines_are_counted(masters):
     """Lines that overflow the buffer are dropped; the count is logged when reading resumes."""
     read_fd, write_fd = os.pipe()
@@ -364,6 +365,7 @@ def test_terminal_as_standard_error_stays_blocking(masters):
         os.close(secondary)
 
 
+@pytest.mark.slow
 def test_closed_standard_descriptors_are_survived(masters):
     """Some init scripts start programs with descriptors 0, 1 and 2 closed."""
     path = masters.write("logto = {T}/log\nattach-daemon2 = cmd={D}/show.py {T}/shown\n")
@@ -512,6 +514,7 @@ def test_namespaces_that_are_not_available_are_reported(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_memory_of_the_master_does_not_grow_with_restarts(masters):
     """After 200 runs of a daemon, the master has the same descriptors as at the start."""
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 0,name=one,max_throttle=1ms\n" + FINE)

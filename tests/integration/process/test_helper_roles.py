@@ -201,6 +201,7 @@ def test_shim_kills_a_rapidly_forking_daemon(spawner):
         assert run.wait() == (128 + SIGKILL) << 8
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("echo", [False, True])
 def test_role_when_master_is_killed_leaves_nothing(helper, role, echo):
     with SpawnMaster(helper=helper, role=role, echo=echo) as master:

@@ -99,6 +99,7 @@ def test_namespace_outlives_everything_but_the_master(site):
     assert not [*(site.directory / "run").glob("*resolv*")]
 
 
+@pytest.mark.slow
 def test_no_member_starts_while_a_port_is_busy(site):
     holder = site.listen(site.host.pid, "127.0.0.1", 8080)
     client = site.start(f"{MEMBER}publish = 8080:80\n")
@@ -123,6 +124,7 @@ def test_apply_refuses_a_port_that_stays_in_use(site, kind, suffix):
     assert pid_of(client, "net-shop") == before
 
 
+@pytest.mark.slow
 def test_port_moves_between_the_host_and_a_network(site):
     on_host = f"{SERVER}127.0.0.1:8080\n"
     private = f"{SERVER}80\nready = tcp:80\nnetwork = shop\npublish = 8080:80\n"
@@ -137,6 +139,7 @@ def test_port_moves_between_the_host_and_a_network(site):
     wait_file(site.directory / "run/test.resolv.conf", gone=True)
 
 
+@pytest.mark.slow
 def test_image_knows_its_peers_and_can_notify(site):
     require("systemd-notify")
     build_image(site.directory / "i.tar", "systemd-notify")

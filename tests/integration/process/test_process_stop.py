@@ -66,6 +66,7 @@ def test_script_without_exec_stops_like_its_program(masters, domain_type, tmp_pa
     assert not master.has_line("never")
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_reload_signal_is_sent_once(masters, domain_type):
     master = start(masters, domain_type, f"cd / && {GENTLE} one; true", "reload_signal = QUIT")
@@ -106,6 +107,7 @@ def test_process_started_after_the_stop_signal_is_signaled(masters, domain_type,
     expect_finished(master, "two")
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 @pytest.mark.parametrize("adopted", [False, True])
 def test_smart_daemon_is_signaled_once(masters, domain_type, adopted, tmp_path):

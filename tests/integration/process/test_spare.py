@@ -137,6 +137,7 @@ sys.exit(main(sys.argv[1:]))
 """A master that prepares its spares sooner."""
 
 
+@pytest.mark.slow
 def test_reload_and_kill_discard_the_spare(masters, monkeypatch):
     monkeypatch.setattr(Master, "program", (sys.executable, "-c", EARLY_SPARES))
     master = masters.start(daemon("one") + "[lowsuper]\nenv = A=1\n")

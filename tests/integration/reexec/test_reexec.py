@@ -119,6 +119,7 @@ def test_unprivileged_master_can_reexec(masters):
         assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_events_during_exec_are_handled_afterwards(masters, program):
     """The events are exits of plain and smart daemons, and a touched file."""
     masters.allow_survivors()
@@ -143,6 +144,7 @@ def test_events_during_exec_are_handled_afterwards(masters, program):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 @needs_root
 def test_guard_cleans_up_when_master_is_killed_after_reexec(masters):
     master = masters.start(STEADY)

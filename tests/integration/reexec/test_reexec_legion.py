@@ -107,6 +107,7 @@ def test_agent_with_another_protocol_is_replaced_unless_this_node_is_the_lord(le
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_new_stop_timeout_keeps_the_agent_of_an_earlier_release(legion, monkeypatch):
     monkeypatch.setattr(Master, "program", ("./installed",))
     earlier = (
@@ -145,6 +146,7 @@ def test_master_that_hangs_during_reexec_loses_leadership(legion, more):
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_reexec_waits_for_lord_hook(legion):
     """It is not run twice, and the daemons wait for it."""
     go_on = legion.masters.directory / "go-on"
@@ -173,6 +175,7 @@ def test_smart_legion_daemon_without_cgroup_prevents_reexec(legion):
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_reexec_after_the_legion_was_removed(legion):
     node = legion.start(1, quorum=1)
     wanted, agent = legion.journal.wait(1), legion.agent_of(1)

@@ -65,6 +65,7 @@ def test_machine_master_reexecs_installed_version(machine, tmp_path):
     assert len(machine.find_events("DaemonStarted", name="plain")) == 1
 
 
+@pytest.mark.slow
 def test_init_reports_exit_statuses_after_reexec(tmp_path):
     appliance = Appliance(tmp_path, CONFIG)
     try:

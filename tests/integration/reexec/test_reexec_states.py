@@ -147,6 +147,7 @@ start = manual
         wait_gone(pid)
 
 
+@pytest.mark.slow
 @from_each_release
 def test_unavailable_addresses_do_not_prevent_reexec(start, masters):
     with start(STEADY) as client, socket.create_server(("127.0.0.1", 0)) as taken:
@@ -157,6 +158,7 @@ def test_unavailable_addresses_do_not_prevent_reexec(start, masters):
         reexec_unnoticed(client)
 
 
+@pytest.mark.slow
 def test_previous_stats_address_is_still_served(start, masters, tmp_path):
     with start("stats = {T}/stats\n" + STEADY) as client, socket.socket(socket.AF_UNIX) as reader:
         masters.write("stats = {T}/none/stats\n" + STEADY)
@@ -199,6 +201,7 @@ def test_caller_of_a_background_master_keeps_waiting(masters, tmp_path):
     assert caller.wait() == 0
 
 
+@pytest.mark.slow
 @from_each_release
 def test_start_command_keeps_waiting(start, masters, tmp_path):
     with (
@@ -231,6 +234,7 @@ daemonize = true
         assert events.until("state", ready=True)["pid"] != before["pid"]
 
 
+@pytest.mark.slow
 def test_deadlines_carry_over(start, tmp_path):
     """The installed script records each state that it is given."""
     keys = "health = exec:true\nhealth_grace = 1h\nwatchdog = 1h\n"
@@ -260,6 +264,7 @@ def test_dry_run_finds_an_error_in_restoring_a_daemon(start, tmp_path):
         assert client.daemon("steady")["pid"] == before["pid"]
 
 
+@pytest.mark.slow
 def test_error_after_the_dry_run_affects_one_part(start, tmp_path):
     with start(STEADY) as client:
         (before,) = client.wait("ready", "steady")
@@ -276,6 +281,7 @@ def test_extra_output_does_not_prevent_reexec(start, tmp_path):
         client.done("reexec")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("own_mounts")
 def test_smart_daemon_without_a_record_survives(start, tmp_path):
     """Without a record on disk, its shim exits when the channel to the master closes."""

@@ -46,6 +46,7 @@ def start_and_kill_master(masters, config: str) -> str:
     return (masters.directory / "address").read_text()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -63,6 +64,7 @@ def test_watchdog_of_an_adopted_daemon_expires(masters, before, after):
     wait_text(masters.directory / "starts", "start\n" * 2)
 
 
+@pytest.mark.slow
 @needs_root
 def test_daemon_is_adopted_and_restarted_if_another_process_has_the_address(masters):
     config = f"{CONFIG}{HIDE_RUNTIME_DIR}ready = notify\n"

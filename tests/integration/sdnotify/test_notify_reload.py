@@ -51,6 +51,7 @@ def test_status_text_survives_a_reload(masters, puppet):
         assert "serving 3 clients" in client.done("status")["daemons"][0].values()
 
 
+@pytest.mark.slow
 def test_shorter_watchdog_does_not_start_before_the_next_ping(masters, puppet):
     master = start(masters, puppet, "1h")
     masters.write(puppet.line(f"{SMART},watchdog=100ms"))
