@@ -33,16 +33,6 @@ pytest_plugins += ["tests.support.spawn_fixtures"]
 collect_ignore = ["example"]  # a separate project, run by test_example.py
 
 
-@pytest.hookimpl(tryfirst=True)  # before the selection by marks
-def pytest_collection_modifyitems(items):
-    seen = set()
-    for item in items:
-        if item.get_closest_marker("slow_matrix"):
-            if item.function in seen:
-                item.add_marker(pytest.mark.slow)
-            seen.add(item.function)
-
-
 @pytest.fixture(autouse=True)
 def no_descriptor_leaks():
     """Fail a test that leaks a file descriptor."""

@@ -83,7 +83,6 @@ def test_command_gets_the_daemons_settings_and_the_callers_data(masters):
     assert (result.returncode, result.stdout == text, result.stderr) == (3, True, "error\n")
 
 
-@pytest.mark.slow
 def test_exit_status_of_failures(masters):
     masters.start(DAEMON + "[daemon:off]\ncommand = true\nstart = manual")
     for words, status in (
@@ -98,7 +97,6 @@ def test_exit_status_of_failures(masters):
         assert lowsuper(masters, "exec", *words).returncode == status, words
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("script", "redirection", "code"),
     [
@@ -129,7 +127,6 @@ def test_replica_is_selected_by_its_name_or_that_of_its_set(masters):
     assert int(shell(masters, "echo $MAINPID")) == master.pid_of("web-1")
 
 
-@pytest.mark.slow
 def test_session_survives_reexec_and_forwards_signals(masters):
     masters.start(DAEMON)
     process, _ = begin(masters, "trap 'exit 7' TERM; echo up; read line; echo $line; read line")
@@ -336,7 +333,6 @@ def test_file_named_exec_is_a_configuration(masters):
     wait_text(masters.directory / "ran", "\n")
 
 
-@pytest.mark.slow
 @needs_root
 def test_private_tmp_lasts_from_pre_start_to_post_stop(masters, tmp_path):
     keys = """private_tmp = true

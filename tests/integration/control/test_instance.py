@@ -104,7 +104,6 @@ def test_master_is_found_after_its_symlink_is_switched(masters, word):
     assert list(runtime(masters).iterdir()) == []
 
 
-@pytest.mark.slow
 def test_only_one_concurrent_master_starts(masters):
     masters.write("kill-domain = shim\n" + SLEEP)
     all_ = [masters.launch("test.ini") for _ in range(6)]
@@ -159,7 +158,6 @@ def test_killed_master_does_not_block_the_next(masters):
     assert list(runtime(masters).iterdir()) == []
 
 
-@pytest.mark.slow
 def test_request_waits_for_starting_master(masters, monkeypatch):
     monkeypatch.setenv("LOWSUPER_RUNTIME_DIR", str(runtime(masters)))
     masters.write("".join(f"attach-daemon2 = name=d{number},cmd=sleep 9\n" for number in range(50)))

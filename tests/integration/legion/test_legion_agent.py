@@ -88,7 +88,6 @@ def wait_lord(agents, lord):
 # Elections.
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.timing
 @pytest.mark.parametrize("cipher", ["aes-256-gcm", "chacha20-poly1305", "aes-256-cbc", "bf-cbc"])
 def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
@@ -110,7 +109,6 @@ def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
     assert "node1 (valor 11) left: announced its departure" in low.log_lines()
 
 
-@pytest.mark.slow
 @pytest.mark.timing
 def test_killed_lord_is_replaced_only_after_its_lease_expires(agents):
     low, middle, high = start_unicast(agents, 3)
@@ -140,7 +138,6 @@ def test_isolated_lord_resigns_before_its_lease_is_over(agents):
     agents.wait(lambda: "no quorum" in high.last(messages.LegionStatus).note)
 
 
-@pytest.mark.slow
 def test_silent_master_loses_leadership(agents):
     _, middle, high = start_unicast(agents, 3)
     high.answers = False
@@ -163,7 +160,6 @@ def test_agents_of_ipv6_elect(agents):
     assert high.log_lines()[0] == f"listening on [::1]:{port}"
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.timing
 @needs_root
 @pytest.mark.parametrize("group", [GROUP, GROUP6, f"{GROUP6}%v0"])
@@ -216,7 +212,6 @@ def test_agent_exits_cleanly_while_its_threads_are_blocked(agents):
             assert agent.wait() == 0
 
 
-@pytest.mark.slow
 def test_failed_hook_suspends_the_node(agents):
     _, middle, high = start_unicast(agents, 3, death_on_lord_error=60 * SECOND)
     wait_lord(agents, high)
@@ -644,7 +639,6 @@ def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
     assert len(agent.last(messages.LegionStatus).nodes) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.timing
 def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacker, observer):
     addresses = free_ports(*LOOPBACK)

@@ -50,7 +50,6 @@ def start(masters, domain_type, program, **keys):
     return master
 
 
-@pytest.mark.slow_matrix
 @each_domain_type
 @each_behaviour
 def test_restart_and_stop_leave_nothing(masters, domain_type, program):
@@ -70,7 +69,6 @@ def test_restart_and_stop_leave_nothing(masters, domain_type, program):
     assert not masters.cgroups()
 
 
-@pytest.mark.slow_matrix
 @each_domain_type
 @each_behaviour
 def test_killed_master_leaves_nothing(masters, domain_type, program):
@@ -80,7 +78,6 @@ def test_killed_master_leaves_nothing(masters, domain_type, program):
     # Teardown checks the guard's exit and the cgroup directories.
 
 
-@pytest.mark.slow_matrix
 @each_domain_type
 @pytest.mark.parametrize("program", BEHAVIOURS)
 def test_reload_leaves_no_process_of_the_old_instance(masters, domain_type, program):
@@ -130,7 +127,6 @@ def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, domain_typ
     assert not master.family()
 
 
-@pytest.mark.slow_matrix
 @each_domain_type
 @pytest.mark.parametrize("status", [0, 4])
 def test_killed_master_leaves_no_children_of_an_exited_daemon(masters, domain_type, status):
@@ -360,7 +356,6 @@ def test_shutdown_removes_the_cgroups_that_it_passed_to_the_guard(masters, guard
     assert not masters.cgroups()
 
 
-@pytest.mark.slow
 @each_domain_type
 @pytest.mark.parametrize("seed", range(times(8)))
 def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, domain_type, seed):

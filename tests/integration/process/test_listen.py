@@ -99,7 +99,6 @@ def flags_of(pid: int) -> dict[str, int]:
     return {x.name: int(re.search(r"flags:\s*(\d+)", x.read_text())[1], 8) for x in files}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("keys", [(), ("start = on-demand", "log_timestamps = true")], ids=str)
 def test_master_leaves_the_flags_of_shared_descriptors_alone(masters, keys):
     (masters.directory / "flags.py").write_text(
@@ -174,7 +173,6 @@ def smart_replicas(address: str) -> str:
     return line("web", *keys, "replicas = 2", "min_uptime = 0")
 
 
-@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize("kind", ["tcp", "unix", "abstract"])
 def test_socket_is_taken_back_from_adopted_daemons(masters, kind):
@@ -243,7 +241,6 @@ def test_socket_file_follows_a_change_of_user_and_mode(open_masters, keys):
         wait_until(lambda: access() == (0, 0, 0o755))
 
 
-@pytest.mark.slow
 def test_selected_ports_survive_a_reexec(masters):
     masters.start(line("web", "listen = 127.0.0.1:0", "env = PORT=%(free-port:admin)"))
     with Client(socket_of(masters)) as client:
@@ -365,7 +362,6 @@ def check(masters, text: str) -> str:
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("rows", "words"),
     [

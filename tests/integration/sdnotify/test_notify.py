@@ -48,7 +48,6 @@ def begin(masters, puppet, keys, *, domain_type="cgroup", more="", command=None)
     return master
 
 
-@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain_type", KILL_DOMAINS)
 def test_daemon_that_notifies_is_ready(open_masters, puppet, domain_type):
     master = begin(open_masters, puppet, "ready=notify", domain_type=domain_type)
@@ -213,7 +212,6 @@ def test_socket_is_passed_only_when_configured(open_masters, puppet):
     assert not os.path.exists(dog[b"NOTIFY_SOCKET"])
 
 
-@pytest.mark.slow
 def test_socket_of_a_killed_master_is_taken_over(open_masters, puppet):
     text = puppet.line("ready=notify")
     first = open_masters.begin(text)
@@ -299,7 +297,6 @@ def test_watchdog_begins_when_the_daemon_is_ready(open_masters, puppet):
     master.wait_event("WatchdogExpired", name="puppet")
 
 
-@pytest.mark.slow
 def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1h")
     puppet.send("notify WATCHDOG=trigger")
@@ -365,7 +362,6 @@ def processor_time(pid):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["daemon", "stranger"])
 @pytest.mark.timing
 def test_flood_affects_only_its_sender(open_masters, puppet, who):
