@@ -161,6 +161,7 @@ def test_added_file_does_not_silently_replace_the_configuration():
     assert build("--add=tree:/etc/lowsuper", "init.ini").returncode == 78
 
 
+@pytest.mark.slow
 def test_link_that_is_added_to_a_directory_keeps_its_name():
     write("libanswer.so.1.2", "")
     Path("libanswer.so.1").symlink_to("libanswer.so.1.2")
@@ -205,6 +206,7 @@ def test_missing_fsck_fails_the_build():
     assert (result.returncode, "fsck.unusual" in result.stderr) == (78, True)
 
 
+@pytest.mark.slow
 def test_program_that_cannot_start_is_rejected():
     def add(data):
         Path("app/main").write_bytes(data)

@@ -179,7 +179,10 @@ set_up_and_lint() {
   "$venv/bin/python" -m ruff check . || die 'ruff found problems'
   "$venv/bin/python" -m ruff format --check . || die 'run "ruff format ."'
   "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
-  compile_tests $quick_tiers $slow_tiers
+  compile_tests $quick_tiers &
+  collection=$!
+  compile_tests $slow_tiers
+  wait "$collection"
   if ! wait "$programs"; then
     [ -n "$scratch" ] || exit 1
     omit_tiers_without_programs

@@ -95,6 +95,7 @@ def test_report_is_complete_without_optional_modules(usual, tmp_path, prctl):
     assert states == ["missing", "degraded", "degraded"]
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize(("options", "is_needed"), [((), False), (("--cap", "kill"), True)])
 def test_configuration_is_checked_without_prctl(tmp_path, options, is_needed):
@@ -221,6 +222,7 @@ def test_missing_mount_calls_are_distinguished():
     assert "Linux 5.2" in rows["open_tree, move_mount"]["advice"]
 
 
+@pytest.mark.slow
 def test_missing_basic_calls_are_survived():
     code, rows = doctor(prefix=refusing(ENOSYS, PIDFD_OPEN, OPENAT2))
     assert code == 1

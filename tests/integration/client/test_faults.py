@@ -39,6 +39,7 @@ def test_pause_covers_all_processes_and_ends_with_the_last_client():
         assert proc.stat(child).state != "T"
 
 
+@pytest.mark.slow
 def test_shell_with_job_control_does_not_notice_a_pause():
     script = "set -m; sh -c 'echo ready; exec sleep 1000'; exit"
     daemon = {"command": ["bash", "-c", script], "ready": "log:ready"}
@@ -131,6 +132,7 @@ def test_holder_of_a_port_is_named_if_the_daemon_fails_immediately(key):
                 lowsuper.launch(text).__enter__()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(("name", "mode"), [("x" * 70, 0o755), ("a b", 0o755), ("p", 0o700)])
 def test_unsuitable_tmpdir_is_avoided(tmp_path, monkeypatch, name, mode):
     (tmp_path / name).mkdir(mode)

@@ -139,6 +139,7 @@ def test_launch_error_includes_recent_output():
     assert "my last words" in str(caught.value)
 
 
+@pytest.mark.slow
 def test_timeout_and_invalid_file_raise(tmp_path):
     path = tmp_path / "pid"
     with pytest.raises(lowsuper.LaunchError, match="late is not ready") as caught:
@@ -158,6 +159,7 @@ def test_exception_in_body_propagates(file):
     assert not is_alive(master.pid)
 
 
+@pytest.mark.slow
 def test_master_options_do_not_prevent_connection(file, tmp_path):
     options = f"instance = mine\nruntime-dir = {tmp_path}/run\ncontrol-socket = none\n"
     file.write_text(f"[lowsuper]\n{options}daemonize = {tmp_path}/log\n{WEB}")

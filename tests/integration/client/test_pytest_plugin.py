@@ -168,6 +168,7 @@ def test_one(web):
     assert "launch.py" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["day", "package"])
 def test_unknown_scope_is_rejected(project, scope):
     output = project({"pytest.ini": f"[pytest]\nlowsuper_scope = {scope}\n"}, code=4)
@@ -364,6 +365,7 @@ def test_plugin_works_with_the_distributions_pytest(project, tmp_path):
     assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
 
 
+@pytest.mark.slow
 def test_plugin_is_registered_and_loads_nothing():
     project = tomllib.loads(Path(ROOT, "pyproject.toml").read_text())["project"]
     name = project["entry-points"]["pytest11"]["lowsuper"]

@@ -98,6 +98,7 @@ def test_exit_status_is_that_of_the_command(run, script, code):
     assert run(ONE, "sh", "-c", script).returncode == code
 
 
+@pytest.mark.slow
 def test_unavailable_command_is_reported(run, tmp_path):
     (tmp_path / "plain").write_text("text")
     result = run(ONE, "no-such")
@@ -264,6 +265,7 @@ def test_exit_before_ready_is_reported_with_output(run):
     assert "run: app is not ready: " in result.stderr
 
 
+@pytest.mark.slow
 def test_daemon_that_may_be_restarted_is_waited_for(run, tmp_path):
     text = """
     [daemon:web]
@@ -441,6 +443,7 @@ def test_master_drops_its_privileges_and_the_command_does_not(open_masters):
 UP = "trap 'exit 9' TERM INT HUP; echo up; while :; do sleep 0.02; done"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_signal_is_forwarded_to_the_command(begin, number):
     front = begin(ONE, "sh", "-c", UP)

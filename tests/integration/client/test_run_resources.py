@@ -130,6 +130,7 @@ def test_smart_daemon_records_are_removed_after_run(begin):
     assert not Path(directory).exists()
 
 
+@pytest.mark.slow
 def test_status_survives_a_directory_that_is_too_deep_to_remove(begin):
     script = "echo $OWN; cd ${OWN#* } && mkdir -p $0 && exit 7"
     with begin(PORTS, "sh", "-c", script, "d/" * 1500) as run:

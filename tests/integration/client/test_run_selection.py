@@ -147,6 +147,7 @@ command = {LOWSUPER} stop db
     assert project.state() == "running"
 
 
+@pytest.mark.slow
 def test_selection_is_not_a_configuration_change(project):
     assert project.run("$L diff").stdout == "no changes\n"
 
@@ -160,6 +161,7 @@ def test_command_reaches_a_jailed_master(project, tmp_path):
     assert project.state() == "running"
 
 
+@pytest.mark.slow
 def test_daemon_of_an_ordinary_master_prefers_that_master(project):
     text = f"{DB}[daemon:job]\nafter = db\ntype = oneshot\nenv = {RUNTIME}={project.env[RUNTIME]}\n"
     with project.start("tests/case.ini", f"{text}command = {LOWSUPER} stop db\n") as master:

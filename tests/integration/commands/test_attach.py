@@ -96,6 +96,7 @@ def test_terminal_shows_output_that_is_split_between_writes(masters):
     assert "\\" not in output
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("keys", ["", "log = {T}/log", "log = {T}/log\nlog_timestamps = true"])
 def test_attach_in_stop_command_does_not_repeat_the_log(masters, keys):
     stop = f"stop_command = echo stop | {sys.executable} -m lowsuper attach app\nstopsignal = none"

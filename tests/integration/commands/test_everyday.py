@@ -62,6 +62,7 @@ def test_restart_waits_for_the_dependents_only_on_a_terminal(masters):
         opener.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["", "log = {T}/out"])
 def test_logs_offers_both_streams(masters, log):
     command = "echo normal; echo traceback >&2; exec sleep 1000"

@@ -72,6 +72,7 @@ def test_two_projects_are_not_confused(host):
     host.output("lowsuper shutdown; cd ..; lowsuper is-active web && lowsuper shutdown")
 
 
+@pytest.mark.slow
 @in_both_layouts
 def test_background_start_of_a_good_container_is_silent(host, layout):
     host.build_cached(Cmd=["sleep", "1000"])
@@ -95,6 +96,7 @@ def test_file_as_operand(host):
     host.output("lowsuper shutdown; cd ../a; lowsuper shutdown")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--daemonize", "--daemonize2"])
 def test_background_start_prints_the_errors_of_check(host, option):
     host.write("env = A=@(exec://echo read >>reads)\n[daemon:web]\ncommand = /missing")

@@ -270,6 +270,7 @@ def test_stop_works_after_sigstop(masters, shell, tmp_path, domain_type, more):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_apply_changes_stopped_daemon_once(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     assert shell.pipe("stop", "web").returncode == 0
@@ -425,6 +426,7 @@ def test_several_masters_are_all_shown_and_found_by_their_daemons(masters, shell
     assert shell.pipe("list", LOWSUPER_INSTANCE="two").stdout == "mail\ndb\n"
 
 
+@pytest.mark.slow
 def test_plot_draws_the_start(masters, shell, tmp_path, monkeypatch):
     masters.start(daemons("name=web,cmd=sleep 1000,requires=db", "name=db,cmd=true,type=oneshot"))
     done = shell.pipe("plot")

@@ -251,6 +251,7 @@ def test_identity_without_root(open_masters, key):
     )
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("words", "reason"),
     [

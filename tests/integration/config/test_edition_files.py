@@ -121,6 +121,7 @@ def test_variables_come_from_the_image(tmp_path, layout):
         assert host.output("cat /run/out/result").strip() == "image-hidden"
 
 
+@pytest.mark.slow
 def test_restart_reports_a_release_that_crashes_at_once(masters):
     masters.start(
         f"{HEAD}[daemon:worker]\nlog = ring\n"

@@ -105,6 +105,7 @@ def test_daemon_that_is_removed_and_added_again_is_still_disabled(masters):
     assert states(masters)["a"] == "stopped, disabled"
 
 
+@pytest.mark.slow
 def test_dependents_wait_and_do_not_start_it(masters):
     needs = daemon("api", "requires = db") + daemon("web", "requires = api")
     master = masters.start(STATE + daemon("db") + needs + daemon("job", "wants = db"))
@@ -122,6 +123,7 @@ def test_dependents_wait_and_do_not_start_it(masters):
         client.wait("web", timeout=DEADLINE)
 
 
+@pytest.mark.slow
 def test_replica_set_covers_later_replicas(masters):
     master = masters.start(STATE + daemon("web", "replicas = 2"))
     with connect(masters) as client:
@@ -148,6 +150,7 @@ def test_triggers_are_suspended_and_enable_only_resumes_them(masters):
     assert states(masters)["job"] == "scheduled"
 
 
+@pytest.mark.slow
 def test_new_master_stops_a_smart_daemon_that_still_runs(masters):
     masters.allow_survivors()
     master = masters.start(daemon("a", "pidfile = {T}/pid\ndaemonize = true\nlog = null"))
@@ -370,6 +373,7 @@ def test_record_of_a_jail_is_repaired_and_moved(own_mounts, masters):
     assert set(states(masters).values()) == {"stopped, disabled"}
 
 
+@pytest.mark.slow
 def test_disabling_a_completed_oneshot_leaves_its_dependents_running(masters):
     oneshot = "[daemon:migrate]\ncommand = true\ntype = oneshot\n"
     master = masters.start(STATE + oneshot + daemon("app", "requires = migrate"))

@@ -271,6 +271,7 @@ def test_memcached_in_the_foreground_that_lowsuper_daemonizes(open_masters, memc
     memory.work()
 
 
+@pytest.mark.slow
 def test_touch_restarts_a_smart_memcached(smart):
     masters, command, pidfile, memory = smart
     touched = masters.directory / "touch"
@@ -289,6 +290,7 @@ def test_touch_restarts_a_smart_memcached(smart):
     memory.work()
 
 
+@pytest.mark.slow
 def test_notified_memcached_exits_on_stop_but_survives_a_killed_master(smart):
     masters, command, pidfile, memory = smart
     text = f"attach-daemon2 = cmd={command},pidfile={pidfile},notifypid,name=cache\n"

@@ -28,6 +28,7 @@ def site(open_masters):
     return Site(open_masters.directory)
 
 
+@pytest.mark.slow
 @needs_root
 def test_nginx_full_lifecycle(open_masters, site):
     """Workers outlive a killed nginx master and hold the port, so they must be stopped too."""
@@ -36,6 +37,7 @@ def test_nginx_full_lifecycle(open_masters, site):
     )
 
 
+@pytest.mark.slow
 @needs_root
 def test_upgrade_of_nginx_is_followed(open_masters, site):
     master, old = start_smart(open_masters, site.text, "nginx")

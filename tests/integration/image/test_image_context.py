@@ -60,6 +60,7 @@ def start_image(masters, keys):
     return masters.start(f"[uwsgi]\nimage-dir = {{T}}/images\n[daemon:app]\n{image}\n{keys}\n")
 
 
+@pytest.mark.slow
 def test_missing_working_directory_is_created_in_the_overlay(masters, tmp_path):
     link = {"type": tarfile.SYMTYPE, "linkname": "/tmp"}
     build_image(tmp_path / "app.tar", files={"/srv": link}, Cmd=["sh", "-c", "pwd -P; sleep 1000"])
@@ -82,6 +83,7 @@ def test_main_pid_is_a_number_in_the_container(masters, tmp_path, number, main):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_successful_exit_is_not_taken_for_a_fork(masters, tmp_path):
     build_image(tmp_path / "app.tar", Cmd=["sleep", "0.1"])
     master = start_image(masters, "restart = on-failure")
@@ -105,6 +107,7 @@ def test_apply_keeps_a_container_whose_replacement_cannot_start(masters, tmp_pat
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_program_below_the_shell_of_a_command_list_gets_the_stop_signal(masters, tmp_path):
     server = "#!/bin/sh\ntrap 'echo clean; exit' TERM\necho up\nwhile :; do sleep 0.1; done\n"
     build_image(tmp_path / "app.tar", files={"/server": server})

@@ -426,6 +426,7 @@ def test_mount_in_a_jail_keeps_a_volume_only_if_its_source_is_kept(host):
     assert "DIRECTORY:/safe" not in text
 
 
+@pytest.mark.slow
 def test_check_warns_if_the_entry_point_gets_a_shell(host):
     host.build_cached(Entrypoint=["env"])
     for keys in ("", "expand_command = words", "entrypoint = none"):

@@ -60,6 +60,7 @@ def test_volume_is_not_filled_through_a_users_link(host):
     assert host.output("stat -c %u /run/empty") == "0\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["$(STAGE)", "%(stage)"])
 def test_unset_variable_does_not_create_a_volume(host, name):
     host.build(Cmd=["id"])
@@ -84,6 +85,7 @@ def test_daemon_without_hosts_starts_on_a_full_disk(host):
     host.output(f"umount {CACHE}")
 
 
+@pytest.mark.slow
 def test_images_that_expose_the_same_port_cause_a_warning(host):
     host.build_cached(Cmd=["id"], ExposedPorts={"5432/tcp": {}})
     for keys, count in (("", 1), ("command = id -u", 0), ("namespaces = net", 0)):
@@ -91,6 +93,7 @@ def test_images_that_expose_the_same_port_cause_a_warning(host):
         assert host.output("lowsuper check app.ini").count("5432") == count
 
 
+@pytest.mark.slow
 def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
     host.build_cached(files={"/data/job": "sample"}, Cmd=["sleep", "1000"])
     host.start(VOLUME)
@@ -201,6 +204,7 @@ def test_outer_volume_is_filled_first(host, hook):
     assert host.run_once(f"{hook}{inner}{VOLUME}\nrequires = inner") == "seed sub"
 
 
+@pytest.mark.slow
 def test_shared_volume_is_filled_in_dependency_order(host):
     host.build_cached(files={"/data/late": "", "/seed/early": ""}, Cmd=["sleep", "1000"])
     middle = "[daemon:middle]\ncommand = sleep 1000\nafter = first\n"
@@ -279,6 +283,7 @@ def test_master_responds_while_a_volume_is_filled(host, action):
     host.stop()
 
 
+@pytest.mark.slow
 def test_start_fails_until_the_volume_can_be_filled(host):
     host.build_cached(files={"/data/seed": "x" * 100_000}, Cmd=["sleep", "1000"])
     host.output("mkdir /run/volumes; mount -t tmpfs -o size=4k disk /run/volumes")
@@ -290,6 +295,7 @@ def test_start_fails_until_the_volume_can_be_filled(host):
     host.stop()
 
 
+@pytest.mark.slow
 def test_replicas_wait_for_the_whole_volume(host):
     files = {"/data": {"uid": 4321}, "/data/seed": "x" * 1_000_000}
     script = "echo $(stat -c %u /data; wc -c </data/seed) >>/out/runs; exec sleep 1000"
@@ -299,6 +305,7 @@ def test_replicas_wait_for_the_whole_volume(host):
     host.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["listen = {}", "log = {}\nlog_maxsize = 1m"])
 def test_file_that_the_master_opens_in_a_volume_does_not_prevent_the_copy(host, keys):
     host.build_cached(files={"/data/seed": "", "/data/own": "image"}, Cmd=["sleep", "1000"])

@@ -142,6 +142,7 @@ def test_boot_without_lowsuper_init_changes_nothing():
     assert "only lowsuper-init may run" in done.stderr
 
 
+@pytest.mark.slow
 def test_machine_section_is_applied_before_the_first_daemon(start, tmp_path):
     (tmp_path / "data").mkdir()
     machine = start(

@@ -45,6 +45,7 @@ def place(request):
     return request.param
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("script", "code"),
     [("exit 0", 0), ("exit 7", 7), ("kill -KILL $$", 137), ("kill -TERM $$", 143)],
@@ -132,6 +133,7 @@ def test_remaining_processes_are_terminated_gracefully(command, place, tmp_path)
     assert (tmp_path / "last").read_text() == "bye\n"
 
 
+@pytest.mark.slow_matrix
 def test_remaining_processes_that_ignore_sigterm_are_killed(command, place, tmp_path):
     left = f"trap '' TERM; echo $$ >{tmp_path}/up; while :; do sleep 0.1; done"
     script = f'(setsid sh -c "$1" &) ; until [ -s {tmp_path}/up ]; do sleep 0.05; done; exit 3'

@@ -81,6 +81,7 @@ def test_settings_take_effect_and_other_keys_get_a_warning(start):
     ctl(machine, "wait", "app")
 
 
+@pytest.mark.slow
 def test_dependents_wait_if_the_address_cannot_be_set(start):
     settings = "sysctl = net.ipv6.conf.eth0.disable_ipv6=1\nlink = eth0,address=fd00::2/64"
     machine = start(f"[machine]\n{settings}\n")

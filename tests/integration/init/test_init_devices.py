@@ -83,6 +83,7 @@ def test_slow_check_continues_in_the_background_across_a_reexec(start, key):
     assert machine.run("cat", "/run/checks") == "\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "app"), [("read-only", "waiting"), ("read-write", "running")])
 def test_damaged_fstab_entry(start, mode, app):
     settings = f"fsck = sh -c 'exit 4'\nfstab = true\non_fsck_error = {mode}"
@@ -93,6 +94,7 @@ def test_damaged_fstab_entry(start, mode, app):
     ctl(machine, "wait", "app")
 
 
+@pytest.mark.slow
 def test_master_that_cannot_start_without_a_slow_disk_waits_for_it(start):
     fsck = "fsck = sh -c 'until [ -e /run/go ]; do sleep 0.1; done'"
     hook = "[lowsuper]\nexec-as-root = grep -q ' /data ' /proc/mounts"
@@ -112,6 +114,7 @@ def test_link_is_configured_each_time_it_appears(start):
         ctl(machine, "wait", "--stopped", "app")
 
 
+@pytest.mark.slow
 def test_check_of_a_data_disk_cannot_cause_a_reboot_loop(start):
     machine = start("fsck = sh -c 'exit 2' /dev/absent\nmount = /dev/absent:/data:xfs")
     assert states(machine)["ssh"] == "running"

@@ -129,6 +129,7 @@ def test_first_listed_link_with_a_carrier_takes_priority(start):
     wait_until(machine, "ip route get 192.0.2.1 | grep -q eth0")
 
 
+@pytest.mark.slow
 def test_lease_is_applied_although_the_first_attempt_is_killed(start):
     machine = start(f"[machine]\nlink = eth0,dhcp\n{IDLE_CLIENT}")
     once = "os.path.exists('/run/once') or os.mkdir('/run/once') or os.kill(os.getpid(), 9)"
@@ -145,6 +146,7 @@ def test_every_user_can_read_name_servers_behind_a_dangling_link(start):
     assert machine.run("stat", "-Lc%a", *paths).split() == ["755", "755", "644"]
 
 
+@pytest.mark.slow
 def test_client_that_a_reload_adds_can_apply_its_lease(start):
     machine = start("[machine]\nlink = eth0\n[daemon:a]\ncommand = sleep 999\n")
     text = f"[machine]\nlink = eth0,dhcp\n{IDLE_CLIENT}"

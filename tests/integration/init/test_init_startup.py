@@ -64,6 +64,7 @@ def test_blocked_hook_leads_to_the_fallback_without_retries(start, hook):
     assert "init.ini:2" in machine.run("cat", "/run/lowsuper/degraded")
 
 
+@pytest.mark.slow
 def test_hook_timeout_applies_to_each_hook_and_not_to_daemons(start):
     hooks = "exec-as-root = sleep 1\n" * 4
     slow = "[daemon:slow]\ncommand = sleep 4\ntype = oneshot\n"

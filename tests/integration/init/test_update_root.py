@@ -51,6 +51,7 @@ def read_record():
     return Path("record").read_text()[:1024].replace("\0", "").split()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("file", ["image", "-"])
 @pytest.mark.parametrize("options", [(), ("--sha256", DIGEST), (f"--sha256={DIGEST.upper()}",)])
 def test_installs_and_warns_only_without_checksum(file, options):

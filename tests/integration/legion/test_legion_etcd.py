@@ -207,6 +207,7 @@ def test_etcd_without_a_majority_stops_the_daemon_in_time(cluster, arena):
     arena.wait(2)
 
 
+@pytest.mark.slow
 def test_leadership_survives_unresponsive_and_dead_servers(cluster, arena):
     deaf = FaultyProxy(cluster.members[0].port)
     deaf.is_deaf = True
@@ -226,6 +227,7 @@ def test_leadership_survives_unresponsive_and_dead_servers(cluster, arena):
         deaf.close()
 
 
+@pytest.mark.slow
 def test_leadership_survives_an_unresponsive_server(cluster, arena):
     proxy = FaultyProxy(cluster.members[0].port)
     try:

@@ -110,6 +110,7 @@ def test_node_that_a_uwsgi_does_not_reach_starts_nothing_without_a_quorum(legion
     legion.journal.check()
 
 
+@pytest.mark.slow
 def test_lowsuper_arbiter_completes_the_quorum_of_uwsgi(legion):
     legion.start_uwsgi(1, valor=10)
     legion.start(2, valor=0)
@@ -124,6 +125,7 @@ def test_uwsgi_arbiter_completes_the_quorum_of_lowsuper(legion):
     assert legion.lord() == 1
 
 
+@pytest.mark.slow
 def test_hooks_match_those_of_uwsgi(legion):
     hooks = "\n".join(
         f"legion-{event} = l log:HOOK {event}"

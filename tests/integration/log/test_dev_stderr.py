@@ -109,6 +109,7 @@ def test_launch_keeps_earlier_lines(user):
         assert master.logs("web") == LINES.split()
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("options", ["", "uid = 1234", "namespace-user = true"])
 def test_launch_in_a_jail(open_masters, options):
     root = make_root(open_masters.directory / "root")

@@ -18,6 +18,7 @@ def test_streams_go_to_separate_files(masters, keys):
     wait_text(err, r"\Aerr\n\Z")
 
 
+@pytest.mark.slow
 def test_rotated_file_survives_reexec(masters):
     err = masters.directory / "err"
     master = masters.start(f"{DAEMON}log_stderr = {err}\nlog_maxsize = 4k\n")

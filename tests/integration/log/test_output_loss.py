@@ -101,6 +101,7 @@ def test_tee_of_a_killed_master_waits_for_a_paused_reader(piped):
     assert read_all(read_fd) == EXPECTED
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("merge", [False, True])
 @pytest.mark.parametrize("pause_ms", [0, 500])
 def test_second_stop_signal_gives_up_and_counts_the_rest(piped, tmp_path, merge, pause_ms):

@@ -76,6 +76,7 @@ def test_relay_replaces_a_logger_without_state_directory(masters, tmp_path):
     assert helpers(master, "relay")
 
 
+@pytest.mark.slow
 @LOGS
 def test_daemons_start_when_the_logger_is_nearly_full(masters, tmp_path, keys):
     """The limit leaves the logger 78 streams, of which unrotated logs may take 69."""
@@ -126,6 +127,7 @@ def test_stopped_daemon_does_not_keep_its_log_open(masters, tmp_path):
     wait_until(lambda: not list(tmp_path.glob("state/log-*/*.fifo")))
 
 
+@pytest.mark.slow
 def test_spare_process_uses_the_logger(masters, tmp_path):
     need(has_cgroups(), "cgroup v2")
     keys = f"{LOG}quick_restart = true\nlog_timestamps = true\nexponential_backoff = false"
@@ -236,6 +238,7 @@ def test_smart_daemon_survives_the_master_and_all_helpers(masters, tmp_path, opt
     wait_until(lambda: not list(tmp_path.glob("state/*/*")), "a FIFO is left")
 
 
+@pytest.mark.slow
 @LOGS
 def test_log_returns_with_its_directory(masters, tmp_path, keys):
     master = masters.start(HEAD + daemon(TICKS, keys))
@@ -270,6 +273,7 @@ def test_reopening_creates_a_deleted_directory(masters, tmp_path, keys, trigger)
     wait_text(tmp_path / "logs/log", f"^{STAMP}tick")
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("keys", [LOG, ROTATED, f"{ROTATED}log_timestamps = false"])
 def test_daemons_start_after_the_state_directory_is_deleted(masters, tmp_path, keys):
     other = daemon("echo started; exec sleep 1000", keys.replace("/log\n", "/other\n"), "other")

@@ -64,6 +64,7 @@ def numbers_of(lines: list[bytes]) -> list[int]:
     return [int(line[:10]) for line in lines if re.match(rb"\d{10} x+$", line)]
 
 
+@pytest.mark.slow
 def test_output_is_forwarded_and_its_tail_stored(masters, shell, out, tmp_path):
     done = tmp_path / "done"
     text = f"attach-daemon2 = name=web,cmd={WRITER} 0 20000 100 {done}\n"
@@ -147,6 +148,7 @@ def test_partial_line_does_not_block_prefixed_output(masters, tmp_path):
     assert text == b"x" * 300_000 + b"."
 
 
+@pytest.mark.slow
 def test_name_prefixes_follow_the_configuration(masters, shell, out, tmp_path):
     go = tmp_path / "go"
     os.mkfifo(go)

@@ -95,6 +95,7 @@ def test_smart_daemon_survives_its_master_and_its_relay(masters, tmp_path):
     wait_text(log, rf"\A({STAMP}tick\n){{5}}")
 
 
+@pytest.mark.slow
 def test_restarted_relay_keeps_its_settings_after_a_reexec(masters, tmp_path):
     without_logger(masters)
     master, log = masters.start(stamped(daemon(TICKS, "log = {T}/log"))), tmp_path / "log"
@@ -237,6 +238,7 @@ def test_since_reads_every_backup(masters, tmp_path):
     assert len(logs(masters, "--since", "1h", "web").stdout.splitlines()) == 3000
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("is_moved", [False, True])
 @pytest.mark.usefixtures("writer")
 def test_reopening_does_not_split_a_line(open_masters, is_moved):

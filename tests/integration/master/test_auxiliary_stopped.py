@@ -72,6 +72,7 @@ def test_only_auxiliary_processes_are_continued(masters, domain_type):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("domain_type", DOMAIN_TYPES)
 def test_stopped_processes_do_not_outlive_a_killed_master(masters, domain_type):
     master, pids = start(masters, domain_type)

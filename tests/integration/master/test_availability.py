@@ -44,6 +44,7 @@ def test_restart_fails_if_the_process_exits_before_min_uptime(masters, keys):
         client.stop("web")
 
 
+@pytest.mark.slow
 def test_min_uptime_deadline_survives_reexec(masters):
     masters.start(f"{WEB}overlap = true\n")
     with Client(socket_of(masters)) as client:

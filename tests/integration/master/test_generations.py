@@ -133,6 +133,7 @@ def test_commands_do_not_wait_for_an_indirect_dependency_that_was_stopped(master
         apply_badly(client, masters, f"{text}env = V=2\n")
 
 
+@pytest.mark.slow
 def test_apply_waits_for_a_manual_daemon_that_it_restarts(masters):
     masters.start(f"{WEB}start = manual\n")
     with connect(masters) as client:
@@ -235,6 +236,7 @@ def test_name_of_a_set_does_not_select_its_surplus(masters):
         )
 
 
+@pytest.mark.slow
 def test_apply_waits_for_a_migration_whose_database_it_repairs(masters):
     def text(version, db):
         keys = f"env = V={version}\nrequires = "
@@ -251,6 +253,7 @@ def test_apply_waits_for_a_migration_whose_database_it_repairs(masters):
         assert client.diff()["changed"] == {}
 
 
+@pytest.mark.slow
 def test_new_replica_cannot_fail_the_health_check_of_an_old_one(masters):
     base, port = masters.directory, free_port()
     # A faulty release takes over the socket, and the old one only accepts connections without it.
@@ -281,6 +284,7 @@ def test_new_replica_cannot_fail_the_health_check_of_an_old_one(masters):
         assert serving(client)["web-2"] == pid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     ["command = false\nmin_uptime = 10s", "command = false\ntype = oneshot\nrestart = never"],

@@ -57,6 +57,7 @@ def test_commands_run_in_order_with_the_environment_of_the_run(masters, trace, e
     assert trace.read_text() == f"first v\nsecond\nreload v {pid}\nstop v {pid}\npost v\n"
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("command", ["/nonexistent", "exit 127;", "true", "-true"])
 def test_daemon_is_signalled_if_its_stop_command_cannot_run(masters, command):
     (masters.directory / "work").mkdir()

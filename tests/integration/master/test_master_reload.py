@@ -224,6 +224,7 @@ def test_reload_runs_the_hooks_of_root_and_user_once(masters):
 PHASES = ("as-user-atexit", "as-user", "as-root", "in-jail", "pre-jail", "asap")
 
 
+@pytest.mark.slow
 def test_touch_reload_reloads_when_the_file_changes(masters):
     trigger = masters.directory / "trigger"
     master = masters.start(f"touch-reload = {trigger}\n" + ONE)
@@ -262,6 +263,7 @@ def test_touch_reload_of_the_configuration_itself(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_keeps_the_relative_file_after_chdir(masters):
     """The files are read as from the directory that lowsuper was started in."""
     elsewhere = masters.directory / "elsewhere"

@@ -158,6 +158,7 @@ def test_auto_revert_restores_the_previous_generation(masters, keys):
         assert not any(each.rollout for each in client.status().values())
 
 
+@pytest.mark.slow
 def test_cause_of_a_failed_trial_outlasts_an_immediate_retry(masters):
     release = masters.directory / "release"
     release.write_text("echo >&4")
@@ -191,6 +192,7 @@ def test_probe_that_cannot_be_run_does_not_prevent_a_revert(masters):
         assert (code, "start_timeout" in output, [*serving(client)]) == (1, True, ["web"])
 
 
+@pytest.mark.slow
 def test_failure_names_an_indirect_dependency(masters):
     web = f"[daemon:web]\n{SLEEP}replicas = 2\n"
     masters.start(web)

@@ -77,6 +77,7 @@ def next_line(path):
     wait_text(path, rf"\A(.*\n){{{count + 1}}}")
 
 
+@pytest.mark.slow
 def test_health_checks(masters, server, tmp_path):
     closed = f"127.0.0.1:{free_port()}"
     probes = (
@@ -135,6 +136,7 @@ def test_restarts_and_crashes(masters, kind):
     watched.assert_no_cycles(work)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     "keys",
     [
@@ -158,6 +160,7 @@ def exchange(path, request=b""):
             return response.read()
 
 
+@pytest.mark.slow
 def test_on_demand_cycles(masters, tmp_path):
     code = "import socket; s = socket.socket(fileno=3); s.setblocking(1); "
     code += "[c.close() for c, _ in iter(s.accept, None)]"

@@ -119,6 +119,7 @@ def test_failure_does_not_wait_for_a_daemon_without_a_trial(masters):
         assert answer["result"] == {"old": ["web"], "pending": ["slow"]}
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_wait_after_a_failure_ends_at_the_timeout(masters):
     slow = f"[daemon:slow]\n{SLEEP}"
@@ -146,6 +147,7 @@ def test_commands_reach_the_old_process_after_a_revert(masters):
         wait_replaced(client, "web", before.pid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_restored_file_starts_what_the_deployment_left_failed(masters, is_stopped):
     text = f"[daemon:web]\nchdir = current\n{APP}restart = never\n"
@@ -193,6 +195,7 @@ def test_migration_that_was_not_executed_gets_no_output(masters, missing):
         assert bool(answer["lines"]) == (not missing)
 
 
+@pytest.mark.slow
 def test_restart_notes_a_changed_file_and_needs_no_waiting_client(masters):
     with start(masters, WEB) as client:
         file = masters.write("[broken")
@@ -286,6 +289,7 @@ def test_check_warns_about_a_program_that_is_found_through_the_link(masters, key
     assert "warning:" not in check(advised)
 
 
+@pytest.mark.slow
 def test_error_names_the_steps_that_move_a_port_to_listen(masters):
     port = free_port()
     bind = f"s = socket.create_server(('127.0.0.1', {port}))"

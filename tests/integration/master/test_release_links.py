@@ -40,6 +40,7 @@ def client(site):
     return connect(str(site / "test.ini"))
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("option", ["chdir = site", "chdir2 = site", "hook-asap = cd:site"])
 def test_restart_uses_the_directory_that_replaced_the_old_one(masters, site, option):
     (site / "one").rename(site / "site")
@@ -79,6 +80,7 @@ def test_apply_keeps_the_directory_of_a_hook(masters, site):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(
     ("option", "key", "expected"),
     [

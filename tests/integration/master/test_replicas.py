@@ -117,6 +117,7 @@ def test_scaling_touches_only_the_difference(masters, options):
         assert pids(client)["web-1"] != before["web-1"]
 
 
+@pytest.mark.slow
 def test_default_min_uptime_survives_reexec(masters):
     masters.start(f"[daemon:web]\n{SLEEP}replicas = 2\n")
     with control.Client(control.socket_of(masters)) as client:

@@ -96,6 +96,7 @@ def test_shutdown_that_needs_sigkill_is_reported_and_succeeds(shell):
     shell.check(Step("lowsuper shutdown 2>&1 >/dev/null", "lowsuper: warning: a: ...SIGKILL..."))
 
 
+@pytest.mark.slow
 def test_only_problems_get_a_priority_and_only_in_the_journal(shell):
     text = f"{SLEEP}[daemon:b]\ncommand = /bin/false\nrestart = never\n"
     start(shell, text, "touch log; JOURNAL_STREAM=$(stat -c %d:%i log)")

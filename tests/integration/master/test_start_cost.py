@@ -163,6 +163,7 @@ def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file
     assert optional.intersection(done.stdout.split()) == (optional if keys else set())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_start_takes_few_instructions(file, tmp_path, empty_program):
     assert measure(tmp_path, file) / empty_program < MAX_START_RATIO
@@ -177,11 +178,13 @@ def test_start_of_a_jail_takes_few_instructions(file, tmp_path, empty_program):
     assert measure(tmp_path, file, **env) / empty_program < MAX_JAIL_RATIO
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_check_takes_few_instructions(file, tmp_path, empty_program):
     assert measure(tmp_path, "check", file) / empty_program < MAX_CHECK_RATIO
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_status_takes_few_instructions(tmp_path, empty_program):
     subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)

@@ -63,6 +63,7 @@ def test_apply_replaces_the_patterns(masters):
         client.wait("app", past={"app": 1}, timeout=DEADLINE)
 
 
+@pytest.mark.slow
 def test_change_during_a_reexec_is_not_lost(masters):
     hook = """import os, time
 if os.environ.get("LOWSUPER_REEXEC", "").startswith("resume"):

@@ -74,6 +74,7 @@ def test_change_is_remembered_until_it_is_undone(masters):
         assert master.pid_of("d") == pid
 
 
+@pytest.mark.slow
 def test_settings_that_adoption_applies_are_no_change(masters):
     launch(masters)
     masters.start("\n" + CONFIG.replace("1m", "2m")).expect_silence(WARNING)

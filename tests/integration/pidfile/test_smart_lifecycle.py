@@ -624,6 +624,7 @@ def test_master_that_drops_privileges(open_masters, configured):
             entry.unlink()
 
 
+@pytest.mark.slow
 @needs_root
 def test_state_directory_removed_while_it_runs(masters):
     """The removal is logged, no daemon starts twice, and the next master recreates it."""

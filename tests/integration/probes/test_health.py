@@ -144,6 +144,7 @@ def test_adopted_smart_daemon_is_checked(masters):
     assert master.wait_started("web") != pid
 
 
+@pytest.mark.slow
 def test_checks_continue_after_reexec(masters):
     text = f"[daemon:web]\ncommand = sleep 1000\nhealth = exec:test ! -e sick\n{QUICK}"
     program = Path(sys.executable).with_name("lowsuper")

@@ -65,6 +65,7 @@ def test_port_of_another_process_does_not_count_as_ready(masters, puppet, host, 
         expect_held(master, f"{address}:{port}")
 
 
+@pytest.mark.slow
 def test_daemon_is_ready_once_it_acquires_the_port(masters, puppet):
     with serve("127.0.0.1") as other:
         port = other.getsockname()[1]
@@ -82,6 +83,7 @@ def test_other_address_family_does_not_conflict(masters, puppet):
         expect_ready(master)
 
 
+@pytest.mark.slow
 def test_port_that_is_shared_is_ready_when_the_daemon_listens_too(masters, puppet):
     with serve("127.0.0.1", reuse_port=True) as other:
         port = other.getsockname()[1]
@@ -91,6 +93,7 @@ def test_port_that_is_shared_is_ready_when_the_daemon_listens_too(masters, puppe
         expect_ready(master)
 
 
+@pytest.mark.slow
 def test_later_listener_on_behalf_of_the_daemon_counts(masters, puppet):
     port = free_port()
     master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{port}")
@@ -169,6 +172,7 @@ def test_unix_socket_of_another_process_does_not_count_as_ready(masters, puppet,
         expect_held(master, name)
 
 
+@pytest.mark.slow
 def test_unix_socket_counts_once_the_daemon_has_recreated_it(masters, puppet):
     path = masters.directory / "sock"
     with socket.socket(socket.AF_UNIX) as other:

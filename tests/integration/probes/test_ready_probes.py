@@ -42,6 +42,7 @@ def count_fds(master):
     return len(os.listdir(f"/proc/{master.pid}/fd"))
 
 
+@pytest.mark.slow
 def test_file(masters, puppet):
     path = masters.directory / "deep" / "flag"
     master = begin(masters, puppet, f"ready=file:{path}")
@@ -54,6 +55,7 @@ def test_file(masters, puppet):
     expect_idle(master)
 
 
+@pytest.mark.slow
 def test_file_relative_to_the_daemon(masters, puppet):
     (masters.directory / "home").mkdir()
     master = begin(masters, puppet, f"ready=file:flag,chdir={masters.directory}/home")
@@ -112,6 +114,7 @@ def test_unix_socket_of_an_earlier_run_is_ignored(masters, puppet):
     expect_ready(master)
 
 
+@pytest.mark.slow
 def test_abstract_unix_socket(masters, puppet):
     name = f"lowsuper-test-{os.getpid()}-{masters.directory.name}"
     with socket.socket(socket.AF_UNIX) as sock:
@@ -122,6 +125,7 @@ def test_abstract_unix_socket(masters, puppet):
         expect_ready(master)
 
 
+@pytest.mark.slow
 def test_port(masters, puppet):
     port = free_port()
     master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{port}")
@@ -253,6 +257,7 @@ def test_restarts_before_readiness_leak_nothing(masters, puppet, way):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_order_waits_for_readiness(masters, puppet):
     flag = masters.directory / "flag"
     text = puppet.line(f"ready=file:{flag}")

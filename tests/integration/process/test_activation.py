@@ -101,6 +101,7 @@ def test_connection_during_stop_is_served_by_the_next_process(masters, server):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_manually_stopped_daemon_is_not_activated(masters, server):
     path = f"{masters.directory}/socket"
     master = masters.start(server(path) + "[daemon:web]\ncommand = sleep 1000\n")
@@ -186,6 +187,7 @@ def test_latch_records_an_accepted_connection_and_releases_the_socket():
     socket.create_server(address).close()
 
 
+@pytest.mark.slow
 def test_health_checks_do_not_count_as_activity(masters, server):
     path = f"{masters.directory}/socket"
     text = server(path, "idle_stop = 2s", f"health = unix:{path}", "health_every = 500ms")

@@ -41,12 +41,12 @@ from tests.support.masters import SUPPORT, need
 from tests.support.spawning import SOURCES, build_program, link_program
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("root"),
     pytest.mark.xdist_group("builds"),  # one worker compiles
 ]
 
 CROSS, QEMU = "aarch64-linux-gnu-gcc", "qemu-aarch64"
-AARCH64 = pytest.param("aarch64", marks=pytest.mark.slow)
 NOT_EMULATED = ("fork", "root", "proc", "mounts", "reaper", "seccomp")
 """Steps that fail otherwise in QEMU's user mode.
 
@@ -83,13 +83,13 @@ def build(open_directory, objects):
     return build_once
 
 
-@pytest.fixture(params=[AARCH64])
+@pytest.fixture(params=["aarch64"])
 def helper(request, build):
     """The helper executable for the tests imported from other modules."""
     return build(request.param, "lowsuper-helper")
 
 
-@pytest.fixture(params=[AARCH64, "glibc"])
+@pytest.fixture(params=["aarch64", "glibc"])
 def tool(request, build):
     return "lowsuper-init", build(request.param, "lowsuper-init")
 
@@ -98,7 +98,7 @@ STEPS = [case for case in CASES if case[1].step not in NOT_EMULATED]
 
 
 @pytest.mark.parametrize(("fail", "expected"), STEPS, ids=[case.__name__ for case, _ in STEPS])
-@pytest.mark.parametrize("helper", [AARCH64, "glibc"], indirect=True)
+@pytest.mark.parametrize("helper", ["aarch64", "glibc"], indirect=True)
 def test_steps(spawner, helper, tmp_path, fail, expected):
     check_step(spawner, helper, tmp_path, fail, expected)
 
@@ -108,7 +108,6 @@ def test_glibc_has_the_roles(spawner, role):  # noqa: F811
     test_role_signals_everything_in_the_domain(spawner, role)
 
 
-@pytest.mark.slow
 def test_child_of_stage_1_makes_its_calls(open_directory):
     """Run the aarch64 assembly in place of a child, and trace its system calls with QEMU."""
     need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")

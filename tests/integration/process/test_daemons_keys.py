@@ -284,6 +284,7 @@ def test_shell_daemon_has_no_ignored_signal(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_daemon_keeps_the_limit_of_open_files(masters):
     import resource
 
@@ -374,6 +375,7 @@ def test_daemon_inherits_the_umask_of_the_instance(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
 def test_daemon_section_has_the_same_keys(masters):
     inner = masters.directory / "inner"
     inner.mkdir()

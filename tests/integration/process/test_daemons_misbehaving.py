@@ -382,6 +382,7 @@ def test_closed_standard_descriptors_are_survived(masters):
 # Idle.
 
 
+@pytest.mark.slow
 def test_idle_master_does_not_wake_up(masters):
     """With 100 daemons, timers long past, a FIFO and watched files: no wake-up in 1.5 s."""
     text = "master-fifo = {T}/fifo\ntouch-reload = {T}/file\n" + "".join(

@@ -314,6 +314,7 @@ def test_guard_kills_nothing_on_quit(guard, domain):
         guard.drop(7)
 
 
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("survives", [False, True])
 @pytest.mark.parametrize("deadline", [0, 0.3])
 def test_guard_when_master_dies_honors_survival_and_deadline(

@@ -215,6 +215,7 @@ def test_role_when_master_is_killed_leaves_nothing(helper, role, echo):
         wait_for(child)
 
 
+@pytest.mark.slow_matrix
 def test_role_when_daemon_survives_the_master_stays_with_it(helper, role):
     with SpawnMaster(helper=helper, role=role, echo=True, dies=False) as master:
         master.ask()

@@ -33,6 +33,7 @@ def send(pid: int, line: str) -> None:
         print(line, file=pipe)
 
 
+@pytest.mark.slow
 def test_input_stays_open_across_reexec_and_closes_with_the_daemon(masters):
     master = masters.start(CAT)
     pid = master.pid_of("cat")

@@ -78,6 +78,7 @@ def test_reload_signal_is_sent_once(masters, domain_type):
     assert master.stop() == 0
 
 
+@pytest.mark.slow_matrix
 @each_domain_type
 def test_leftovers_of_a_crash_are_signaled_once(masters, domain_type):
     master = start(masters, domain_type, f"{GENTLE} one & exec sleep 1000", "restart = never")

@@ -71,6 +71,7 @@ def start_with_spare(masters, *lines):
     return master, shown(masters.directory / "one.shown"), *wait_spares(master, "one")
 
 
+@pytest.mark.slow
 def test_spare_becomes_a_daemon_like_the_first(masters):
     master, first, spare = start_with_spare(masters, "umask = 027")
     os.kill(spare, signal.SIGTERM)  # blocked in the spare, and must not reach the daemon
@@ -96,6 +97,7 @@ def test_spare_follows_a_link_that_has_changed(masters):
     assert (pid, found["cwd"]) == (spare, str(masters.directory / "2"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "is_used"), [("1", True), ("2", False)])
 def test_spare_is_used_only_if_its_environment_file_is_unchanged(masters, release, is_used):
     (variables := masters.directory / "variables").write_text("RELEASE=1\n")
@@ -107,6 +109,7 @@ def test_spare_is_used_only_if_its_environment_file_is_unchanged(masters, releas
         wait_gone(spare)
 
 
+@pytest.mark.slow
 def test_spare_is_invisible(masters):
     gate = masters.directory / "gate"
     os.mkfifo(gate)

@@ -41,6 +41,7 @@ def start(masters, text, **keywords):
     return masters.launch(str(file), prefix=command, **keywords).wait_ready()
 
 
+@pytest.mark.slow
 def test_reexec_runs_the_installed_version(masters, program):
     master = start(masters, STEADY)
     with Client(socket_of(masters)) as client:
@@ -265,6 +266,7 @@ def test_shutdown_takes_precedence_over_reexec(masters, program):
     masters.wait_orphans()
 
 
+@pytest.mark.slow
 def test_clients_and_connections_survive_reexec(masters):
     text = """
 [daemon:web]

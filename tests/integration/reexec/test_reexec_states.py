@@ -169,6 +169,7 @@ def test_previous_stats_address_is_still_served(start, masters, tmp_path):
         assert reader.recv(1) == b"{"
 
 
+@pytest.mark.slow
 def test_first_start_continues(start, tmp_path):
     pause = "until test -e go; do sleep 0.05; done"
     text = f"""
@@ -190,6 +191,7 @@ requires = piped smart
         assert client.done("hello")["instance"]["phase"] == "running"
 
 
+@pytest.mark.slow
 def test_caller_of_a_background_master_keeps_waiting(masters, tmp_path):
     caller = masters.begin(f"daemonize2 = {{T}}/log\n{STEADY}ready = file:{{T}}/go\n")
     with connect(masters) as client:
@@ -216,6 +218,7 @@ def test_start_command_keeps_waiting(start, masters, tmp_path):
         started.result()
 
 
+@pytest.mark.slow
 def test_clients_learn_of_an_exit_during_reexec(start, masters, tmp_path):
     text = """
 [daemon:smart]
@@ -274,6 +277,7 @@ def test_error_after_the_dry_run_affects_one_part(start, tmp_path):
         client.wait("ready", "steady", past={"steady": 1})
 
 
+@pytest.mark.slow
 def test_extra_output_does_not_prevent_reexec(start, tmp_path):
     with start("logto = {T}/log\n" + STEADY) as client:
         noise = "import atexit, os\nos.write(2, b'x' * 200_000)\natexit.register(print, 'bye')\n"

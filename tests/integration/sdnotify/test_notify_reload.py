@@ -35,6 +35,7 @@ def reload(master) -> int:
     return master.wait_found("puppet")
 
 
+@pytest.mark.slow
 def test_daemon_that_hangs_before_a_reload_is_restarted(masters, puppet):
     master = start(masters, puppet, "1h")
     puppet.do(master, "barrier", "WATCHDOG_USEC=3000000")
@@ -43,6 +44,7 @@ def test_daemon_that_hangs_before_a_reload_is_restarted(masters, puppet):
     assert not is_alive(pid)
 
 
+@pytest.mark.slow
 def test_status_text_survives_a_reload(masters, puppet):
     master = start(masters, puppet, "1h")
     puppet.do(master, "barrier", "STATUS=serving 3 clients")

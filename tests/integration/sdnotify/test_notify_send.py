@@ -65,6 +65,7 @@ def puppet(masters):
     puppet.close()
 
 
+@pytest.mark.slow
 def test_ready_is_sent_when_all_daemons_are_ready(masters, manager, puppet):
     master = masters.begin(puppet.line("ready=fd:3"), env=manager.env)
     master.wait_output("puppet at work")
