@@ -91,7 +91,8 @@ ADVICE = {
     ),
     **dict.fromkeys(
         ("port", "ports", "expose"),
-        "set the port in the program's own options, or use network = NAME and publish = 8080:80",
+        "remove it and set the port in the program's own options, "
+        "or use network = NAME and publish = 8080:80",
     ),
     "wantedby": "remove it; daemons start automatically",
     **dict.fromkeys(("numprocs", "instances", "scale"), "use replicas = N"),
