@@ -204,6 +204,10 @@ class LoggerClient:
         """Return whether the logger handles this daemon's output."""
         return name in self._streams
 
+    def has_file(self, name: str) -> bool:
+        """Like `has`, but false for a ring buffer."""
+        return self.has(name) and bool(self._streams[name].settings.path)
+
     def ensure_fifo(self, name: str) -> LoggerStream:
         """Register a daemon's log if necessary and return its stream, or raise OSError."""
         self._reopen_if_moved(stream := self._streams[name])

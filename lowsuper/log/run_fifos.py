@@ -85,5 +85,6 @@ class RunFifos:
         while self._idle:
             stream = self._idle.pop()
             log = stream.name.partition(RUN_SEPARATOR)[0]
-            if not (logger.has(log) and logger.runs.get(log) == [stream]):  # rotation continues
+            # The last FIFO of a rotated log stays, so that its rotation continues.
+            if not (logger.has_file(log) and logger.runs.get(log) == [stream]):
                 logger.drop(stream.name)

@@ -284,7 +284,8 @@ def list_fds(pid: int) -> Counter[str]:
     Whether a cgroup is watched for becoming empty depends on how its last process exited.
     """
     links = read_idle_fds(pid).values()
-    return Counter(re.sub(r"[\d-]+", "", each) for each in links if "cgroup.events" not in each)
+    number = re.compile(r"=[\da-f]+|[\d-]+")  # run FIFOs have a hexadecimal one
+    return Counter(number.sub("", each) for each in links if "cgroup.events" not in each)
 
 
 def make_noise(site: Site, seed: str) -> None:

@@ -119,6 +119,16 @@ def test_partial_lines_are_not_joined_across_runs_or_daemons(masters, tmp_path):
     wait_text(tmp_path / "logs/log", rf"\A({STAMP}part\n){{4}}\Z")
 
 
+def test_change_to_a_ring_releases_the_previous_log(masters, tmp_path):
+    master = masters.start(HEAD + daemon("sleep 1000", "log = {T}/log"))
+    (fifo,) = tmp_path.glob("state/*/web=*.fifo")
+    masters.write(HEAD + daemon("sleep 1000", "log = ring"))
+    master.signal(signal.SIGHUP)
+    master.wait_event("ReloadCompleted")
+    request(masters, "restart", "web")
+    wait_until(lambda: not fifo.exists(), "the logger still serves the previous log")
+
+
 def test_stopped_daemon_does_not_keep_its_log_open(masters, tmp_path):
     masters.start(HEAD + daemon(TICKS, f"{LOG}post_stop = echo last"))
     assert list(tmp_path.glob("state/log-*/*.fifo"))
