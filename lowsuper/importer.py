@@ -21,10 +21,12 @@ from types import ModuleType
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from importlib.abc import Loader
     from importlib.machinery import ExtensionFileLoader
     from types import CodeType
+
+    from _typeshed import ReadableBuffer
 
 PREFIX = "lowsuper."
 PYC_HEADER_SIZE = 16  # magic number, flags, source mtime and source size; see PEP 552
@@ -120,6 +122,39 @@ class BytecodeLoader(SourceFileLoader):
         LazyLoader(self).exec_module(module)
 
 
+class CopiedLoader(BytecodeLoader):
+    """Loads a module from a copy of its source, if its bytecode is missing, stale or hash-based.
+
+    A mapping would not do, because editors overwrite source files in place.
+    """
+
+    def __init__(self, name: str, path: str) -> None:
+        super().__init__(name, path, b"", b"")
+        self._status = os.stat(path)
+        self._files = {path: read_file(path)}
+        cache = cache_path(path)
+        if os.access(cache, os.R_OK):
+            self._files[cache] = read_file(cache)  # the base class validates it
+
+    def path_stats(self, path: str) -> Mapping[str, float]:
+        """Return the status that the source had when it was copied."""
+        return {"mtime": self._status.st_mtime, "size": self._status.st_size}
+
+    def get_data(self, path: str) -> bytes:
+        """Return the copy of the source or its bytecode cache."""
+        if path not in self._files:
+            raise FileNotFoundError(path)
+        return self._files[path]
+
+    def set_data(self, path: str, data: ReadableBuffer, **options: int) -> None:
+        """Update the bytecode cache for the next start, if the same source is still installed."""
+        try:
+            if not FINDER.is_sealed and os.stat(self.path).st_ctime == self._status.st_ctime:
+                super().set_data(path, data, **options)
+        except OSError:
+            return
+
+
 def _add_deferred(package: ModuleType, member: str) -> None:
     """Add a module to its package without executing it, provided that its code is in memory."""
     spec = FINDER.find_spec(f"{package.__name__}.{member}", package.__path__)
@@ -153,7 +188,8 @@ class Finder:
         if self.is_sealed or not path or not name.startswith(PREFIX):
             return None
         stem = f"{path[0]}/{name.rpartition('.')[2]}"
-        return _find_cached(name, f"{stem}.py") or _find_cached(name, f"{stem}/__init__.py")
+        spec = _find_cached(name, f"{stem}.py") or _find_cached(name, f"{stem}/__init__.py")
+        return spec or _find_uncompiled(name, stem)
 
 
 FINDER = Finder()
@@ -164,6 +200,21 @@ def _find_cached(name: str, source: str) -> ModuleSpec | None:
     data = read_bytecode(source)
     loader = BytecodeLoader(name, source, data, data[:PYC_HEADER_SIZE])
     return _build_spec(name, loader, source) if data else None
+
+
+def _find_uncompiled(name: str, stem: str) -> ModuleSpec | None:
+    """Return the spec for a module or package of `DEFERRED`, which then needs no bytecode."""
+    package, _, member = name.rpartition(".")
+    if name in DEFERRED:
+        source = f"{stem}/__init__.py"
+    elif member in DEFERRED.get(package, ()):
+        source = f"{stem}.py"
+    else:
+        return None
+    try:
+        return _build_spec(name, CopiedLoader(name, source), source)
+    except OSError:
+        return None
 
 
 def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:

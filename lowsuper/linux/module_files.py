@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 from importlib.util import MAGIC_NUMBER
 
 from lowsuper import importer
-from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader
+from lowsuper.importer import FINDER, PYC_HEADER_SIZE, BytecodeLoader, CopiedLoader
 from lowsuper.linux import native
 from lowsuper.linux.files import closing_fd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
     from types import ModuleType
 
-    from _typeshed import ReadableBuffer
 
 # tests/unit/project/test_pinning.py checks these lists against the code.
 CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_remote")
@@ -59,37 +57,6 @@ class _MappedLoader(BytecodeLoader):
         if mapping:
             del FINDER.pinned[self.name]
             native.release_pages(memoryview(mapping))
-
-
-class _CopiedLoader(BytecodeLoader):
-    """Loads a module from a copy of its source, if its bytecode is missing, stale or hash-based.
-
-    A mapping would not do, because editors overwrite source files in place.
-    """
-
-    def __init__(self, name: str, path: str) -> None:
-        super().__init__(name, path, b"", b"")
-        self._status = os.stat(path)
-        self._files = {path: importer.read_file(path)}
-        cache = importer.cache_path(path)
-        if os.access(cache, os.R_OK):
-            self._files[cache] = importer.read_file(cache)  # the base class validates it
-
-    def path_stats(self, path: str) -> Mapping[str, float]:
-        """Return the status that the source had when it was copied."""
-        return {"mtime": self._status.st_mtime, "size": self._status.st_size}
-
-    def get_data(self, path: str) -> bytes:
-        """Return the copy of the source or its bytecode cache."""
-        if path not in self._files:
-            raise FileNotFoundError(path)
-        return self._files[path]
-
-    def set_data(self, path: str, data: ReadableBuffer, **options: int) -> None:
-        """Update the bytecode cache for the next start, if the same source is still installed."""
-        with suppress(OSError):
-            if not FINDER.is_sealed and os.stat(self.path).st_ctime == self._status.st_ctime:
-                super().set_data(path, data, **options)
 
 
 class _OpenedLoader(ExtensionFileLoader):
@@ -177,7 +144,7 @@ def _pin_module(name: str, path: str) -> None:
         else:
             header = importer.expected_header(os.stat(path))
             mapped = _map_bytecode(name, path, importer.cache_path(path), header)
-            loader = mapped or _CopiedLoader(name, path)
+            loader = mapped or CopiedLoader(name, path)
     except (ImportError, OSError):
         return  # an ordinary import would fail too, and reports the error if the module is needed
     if loader is not None:

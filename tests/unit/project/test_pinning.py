@@ -278,10 +278,23 @@ from lowsuper import late
 """
 
 
-def test_deferred_module_is_executed_on_first_use_without_its_files(source):
-    remove = f"os.unlink({str(source)!r}); os.unlink({cache_from_source(source)!r})"
+@pytest.mark.parametrize("has_bytecode", [True, False])
+def test_deferred_module_is_executed_on_first_use_without_its_files(source, has_bytecode):
+    remove = f"os.unlink({str(source)!r})"
+    if has_bytecode:
+        remove += f"; os.unlink({cache_from_source(source)!r})"
+    else:
+        os.unlink(cache_from_source(source))
     script = f"{DEFER}pinning.pin_modules(); {remove}; print('before'); vars(late); vars(late)"
     assert run(script, source.parents[1]) == "before\nfirst\n"
+
+
+def test_package_without_bytecode_defers_its_modules(source):
+    (source.parent / "process").mkdir()
+    (source.parent / "process/__init__.py").touch()
+    (source.parent / "process/envfile.py").write_text("print('executed')")
+    script = "importer.install(); from lowsuper.process import envfile; print('before')"
+    assert run(f"{script}; vars(envfile)", source.parents[1]) == "before\nexecuted\n"
 
 
 def test_deferred_module_that_fails_is_executed_again(source):
