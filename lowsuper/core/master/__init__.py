@@ -2,9 +2,10 @@
 
 `step` is a pure function that accepts any event in any state, like that of `core.daemon`. It is
 defined in `phases`. `states` defines the state, and `pending` tells what it holds for one daemon.
-`start_order` and `stop_order` follow the dependencies, and `requests` handles commands for
-individual daemons. `reloading` restarts them all. `plan` decides on a deployment, which `apply`,
-`rollout` and `recovery` carry out. `decode`, `hooks` and `throttle` also serve a jail's supervisor.
+`tasks` performs the steps of a startup, reload or shutdown. `start_order` and `stop_order` follow
+the dependencies, and `requests` handles commands for individual daemons. `reloading` restarts them
+all. `plan` decides on a deployment, which `apply`, `rollout` and `recovery` carry out. `decode`,
+`hooks` and `throttle` also serve a jail's supervisor.
 """
 
 from __future__ import annotations

@@ -1,23 +1,19 @@
 # ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
-"""The entry point of the master state machine: startup, reload and shutdown.
+"""The entry point of the master state machine: what an event means in the current phase.
 
-The state holds a list of tasks, such as running a hook, writing pidfiles, dropping privileges,
-starting the daemons or waiting for them to stop. `step` performs tasks until one has to wait, and
-continues when the awaited event arrives. Like `core.daemon`, this module performs no I/O.
+`step` passes each event to the module that handles it, and defers a reload, apply or triggered
+start while the master is busy. `tasks` carries out the startup, reload or shutdown. Like
+`core.daemon`, this module performs no I/O.
 """
 
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.signals import exit_code
-from lowsuper.core.daemon import Backoff, Down, Finished
-from lowsuper.core.daemon.states import EXITED
 from lowsuper.core.events import (
-    AnnounceReady,
     AwaitDependencies,
     Boot,
     Broadcast,
-    CancelLoad,
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
@@ -31,33 +27,24 @@ from lowsuper.core.events import (
     DeviceChanged,
     DisabledChanged,
     Dispatch,
-    DropPrivileges,
-    ExitMaster,
     FifoCommand,
     HookFileTouched,
     HookFinished,
-    Kill,
-    KillHook,
     LoadConfig,
     Log,
     LordChanged,
     ReloadFileTouched,
-    RestoreConfig,
     RunFailed,
-    RunHook,
     SignalReceived,
     SmartFateChanged,
     StartOutcome,
     StartTriggered,
-    Stop,
     TimerExpired,
-    WritePidfiles,
 )
 from lowsuper.core.master import (
     apply,
     devices,
     disabled,
-    hooks,
     legion,
     outcomes,
     reconfigure,
@@ -70,40 +57,28 @@ from lowsuper.core.master import (
     throttle,
     watched_files,
 )
-from lowsuper.core.master.conditions import is_going_down, is_ready
 from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
-from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.master.outcomes import NOTIFICATIONS
-from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
     BOOTING,
-    DRAIN,
-    DROP_PRIVILEGES,
     ENDED,
-    FINISH,
-    NONE,
-    PIDFILES,
-    PIDFILES2,
-    RELOADING,
     RUNNING,
     START,
-    STARTED,
     STOP,
     STOPPING,
     UNDECIDED,
-    FileChanges,
     MasterState,
-    Reloading,
+)
+from lowsuper.core.master.tasks import (
+    advance_tasks,
+    force_shutdown,
+    on_hook_finished,
+    shut_down,
+    startup_tasks,
 )
 from lowsuper.core.report.log_events import (
-    ReloadCompleted,
-    ReloadFailed,
     ReloadStarted,
     RequestIgnored,
-    ShutdownCompleted,
-    ShutdownForced,
-    ShutdownStarted,
-    StartupCompleted,
 )
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import find_hooks, outlives_master
@@ -111,12 +86,10 @@ from lowsuper.core.spec.model import find_hooks, outlives_master
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon import State
-    from lowsuper.core.events import MasterAction, MasterEvent
+    from lowsuper.core.events import MasterEvent
     from lowsuper.core.master.decode import Request
-    from lowsuper.core.master.hooks import HookStep
     from lowsuper.core.master.outcomes import Notification
-    from lowsuper.core.master.states import Actions, Daemons, Result, Task
+    from lowsuper.core.master.states import Actions, Daemons, Result
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
@@ -141,7 +114,7 @@ def step(
     if spec.exit_when_done and outcomes.is_done(spec, state, daemons):
         state = state.replace(code=outcomes.final_exit_code(spec, daemons))
         reason = "all daemons have finished"
-        state, more = _shut_down(spec, state, reason, daemons, now, requested=False)
+        state, more = shut_down(spec, state, reason, daemons, now, requested=False)
         actions = (*actions, *more)
     return state, actions
 
@@ -212,8 +185,8 @@ def _handle_event(  # noqa: C901, PLR0912
 ) -> Result:
     match event:
         case Boot():
-            return _advance(
-                spec, state.replace(since=now, tasks=_startup_tasks(spec)), daemons, now
+            return advance_tasks(
+                spec, state.replace(since=now, tasks=startup_tasks(spec)), daemons, now
             )
         case SignalReceived() | FifoCommand() | ControlCommand():
             is_stopping = state.phase in (STOPPING, ENDED)
@@ -232,14 +205,14 @@ def _handle_event(  # noqa: C901, PLR0912
         case ConfigReloaded() | ConfigApplied():
             return _on_config_loaded(spec, state, event, daemons, now)
         case ConfigRestored():
-            state, actions = _advance(spec, state, daemons, now)
+            state, actions = advance_tasks(spec, state, daemons, now)
             return state, (*reloading.remove_unconfigured(spec, state, daemons), *actions)
         case ConfigRejected():
             return state.with_reload(
                 loading=False
             ), ()  # a deferred reload still runs and may succeed
         case HookFinished():
-            return _on_hook_finished(spec, state, event, daemons, now)
+            return on_hook_finished(spec, state, event, daemons, now)
         case HookFileTouched():
             return _on_hook_file_touched(spec, state, event.hook, daemons, now)
         case (
@@ -284,7 +257,7 @@ def _on_fate_changed(
         smart = [each.name for each in spec.daemons if outlives_master(each)]
         return stop_order.stop(spec, state, smart, STOP, daemons)
     if event.reason and state.phase not in (STOPPING, ENDED):
-        return _shut_down(spec, state, event.reason, daemons, now)
+        return shut_down(spec, state, event.reason, daemons, now)
     return state, ()
 
 
@@ -297,136 +270,14 @@ def _on_control_daemon_exited(
     # Keep the exit code of an abandoned daemon even if the control daemon succeeded.
     exiting = state.replace(code=exit_code(event.status) or state.code)
     reason = f"{event.name} exited"
-    return _shut_down(spec, exiting, reason, daemons, now, requested=False, already_down=1)
-
-
-def _startup_tasks(spec: MasterSpec) -> tuple[Task | Hook, ...]:
-    # As in uWSGI, in-jail hooks also run without a jail. The jail setup runs the post-jail hooks.
-    return (
-        *find_hooks(spec, "asap", "pre-jail", "in-jail"),
-        PIDFILES,
-        *find_hooks(spec, "as-root"),
-        DROP_PRIVILEGES,
-        PIDFILES2,
-        *find_hooks(spec, "as-user"),
-        START,
-    )
+    return shut_down(spec, exiting, reason, daemons, now, requested=False, already_down=1)
 
 
 def _advance_starts(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Examine all queued starts; one of them may be the last that the current task waits for."""
     state, starts = start_order.start_waiting(spec, state, daemons)
-    state, actions = _advance(spec, state, daemons, now)
+    state, actions = advance_tasks(spec, state, daemons, now)
     return state, (*starts, *actions)
-
-
-def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
-    """Perform pending tasks and touch hooks until one of them has to wait."""
-    collected: list[MasterAction] = []
-    while state.hook is None and (state.tasks or state.touch_hooks):
-        if not state.tasks:
-            admitted, state, actions = throttle.admit_or_delay(state, "touch hook", now)
-            if not admitted:
-                return state, (*collected, *actions)
-            state = state.replace(tasks=state.touch_hooks[:1], touch_hooks=state.touch_hooks[1:])
-        task, rest = state.tasks[0], state.tasks[1:]
-        if not isinstance(task, str):
-            pending = _leading_hooks(state.tasks)
-            state = state.replace(tasks=state.tasks[len(pending) :])
-            state, actions = _run_hooks(spec, state, hooks.advance(pending), daemons, now)
-            collected += actions
-            continue
-        if task == DRAIN and not reconfigure.is_drained(state, daemons):
-            break
-        if task == START and (
-            state.order.stopping
-            or any(is_going_down(daemons.get(n)) for n in state.reload.survivors)
-        ):
-            break  # stopped while the hooks were running
-        if task == STARTED and (
-            state.pending_starts > len(state.order.background) or state.order.restarting
-        ):
-            break
-        state, actions = _perform_task(spec, state.replace(tasks=rest), task, daemons, now)
-        collected += actions
-    return state, tuple(collected)
-
-
-def _run_hooks(
-    spec: MasterSpec, state: MasterState, step: HookStep, daemons: Daemons, now: Ns
-) -> Result:
-    """Start the next hook, or shut down if it is an `exit` hook."""
-    log = tuple(map(Log, step.log))
-    state = state.replace(tasks=(*step.rest, *state.tasks))
-    if step.hook is None:
-        return state, log
-    if step.exit_code is None:
-        return state.replace(hook=step.hook), (*log, RunHook(step.hook))
-    state = state.replace(code=step.exit_code)
-    if state.phase == STOPPING:
-        return state, log
-    state, actions = _shut_down(spec, state, step.hook.origin.key, daemons, now, requested=False)
-    return state, (*log, *actions)
-
-
-def _leading_hooks(tasks: tuple[Task | Hook, ...]) -> tuple[Hook, ...]:
-    """Return the hooks that precede the first other task."""
-    leading = []
-    for task in tasks:
-        if isinstance(task, str):
-            break
-        leading.append(task)
-    return tuple(leading)
-
-
-def _perform_task(
-    spec: MasterSpec, state: MasterState, task: Task, daemons: Daemons, now: Ns
-) -> Result:
-    """Perform one task whose preconditions are met."""
-    match task:
-        case "pidfiles" | "pidfiles2":
-            return state, (WritePidfiles(dropped=task == PIDFILES2),)
-        case "drop":
-            if not _drops_privileges(spec):
-                return state, ()
-            return state.replace(dropped=True), (DropPrivileges(),)
-        case "commit":
-            return rollout.release_all(state), ()
-        case "start":
-            return reconfigure.start_all(spec, state, daemons)
-        case "started":
-            return _complete_startup(spec, state, daemons, now)
-        case "finish":
-            return state.replace(phase=ENDED), (
-                Log(ShutdownCompleted(state.code)),
-                ExitMaster(state.code),
-            )
-        case "drain":
-            return state, ()
-        case _:
-            assert_never(task)
-
-
-def _drops_privileges(spec: MasterSpec) -> bool:
-    """Return whether the master is configured to switch users or drop capabilities."""
-    wanted = (spec.user, spec.group, spec.caps)
-    return not spec.master_as_root and any(each is not None for each in wanted)
-
-
-def _complete_startup(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
-    """Complete a startup or reload after every daemon has had its first start attempt."""
-    elapsed = now - state.since
-    wanted = select_autostart(state, spec.daemons)
-    wanted = [each for each in wanted if not _has_exited_cleanly(daemons.get(each.name))]
-    failed = sum(not is_ready(daemons.get(each.name)) for each in wanted)
-    # A reload may have interrupted the initial startup.
-    first = state.phase == BOOTING
-    log_event = (
-        StartupCompleted(len(wanted), failed, elapsed) if first else ReloadCompleted(elapsed)
-    )
-    # Announce readiness first, so that it is visible to any program that reacts to the log line.
-    actions: Actions = (Log(log_event),) if state.booted else (AnnounceReady(), Log(log_event))
-    return state.replace(phase=RUNNING, booted=True), actions
 
 
 def _can_reload(state: MasterState, daemons: Daemons, *, or_pre_start: bool = False) -> bool:
@@ -459,24 +310,13 @@ def _on_request(
         case ReloadRequest(reason=reason, forced=forced):
             return _reload(spec, state, reason, forced, daemons, now)
         case ShutdownRequest(reason=reason, forced=True):
-            return _force_shutdown(spec, state, reason, daemons, now)
+            return force_shutdown(spec, state, reason, daemons, now)
         case ShutdownRequest(reason=reason):
-            return _shut_down(spec, state, reason, daemons, now)
+            return shut_down(spec, state, reason, daemons, now)
         case RequestIgnored():
             return state, (Log(request),)
         case _:
             return state, (request,)
-
-
-def _force_shutdown(
-    spec: MasterSpec, state: MasterState, reason: str, daemons: Daemons, now: Ns
-) -> Result:
-    """Shut down immediately, as if two shutdown requests had arrived."""
-    state, first = _shut_down(spec, state, reason, daemons, now)
-    if state.forced_stop:
-        return state, first
-    state, second = _shut_down(spec, state, reason, daemons, now)
-    return state, (*first, *second)
 
 
 def _on_control_command(
@@ -495,7 +335,7 @@ def _on_control_command(
         spec, state, event.command, names, daemons, spared=event.callers
     )
     # A cancelled start may have been the last one that the current task was waiting for.
-    state, more = _advance(spec, state, daemons, now)
+    state, more = advance_tasks(spec, state, daemons, now)
     return state, (*actions, *more)
 
 
@@ -506,7 +346,7 @@ def _reload(  # noqa: PLR0917
     if state.phase in (STOPPING, ENDED):
         return state, (Log(RequestIgnored(f"reload ({reason})", "the master is shutting down")),)
     if spec.exit_on_reload:
-        return _shut_down(spec, state, f"{reason} with exit-on-reload", daemons, now)
+        return shut_down(spec, state, f"{reason} with exit-on-reload", daemons, now)
     pending = state.with_reload(pending=True, pending_forced=state.reload.pending_forced or forced)
     if not _can_reload(state, daemons):
         return pending, ()
@@ -548,7 +388,7 @@ def _on_config_loaded(
         state, actions = reloading.reload_all(spec, state, event, daemons, now)
     else:
         state, actions = apply.begin(spec, state, event, daemons)
-    state, more = _advance(spec, state, daemons, now)
+    state, more = advance_tasks(spec, state, daemons, now)
     return state, (*actions, *more)
 
 
@@ -565,104 +405,12 @@ def _on_daemon_notification(
     if isinstance(event, DaemonFinished) and fatal:
         code = 1 if event.status is None else exit_code(event.status) or 1
         reason = f"{fatal} failed"
-        state, more = _shut_down(
+        state, more = shut_down(
             spec, state.replace(code=code), reason, daemons, now, requested=False
         )
     else:
-        state, more = _advance(spec, state, daemons, now)
+        state, more = advance_tasks(spec, state, daemons, now)
     return state, (*actions, *more)
-
-
-def _shut_down(
-    spec: MasterSpec,
-    state: MasterState,
-    reason: str,
-    daemons: Daemons,
-    now: Ns,
-    *,
-    requested: bool = True,
-    already_down: int = 0,
-) -> Result:
-    """Start a graceful shutdown or, on the second request, kill the remaining daemons.
-
-    Args:
-        requested: False if the master initiates the shutdown itself.
-        already_down: The number of stopped daemons that `active_count` still includes.
-    """
-    if state.phase == ENDED:
-        if requested:  # a second request also cancels the wait for a slow log reader
-            state = state.replace(stop_requested=True, forced_stop=state.stop_requested)
-        return state, ()
-    hook: Actions = (KillHook(),) if state.hook is not None else ()
-    load: Actions = (CancelLoad(),) if state.reload.loading else ()
-    if state.phase == STOPPING and state.forced_stop:
-        return state, hook  # each further request kills one hook, since any of them may hang
-    if state.phase == STOPPING and not state.stop_requested:
-        # Race: the cause of the shutdown can coincide with the first request, as when an init
-        # system signals the whole cgroup.
-        return state.replace(stop_requested=True), (
-            Log(RequestIgnored(reason, "the master is already shutting down")),
-        )
-    if state.phase == STOPPING:
-        # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
-        is_waiting = state.order.stop_queue or state.smart_fate == UNDECIDED
-        stop = (Broadcast(Stop()),) if index_of(spec).has_order or is_waiting else ()
-        state = state.replace(forced_stop=True).with_order(stop_queue=NONE)
-        return state, (Log(ShutdownForced(reason)), *stop, Broadcast(Kill()), *hook)
-    surviving = {
-        each.name
-        for each in spec.daemons
-        if outlives_master(each) and state.smart_fate != STOP
-        if not isinstance(daemons.get(each.name, Down()), Down | Finished | Backoff)
-    }
-    smart = min(state.active_count - already_down, len(surviving))
-    log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
-    state, stop_actions = _stop_daemons(spec, state, surviving, daemons)
-    shutdown_actions: Actions = (Log(log_event), *load, *stop_actions, *hook)
-    # Hooks meant for the unprivileged user must not run if privileges were never dropped.
-    exit_hooks = (
-        ()
-        if DROP_PRIVILEGES in state.tasks and _drops_privileges(spec)
-        else find_hooks(spec, "as-user-atexit")
-    )
-    tasks = (DRAIN, *exit_hooks, FINISH)
-    state = state.replace(
-        phase=STOPPING,
-        since=now,
-        tasks=tasks,
-        touch_hooks=(),
-        due=(),
-        order=state.order.replace(
-            waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, waits=()
-        ),
-        reload=Reloading(),
-        deployment=state.with_rejected(NONE).deployment.replace(
-            replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
-        ),
-        files=FileChanges(),
-        stop_requested=requested,
-    )
-    if state.hook is not None or state.active_count:
-        return state, shutdown_actions
-    state, actions = _advance(spec, state, daemons, now)
-    return state, (*shutdown_actions, *actions)
-
-
-def _stop_daemons(
-    spec: MasterSpec, state: MasterState, surviving: set[str], daemons: Daemons
-) -> Result:
-    """Stop the daemons for a shutdown. Smart ones are released or terminated by the same event."""
-    names = tuple(daemons)
-    lookups: Actions = ()
-    if state.smart_fate == UNDECIDED:
-        names = tuple(name for name in names if name not in surviving)
-    elif state.smart_fate == STOP:  # a reload may have left some that are yet to be adopted
-        state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
-    has_order = index_of(spec).has_order or state.order.former_dependencies
-    if not (has_order or lookups or state.smart_fate == UNDECIDED):
-        return state, (Broadcast(Stop()),)
-    state, stops = stop_order.stop(spec, state, names, STOP, daemons)
-    return state, (*lookups, *stops)
 
 
 def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
@@ -670,7 +418,7 @@ def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -
     if state.phase in (STOPPING, ENDED):
         return state, ()
     state, timer = throttle.set_timer(state, now)
-    handle = _advance if now < state.files.deadline else _on_files_settled
+    handle = advance_tasks if now < state.files.deadline else _on_files_settled
     state, actions = handle(spec, state, daemons, now)
     return state, (*timer, *actions)
 
@@ -683,7 +431,7 @@ def _on_files_settled(spec: MasterSpec, state: MasterState, daemons: Daemons, no
             return state, actions
     path = state.files.reload_file
     state, actions = watched_files.restart(spec, state, daemons)
-    state, more = _advance(spec, state, daemons, now)
+    state, more = advance_tasks(spec, state, daemons, now)
     if path:
         state, rest = _reload(spec, state, f"touch-reload {path}", False, daemons, now)
         more = (*more, *rest)
@@ -696,32 +444,4 @@ def _on_hook_file_touched(
     """Queue a touch hook. As in uWSGI, it is ignored outside the running phase."""
     if state.phase != RUNNING or hook not in spec.hooks or hook in state.touch_hooks:
         return state, ()
-    return _advance(spec, state.replace(touch_hooks=(*state.touch_hooks, hook)), daemons, now)
-
-
-def _on_hook_finished(
-    spec: MasterSpec, state: MasterState, event: HookFinished, daemons: Daemons, now: Ns
-) -> Result:
-    hook = state.hook
-    assert hook is not None, "no hook is running"
-    state = state.replace(hook=None)
-    failure = hooks.check(hook, event, is_stopping=state.phase == STOPPING)
-    if failure is None:
-        return _advance(spec, state, daemons, now)
-    reason = f"the {hook.phase} hook failed"
-    if failure.fatal and state.phase == RELOADING:
-        # The daemons have stopped. Skip the remaining hooks, and start the previous daemons.
-        actions: Actions = (Log(ReloadFailed(reason)), RestoreConfig())
-        state = state.replace(tasks=(START,))
-    elif failure.fatal:
-        state, actions = _shut_down(
-            spec, state.replace(code=EXIT_HOOK), reason, daemons, now, requested=False
-        )
-    else:
-        state, actions = _advance(spec, state, daemons, now)
-    return state, (Log(failure), *actions)
-
-
-def _has_exited_cleanly(state: State | None) -> bool:
-    """Return whether a daemon that is not a oneshot has exited successfully and for good."""
-    return isinstance(state, Finished) and state.outcome == EXITED
+    return advance_tasks(spec, state.replace(touch_hooks=(*state.touch_hooks, hook)), daemons, now)

@@ -1,6 +1,6 @@
 """Carrying out a reload, which restarts every plain daemon, and the steps that `apply` shares.
 
-Steps that have to wait are added to the state as tasks, which `phases` performs.
+Steps that have to wait are added to the state as tasks; see `tasks`.
 """
 
 from __future__ import annotations

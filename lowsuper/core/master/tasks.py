@@ -1,0 +1,334 @@
+# ruff: noqa: PLR0911, RET503  # an exhaustive match statement that ends in assert_never
+"""The master's list of tasks, which carries out a startup, a reload or a shutdown.
+
+A task runs a hook, writes pidfiles, drops privileges, starts the daemons or waits for them to stop.
+`advance_tasks` performs tasks until one has to wait, and `phases` calls it again when the awaited
+event arrives. A shutdown replaces the list. Like `core.daemon`, this module performs no I/O.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import assert_never
+from lowsuper.core.daemon import Backoff, Down, Finished
+from lowsuper.core.daemon.states import EXITED
+from lowsuper.core.events import (
+    AnnounceReady,
+    Broadcast,
+    CancelLoad,
+    DropPrivileges,
+    ExitMaster,
+    HookFinished,
+    Kill,
+    KillHook,
+    Log,
+    RestoreConfig,
+    RunHook,
+    Stop,
+    WritePidfiles,
+)
+from lowsuper.core.master import (
+    hooks,
+    reconfigure,
+    rollout,
+    stop_order,
+    throttle,
+)
+from lowsuper.core.master.conditions import is_going_down, is_ready
+from lowsuper.core.master.hooks import EXIT_HOOK
+from lowsuper.core.master.pending import select_autostart
+from lowsuper.core.master.states import (
+    BOOTING,
+    DRAIN,
+    DROP_PRIVILEGES,
+    ENDED,
+    FINISH,
+    NONE,
+    PIDFILES,
+    PIDFILES2,
+    RELOADING,
+    RUNNING,
+    START,
+    STARTED,
+    STOP,
+    STOPPING,
+    UNDECIDED,
+    FileChanges,
+    MasterState,
+    Reloading,
+)
+from lowsuper.core.report.log_events import (
+    ReloadCompleted,
+    ReloadFailed,
+    RequestIgnored,
+    ShutdownCompleted,
+    ShutdownForced,
+    ShutdownStarted,
+    StartupCompleted,
+)
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import find_hooks, outlives_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
+    from lowsuper.core.events import MasterAction
+    from lowsuper.core.master.hooks import HookStep
+    from lowsuper.core.master.states import Actions, Daemons, Result, Task
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.model import MasterSpec
+
+
+def startup_tasks(spec: MasterSpec) -> tuple[Task | Hook, ...]:
+    """Return the tasks of the first start."""
+    # As in uWSGI, in-jail hooks also run without a jail. The jail setup runs the post-jail hooks.
+    return (
+        *find_hooks(spec, "asap", "pre-jail", "in-jail"),
+        PIDFILES,
+        *find_hooks(spec, "as-root"),
+        DROP_PRIVILEGES,
+        PIDFILES2,
+        *find_hooks(spec, "as-user"),
+        START,
+    )
+
+
+def advance_tasks(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
+    """Perform pending tasks and touch hooks until one of them has to wait."""
+    collected: list[MasterAction] = []
+    while state.hook is None and (state.tasks or state.touch_hooks):
+        if not state.tasks:
+            admitted, state, actions = throttle.admit_or_delay(state, "touch hook", now)
+            if not admitted:
+                return state, (*collected, *actions)
+            state = state.replace(tasks=state.touch_hooks[:1], touch_hooks=state.touch_hooks[1:])
+        task, rest = state.tasks[0], state.tasks[1:]
+        if not isinstance(task, str):
+            pending = _leading_hooks(state.tasks)
+            state = state.replace(tasks=state.tasks[len(pending) :])
+            state, actions = _run_hooks(spec, state, hooks.advance(pending), daemons, now)
+            collected += actions
+            continue
+        if task == DRAIN and not reconfigure.is_drained(state, daemons):
+            break
+        if task == START and (
+            state.order.stopping
+            or any(is_going_down(daemons.get(n)) for n in state.reload.survivors)
+        ):
+            break  # stopped while the hooks were running
+        if task == STARTED and (
+            state.pending_starts > len(state.order.background) or state.order.restarting
+        ):
+            break
+        state, actions = _perform_task(spec, state.replace(tasks=rest), task, daemons, now)
+        collected += actions
+    return state, tuple(collected)
+
+
+def _run_hooks(
+    spec: MasterSpec, state: MasterState, step: HookStep, daemons: Daemons, now: Ns
+) -> Result:
+    """Start the next hook, or shut down if it is an `exit` hook."""
+    log = tuple(map(Log, step.log))
+    state = state.replace(tasks=(*step.rest, *state.tasks))
+    if step.hook is None:
+        return state, log
+    if step.exit_code is None:
+        return state.replace(hook=step.hook), (*log, RunHook(step.hook))
+    state = state.replace(code=step.exit_code)
+    if state.phase == STOPPING:
+        return state, log
+    state, actions = shut_down(spec, state, step.hook.origin.key, daemons, now, requested=False)
+    return state, (*log, *actions)
+
+
+def _leading_hooks(tasks: tuple[Task | Hook, ...]) -> tuple[Hook, ...]:
+    """Return the hooks that precede the first other task."""
+    leading = []
+    for task in tasks:
+        if isinstance(task, str):
+            break
+        leading.append(task)
+    return tuple(leading)
+
+
+def on_hook_finished(
+    spec: MasterSpec, state: MasterState, event: HookFinished, daemons: Daemons, now: Ns
+) -> Result:
+    """Continue with the next task, unless the hook has failed fatally."""
+    hook = state.hook
+    assert hook is not None, "no hook is running"
+    state = state.replace(hook=None)
+    failure = hooks.check(hook, event, is_stopping=state.phase == STOPPING)
+    if failure is None:
+        return advance_tasks(spec, state, daemons, now)
+    reason = f"the {hook.phase} hook failed"
+    if failure.fatal and state.phase == RELOADING:
+        # The daemons have stopped. Skip the remaining hooks, and start the previous daemons.
+        actions: Actions = (Log(ReloadFailed(reason)), RestoreConfig())
+        state = state.replace(tasks=(START,))
+    elif failure.fatal:
+        state, actions = shut_down(
+            spec, state.replace(code=EXIT_HOOK), reason, daemons, now, requested=False
+        )
+    else:
+        state, actions = advance_tasks(spec, state, daemons, now)
+    return state, (Log(failure), *actions)
+
+
+def _perform_task(
+    spec: MasterSpec, state: MasterState, task: Task, daemons: Daemons, now: Ns
+) -> Result:
+    """Perform one task whose preconditions are met."""
+    match task:
+        case "pidfiles" | "pidfiles2":
+            return state, (WritePidfiles(dropped=task == PIDFILES2),)
+        case "drop":
+            if not _drops_privileges(spec):
+                return state, ()
+            return state.replace(dropped=True), (DropPrivileges(),)
+        case "commit":
+            return rollout.release_all(state), ()
+        case "start":
+            return reconfigure.start_all(spec, state, daemons)
+        case "started":
+            return _complete_startup(spec, state, daemons, now)
+        case "finish":
+            return state.replace(phase=ENDED), (
+                Log(ShutdownCompleted(state.code)),
+                ExitMaster(state.code),
+            )
+        case "drain":
+            return state, ()
+        case _:
+            assert_never(task)
+
+
+def _drops_privileges(spec: MasterSpec) -> bool:
+    """Return whether the master is configured to switch users or drop capabilities."""
+    wanted = (spec.user, spec.group, spec.caps)
+    return not spec.master_as_root and any(each is not None for each in wanted)
+
+
+def _complete_startup(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
+    """Complete a startup or reload after every daemon has had its first start attempt."""
+    elapsed = now - state.since
+    wanted = select_autostart(state, spec.daemons)
+    wanted = [each for each in wanted if not _has_exited_cleanly(daemons.get(each.name))]
+    failed = sum(not is_ready(daemons.get(each.name)) for each in wanted)
+    # A reload may have interrupted the initial startup.
+    first = state.phase == BOOTING
+    log_event = (
+        StartupCompleted(len(wanted), failed, elapsed) if first else ReloadCompleted(elapsed)
+    )
+    # Announce readiness first, so that it is visible to any program that reacts to the log line.
+    actions: Actions = (Log(log_event),) if state.booted else (AnnounceReady(), Log(log_event))
+    return state.replace(phase=RUNNING, booted=True), actions
+
+
+def _has_exited_cleanly(state: State | None) -> bool:
+    """Return whether a daemon that is not a oneshot has exited successfully and for good."""
+    return isinstance(state, Finished) and state.outcome == EXITED
+
+
+def shut_down(
+    spec: MasterSpec,
+    state: MasterState,
+    reason: str,
+    daemons: Daemons,
+    now: Ns,
+    *,
+    requested: bool = True,
+    already_down: int = 0,
+) -> Result:
+    """Start a graceful shutdown or, on the second request, kill the remaining daemons.
+
+    Args:
+        requested: False if the master initiates the shutdown itself.
+        already_down: The number of stopped daemons that `active_count` still includes.
+    """
+    if state.phase == ENDED:
+        if requested:  # a second request also cancels the wait for a slow log reader
+            state = state.replace(stop_requested=True, forced_stop=state.stop_requested)
+        return state, ()
+    hook: Actions = (KillHook(),) if state.hook is not None else ()
+    load: Actions = (CancelLoad(),) if state.reload.loading else ()
+    if state.phase == STOPPING and state.forced_stop:
+        return state, hook  # each further request kills one hook, since any of them may hang
+    if state.phase == STOPPING and not state.stop_requested:
+        # Race: the cause of the shutdown can coincide with the first request, as when an init
+        # system signals the whole cgroup.
+        return state.replace(stop_requested=True), (
+            Log(RequestIgnored(reason, "the master is already shutting down")),
+        )
+    if state.phase == STOPPING:
+        # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
+        is_waiting = state.order.stop_queue or state.smart_fate == UNDECIDED
+        stop = (Broadcast(Stop()),) if index_of(spec).has_order or is_waiting else ()
+        state = state.replace(forced_stop=True).with_order(stop_queue=NONE)
+        return state, (Log(ShutdownForced(reason)), *stop, Broadcast(Kill()), *hook)
+    surviving = {
+        each.name
+        for each in spec.daemons
+        if outlives_master(each) and state.smart_fate != STOP
+        if not isinstance(daemons.get(each.name, Down()), Down | Finished | Backoff)
+    }
+    smart = min(state.active_count - already_down, len(surviving))
+    log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
+    state, stop_actions = _stop_daemons(spec, state, surviving, daemons)
+    shutdown_actions: Actions = (Log(log_event), *load, *stop_actions, *hook)
+    # Hooks meant for the unprivileged user must not run if privileges were never dropped.
+    exit_hooks = (
+        ()
+        if DROP_PRIVILEGES in state.tasks and _drops_privileges(spec)
+        else find_hooks(spec, "as-user-atexit")
+    )
+    tasks = (DRAIN, *exit_hooks, FINISH)
+    state = state.replace(
+        phase=STOPPING,
+        since=now,
+        tasks=tasks,
+        touch_hooks=(),
+        due=(),
+        order=state.order.replace(
+            waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, waits=()
+        ),
+        reload=Reloading(),
+        deployment=state.with_rejected(NONE).deployment.replace(
+            replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
+        ),
+        files=FileChanges(),
+        stop_requested=requested,
+    )
+    if state.hook is not None or state.active_count:
+        return state, shutdown_actions
+    state, actions = advance_tasks(spec, state, daemons, now)
+    return state, (*shutdown_actions, *actions)
+
+
+def _stop_daemons(
+    spec: MasterSpec, state: MasterState, surviving: set[str], daemons: Daemons
+) -> Result:
+    """Stop the daemons for a shutdown. Smart ones are released or terminated by the same event."""
+    names = tuple(daemons)
+    lookups: Actions = ()
+    if state.smart_fate == UNDECIDED:
+        names = tuple(name for name in names if name not in surviving)
+    elif state.smart_fate == STOP:  # a reload may have left some that are yet to be adopted
+        state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
+    has_order = index_of(spec).has_order or state.order.former_dependencies
+    if not (has_order or lookups or state.smart_fate == UNDECIDED):
+        return state, (Broadcast(Stop()),)
+    state, stops = stop_order.stop(spec, state, names, STOP, daemons)
+    return state, (*lookups, *stops)
+
+
+def force_shutdown(
+    spec: MasterSpec, state: MasterState, reason: str, daemons: Daemons, now: Ns
+) -> Result:
+    """Shut down immediately, as if two shutdown requests had arrived."""
+    state, first = shut_down(spec, state, reason, daemons, now)
+    if state.forced_stop:
+        return state, first
+    state, second = shut_down(spec, state, reason, daemons, now)
+    return state, (*first, *second)
