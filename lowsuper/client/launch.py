@@ -20,8 +20,9 @@ from shutil import rmtree
 from time import monotonic
 
 from lowsuper.client.connection import ClientError
-from lowsuper.client.master import Client, build_command
+from lowsuper.client.master import Client
 from lowsuper.client.overrides import Overrides
+from lowsuper.client.program import build_command
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import escape_output
 from lowsuper.core.base.output_text import bound, split_lines

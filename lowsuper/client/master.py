@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from select import POLLIN, poll
 from time import monotonic, sleep
 
@@ -31,18 +30,6 @@ TIMEOUT = 10.0
 JAIL_RETRY_DELAY = 0.05  # seconds
 INPUT_BYTES = 4096  # per request; PIPE_BUF, so that lines from several clients do not mix
 INPUT_RETRY_DELAY = 0.05  # seconds, while a daemon's input pipe is full
-PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
-"""Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
-
-
-def find_package() -> str:
-    """Return the directory that contains the lowsuper package."""
-    return os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-
-
-def build_command(*arguments: str) -> list[str]:
-    """Return the command line that runs this copy of lowsuper."""
-    return [sys.executable, "-P", "-c", PROGRAM, *arguments, find_package()]
 
 
 class Client:
@@ -477,35 +464,25 @@ class Client:
         Raises:
             UnknownNameError: No daemon has this name.
         """
-        import subprocess
+        from lowsuper.client.program import run_exec, split_command
 
-        argv = (
-            ["/bin/sh", "-c", command]
-            if isinstance(command, str)
-            else [os.fspath(x) for x in command]
-        )
-        if not argv:
-            raise ValueError("the command must not be empty")
+        argv = split_command(command)
         self.status(name)
         words = [*([f"--user={user}"] if user else []), name, "--", *argv]
-        is_text = not isinstance(input, bytes) if text is None else text
-        try:
-            done = subprocess.run(
-                self._build_exec(words),
-                input=input or ("" if is_text else b""),
-                errors="surrogateescape" if is_text else None,
-                capture_output=capture_output,
-                timeout=timeout,
-                check=check,
-            )
-        except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-            error.cmd = command
-            raise
-        done.args = command
-        return done
+        return run_exec(
+            self._build_exec(words),
+            command,
+            data=input,
+            text=text,
+            capture_output=capture_output,
+            timeout=timeout,
+            check=check,
+        )
 
     def _build_exec(self, words: list[str]) -> list[str]:
         """Return the command line that runs `lowsuper exec` with further arguments."""
+        from lowsuper.client.program import build_command
+
         return build_command("exec", f"--instance={os.path.abspath(self.path)}", *words)
 
     def reload(self, names: Names = (), *, wait: bool = False) -> None:

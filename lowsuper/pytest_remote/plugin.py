@@ -14,8 +14,8 @@ import pytest
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.launch import LaunchError, list_launched
-from lowsuper.client.master import find_package
 from lowsuper.client.overrides import Overrides
+from lowsuper.client.program import find_package
 from lowsuper.pytest_remote.channel import Channel, MachineError
 from lowsuper.pytest_remote.client import PidGuard, RemoteClient, RemoteRun
 
