@@ -435,8 +435,7 @@ def handle_exit(
     """
     started_at = state.since if isinstance(state, Up) else state.started_at
     age = max(0, now - started_at)
-    is_failed_start = isinstance(state, Up) and _fails_start(spec, state, event.status)
-    if is_failed_start or age < min_uptime_of(spec):
+    if age < min_uptime_of(spec) or (isinstance(state, Up) and state.confirm_at):
         started_at = now  # a failed start does not shorten the restart delay
     ended = ended_run(state, CRASHED, now).replace(
         started_at=started_at,
@@ -487,17 +486,6 @@ def handle_exit(
         spec, ended, decision, now, first_attempt=state.first_attempt
     )
     return new_state, (log, *cleanup, *actions) if delay is None else (*cleanup, *actions, log)
-
-
-def _fails_start(spec: DaemonSpec, state: Up, status: int | None) -> bool:
-    """Return whether an exit counts as a failed start, however long the run has lasted.
-
-    With `exponential_backoff`, a slow failure would otherwise always be retried at once, and the
-    commands that await the daemon would never see it fail.
-    """
-    is_unready = not (state.ready or has_succeeded(spec, status))
-    is_exponential = spec.exponential_backoff and spec.backoff is None
-    return bool(state.confirm_at or (is_unready and is_exponential))
 
 
 def on_stopped(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:

@@ -107,7 +107,7 @@ def test_no_request_fails_with_alembic_and_bad_releases(shell, tmp_path):
         shell.check(Step(ALEMBIC.strip()))
         (shop / "releases/v1/migrate.sh").write_text(re.search(r"alembic current .*", guide)[0])
         add_revision(1, "create table t1 (x)")
-        return text.replace("--timeout 30", "--timeout 10")
+        return re.sub(r"--timeout \d+", "--timeout 10", text)
 
     def copy_release(number, edit):
         old, new = f"releases/v{number - 1}", f"releases/v{number}"

@@ -111,18 +111,10 @@ def test_exponential_delay_starts_over_after_a_stable_run(keys):
     assert delays == [0, 0.5, 1, 2, 4, 8, 16, 30, 30, 0, 0.5, 1]
 
 
-@pytest.mark.parametrize(
-    ("keys", "code", "delays"),
-    [
-        ("exponential_backoff = true", 1, [0, 0.5, 1]),
-        ("exponential_backoff = true", 0, [0, 0, 0]),
-        ("exponential_backoff = true\nbackoff = 1s..1m", 1, [1, 1, 1]),
-        ("", 1, [0, 0, 0]),
-    ],
-)
-def test_only_exponential_delay_grows_after_long_runs_that_fail_unready(keys, code, delays):
+@pytest.mark.parametrize("keys", ["exponential_backoff = true", ""])
+def test_long_run_resets_the_delay_even_if_it_was_never_ready(keys):
     (spec,) = load_text(f"[daemon:a]\ncommand = a\nready = notify\n{keys}").daemons
-    assert list_delays(spec, [(40, code)] * 3) == delays
+    assert list_delays(spec, [(40, 1)] * 3) == [0, 0, 0]
 
 
 @pytest.mark.parametrize(
