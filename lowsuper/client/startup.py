@@ -162,7 +162,7 @@ def await_up(
                 before, pending = pending, tracker.find_pending(pending)
                 if pending:
                     young += {*before}.difference(pending)
-                    young = _check_young(master, young, pending)
+                    young = _check_young(master, young)
                     _pause(len(pending), began, end)
                     waiter.wait(pending)
             except ClientError as error:
@@ -183,21 +183,17 @@ def _pause(count: int, began: float, end: float | None) -> None:
         sleep(min(count * _PAUSE_PER_DAEMON, (now - began) / 4, remaining))
 
 
-def _check_young(master: MasterClient, names: list[str], pending: list[str]) -> list[str]:
-    """Raise ClientError if a daemon has crashed at once; return those that still may.
+def _check_young(master: MasterClient, names: list[str]) -> list[str]:
+    """Raise ClientError if a daemon has failed for good at once; return those that still may.
 
     Without `min_uptime`, it has counted as started if a status happened to show it running. The
-    daemons that depend on it would then be awaited in vain. If none does, it may just be retrying
-    until one of them is up.
+    daemons that depend on it would then be awaited in vain. One that is retried may yet succeed.
     """
     daemons = _query_daemons(master, names)
     for each in daemons:
-        last = each.exit if each.state in ("backoff", "failed") else None
+        last = each.exit if each.state == "failed" else None
         if last and last.code != 0 and (last.after or _YOUNG) < _YOUNG:
-            others = _query_daemons(master, pending)
-            needed = {name for other in others for name in (*other.requires, *other.after)}
-            if each.state == "failed" or needed & {each.name, name_set(each.name)}:
-                raise _start_error(master, each)
+            raise _start_error(master, each)
     return [each.name for each in daemons if monotonic() - (each.since or 0) < _YOUNG]
 
 

@@ -278,12 +278,14 @@ def test_apply_tolerates_a_daemon_that_retries_until_another_is_up(masters):
 
 
 @pytest.mark.timing
-def test_apply_notices_the_early_crash_of_a_daemon_that_a_pending_one_follows(masters):
-    masters.start(f"[daemon:api]\n{SLEEP}[daemon:proxy]\n{SLEEP}")
+def test_apply_tolerates_the_early_crash_of_a_daemon_that_a_pending_one_follows(masters):
+    masters.start(f"[daemon:other]\n{SLEEP}")
+    crashed, serving = masters.directory / "crashed", masters.directory / "serving"
+    script = f"if mkdir {crashed}; then sleep 0.7; exit 1; fi; touch {serving}; exec sleep 1000"
+    api = f"[daemon:api]\ncommand = sh -c '{script}'\n"
+    proxy = f"[daemon:proxy]\n{SLEEP}ready = file:{serving}\nafter = api\n"
     with connect(masters) as client:
-        client.wait(["api", "proxy"], "ready", timeout=DEADLINE)
-        api = "command = sh -c 'sleep 0.3; exit 1'\n"
-        masters.write(f"[daemon:api]\n{api}[daemon:proxy]\n{SLEEP}ready = fd:4\nafter = api\n")
-        with pytest.raises(ClientError) as failure:
-            client.apply(wait=True, timeout=DEADLINE)
-        assert failure.value.answer["failed"] == "api"
+        client.wait("other", "ready", timeout=DEADLINE)
+        masters.write(f"[daemon:other]\n{SLEEP}{api}{proxy}")
+        client.apply(wait=True, timeout=DEADLINE)
+        assert client.status("proxy")["proxy"].ready
