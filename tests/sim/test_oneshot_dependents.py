@@ -10,7 +10,7 @@ from lowsuper.core.report.log_events import DependencyUnavailable
 from lowsuper.core.spec.values import ProbeSpec
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
-SUCCEEDS, FAILS, HANGS = Behaviour(lives=SECOND), Behaviour(lives=SECOND, status=256), Behaviour()
+SUCCEEDS, FAILS = Behaviour(lives=SECOND), Behaviour(lives=SECOND, status=256)
 DB = daemon("db", restart="never")
 MIGRATE = daemon("migrate", kind="oneshot", restart="never", requires=("db",))
 SMOKE = MIGRATE.replace(name="smoke", requires=("migrate",))
@@ -71,9 +71,20 @@ def test_stop_reaches_beyond_another_daemon():
     assert stack.do("stop", "db").web == 0
 
 
-@pytest.mark.parametrize("migration", [FAILS, HANGS])
-def test_untouched_daemon_restarts_after_a_crash(migration):
-    assert after_apply(migration).crash("web").web == 2
+def test_untouched_daemon_restarts_after_a_crash():
+    assert after_apply(FAILS).crash("web").web == 2
+
+
+@pytest.mark.parametrize("status", [0, 256])
+@pytest.mark.parametrize("restart", ["never", "on-failure"])
+@pytest.mark.parametrize("required", ["migrate", "smoke"])
+@pytest.mark.parametrize("is_crash", [True, False])
+def test_it_waits_for_the_first_attempt(status, restart, required, is_crash):
+    migrate, web = MIGRATE.replace(restart=restart), WEB.replace(requires=(required,))
+    stack = boot(Behaviour(lives=50 * SECOND, status=status), daemons=(DB, migrate, SMOKE, web))
+    stack.deploy(DB, migrate.replace(nice=1), SMOKE.replace(nice=1), web)
+    assert (stack.crash("web") if is_crash else stack.do("restart", "web")).web == 0
+    assert stack.run(20 * SECOND).web == 2
 
 
 def test_it_still_waits_for_other_dependencies():
@@ -113,10 +124,6 @@ def test_apply_that_repeats_no_oneshot_exempts_nothing():
 
 def test_restart_together_with_the_oneshot_waits_for_it():
     assert after_apply(FAILS).do("restart", "migrate", "web").web == 0
-
-
-def test_restart_alone_does_not_wait_for_a_oneshot_that_hangs():
-    assert after_apply(HANGS).do("restart", "web").web == 2
 
 
 def test_daemon_that_is_stopped_and_started_needs_the_oneshot():

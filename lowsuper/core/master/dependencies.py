@@ -127,29 +127,38 @@ class Availability:
             if not self.is_available(node) and self.is_coming_up(node):
                 yield node
 
+    def hinders(self, name: str, obstacle: str) -> bool:
+        """Return whether a daemon has to wait for one of the obstacles of its cohort.
+
+        One that `apply` has left untouched waits for the first attempt of a oneshot, but no longer.
+        """
+        deployment = self._state.deployment
+        is_spared = name in deployment.spared and name not in deployment.pinned
+        if is_spared and self.is_pending(obstacle):
+            return True
+        return applies(self._index, self._state, name, obstacle)
+
+    def select_unhindered(self, names: set[str], obstacles: Iterator[str]) -> set[str]:
+        """Return the daemons of one cohort that have to wait for none of its obstacles."""
+        deployment = self._state.deployment
+        for node in obstacles:
+            exempt = (names & deployment.pinned) | (names & deployment.spared)
+            names = {name for name in exempt if not self.hinders(name, node)}
+            if not names:
+                break
+        return names
+
 
 def applies(index: DaemonIndex, state: MasterState, name: str, node: str) -> bool:
     """Return whether a dependency in the current configuration binds a daemon.
 
     A daemon on an earlier configuration needs neither the new dependencies nor the new migrations.
-    One that `apply` has left untouched does not need those migrations either.
+    One that `apply` has left untouched does not need those migrations either; but see `hinders`.
     """
     if name not in state.deployment.pinned:
         return not (name in state.deployment.spared and index.members(node) <= index.oneshots)
     change = replacements_of(state).get(name)
     return not ((change and node in change.gained) or index.members(node) <= index.oneshots)
-
-
-def select_unhindered(
-    index: DaemonIndex, state: MasterState, names: set[str], obstacles: Iterator[str]
-) -> set[str]:
-    """Return the daemons of one cohort to which none of its obstacles apply."""
-    for node in obstacles:
-        exempt = (names & state.deployment.pinned) | (names & state.deployment.spared)
-        names = {name for name in exempt if not applies(index, state, name, node)}
-        if not names:
-            break
-    return names
 
 
 def find_unfinished_oneshots(index: DaemonIndex, cohort: Cohort, daemons: Daemons) -> set[str]:
@@ -191,7 +200,7 @@ def find_unmet(
                 node: node in cohort.requires and nodes.is_abandoned(node)
                 for node in nodes.find_restart_obstacles(cohort)
             }
-        own = [node for node in obstacles[cohort] if applies(index, state, name, node)]
+        own = [node for node in obstacles[cohort] if nodes.hinders(name, node)]
         lost = index.expand(node for node in own if obstacles[cohort][node])
         unmet[name] = Unmet((*own, *find_unmet_devices(daemon, state)), lost)
     return unmet

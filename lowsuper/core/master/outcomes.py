@@ -66,6 +66,9 @@ def handle_notification(
     """Handle a daemon's notification, starting or stopping the daemons that it affects."""
     state, restarts = survivors.restart_postponed(spec, state, daemons)
     state, actions = _handle(spec, state, event, daemons)
+    if state.deployment.spared:  # even an indirect failure ends their wait for a oneshot
+        state, more = start_order.resume_restarts(spec, state, daemons)
+        actions = (*actions, *more)
     return state, (*restarts, *actions)
 
 

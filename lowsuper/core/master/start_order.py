@@ -17,12 +17,7 @@ from lowsuper.core.events import (
     StopIfRunning,
 )
 from lowsuper.core.master.conditions import awaits_dependencies
-from lowsuper.core.master.dependencies import (
-    Availability,
-    applies,
-    find_unmet_devices,
-    select_unhindered,
-)
+from lowsuper.core.master.dependencies import Availability, applies, find_unmet_devices
 from lowsuper.core.master.pending import find_held_back, find_unsupervised, is_stopped
 from lowsuper.core.master.states import START
 from lowsuper.core.report.log_events import DependencyUnavailable
@@ -80,7 +75,7 @@ def start_waiting(
     unhindered = {name for name in own if name not in index.cohort_of}
     candidates = _group(index, order.waiting, own, (*causes, *nodes.newly_blocked))
     for cohort, names in candidates.items():
-        unhindered |= select_unhindered(index, state, names, nodes.find_start_obstacles(cohort))
+        unhindered |= nodes.select_unhindered(names, nodes.find_start_obstacles(cohort))
     eligible = _select_startable(index, state, unhindered - find_held_back(state))
     # The outcome of the previous run must not be mistaken for that of the pending start.
     stale = index.in_file_order(n for n in own - {*eligible} if type(daemons.get(n)) is Finished)
@@ -221,7 +216,7 @@ def resume_restarts(
     queue = order.restart_waiting - outdated
     unhindered = {name for name in own - outdated if name not in index.cohort_of}
     for cohort, names in _group(index, queue, own - outdated, changed or ()).items():
-        unhindered |= select_unhindered(index, state, names, nodes.find_restart_obstacles(cohort))
+        unhindered |= nodes.select_unhindered(names, nodes.find_restart_obstacles(cohort))
     # A daemon that is about to stop is not worth restarting.
     eligible = _select_startable(index, state, unhindered - order.stop_queue)
     eligible += sorted(unhindered - order.stop_queue - index.by_name.keys())  # still in service
