@@ -28,6 +28,14 @@ def would_interrupt(pid: int, signal: int) -> bool:
         return False
 
 
+def is_handling_program(pid: int, signal: int) -> bool:
+    """Return whether a process is not a script, and has a handler for a signal."""
+    try:
+        return not is_script(pid) and signal in proc.caught_signals(pid)
+    except (OSError, ValueError):
+        return False
+
+
 def is_script(pid: int) -> bool:
     """Return whether a process is a shell that runs a script."""
     try:

@@ -90,13 +90,14 @@ class RunSignaller:
     def _repeat_after_script(self, daemon_run: DaemonRun, signal: int) -> None:
         """Send SIGINT again once an entry point script has executed its server.
 
-        bash has a handler even without a trap, and discards the signal while a command runs.
+        bash has a handler even without a trap, and discards the signal while a command runs. A
+        trap may have executed the program, which the signal must therefore not simply kill.
         """
 
         def poll() -> None:
             if not (pid := daemon_run.main_pid):
                 return
-            if entry_point.is_script(pid):
+            if not entry_point.is_handling_program(pid, SIGINT):
                 self._loop.set_timer(("hold", pid), self._loop.now() + HOLD_INTERVAL, poll)
             else:
                 self._holds[daemon_run] = False

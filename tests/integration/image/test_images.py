@@ -87,13 +87,28 @@ def test_sigint_that_the_entry_point_script_discards_reaches_its_server(host):
     script = """#!/bin/sh
         trap 'touch /out/discarded' INT  # as bash does without a trap
         touch /out/began; until test -e /out/discarded; do sleep 0.05; done
-        touch /out/initialized; exec sleep 1000"""
+        touch /out/initialized; mkfifo /out/idle
+        exec sh -s <<'END'
+        trap exit INT; read line <>/out/idle
+END"""
     host.build_cached(files={"/entry": script}, Entrypoint=["/entry"])
     host.start(f"{LAYOUTS['daemon']}stopsignal = INT\nstop_timeout = 1h")
     host.wait("test -e /run/out/began")
     host.output("lowsuper stop app && test -e /run/out/initialized")
     host.stop()
     assert "stop_timeout" not in host.output("cat log")
+
+
+def test_sigint_is_not_repeated_for_the_cleanup_that_a_trap_executes(host):
+    script = """#!/bin/sh
+        trap 'exec sleep 0.5' INT
+        touch /out/began; while sleep 0.05; do :; done"""
+    host.build_cached(files={"/entry": script}, Entrypoint=["/entry"])
+    host.start(f"{LAYOUTS['daemon']}stopsignal = INT")
+    host.wait("test -e /run/out/began")
+    host.output("lowsuper stop app")
+    (app,) = json.loads(host.run("lowsuper status --json app")[1])["daemons"]
+    assert app["exit"]["code"] == 0
 
 
 def test_interrupted_entry_point_script_is_reported(host):
