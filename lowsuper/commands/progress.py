@@ -90,8 +90,8 @@ class ShutdownReporter:
     When not on a terminal, it periodically prints one line per daemon to standard output.
     """
 
-    INTERVAL = 1.0  # seconds between reports about the same daemons
     GRACE = 0.3  # waits shorter than this many seconds are not reported
+    TERMINAL_GRACE = 1.0
 
     def __init__(self, call: Invocation, progress: ProgressLine, *, pids_visible: bool) -> None:
         """Start timing. `pids_visible` says whether the master's pids are valid here."""
@@ -114,7 +114,7 @@ class ShutdownReporter:
             screen.write(jsonline.encode({"schema": 1, "waiting": pending}) + "\n")
             return
         if self._progress.is_terminal:
-            if monotonic() - self._started_at >= self.INTERVAL:
+            if monotonic() - self._started_at >= self.TERMINAL_GRACE:
                 texts = [
                     describe_waiting({**x, "seconds": 0}, pids_visible=self._pids_visible)
                     for x in pending
@@ -123,7 +123,7 @@ class ShutdownReporter:
             return
         longest = max((float(each.get("seconds") or 0) for each in pending), default=0.0)
         longest = max(longest, monotonic() - self._started_at)
-        is_repeat = names == self._names and monotonic() - self._last_printed_at < self.INTERVAL
+        is_repeat = names == self._names and monotonic() - self._last_printed_at < REPEAT_INTERVAL
         if self._call.has("quiet") or not names or is_repeat or longest < self.GRACE:
             return
         self._names, self._last_printed_at = names, monotonic()

@@ -487,6 +487,20 @@ def test_progress_names_a_trial(capfd, stage):
     assert ("trial" in capfd.readouterr().err) == (stage == "active")
 
 
+def test_piped_shutdown_repeats_only_a_changed_or_old_report(capfd, monkeypatch):
+    now = 100.0
+    monkeypatch.setattr(progress, "monotonic", lambda: now)
+    call = subcommands.Invocation("shutdown", (), {})
+    reporter = progress.ShutdownReporter(call, progress.ProgressLine(call), pids_visible=False)
+    printed = []
+    for second in range(1, 15):
+        now += 1
+        names = ("web", "db") if second < 3 else ("db",)
+        reporter.update({"waiting": [{"name": name, "seconds": second} for name in names]})
+        printed += [second] if capfd.readouterr().out else []
+    assert printed == [1, 3, 13]
+
+
 def test_shutdown_names_the_remaining_daemons():
     fields = {"name": "db", "pid": None, "seconds": 3.2, "process_state": "T"}
     assert (
