@@ -80,7 +80,9 @@ def _resume_triggered(
     """Arrange for active manual, on-demand and scheduled daemons to start after the reload."""
     reload = state.reload
     covered = {name for name, alias in state.deployment.old_instances if alias in reload.survivors}
-    interrupted, due = set(), list(state.due)
+    # The reload cancels every queued start, such as one that waits for a mount.
+    queued = (name for name in index_of(spec).manual_services if name in state.order.waiting)
+    interrupted, due = set(), [*state.due, *queued]
     for each in spec.daemons:
         if starts_with_master(each) or each.name in reload.survivors:
             continue
