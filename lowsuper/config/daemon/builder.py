@@ -226,7 +226,7 @@ class DaemonBuilder:
                 draft.fields.setdefault("ns_pid", True)
                 _use_image_command(draft, str(draft.fields["image"]))
             if "command" not in draft.fields and not draft.broken and not draft.unknown:
-                self._error(draft, draft.origin, "missing command", "add command = ...")
+                self._report_missing_command(draft)
             if "restart" in draft.origins and not draft.settings:  # see `has_restart_policy`
                 draft.settings.append(draft.origins["restart"].replace(key="restart"))
             if draft.settings:
@@ -244,6 +244,15 @@ class DaemonBuilder:
         for draft in self._drafts:
             self._by_name.setdefault(draft.name, draft)
         return tuple(_build_daemon(draft) for draft in complete)
+
+    def _report_missing_command(self, draft: _DaemonDraft) -> None:
+        """Report a daemon without a command, whose section may be meant for a single replica."""
+        stem, _, number = draft.name.rpartition("-")
+        if number.isdecimal() and int(number) and (stem, int(number)) in self._sections:
+            reason = "a single replica cannot have its own settings"
+            self._error(draft, draft.origin, reason, f"set them for {stem}, in [daemon:{stem}]")
+        else:
+            self._error(draft, draft.origin, "missing command", "add command = ...")
 
     def _merge_namespaces(self, draft: _DaemonDraft) -> None:
         """Set `ns_pid` if `namespaces` includes pid, and reject conflicting namespace keys."""

@@ -81,6 +81,14 @@ def test_failed_override_leaves_the_original_running(edition):
             pass
 
 
+def test_override_of_one_replica_names_the_section():
+    with lowsuper.launch(WEB + "replicas = 2\n") as master:
+        error = pytest.raises(lowsuper.ClientError, match=r"\[daemon:web\]")
+        with error, master.override("web-1", env="MODE=b"):
+            pytest.fail("the block was entered")
+        assert [each.run for each in master.status().values()] == [1, 1]
+
+
 @needs_root
 def test_master_that_switches_its_user_cannot_change_the_overrides():
     with lowsuper.launch(WEB + READY, options=[f"--uid={NOBODY}"]) as master:
