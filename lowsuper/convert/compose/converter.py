@@ -52,6 +52,12 @@ _PRIVATE_NETWORK = (
     "host's network without pasta, delete the network and publish lines; every port that a daemon "
     "listens on is then open on the host."
 )
+_POSTGRES_IMAGE = re.compile(r"docker://docker\.io/(library/)?postgres(?![^:@])")
+_POSTGRES_TRUST = (
+    "This image trusts 127.0.0.1, so it admits every member of the network without a password. To "
+    "require one, add env = POSTGRES_INITDB_ARGS=--auth-host=scram-sha-256 before the database is "
+    "created."
+)
 _REASONS = {
     "extends": _UNMERGED,
     "include": _UNMERGED,
@@ -350,6 +356,9 @@ class _Service:
         if self.name not in self._project.members:
             return ()
         self._daemon.set("network", self._project.network)
+        is_postgres = _POSTGRES_IMAGE.match(self._daemon.get("image"))
+        if is_postgres and "--auth" not in str(self._get("environment")):
+            self._daemon.note(_POSTGRES_TRUST)
         if mode := self._get("network_mode"):
             self._values.report("network_mode", mode, "shares the network of all services")
         compose_publish.convert_ports(self._values, self._get("ports"), self._project.published)

@@ -264,6 +264,21 @@ def test_host_port_has_one_owner(convert):
     assert "[b]" in text
 
 
+@pytest.mark.parametrize(
+    ("service", "is_noted"),
+    [
+        ("image: 'postgres:17-alpine'", True),
+        ("image: postgres, environment: [POSTGRES_INITDB_ARGS=--data-checksums]", True),
+        ("image: postgres, environment: {POSTGRES_INITDB_ARGS: --auth-host=md5}", False),
+        ("image: postgres, network_mode: host", False),
+        ("image: postgrest, command: postgres", False),
+    ],
+)
+def test_postgres_image_is_said_to_trust_its_network(convert, service, is_noted):
+    _, text, _ = convert({"compose.yaml": f"services: {{db: {{{service}}}}}"}, images=True)
+    assert ("scram-sha-256" in text) == is_noted
+
+
 def test_network_mode_keeps_a_service_out_of_the_network(convert):
     modes = {"a": "host", "b": "none", "c": "bridge", "d": "'service:net-default'"}
     lines = "".join(f"  {name}: {{image: a, network_mode: {x}}}\n" for name, x in modes.items())
