@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from lowsuper.probes.runner import FindOutput
     from lowsuper.process.activation import SocketActivation
     from lowsuper.process.context import ProcessContext
-    from lowsuper.process.plan import SpawnPlan
+    from lowsuper.process.plan import SpawnPlan, UserIdentity
     from lowsuper.sdnotify.peers import TrackedRun
 
     FindRun = Callable[[], tuple[int, Callable[[], SpawnPlan]]]
@@ -87,7 +87,9 @@ class ReadinessMonitor:
 
     # Starting a daemon.
 
-    def add_notify_variables(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
+    def add_notify_variables(
+        self, spec: DaemonSpec, plan: SpawnPlan, user: UserIdentity | None
+    ) -> SpawnPlan:
         """Return the plan with the sd_notify(3) variables added, if the daemon uses them.
 
         Raises:
@@ -95,7 +97,7 @@ class ReadinessMonitor:
         """
         if not uses_notify(spec):
             return plan
-        variables = self.notifications.variables(spec, os.fsdecode(plan.netns or b""))
+        variables = self.notifications.variables(spec, os.fsdecode(plan.netns or b""), user)
         kept = (each for each in plan.envp if not each.startswith(_NOTIFY_VARIABLES))
         return plan.replace(envp=(*kept, *variables))
 

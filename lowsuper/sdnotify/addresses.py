@@ -1,7 +1,7 @@
 """Choose and bind the sockets on which daemons send sd_notify(3) messages.
 
 Sockets are created on demand. One has a path in the runtime directory. Daemons that cannot see
-that path use an abstract socket, which is only reachable from the master's network namespace.
+or access that path use an abstract socket, which is only reachable from its own network namespace.
 
 A smart daemon keeps its NOTIFY_SOCKET when it is adopted, so its address must be the same in the
 next master. Any user can bind an abstract name first, so a random name serves as the fallback.
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from stat import S_IXGRP, S_IXOTH, S_IXUSR
 from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.process.plan import UserIdentity
 
 
 def make_stable_address(identity: str) -> str:
@@ -94,16 +96,26 @@ class NotifySockets:
             return False
         return not (has_private_mounts(spec) and hides(spec, self._path))
 
-    def address_for(self, spec: DaemonSpec, netns: str = "") -> str:
+    def address_for(self, spec: DaemonSpec, netns: str, user: UserIdentity | None) -> str:
         """Return a daemon's NOTIFY_SOCKET address, binding the socket if necessary.
 
-        `netns` is the path of the network namespace that the daemon joins.
+        `netns` is the path of the network namespace that the daemon joins. `user` is None if the
+        daemon keeps the master's identity.
 
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
         has_net = not uses_host_network(spec)
-        if self._can_see_path(spec):
+        is_usable = self._can_see_path(spec)
+        if is_usable and (closed := _list_closed_directories(self._path, user)):
+            if has_net and spec.network is None:  # no other socket helps, but an ACL still may
+                self._log_line(
+                    f"warning: {spec.name}: cannot access the notification socket {self._path}; "
+                    f"run chmod o+x {' '.join(closed)}"
+                )
+            else:
+                is_usable = False
+        if is_usable:
             try:
                 return self._open(self._path)
             except OSError as error:
@@ -153,6 +165,21 @@ class NotifySockets:
             if not address.startswith("@"):
                 _unlink(address)
         self.bound.clear()
+
+
+def _list_closed_directories(path: str, user: UserIdentity | None) -> list[str]:
+    """Return the directories above a path whose modes do not let a user search them."""
+    closed = []
+    uid = os.geteuid() if user is None else user.uid
+    gids = (os.getegid(), *os.getgroups()) if user is None else (user.gid, *user.groups)
+    while uid and (parent := os.path.dirname(path)) != path:
+        path = parent
+        with suppress(OSError):  # a directory further up is closed, or bind(2) reports the error
+            status = os.stat(path)
+            bit = S_IXUSR if status.st_uid == uid else S_IXGRP if status.st_gid in gids else S_IXOTH
+            if not status.st_mode & bit:
+                closed.append(path)
+    return closed
 
 
 def _unlink(path: str) -> None:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.plan import UserIdentity
     from lowsuper.sdnotify.peers import TrackedRun
 
     MainPidHandler = Callable[[str, int, ProcessInfo], None]
@@ -140,13 +141,15 @@ class NotifyServer:
 
     # The sockets.
 
-    def variables(self, spec: DaemonSpec, netns: str = "") -> tuple[bytes, ...]:
-        """Return the NOTIFY_SOCKET and watchdog variables for a daemon.
+    def variables(
+        self, spec: DaemonSpec, netns: str, user: UserIdentity | None
+    ) -> tuple[bytes, ...]:
+        """Return the NOTIFY_SOCKET and watchdog variables for a daemon; see `address_for`.
 
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
-        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._sockets.address_for(spec, netns))]
+        variables = [b"NOTIFY_SOCKET=" + os.fsencode(self._sockets.address_for(spec, netns, user))]
         if spec.watchdog is not None:
             variables.append(b"WATCHDOG_USEC=%d" % max(1, spec.watchdog // 1000))
             if spec.notify_access != "all":

@@ -111,7 +111,9 @@ class LifecycleCommands:
 
     def _notify_variables(self, spec: DaemonSpec) -> tuple[str, ...]:
         """Return the sd_notify(3) variables that a successor of the daemon needs."""
-        variables = map(os.fsdecode, self._context.get_monitor().notifications.variables(spec))
+        netns = self._preparer.get_networks().find_namespace(spec.network) if spec.network else ""
+        server, user = self._context.get_monitor().notifications, self._context.users.find(spec)
+        variables = map(os.fsdecode, server.variables(spec, netns, user))
         return tuple(each for each in variables if not each.startswith("WATCHDOG_PID="))
 
     def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:

@@ -257,7 +257,7 @@ class StartPreparer:
             # A keeper, by contrast, is told to outlive the master only after its record is written.
             plan = plan.replace(dies_with_master=False)
         if needs_monitoring(spec):
-            plan = self._context.get_monitor().add_notify_variables(spec, plan)
+            plan = self._context.get_monitor().add_notify_variables(spec, plan, identity)
         plan = self._expand_command(spec, plan) if spec.expand_command else plan
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
         self._cache[spec.name] = spec, start, identity

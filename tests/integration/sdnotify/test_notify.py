@@ -255,6 +255,20 @@ def test_daemon_of_another_user_can_notify(open_masters, puppet):
 
 
 @needs_root
+@pytest.mark.parametrize("keys", ["", ",namespaces=net"])
+def test_closed_runtime_directory_is_avoided_or_reported(open_masters, puppet, keys):
+    (closed := open_masters.directory / "closed").mkdir(mode=0o700)
+    daemon = puppet.line(f"ready=notify,uid={NOBODY}{keys}")
+    master = open_masters.begin(f"runtime-dir = {closed}\n{daemon}")
+    if keys:
+        master.wait_line(f"chmod o\\+x {closed}")
+        closed.chmod(0o701)
+    master.wait_started("puppet")
+    puppet.do(master, "notify", "READY=1")
+    expect_ready(master)
+
+
+@needs_root
 def test_master_receives_notifications_after_dropping_privileges(open_masters, puppet):
     more = f"uid = {NOBODY}\ngid = {NOBODY}\n"
     master = begin(open_masters, puppet, "ready=notify", more=more)
