@@ -32,6 +32,9 @@ _GROUPS = {
     "down": "down or failing",
     "pending": "still being deployed (pending)",
 }
+_MIXED_PORTS = (
+    "the published ports may not match these versions, so restore publish and apply again"
+)
 
 
 def await_deployment(
@@ -62,7 +65,10 @@ def await_deployment(
             on_failure(message)
         with suppress(ClientError):
             result = _Aftermath(plan, runs, answer.get("failed", "")).wait(master, end, on_progress)
-            texts = (f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names)
+            texts = [f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names]
+            moved = {name for name, keys in changes.get("changed", {}).items() if "publish" in keys}
+            if moved.intersection(result["old"]) and moved.intersection(result["new"]):
+                texts.append(_MIXED_PORTS)
             answer = {"lines": [], **answer, "result": result, "outlook": "; ".join(texts)}
         raise type(error)(error.code, message, answer) from None
 

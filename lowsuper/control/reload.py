@@ -17,7 +17,7 @@ from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
-from lowsuper.core.master.dependencies import find_manual_needs
+from lowsuper.core.master.dependencies import find_manual_needs, find_unblocked_members
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
@@ -163,7 +163,8 @@ class ReloadHandler:
         """Return the name and last run of each daemon that the change starts on this node."""
         master, states = self._supervisor.master, self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
-        started = differences.started
+        started = {*differences.started}
+        started |= find_unblocked_members(spec, master, started, states)
         # After a resignation, another node may be the one that starts a legion's daemons.
         lord_of = () if changes.changes_legions(self._supervisor.spec, spec) else master.lord_of
         active = (x.name for x in differences.replacements if not is_inactive(states.get(x.name)))

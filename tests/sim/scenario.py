@@ -38,7 +38,7 @@ from lowsuper.core.master.pending import find_active_manual, find_stand_in, is_s
 from lowsuper.core.master.summary import summarize
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import apply_defaults
+from lowsuper.core.spec.model import apply_defaults, is_connector
 from lowsuper.core.supervisor import Supervisor
 from tests.sim.exploration import adapter
 from tests.sim.host import Program, SimulatedHost
@@ -155,7 +155,7 @@ class Master(SimulatedMaster):
         return at == self.time and text.partition(":")[0] == f"start {name}"
 
     def spawn(self, spec, run):
-        arguments = spec.command.argv[1:]
+        arguments = () if is_connector(spec) else spec.command.argv[1:]
         self.say(":".join((f"start {spec.name}", *(x for x in arguments if x.startswith("v")))))
         installed = self.operator.installed.get(spec.name, ())
         self.scripts[spec.name] = [parse_program(spec, (*arguments, *installed))]

@@ -76,6 +76,7 @@ def _create_connector(network: str, members: list[DaemonSpec], origin: ConfigOri
         clean_env=True,
         ready=ProbeSpec("fd", "1"),  # pasta prints its PID
         start_timeout=Ns(30 * SECOND),
+        auto_revert=any(each.auto_revert for each in members) or None,
         backoff=(Ns(SECOND // 10), Ns(10 * SECOND)),
     )
 

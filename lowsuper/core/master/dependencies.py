@@ -244,6 +244,23 @@ def find_manual_needs(
     ]
 
 
+def find_unblocked_members(
+    spec: MasterSpec, state: MasterState, started: Iterable[str], daemons: Daemons
+) -> set[str]:
+    """Return the waiting members of networks that lack only `started` daemons and each other."""
+    index, coming = index_of(spec), {*started}
+    connectors = index.connectors & coming
+    queued = index.select(state.order.waiting) if connectors else ()
+    members = {each.name for each in queued if not connectors.isdisjoint(each.requires)}
+    lacking = {
+        name: {*index.expand(unmet.names)} - coming
+        for name, unmet in find_unmet(spec, state, members, daemons).items()
+    }
+    while stuck := {name for name in members if not lacking[name] <= members}:
+        members -= stuck
+    return members
+
+
 def select_first(spec: MasterSpec, names: Names) -> Names:
     """Return those of these daemons that depend on none of the others, even indirectly."""
     index, later, seen = index_of(spec), set[str](), set[str]()

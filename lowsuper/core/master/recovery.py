@@ -22,6 +22,7 @@ from lowsuper.core.reload.changes import ONE_BY_ONE
 from lowsuper.core.reload.succession import Wait
 from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import connector_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,8 +48,10 @@ def on_run_failed(
     else:
         on_trial = trials.find_names(state)
         state, actions = _revert(spec, failed, name, daemons)
-        is_reverted = state is not failed
-        if event.is_unhealthy and not is_reverted:  # its retries would fail the clients' requests
+        if state is not failed:
+            state, more = _revert_ports(spec, state, name, daemons)
+            actions = (*actions, *more)
+        elif event.is_unhealthy:  # its retries would fail the clients' requests
             state, actions = rejected.hold(spec, state, name, on_trial, daemons)
     return state, (*logs, *actions)
 
@@ -119,6 +122,20 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
     return state, (log, *stops, *restarts)
 
 
+def _revert_ports(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
+    """Send a connector back too if a reverted member has lost a port, and no other member would."""
+    index = index_of(spec)
+    network = index.by_name[name].network
+    change = replacements_of(state).get(connector_name(network)) if network else None
+    if change is None or change.previous is None:
+        return state, ()
+    members = (each for each in spec.daemons if each.network == network)
+    needed = {port for x in members for port in (find_previous(state, x.name) or x).publish}
+    if needed <= {*index.by_name[change.name].publish} or not needed <= {*change.previous.publish}:
+        return state, ()
+    return _revert(spec, state, change.name, daemons)
+
+
 def _divide(
     state: MasterState, name: str, moved: list[str], undone: set[str], daemons: Daemons
 ) -> tuple[set[str], Names, Names]:
@@ -168,10 +185,15 @@ def _advance_plan(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
     deployment = state.deployment
     if not (deployment.replacements or deployment.removals):
         return state, ()  # a rolling restart has no plan
+    index = index_of(spec)
+    undecided = trials.find_names(state).union(
+        *((*each.queue, *each.updated) for each in deployment.rollouts)
+    )
+    members = index.select(undecided) if index.connectors else ()
     in_progress = deployment.pinned.union(
-        trials.find_names(state),
+        undecided,
         (name for name, _ in deployment.old_instances),
-        *((*each.queue, *each.updated) for each in deployment.rollouts),
+        (connector_name(each.network) for each in members if each.network),  # see `_revert_ports`
     )
     done = replacements_of(state).keys() - in_progress
     done.update(each.name for each in deployment.removals if each.name not in daemons)

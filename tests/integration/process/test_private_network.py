@@ -110,6 +110,36 @@ def test_no_member_starts_while_a_port_is_busy(site):
     assert "8080" not in site.run("check", site.directory / "test.ini").stdout
 
 
+@pytest.mark.slow
+def test_apply_of_a_corrected_port_waits_for_the_members_that_it_unblocks(site):
+    site.listen(site.host.pid, "127.0.0.1", 8080)
+    slow = MEMBER.replace("sleep", "sleep 0.5; touch {T}/up; exec sleep") + "ready = file:{T}/up\n"
+    db, tool = (MEMBER.replace("web", name) for name in ("db", "tool"))
+    others = f"{db}requires = web\n{tool}requires = mount:/missing\n"
+    client = site.start(f"{others}{slow}publish = 8080:80\n")
+    site.write(f"{others}{slow}publish = 8081:80\n")
+    client.apply(wait=True, timeout=DEADLINE)
+    assert [name for name, each in client.status().items() if not each.ready] == ["tool"]
+
+
+@pytest.mark.slow
+def test_failed_release_gets_its_port_back_or_is_reported(site):
+    keys = "auto_revert = true\nmin_uptime = 100ms\n"
+    old = f"{SERVER}80\nready = tcp:80\nnetwork = shop\n{keys}publish = 8080:80\n"
+    bad = old.replace("busybox", "false").replace(":80\n", ":81\n")
+    db = MEMBER.replace("web", "db")
+    client = site.start(old + db)
+    site.write(bad + db)
+    with pytest.raises(ClientError) as failure:
+        client.apply(wait=True, timeout=DEADLINE)
+    assert failure.value.answer["result"]["old"] == ["net-shop", "web"]
+    assert "nameserver" in site.get(8080)
+    site.write(f"{bad}{db}publish = 5432:5432\n")
+    with pytest.raises(ClientError) as failure:
+        client.apply(wait=True, timeout=DEADLINE)
+    assert "publish" in failure.value.answer["outlook"]
+
+
 @pytest.mark.parametrize(("kind", "suffix"), [(TCP, ""), (UDP, "/udp")])
 def test_apply_refuses_a_port_that_stays_in_use(site, kind, suffix):
     site.listen(site.host.pid, "0.0.0.0", 8081, kind)
@@ -144,9 +174,11 @@ def test_image_knows_its_peers_and_can_notify(site):
     require("systemd-notify")
     build_image(site.directory / "i.tar", "systemd-notify")
     image = "image = oci-archive:{T}/i.tar\nready = notify\nnotify_access = all\n"
+    image += "reload_command = systemd-notify --status=reloaded\n"
     text = MEMBER.replace("sleep", "systemd-notify --ready; exec sleep") + image
     client = site.start(text)
     client.wait("web", timeout=DEADLINE)
+    client.reload("web")
     web = pid_of(client, "web")
     site.write(text + MEMBER.replace("web", "db"))
     client.apply(wait=True)
