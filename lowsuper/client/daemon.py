@@ -72,7 +72,6 @@ class Daemon(_JsonObject):
     pidfile: str | None = None
     type: str = "simple"  # simple or oneshot
     requires: list[str] = []  # noqa: RUF012  # required dependencies; never mutated
-    after: list[str] = []  # noqa: RUF012  # the other dependencies, including those of `wants`
     blocked_by: list[str] = []  # noqa: RUF012  # those it waits for that are not being started
     command: str = ""
     release: str | None = None  # the deployed directory of a daemon with that key

@@ -64,7 +64,7 @@ def test_schema_lists_the_goals_errors_and_fields():
     request_ = schema["request"]["properties"]
     assert request_["for"]["enum"] == list(protocol.GOALS)
     made = describe.describe_daemon(SPEC, Up(1, 0, 1, 5), None, DaemonRuntimeInfo())
-    only_if_set = ["stops_with_master", "after", "has_stderr_log", "watch_loop", "watch_loop_until"]
+    only_if_set = ["stops_with_master", "has_stderr_log", "watch_loop", "watch_loop_until"]
     deployment = ["release", "deployed", "rejection"]
     assert [*made, *only_if_set, *deployment] == list(schema["daemon"]["properties"])
     # Older masters do not send these fields.
