@@ -133,7 +133,8 @@ def _revert_ports(spec: MasterSpec, state: MasterState, name: str, daemons: Daem
     needed = {port for x in members for port in (find_previous(state, x.name) or x).publish}
     if needed <= {*index.by_name[change.name].publish} or not needed <= {*change.previous.publish}:
         return state, ()
-    return _revert(spec, state, change.name, daemons)
+    state, actions = _revert(spec, state, change.name, daemons)
+    return trials.set_outcome(state, (change.name,), None), actions  # it has not failed itself
 
 
 def _divide(

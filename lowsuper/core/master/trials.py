@@ -20,7 +20,7 @@ from lowsuper.core.master.conditions import (
 from lowsuper.core.master.pending import has_reversible_trial
 from lowsuper.core.master.states import Trial
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME
+from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME, is_connector
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -197,5 +197,7 @@ def _measure_series(
 def _default_uptime(daemon: DaemonSpec) -> Ns:
     """Return the length of the trial of a daemon that has no `min_uptime` of its own."""
     if daemon.min_uptime is not None or daemon.overlap:  # its own timer measures the uptime
+        return 0
+    if is_connector(daemon):  # its ports are bound, and members may be unreachable until their turn
         return 0
     return OVERLAP_MIN_UPTIME

@@ -132,6 +132,7 @@ def test_failed_release_gets_its_port_back_or_is_reported(site):
     site.write(bad + db)
     with pytest.raises(ClientError) as failure:
         client.apply(wait=True, timeout=DEADLINE)
+    assert failure.value.answer["failed"] == "web"
     assert failure.value.answer["result"]["old"] == ["net-shop", "web"]
     assert "nameserver" in site.get(8080)
     site.write(f"{bad}{db}publish = 5432:5432\n")
