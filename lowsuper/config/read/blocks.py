@@ -103,6 +103,17 @@ class BlockState:
             return self._open[0]
         return None
 
+    def refuse_section(self) -> None:
+        """Turn the warning about a section in the open block into an error, if that matters.
+
+        A section is always read once, which is wrong in a loop or in a branch that is not taken.
+        """
+        if self._open is None or len(self._open[0].items) == 1:
+            return
+        for index, problem in enumerate(self._problems):
+            if (problem.origin, problem.advice) == (self._open[1], _OPTIONAL):
+                self._problems[index] = problem.replace(is_error=True)
+
     def suspend(self) -> OpenBlock | None:
         """Leave the open block for a file or section, and return it for `close`."""
         outer, self._open = self._open, None
@@ -151,8 +162,8 @@ def close_before_sections(
             openers.append((line, len(sections)))
         elif keyword and openers:
             opener, count = openers[-1] if keyword == "else" else openers.pop()
-            # Edition 1 accepts a block that ends in a later part of its own section.
-            is_error = bool(opener.base) or section != sections[count - 1]
+            # A block may end in a later part of its own section, but see `refuse_section`.
+            is_error = section != sections[count - 1]
             if count < len(sections) and is_error:
                 lines[index] = line.replace(section=opener.section)
             if count < len(sections) and keyword != "else":

@@ -467,6 +467,8 @@ class ConfigReader:
         self, path: str, section: str, lines: Sequence[ConfigLine], *, fixed: bool
     ) -> RequestGenerator[None]:
         """Add the lines of a [daemon:NAME] or [machine] section; blocks are local to it."""
+        if lines and lines[0].base:  # edition 2
+            self._blocks.refuse_section()
         outer = self._blocks.suspend()
         daemon = section.removeprefix(DAEMON_PREFIX).strip() or section
         if section == MACHINE_SECTION:

@@ -393,6 +393,20 @@ def test_block_around_a_section_is_one_error(keys, options, line):
     assert "start = manual" in problem.advice
 
 
+@pytest.mark.parametrize(
+    ("options", "keys", "is_error"),
+    [
+        ("if-not-env = A", "", False),
+        ("if-not-env = A", "else =", False),
+        ("if-env = A\nelse =", "", False),
+        ("if-not-env = A\nelse =", "", True),
+        ("for = 1 2", "", True),
+    ],
+)
+def test_block_that_ends_after_a_section_is_an_error_if_it_would_matter(options, keys, is_error):
+    assert find(f"[lowsuper]\n{keys}\nend =", options) == [(3, is_error)]
+
+
 def test_edition_1_still_loads_a_block_that_ends_after_a_section():
     spec = load_text(f"[uwsgi]\nif-env = A\n{WEB}[uwsgi]\nendif =\n")
     assert [each.origin.line for each in spec.notices] == [2]
