@@ -138,10 +138,12 @@ def is_block_line(name: str) -> bool:
     return bool(name) and (is_opener(name) or name in END_MARKERS or name == "else")
 
 
-def takes_path(name: str) -> bool:
+def takes_path(name: str, value: str) -> bool:
     """Return whether the value of a normalized opening directive is a path or a pattern."""
+    if name == "for-readline":
+        return not value.startswith("exec://")
     word = _ALIASES.get(name, name).removeprefix("if-").removeprefix("not-")
-    return word in _PATH_KINDS or name in ("for-glob", "for-readline")
+    return word in _PATH_KINDS or name == "for-glob"
 
 
 def close_before_sections(

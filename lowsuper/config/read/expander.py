@@ -79,7 +79,7 @@ class Expander:
         option = option.replace(value=self._expand_references(option, "$", self._environ.get))
         value = self._expand_references(option, "%", lambda key: edition.compute(key, look_up))
         spans = [x for symbol in "%$@" for x in expand.find_references(value, symbol)]
-        if spans and not value.startswith("exec://"):
+        if spans:
             name = secrets.quote(option.origin, value[slice(*spans[0])])
             advice = "use only placeholders from earlier lines and variables that are set"
             self._report.warn(option.origin, f"{name} is left unexpanded", advice)

@@ -240,7 +240,7 @@ class ConfigReader:
         if in_block:
             self._blocks.reject_nested(option)
             return
-        if option.base and "(" in option.value and blocks.takes_path(keyword):
+        if option.base and "(" in option.value and blocks.takes_path(keyword, option.value):
             option = option.replace(value=self._create_expander().expand_path(option))
         block = yield from blocks.open_block(
             keyword, option, self._environ, self._options.find_first

@@ -372,6 +372,13 @@ def test_path_of_a_block_is_expanded(opener):
     assert [each.name for each in spec.daemons] == ["db", "web"]
 
 
+def test_command_of_a_loop_is_not_expanded():
+    text = "list '%(name)s' $(uname)"
+    keys = f"for-readline = exec://{text}\nuid = %(_)\nendfor ="
+    world = {"environ": {"uname": "x"}, "commands": {text: "app\n"}}
+    assert daemon(keys, "set-placeholder = name=x\nchdir = /%(name)", **world).user == "app"
+
+
 @pytest.mark.parametrize("path", ["%(later)/a", "$(UNSET)/a"])
 def test_path_of_a_block_that_cannot_be_expanded_causes_a_warning(path):
     options = f"if-not-dir = {path}\nendif =\nset-placeholder = later=/"
