@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from lowsuper.client import Client, ClientError, WaitTimeoutError, list_instances
 from lowsuper.commands import screen
 from lowsuper.commands.dependents import Dependents
@@ -195,7 +197,8 @@ def shutdown(call: Invocation) -> int:
             raise WaitTimeoutError(
                 "timeout", f"timed out after {call.timeout:g} s: {details}"
             ) from None
-    warn_of_kills(() if call.has("quiet") else reporter.killed)
+    with suppress(OSError):  # the shutdown has succeeded, even if standard error is unusable
+        warn_of_kills(() if call.has("quiet") else reporter.killed)
     return report_success(call, {})
 
 

@@ -186,7 +186,8 @@ class LogPrinter:
             del response["lines"][:-DEFAULT_LINES]
             if not self._has_omitted:
                 advice = f"add -n {MAX_LINES} or --since TIME"
-                print_error(f"only the last {DEFAULT_LINES} lines of a log are shown; {advice}")
+                with suppress(OSError):  # the lines matter more
+                    print_error(f"only the last {DEFAULT_LINES} lines of a log are shown; {advice}")
             self._has_omitted = True
         if "master_file" in response and self._wants_hint:
             self._wants_hint = False

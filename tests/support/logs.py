@@ -64,10 +64,11 @@ def without_logger(masters):
     (state / f"log-{path.stem}-{crc32(bytes(path)):08x}").touch()
 
 
-def logs(masters, *arguments):
+def logs(masters, *arguments, stderr=subprocess.PIPE):
     command = [*Master.program, "logs", *arguments]
     environment = {**os.environ, "LOWSUPER_SOCKET": socket_of(masters)}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    streams = {"stdout": subprocess.PIPE, "stderr": stderr}
+    return subprocess.run(command, env=environment, text=True, check=False, **streams)
 
 
 HEAD = "[lowsuper]\nedition = 2\nstate-dir = {T}/state\n"

@@ -19,6 +19,8 @@ def test_pipe_is_told_of_omitted_lines(masters, tmp_path):
         assert bool(result.stderr) == (count > 10)
     assert len(logs(masters).stderr.splitlines()) == 1
     assert not any(logs(masters, "more", x).stderr for x in ("--lines=10", "--json", "-q"))
+    with open("/dev/full", "w") as full:
+        assert len(logs(masters, "more", stderr=full).stdout.split()) == 10
 
 
 def test_error_without_a_master_names_the_files(masters, tmp_path):

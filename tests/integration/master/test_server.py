@@ -97,6 +97,11 @@ def test_shutdown_that_needs_sigkill_is_reported_and_succeeds(shell):
 
 
 @pytest.mark.slow
+def test_shutdown_succeeds_if_it_cannot_report_a_sigkill(shell):
+    start(shell, f"[daemon:a]\n{STUBBORN}")
+    shell.check(Step("lowsuper shutdown >/dev/null 2>/dev/full; echo $?", "0"))
+
+
 def test_only_problems_get_a_priority_and_only_in_the_journal(shell):
     text = f"{SLEEP}[daemon:b]\ncommand = /bin/false\nrestart = never\n"
     start(shell, text, "touch log; JOURNAL_STREAM=$(stat -c %d:%i log)")
