@@ -152,10 +152,18 @@ def restart(bed, checker, targets):
     checker.permit_restart(targets, overlap=True)
     rolled = [each for each in targets if each.has("replicas") and not each.has(*TIMERS)]
     for subject in rolled:
-        bed.call("restart", subject, rolling=True)
+        _request_restart(bed, subject, rolling=True)
     if others := [each for each in targets if each not in rolled]:
-        bed.call("restart", *others)
+        _request_restart(bed, *others)
     _expect_stop(bed, runs)
+
+
+def _request_restart(bed: Testbed, *subjects: Subject, **fields: object) -> None:
+    """Repair and repeat if the master refuses to stop a daemon that lacks a file."""
+    if bed.repairs and bed.response(bed.send("restart", *subjects, **fields), "restart")["ok"]:
+        return
+    bed.repair()
+    bed.call("restart", *subjects, **fields)
 
 
 @operation(6)
