@@ -12,8 +12,9 @@ A comment directly above a code block changes how the block is handled:
     .. test: skip           Do not run the block.
 
 Other blocks are ignored. All commands run in one shell with private PID, network and mount
-namespaces and an empty /run, so a guide can use fixed ports and instance names. This requires root.
-The rest of the file system is shared with the host: write only below the working directory.
+namespaces, its own cgroup and an empty /run, so a guide can use fixed ports and instance names.
+This requires root. The rest of the file system is shared with the host: write only below the
+working directory.
 
 With TEST_GUIDE_DIFFERENCES=FILE, unexpected output is appended to FILE instead of failing the step.
 This lets the guide of an earlier release continue past a reworded message.
@@ -21,6 +22,7 @@ This lets the guide of an earlier release continue past a reworded message.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import select
@@ -31,6 +33,8 @@ import textwrap
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Self
+
+from tests.support.masters import private_cgroup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -50,14 +54,6 @@ _COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 _PROGRESS = re.compile(r"^lowsuper: waiting for .*\n", re.MULTILINE)  # appears only on a slow host
 _UNSHARE = ("unshare", "--pid", "--net", "--mount-proc", "--kill-child")
 _SETUP = "mount -t tmpfs -o mode=755 tmpfs /run && ip link set lo up && exec bash -o pipefail"
-# Destroying the PID namespace would kill the masters before they could remove their cgroups.
-_CLEANUP = """
-for socket in /run/lowsuper/*.sock; do
-    [ -S "$socket" ] || continue
-    lowsuper stop --all --timeout 10 -n "$socket"
-    lowsuper shutdown --kill -n "$socket"
-done
-"""
 
 
 class Step(NamedTuple):
@@ -101,9 +97,11 @@ class Shell:
     def __init__(self, directory: Path, env: Mapping[str, str] | None = None) -> None:
         self._output = directory / ".guide-output"
         self._busy = False
+        self._resources = contextlib.ExitStack()
+        in_cgroup = self._resources.enter_context(private_cgroup())
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._process = subprocess.Popen(
-            [*_UNSHARE, "sh", "-c", _SETUP],
+            [*in_cgroup, *_UNSHARE, "sh", "-c", _SETUP],
             cwd=directory,
             env={"PATH": path, "HOME": str(directory), "LC_ALL": "C.UTF-8", **(env or {})},
             stdin=subprocess.PIPE,
@@ -115,13 +113,9 @@ class Shell:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with self._process:
-            try:
-                if not self._busy:
-                    self.run(_CLEANUP)
-            finally:
-                if self._busy:
-                    self._process.kill()
+        with self._resources, self._process:
+            if self._busy:
+                self._process.kill()
 
     def run(self, command: str, timeout: float = TIMEOUT) -> tuple[int, str]:
         """Run a command and return its exit status and combined output."""

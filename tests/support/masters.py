@@ -16,9 +16,10 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from zlib import crc32
 
@@ -748,6 +749,24 @@ def remove_cgroup(path: Path, timeout: float = 0.0) -> None:
         if not path.is_dir() or time.monotonic() >= end:
             return
         time.sleep(0.01)  # rmdir fails with EBUSY until the last process has been reaped
+
+
+@contextlib.contextmanager
+def private_cgroup() -> Iterator[tuple[str, ...]]:
+    """Yield a command prefix that runs a program in a new cgroup, which is removed afterwards.
+
+    A master locks a cgroup that is named after its file or PID. Neither is unique across simulated
+    hosts, so their masters would refuse each other in a shared parent.
+    """
+    if (base := own_cgroup()) is None:
+        yield ()
+        return
+    path = Path(tempfile.mkdtemp(prefix="test-host-", dir=base))
+    try:
+        path.chmod(0o755)
+        yield ("sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', str(path))
+    finally:
+        remove_cgroup(path, DEADLINE)
 
 
 def has_cgroups() -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.guides import Shell, Step, parse_guide
-from tests.support.masters import needs_root
+from tests.support.masters import has_cgroups, need, needs_root
 
 GUIDE = """
 .. test: write note
@@ -34,6 +34,16 @@ def test_steps_share_one_shell(tmp_path):
     with Shell(tmp_path) as shell:
         for step in steps:
             shell.check(step)
+
+
+@needs_root
+def test_two_shells_run_the_same_instance_at_once(tmp_path_factory):
+    need(has_cgroups(), "cgroup v2 that can be written")
+    text = "[uwsgi]\nkill-domain = cgroup\nattach-daemon = sleep 1000\n"
+    with Shell(tmp_path_factory.mktemp("a")) as a, Shell(tmp_path_factory.mktemp("b")) as b:
+        for shell in (a, b):
+            shell.run(f"echo '{text}' >/run/app.ini; lowsuper /run/app.ini &")
+            shell.check(Step("lowsuper is-active sleep", "running", retry=True))
 
 
 @needs_root

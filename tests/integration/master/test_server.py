@@ -27,7 +27,7 @@ def start(shell, text, prefix=""):
     shell.run(
         f"cd /run; cat >app.ini <<'END'\n{HEADER}{text}END\n{prefix} lowsuper app.ini 2>log &"
     )
-    shell.check(Step("grep -q ready: log", retry=True))
+    shell.check(Step("cat log; grep -q ready: log", "...", retry=True))
 
 
 @pytest.mark.parametrize(
