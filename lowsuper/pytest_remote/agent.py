@@ -9,7 +9,6 @@ Requests and responses are JSON lines on standard input and output. A request na
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import json
 import os
@@ -465,6 +464,8 @@ class Agent:
         """Reboot or reset the machine, and exit without cleaning up. Return only by an error."""
         self._require_rebootable()
         if crash:
+            import ctypes  # a Python that was built without libffi lacks it
+
             libc = ctypes.CDLL(None, use_errno=True)
             libc.reboot(RB_AUTOBOOT)
             reason = os.strerror(ctypes.get_errno())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import runpy
+import sys
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -18,7 +20,7 @@ def agent(monkeypatch):
     def reach(*_, **__):
         raise InterruptedError
 
-    monkeypatch.setattr(module, "ctypes", SimpleNamespace(CDLL=reach))
+    monkeypatch.setattr("ctypes.CDLL", reach)
     monkeypatch.setattr(module, "subprocess", None)
     monkeypatch.setattr(module, "signal", SimpleNamespace(signal=reach, SIGTERM=0, SIG_IGN=0))
     agent = module.Agent(ExitStack())
@@ -51,3 +53,8 @@ def test_old_release_is_named(agent):
     for call in (agent.save_state, lambda: agent.write_overrides("")):
         with pytest.raises(ClientError, match="too old"):
             call()
+
+
+def test_python_without_ctypes_can_load_the_agent(monkeypatch):
+    monkeypatch.setitem(sys.modules, "ctypes", None)
+    assert "Agent" in runpy.run_path(module.__file__)
