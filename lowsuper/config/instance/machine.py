@@ -221,14 +221,15 @@ NAMES = {name: key for key in MACHINE_KEYS for name in key.names}
 def find_data_files(options: Sequence[Option], main: str) -> RequestGenerator[frozenset[str]]:
     """Return the files with machine keys that are on a data disk, named as in their origins.
 
-    A data disk is any file system that the section mounts, unless it holds the main file.
+    A data disk is any file system that the section mounts, unless it holds the main file or is
+    /usr. Those belong to the image, and an initramfs has usually mounted them already.
     """
     machine = read_machine(options)[0]
     targets = [each.target for each in machine.mounts]
     fstab = (yield ReadFile(FSTAB, is_trusted=True)) if machine.fstab else None
     if isinstance(fstab, FileContents):
         targets += (each.target for each in parse_fstab(fstab.text))
-    targets = [each for each in targets if not is_within(main, each)]
+    targets = [each for each in targets if each != "/usr" and not is_within(main, each)]
     found = set()
     for file in {each.origin.file for each in options}:
         resolved = str((yield ResolvePath(file)))

@@ -47,6 +47,19 @@ def test_files_of_the_image_add_up(mount):
     assert spec.notices == ()
 
 
+@pytest.mark.parametrize("mount", ["mount = /dev/vda3:/usr:ext4:ro", "fstab = true"])
+def test_separate_usr_belongs_to_the_image(mount):
+    files = {
+        "/usr/share/base.ini": "[machine]\nhostname = vendor\nlink = eth0,dhcp\nmodules = loop\n",
+        "/etc/fstab": "/dev/vda3 /usr ext4 ro\n",
+    }
+    image = f"[machine]\n{mount}\nhostname = product\n{STATIC}\n"
+    spec = load_text(f"[lowsuper]\nini = /usr/share/base.ini\n{image}", files)
+    assert spec.machine.hostname == "product"
+    assert describe_links(spec) == [("eth0", True, False), ("eth0", "10.0.0.2/24", False, False)]
+    assert spec.notices == ()
+
+
 def test_host_name_and_sysctl_take_precedence_over_later_lines_of_the_image():
     machine = load("hostname = image\nsysctl = a=1", "hostname = field\nsysctl = a=2").machine
     assert machine.hostname == "field"
