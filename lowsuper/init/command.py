@@ -251,13 +251,17 @@ def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
 def add_data_disk_settings(
     image: MachineSpec, arguments: Sequence[str], boot: BootRunner
 ) -> MachineSpec:
-    """Read the configuration again, now that the disks are mounted, and use it if it is valid."""
+    """Read the configuration again, now that the disks are mounted, and use it if it is valid.
+
+    A mount can hide the image's default file. The device must not become unreachable by that.
+    """
     try:
         spec = ConfigLoader(list(arguments), "/", boot.channel).read(is_reload=False, fetch=False)
     except (LowsuperError, OSError):
         boot.report_failure("invalid configuration; using no [machine] keys from data disks")
         return image
-    return image.replace(**{x: getattr(spec.machine or image, x) for x in DATA_DISK_FIELDS})
+    machine = image.replace(**{x: getattr(spec.machine or image, x) for x in DATA_DISK_FIELDS})
+    return machine.replace(links=machine.links or image.links)
 
 
 def read_machine(arguments: Sequence[str]) -> MachineSpec:

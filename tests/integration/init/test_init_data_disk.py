@@ -118,3 +118,15 @@ def test_invalid_file_leaves_the_network_of_the_image(start, fault):
     machine.wait_started("ssh")
     assert list_addresses(machine) == ["10.9.0.1"]
     assert machine.run("hostname") == "image\n"
+
+
+@pytest.mark.slow
+def test_address_remains_if_the_disk_hides_the_only_link_key(start, tmp_path):
+    (tmp_path / "etc/lowsuper/init.ini").write_text(
+        CONFIG.partition("link =")[0] + "[daemon:app]\ncommand = sleep 1000\n"
+    )
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/local.ini").write_text("[machine]\nlink = eth0,address=10.9.0.2/24\n")
+    machine = start("[machine]\nhostname = field\n")
+    machine.wait_started("app")
+    assert list_addresses(machine) == ["10.9.0.2"]
