@@ -207,8 +207,8 @@ class JailRunner:
         send(self.process.channel, *fields, fds=fds)
 
     def send_log_fd(self) -> None:
-        """Send the newly opened log file to the master in the jail."""
-        if self.process is not None:
+        """Send the newly opened log file to the master in the jail, if there is a log file."""
+        if self.process is not None and self._log.path is not None:
             try:
                 self.output.hand_over(self.process.jail, lambda fd: self.send(["log"], (fd,)))
             except OSError as error:

@@ -379,6 +379,20 @@ def test_running_daemon_follows_a_reopened_and_a_deleted_log(masters, root, tmp_
     wait_text(log, r"(tick\n){30}")  # more than those that are copied from the deleted file
 
 
+@pytest.mark.parametrize("kind", ["namespace", "unshare"])
+def test_reopening_without_a_log_file_leaves_output_in_place(masters, root, tmp_path, kind):
+    out, fifo = tmp_path / "out", tmp_path / "fifo"
+    head = jail(root) if kind == "namespace" else "unshare = uts\n"
+    daemon = "command = while :; do echo tick; sleep 0.02; done\nlog = stdout"
+    text = f"{head}master-fifo = {fifo}\n[daemon:a]\n{daemon}\n"
+    with out.open("w") as stdout:
+        masters.begin(text, wrap_output=False, stdout=stdout, stderr=subprocess.DEVNULL)
+    wait_text(out, "^tick")
+    fifo.write_text("l")
+    before = out.read_text().count("tick")
+    wait_until(lambda: out.read_text().count("tick") > before + 30)
+
+
 def test_touch_reload_watches_a_file_on_the_host(masters, root, tmp_path):
     touched = tmp_path / "touched"
     touched.touch()
