@@ -78,7 +78,7 @@ class LoggerClient:
         An error in a daemon's log makes its next start fail. Other errors are logged.
         """
         self._spec, self._identities = spec, identities
-        needed = sum(6 if x.pidfile or x.listen or x.ready else 3 for x in spec.daemons)
+        needed = sum(map(_estimate_fds, spec.daemons))
         self._spare_fds = getrlimit(RLIMIT_NOFILE)[0] - OWN_FDS - needed
         self.replace_if_deleted()
         if not self._connection.is_open and self._list_held():
@@ -442,6 +442,13 @@ def prepare_state_directory(spec: MasterSpec, identity: UserIdentity) -> None:
     """Create the state directory for the user that the master switches to, or raise OSError."""
     base = spec.state_dir or statedir.default_directory(identity.uid)
     statedir.prepare_for(base, identity.uid, identity.gid)
+
+
+def _estimate_fds(daemon: DaemonSpec) -> int:
+    """Return the descriptors that the master needs to run and stop a daemon, without read ends."""
+    may_have_relay = daemon.log is None or daemon.log.kind != "file"
+    has_more = daemon.pidfile or daemon.listen or daemon.ready or daemon.stdin
+    return 7 if may_have_relay or has_more else 4
 
 
 def _label(name: str) -> str:

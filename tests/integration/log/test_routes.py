@@ -87,6 +87,12 @@ def test_daemons_start_when_the_logger_is_nearly_full(masters, tmp_path, keys):
     assert bool(helpers(master, "relay")) == ("log_maxsize" not in keys)
 
 
+def test_read_ends_leave_descriptors_for_all_starts(masters, tmp_path):
+    text = daemon("echo up; exec sleep 1000", "log = {T}/log\nreplicas = 42")
+    masters.begin(f"{HEAD}kill-domain = shim\n{text}", prefix=("prlimit", "--nofile=250"))
+    wait_text(tmp_path / "log", rf"({STAMP}up\n){{42}}")
+
+
 @pytest.mark.slow
 def test_stalled_fifo_and_flood_do_not_delay_another_log(masters, tmp_path):
     os.mkfifo(tmp_path / "fifo")
