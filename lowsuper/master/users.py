@@ -14,7 +14,7 @@ from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.model import master_of
 from lowsuper.linux import passwd
 from lowsuper.process.plan import UserIdentity
-from lowsuper.process.user import resolve
+from lowsuper.process.user import resolve, runs_as_instance_user
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -99,9 +99,10 @@ class DaemonUsers:
         """Return the settings that select a daemon's identity, or () if that never changes."""
         if spec.image or (self._spec.jail and self._spec.jail.image):
             return ()
+        master = master_of(spec, self._spec)
         if spec.user or spec.group:
             key: UserKey = spec.user, spec.group
-        elif (master := master_of(spec, self._spec)).master_as_root:
+        elif runs_as_instance_user(spec, master):
             key = master.user, master.group, master.add_groups, master.no_initgroups
         else:
             return ()

@@ -25,6 +25,12 @@ if TYPE_CHECKING:
     from lowsuper.linux.passwd import User
 
 
+def runs_as_instance_user(daemon: DaemonSpec, spec: MasterSpec) -> bool:
+    """Return whether a daemon switches to the `uid` and `gid` of a master that stays root."""
+    has_own_user = daemon.user is not None or daemon.group is not None
+    return spec.master_as_root and not has_own_user and not is_connector(daemon)
+
+
 def resolve(spec: MasterSpec) -> dict[str, UserIdentity]:
     """Return each daemon's identity by name, omitting daemons that keep the master's.
 
@@ -40,7 +46,7 @@ def resolve(spec: MasterSpec) -> dict[str, UserIdentity]:
             continue
         user, group = daemon.user, daemon.group
         groups: tuple[str, ...] = ()
-        if user is None and group is None and spec.master_as_root and not is_connector(daemon):
+        if runs_as_instance_user(daemon, spec):
             user, group, groups = _configured_user(spec), spec.group, spec.add_groups
         identity = resolve_identity(user, group, daemon.origin, daemon.name, groups)
         if identity is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -67,6 +68,17 @@ def test_members_share_a_network_that_only_published_ports_enter(site):
     resolver = site.listen(host, "127.0.0.9", 53, UDP)
     _, address = Path(f"/proc/{web}/root/etc/resolv.conf").read_text().split()
     exchange(site.connect(web, address, 53, UDP), resolver)
+
+
+def test_connector_stays_root_after_the_users_have_changed(site):
+    other = "[daemon:worker]\ncommand = sleep 1000\n"
+    client = site.start(f"master-as-root = true\nuid = 65534\n{MEMBER}publish = 8080:80\n{other}")
+    server = site.listen(pid_of(client, "web"), "", 80)
+    users = shutil.copy("/etc/passwd", site.directory)
+    inside = ("nsenter", "--mount", f"--target={site.master.pid}")
+    subprocess.run([*inside, "mount", "--bind", users, "/etc/passwd"], check=True)
+    client.restart("net-shop", wait=True)
+    exchange(site.connect(site.host.pid, "127.0.0.1", 8080), server)
 
 
 def test_namespace_outlives_everything_but_the_master(site):
