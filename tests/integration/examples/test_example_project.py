@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from pathlib import Path
 
 import pytest
 
@@ -62,6 +63,24 @@ def test_example_file_in_the_manual_runs(monkeypatch):
         query = ["psql", master.environ["DATABASE"], "-Atc", "show server_encoding"]
         assert subprocess.run(query, capture_output=True, check=True).stdout == b"UTF8\n"
         assert master.environ["REDIS"] == f"redis://{master.address}:6379"
+
+
+@pytest.mark.slow
+@needs_root
+def test_example_file_in_the_manual_starts_if_the_pid_of_a_lock_is_reused():
+    page = (ROOT / "docs" / "lowsuper-python.7.rst").read_text()
+    (block,) = re.findall(r"code-block:: ini\n\n((?:    .*\n|\n)+)", page)
+    with (
+        lowsuper.launch(textwrap.dedent(block)) as master,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE, user="postgres") as other,
+    ):
+        master.stop("postgres", wait=True)
+        for name in ("db/postmaster.pid", ".s.PGSQL.5432.lock"):
+            lock = Path(master.directory, name)
+            lock.write_text(f"{other.pid}\n")
+            shutil.chown(lock, "postgres")
+        master.start("postgres", wait=True)
+        assert master.status()["postgres"].state == "ready"
 
 
 @pytest.mark.slow
