@@ -141,3 +141,11 @@ def test_changed_daemon_that_is_not_serving_waits_for_the_oneshot():
     stack.scripts["web"] = [FAILS]
     stack.run(5 * SECOND).deploy(DB, MIGRATE.replace(nice=1), WEB.replace(nice=1))
     assert stack.live["web"].spec.nice is None
+
+
+def test_stop_of_a_completed_oneshot_stops_an_untouched_daemon_too():
+    web = WEB.replace(requires=("migrate", "smoke"))
+    smoke = SMOKE.replace(requires=())
+    stack = boot(FAILS, daemons=(DB, MIGRATE, smoke, web))
+    assert stack.deploy(DB, MIGRATE.replace(nice=1), smoke, web).web == 1
+    assert stack.do("stop", "smoke").web == 0

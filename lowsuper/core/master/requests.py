@@ -232,9 +232,22 @@ def _log_missed_runs(
             yield Log(ScheduledRunSkipped(name))
 
 
+def _bind_dependents(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> MasterState:
+    """Let the stop of a completed oneshot reach the dependents that `apply` has exempted."""
+    index, spared = index_of(spec), state.deployment.spared
+    completed = (name for name in names if has_finished(daemons.get(name)))
+    for node in (node for name in completed for node in index.nodes_of(name)):
+        spared = spared.difference(*(x.names for x in index.dependents(node) if node in x.requires))
+    return state.with_deployment(spared=spared)
+
+
 def _stop(
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, spared: Names
 ) -> Result:
+    if state.deployment.spared:
+        state = _bind_dependents(spec, state, names, daemons)
     state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
     stopped = frozenset(state.manually_stopped)
     newly_stopped = dict.fromkeys(name for name in names if name not in stopped)
