@@ -80,7 +80,7 @@ def _find_log_files(call: Invocation) -> list[str]:
         target = f"/etc/lowsuper/{target}.ini"  # the file of the systemd unit
     try:
         files = [target] if target else add_default_file([])
-        spec = load_config(files, os.environ, runs_commands=False)
+        spec = load_config(files, os.environ, runs_commands=False, reads_streams=False)
     except (LowsuperError, OSError):
         return []
     paths = []

@@ -68,11 +68,12 @@ class RequestExecutor:
         environ: Mapping[str, str],
         *,
         runs_commands: bool = True,
+        reads_streams: bool = True,
         is_reload: bool = False,
         directory: str = "",
     ) -> None:
         self._environ, self._directory = dict(environ), directory
-        self._runs_commands = runs_commands
+        self._runs_commands, self._reads_streams = runs_commands, reads_streams
         self._is_reload = is_reload
         self.inputs: list[InputFile] = []  # see `load_config`
 
@@ -80,6 +81,8 @@ class RequestExecutor:
         """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
         response: Response
         match request:
+            case ReadFile(path) if not self._reads_streams and _is_stream(path):
+                response = RequestFailure("must be a regular file")
             case ReadFile():
                 response = _try_read(lambda: _read_text(request, self.inputs))
             case RunCommand():
@@ -108,21 +111,27 @@ def load_config(
     environ: Mapping[str, str],
     *,
     runs_commands: bool = True,
+    reads_streams: bool = True,
     is_reload: bool = False,
     inputs: list[InputFile] | None = None,
     directory: str = "",
 ) -> MasterSpec:
     """Load the configuration specified by command-line arguments and the environment.
 
-    If `runs_commands` is false, options that use `@(exec://...)` are skipped. `is_reload` is the
-    value of the `if-reload` condition. `inputs` receives the files and directories that are
-    read under the path policy. `directory` names the working directory, with its links.
+    If `runs_commands` is false, options that use `@(exec://...)` are skipped. If
+    `reads_streams` is false, standard input, FIFOs and devices count as unreadable. `is_reload`
+    is the value of the `if-reload` condition. `inputs` receives the files and directories that
+    are read under the path policy. `directory` names the working directory, with its links.
 
     Raises:
         ConfigError: The configuration is invalid; the exception lists all problems.
     """
     source = RequestExecutor(
-        environ, runs_commands=runs_commands, is_reload=is_reload, directory=directory
+        environ,
+        runs_commands=runs_commands,
+        reads_streams=reads_streams,
+        is_reload=is_reload,
+        directory=directory,
     )
     reader = load(arguments, environ)
     try:
@@ -219,6 +228,11 @@ def _describe_error(error: OSError) -> str:
 
 
 # Files.
+
+
+def _is_stream(path: str) -> bool:
+    """Return whether reading a path can block, or take input that is meant for another reader."""
+    return path == "-" or (os.path.exists(path) and not os.path.isfile(path))
 
 
 def _open(path: str, inputs: list[InputFile], *, is_trusted: bool = False) -> int:

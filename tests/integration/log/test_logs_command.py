@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+
+import pytest
+
 from tests.support.logs import daemon, logs
-from tests.support.masters import wait_text
+from tests.support.masters import Master, wait_text
 
 HEAD = "[lowsuper]\nstate-dir = {T}/state\n"
 
@@ -34,3 +38,11 @@ def test_error_without_a_master_names_the_files(masters, tmp_path):
         assert result.returncode
         assert [each for each, file in files.items() if str(file) in result.stderr] == [name]
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize("line", ["env = A=@(-)", "env = A=@(/dev/stdin)", "ini = -"])
+def test_error_without_a_master_leaves_the_input_unread(masters, line):
+    path = masters.write(f"[uwsgi]\n{line}\n" + daemon("true"))
+    command = ["sh", "-c", '"$@"; cat', "sh", *Master.program, "logs", "--instance", path]
+    result = subprocess.run(command, input="kept", capture_output=True, text=True, check=True)
+    assert result.stdout == "kept"
