@@ -391,7 +391,8 @@ def _list_glob(request: ListGlob, inputs: list[InputFile]) -> tuple[str, ...] | 
         return RequestFailure(_describe_error(error))
     except OSError:
         pass  # the directory has just been removed
-    if not paths and request.may_be_empty and glob.has_magic(written):
+    is_literal = not glob.has_magic(written) or os.path.lexists(prefix + written)
+    if not paths and request.may_be_empty and not is_literal:
         return _find_unreadable(pattern) or ()
     marked = (path + "/" if os.path.isdir(path) and path[-1:] != "/" else path for path in paths)
     return tuple(path.removeprefix(prefix) for path in marked) or (written,)

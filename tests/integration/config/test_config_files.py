@@ -173,6 +173,13 @@ def test_glob_marks_directories(tmp_path, write):
     assert spec.touch_reload == (f"{tmp_path}/x1/", f"{tmp_path}/x2")
 
 
+def test_glob_of_edition_2_keeps_an_existing_path_that_looks_like_a_pattern(tmp_path, write):
+    (tmp_path / "site [old]").mkdir()
+    (included := tmp_path / "site [old]/a.ini").write_text("[lowsuper]\n")
+    text = f"[lowsuper]\nedition = 2\nfor-glob = {included}\ninclude = %(_)\nendfor\n"
+    assert len(load_config([write(text)], {}).files) == 2
+
+
 @pytest.mark.parametrize("pattern", ["*.none", "missing/*.ini", "main.ini/*", "*/*.ini"])
 def test_glob_of_edition_2_may_match_nothing(write, pattern):
     text = f"[lowsuper]\nedition = 2\nfor-glob = {pattern}\ninclude = %(_)\nendfor\n"
