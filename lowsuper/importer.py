@@ -189,7 +189,7 @@ class Finder:
             return None
         stem = f"{path[0]}/{name.rpartition('.')[2]}"
         spec = _find_cached(name, f"{stem}.py") or _find_cached(name, f"{stem}/__init__.py")
-        return spec or _find_uncompiled(name, stem)
+        return spec or _find_uncached(name, stem)
 
 
 FINDER = Finder()
@@ -202,8 +202,8 @@ def _find_cached(name: str, source: str) -> ModuleSpec | None:
     return _build_spec(name, loader, source) if data else None
 
 
-def _find_uncompiled(name: str, stem: str) -> ModuleSpec | None:
-    """Return the spec for a module or package of `DEFERRED`, which then needs no bytecode."""
+def _find_uncached(name: str, stem: str) -> ModuleSpec | None:
+    """Return the spec for a module or package of `DEFERRED` that has only source or bytecode."""
     package, _, member = name.rpartition(".")
     if name in DEFERRED:
         source = f"{stem}/__init__.py"
@@ -212,9 +212,13 @@ def _find_uncompiled(name: str, stem: str) -> ModuleSpec | None:
     else:
         return None
     try:
-        return _build_spec(name, CopiedLoader(name, source), source)
+        if os.access(source, os.F_OK):
+            return _build_spec(name, CopiedLoader(name, source), source)
+        data = read_file(f"{source}c")  # installed without its source; see PEP 3147
     except OSError:
         return None
+    loader = BytecodeLoader(name, source, data, data[:PYC_HEADER_SIZE])
+    return _build_spec(name, loader, source) if data.startswith(MAGIC_NUMBER) else None
 
 
 def _build_spec(name: str, loader: Loader, file: str) -> ModuleSpec:
