@@ -24,7 +24,7 @@ from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.native import lib
 from lowsuper.linux.safepath import locate_file
-from lowsuper.log import streams
+from lowsuper.log import smart_fifos, streams
 from lowsuper.log.drain import STALL_SECONDS, count_unread
 from lowsuper.log.logger_process import SHORT_TIMEOUT_MS, TIMEOUT_MS, LoggerConnection
 from lowsuper.log.logger_stream import LoggerStream, identify
@@ -35,7 +35,7 @@ from lowsuper.log.streams import MASTER, RUN_SEPARATOR, WRITER_FLAGS, LogStream
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping
+    from collections.abc import Callable, Container, Iterable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import EventLoop
@@ -340,8 +340,23 @@ class LoggerClient:
                 with suppress(OSError):  # the caller tries again, and reports the error
                     self._add(stream := self._insert(log.replace(name=name)))
                     stream.enable_hangup()
+        if unknown and not self._connection.is_inherited:  # otherwise the logger still reads them
+            self._pass_to_relays(each for each in unknown if _label(each) not in logs)
         while self.inherited:
             os.close(self.inherited.popitem()[1])
+
+    def _pass_to_relays(self, names: Iterable[str]) -> None:
+        """Give up the run FIFOs of smart daemons whose output no longer goes to a file."""
+        assert self._spec is not None
+        pidfiles = {each.name: each.pidfile for each in self._spec.daemons}
+        for name in names:
+            if pidfile := pidfiles.get(streams.daemon_of(log := _label(name))):
+                target = 2 if log.endswith(streams.STDERR_SUFFIX) else 1
+                with suppress(OSError):  # the next master tries again
+                    directory = smart_fifos.directory_of(self._spec, pidfile)
+                    smart_fifos.take_over(
+                        directory, target, f"{name}.fifo", self._connection.dir_fd
+                    )
 
     def _retry(self, report_for: Container[str] = ()) -> None:
         if not self._sync_streams(report_for):

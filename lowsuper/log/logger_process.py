@@ -47,6 +47,7 @@ class LoggerConnection:
     _channel: _socket.socket | None = None
     directory, dir_fd = "", -1
     capacity = 0  # streams; 0 for the logger of an earlier release, -1 until READY arrives
+    is_inherited = False  # the logger was already running
     opened_at = _stalled_until = 0.0
 
     def __init__(
@@ -90,11 +91,13 @@ class LoggerConnection:
             flock(lock_fd, LOCK_EX | LOCK_NB)
         except BlockingIOError:
             channel, timeout = _connect_existing(dir_fd), SHORT_TIMEOUT_MS
+            self.is_inherited = True
         else:
             dir_stat, lock_stat = os.fstat(dir_fd), os.fstat(lock_fd)
             if not dir_stat.st_nlink or not os.path.samestat(dir_stat, lock_stat):
                 return None  # the previous logger removed the directory as it exited
             channel, timeout = _start(self._spawner, name, fds), TIMEOUT_MS
+            self.is_inherited = False
         if channel is None:
             return None
         if not wait_readable(channel.fileno(), timeout):

@@ -29,9 +29,13 @@ def directory_of(master: MasterSpec, pidfile: str) -> str:
     return f"{state_directory(master)}/relay-{make_key(locate_file(pidfile))}"
 
 
+def _make_name(target: int) -> str:
+    return f"{target}.{os.urandom(4).hex()}"
+
+
 def create(directory: str, target: int) -> tuple[int, int]:
     """Return the relay's and the daemon's end of a new FIFO, or raise OSError."""
-    name = f"{target}.{os.urandom(4).hex()}"
+    name = _make_name(target)
     with ExitStack() as stack, ExitStack() as on_error:
         stack.callback(os.close, dir_fd := statedir.open_directory(directory)[1])
         os.mkfifo(name, 0o600, dir_fd=dir_fd)
@@ -40,6 +44,12 @@ def create(directory: str, target: int) -> tuple[int, int]:
         write_fd = os.open(name, UNBREAKABLE_FLAGS, dir_fd=dir_fd)
         on_error.pop_all()
     return read_fd, write_fd
+
+
+def take_over(directory: str, target: int, name: str, source_fd: int) -> None:
+    """Move a FIFO from the directory `source_fd` for `open_abandoned`, or raise OSError."""
+    with closing_fd(statedir.open_directory(directory)[1]) as dir_fd:
+        os.rename(name, _make_name(target), src_dir_fd=source_fd, dst_dir_fd=dir_fd)
 
 
 def open_abandoned(directory: str) -> Iterator[tuple[int, int]]:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import signal
 
 import pytest
 
 from tests.support.control import socket_of, wait_listening
-from tests.support.logs import HEAD, SMART, daemon, notices, request, without_logger
-from tests.support.masters import needs_root, wait_text
+from tests.support.logs import HEAD, SMART, daemon, find_logger, notices, request, without_logger
+from tests.support.masters import is_alive, needs_root, wait_text
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
@@ -67,6 +69,36 @@ def test_later_master_reopens_the_file_for_a_smart_daemon(masters, tmp_path):
     rotate(tmp_path)
     wait_for(masters, "kv")
     request(masters, "stop", "kv")
+
+
+@pytest.mark.parametrize("keys", ["", "log = null", "log = ring"])
+def test_smart_daemon_continues_without_the_file_after_everything_is_killed(
+    masters, tmp_path, keys
+):
+    masters.allow_survivors()
+    script = "while seq 100000; do echo >>beats; sleep 0.02; done"  # fills any FIFO
+    (tmp_path / "script").write_text(script)
+    beats = tmp_path / "beats"
+    first = masters.begin(LOGTO + daemon("sh script", SMART))
+    wait_until(beats.exists)
+    wait_listening(socket_of(masters))
+    request(masters, "wait", "web")
+    pid, logger = int((tmp_path / "pid").read_text()), find_logger(tmp_path)
+    first.kill()
+    os.kill(logger, signal.SIGKILL)
+    wait_until(lambda: not is_alive(logger))
+    before = beats.stat().st_size
+    with (tmp_path / "output").open("w") as output:
+        masters.begin(
+            HEAD + daemon("sh script", SMART + keys),
+            wrap_output=False,
+            stdout=output,
+            stderr=output,
+        )
+    wait_until(lambda: beats.stat().st_size > before + 4)
+    assert is_alive(pid)
+    wait_listening(socket_of(masters))
+    request(masters, "stop", "web")
 
 
 def test_file_returns_with_its_directory(masters, tmp_path):
