@@ -338,9 +338,10 @@ class Agent:
         self._disconnected = Event()
 
     def hello(self) -> dict[str, str]:
-        """Return the identities of the boot and the namespaces, and the path of Python."""
+        """Identify the boot and the namespaces, and locate Python and `ON_DISK`."""
         namespaces = {kind: identify_namespace(kind) for kind in ("net", "pid")}
-        return {"boot": read_boot_id(), "python": sys.executable, **namespaces}
+        paths = {"python": sys.executable, "on_disk": os.path.realpath(ON_DISK)}
+        return {"boot": read_boot_id(), **paths, **namespaces}
 
     def open(self, directory: str, host_boot_id: str) -> bool:
         """Create the working directory, or return True if it is still there after a reboot.
@@ -404,7 +405,6 @@ class Agent:
         os.environ.update(environ)
         tracker = ListenerTracker()
         known = signature(launch).parameters  # an older release lacks some options
-        options = {"_state": {"parent": ON_DISK}, **options}
         options = {key: value for key, value in options.items() if key in known}
         self._is_starting = True
         try:

@@ -147,6 +147,9 @@ class Machine:
     def start(self, file: str, options: dict[str, Any], **arguments: object) -> dict[str, Any]:
         """Launch a host file; return the result of `Agent.start` with what a client needs."""
         self._ensure_connection(options["timeout"])
+        # The run directory must have the same real path on both sides; see `Forwards`.
+        if self._guest["on_disk"] == ON_DISK and os.access(ON_DISK, os.W_OK):
+            options = {"_state": {"parent": ON_DISK}, **options}
         self._files, self._saved_state = [*self._paths, Path(file)], None
         self._arguments = {"file": file, "options": options, **arguments}
         for _ in range(PORT_RETRIES):

@@ -49,6 +49,7 @@ class Project:
 
     def __init__(self, directory, guest, network):
         self.path, self.guest, self.network = directory / "my shöp", guest, network
+        self.prefix = network.prefix
         self.path.mkdir()
         self.ssh_config = directory / "ssh-config"
         self.ssh_config.write_text(guest.ssh_config())
@@ -67,7 +68,7 @@ class Project:
         command = ("env", "--default-signal", sys.executable, "-m", "pytest")
         path = f"{self.path}:{os.environ['PATH']}"
         with subprocess.Popen(
-            [*self.network.prefix, *command, *plugins, *where, *options],
+            [*self.prefix, *command, *plugins, *where, *options],
             cwd=self.path,
             env={"PATH": path, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "COLOR": "green"},
             stdout=subprocess.PIPE,
@@ -274,6 +275,24 @@ def test_example_project(project):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("var_tmp", ["ordinary", "linked in the guest", "read-only on the host"])
+def test_run_directory_is_a_real_path_that_the_host_can_create(project, var_tmp):
+    if var_tmp == "linked in the guest":
+        move = "mkdir /run/old; mount --rbind /var /run/old; mount -t tmpfs tmpfs /var"
+        project.guest.run(f"{move}; ln -s /run/old/* /var")
+    elif var_tmp == "read-only on the host":
+        script = 'mount --rbind /var/tmp /var/tmp; mount -o remount,bind,ro /var/tmp; exec "$@"'
+        project.prefix = [*project.prefix, "unshare", "--mount", "sh", "-ec", script, "sh"]
+    project.write("services.ini", WEB + "chdir = %(run-dir)\n")
+    project.run(
+        f"""
+        def test_directory(services):
+            assert services.exec("web", "pwd -P").stdout.strip() == services.directory
+            assert services.directory.startswith("/var/tmp/") == {var_tmp == "ordinary"}
+        """
+    )
+
+
 def test_reloaded_jail_is_stopped(project):
     for name in ("bin", "dev", "proc", "tmp"):
         (project.path / "jail" / name).mkdir(parents=True)
