@@ -4,7 +4,6 @@ import os
 import resource
 import signal
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -14,11 +13,6 @@ from tests.support.masters import DEADLINE, is_alive, send, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 WEB = "[daemon:web]\ncommand = sleep 1000\n"
-
-
-def restart(masters, name):
-    with Client(socket_of(masters)) as client:
-        client.restart(name, timeout=DEADLINE)
 
 
 def pids(client):
@@ -32,13 +26,21 @@ def pids(client):
 def test_restart_fails_if_the_process_exits_before_min_uptime(masters, keys):
     masters.allow_survivors()
     masters.start(f"{WEB}min_uptime = 1h\n{keys.format(masters.directory)}\n")
-    with Client(socket_of(masters)) as client, ThreadPoolExecutor() as pool:
+    reported = []
+
+    def kill_new_process(daemons):
+        # `restart` judges the first run that it sees. It has seen one that it reports twice.
+        (web,) = daemons
+        reported.append(web.pid)
+        if web.is_active and web.pid != old and reported.count(web.pid) == 2:
+            send(web.pid, signal.SIGKILL)
+            if "backoff" in keys:  # hide the restart delay from `restart`
+                wait_until(lambda: pids(client).get("web", web.pid) != web.pid, "no retry")
+
+    with Client(socket_of(masters)) as client:
         old = pids(client)["web"]
-        request = pool.submit(restart, masters, "web")
-        wait_until(lambda: pids(client).get("web", old) != old, "no new process")
-        send(pids(client)["web"], signal.SIGKILL)
         with pytest.raises(ClientError) as raised:
-            request.result()
+            client.restart("web", timeout=DEADLINE, tell=kill_new_process)
         assert raised.value.code == "failed"
         assert is_alive(old) == ("overlap" in keys)
         client.stop("web")
