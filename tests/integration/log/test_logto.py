@@ -71,33 +71,50 @@ def test_later_master_reopens_the_file_for_a_smart_daemon(masters, tmp_path):
     request(masters, "stop", "kv")
 
 
-@pytest.mark.parametrize("keys", ["", "log = null", "log = ring"])
-def test_smart_daemon_continues_without_the_file_after_everything_is_killed(
-    masters, tmp_path, keys
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("kills_logger", [True, False])
+@pytest.mark.parametrize(
+    ("old_keys", "new_keys"),
+    [
+        ("", ""),
+        ("", "log = null"),
+        ("", "log = ring"),
+        ("uid = nobody", "uid = nobody"),
+        ("log_stderr = {T}/errors", ""),
+    ],
+)
+def test_smart_daemon_continues_without_the_file_after_its_master_is_killed(
+    open_masters, old_keys, new_keys, kills_logger
 ):
+    masters, directory = open_masters, open_masters.directory
     masters.allow_survivors()
-    script = "while seq 100000; do echo >>beats; sleep 0.02; done"  # fills any FIFO
-    (tmp_path / "script").write_text(script)
-    beats = tmp_path / "beats"
-    first = masters.begin(LOGTO + daemon("sh script", SMART))
-    wait_until(beats.exists)
+    # Each round fills any FIFO.
+    script = "while seq 100000 && seq 100000 >&2; do echo >>beats; sleep 0.02; done"
+    (directory / "script").write_text(script)
+    beats = directory / "beats"
+    beats.touch()
+    beats.chmod(0o666)
+    first = masters.begin(LOGTO + daemon("sh script", SMART + old_keys))
+    wait_until(beats.read_text)
     wait_listening(socket_of(masters))
     request(masters, "wait", "web")
-    pid, logger = int((tmp_path / "pid").read_text()), find_logger(tmp_path)
+    pid, logger = int((directory / "pid").read_text()), find_logger(directory)
     first.kill()
-    os.kill(logger, signal.SIGKILL)
-    wait_until(lambda: not is_alive(logger))
-    before = beats.stat().st_size
-    with (tmp_path / "output").open("w") as output:
+    if kills_logger:
+        os.kill(logger, signal.SIGKILL)
+        wait_until(lambda: not is_alive(logger))
+    with (directory / "output").open("w") as output:
         masters.begin(
-            HEAD + daemon("sh script", SMART + keys),
+            HEAD + daemon("sh script", SMART + new_keys),
             wrap_output=False,
             stdout=output,
             stderr=output,
         )
+    wait_listening(socket_of(masters))
+    request(masters, "wait", "web")
+    before = beats.stat().st_size
     wait_until(lambda: beats.stat().st_size > before + 4)
     assert is_alive(pid)
-    wait_listening(socket_of(masters))
     request(masters, "stop", "web")
 
 
