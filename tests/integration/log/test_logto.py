@@ -115,6 +115,9 @@ def test_smart_daemon_continues_without_the_file_after_its_master_is_killed(
     before = beats.stat().st_size
     wait_until(lambda: beats.stat().st_size > before + 4)
     assert is_alive(pid)
+    # A surviving logger remains the only reader. Otherwise the new settings apply.
+    is_on_stdout = (directory / "output").stat().st_size > 100_000  # more than the master writes
+    assert is_on_stdout == (kills_logger and "log =" not in new_keys)
     request(masters, "stop", "web")
 
 
