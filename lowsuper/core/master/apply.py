@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons) -> Result:
     """Begin to carry out a plan; see `core.master.plan`."""
-    index, plan = index_of(spec), {each.name: each for each in event.replacements}
+    index = index_of(spec)
+    plan = {each.name: each for each in event.replacements}
     removed = tuple(each.name for each in event.removals)
     changed = tuple(name for name, each in plan.items() if each.method != ADD)
     log = Log(ApplyStarted(event.added, tuple(n for n in removed if "~" not in n), changed))
@@ -78,7 +79,8 @@ def _store(
     spec: MasterSpec, state: MasterState, event: ConfigApplied, moving: NameSet, daemons: Daemons
 ) -> MasterState:
     """Let a plan supersede the earlier one for its daemons, and for those that match the file."""
-    deployment, configured = state.deployment, index_of(spec).by_name
+    deployment = state.deployment
+    configured = index_of(spec).by_name
     pairs = tuple(pair for pair in deployment.old_instances if pair[1] not in configured)
     aliases = {alias for name, alias in pairs if name in moving}
 
@@ -112,7 +114,8 @@ def _spare(spec: MasterSpec, state: MasterState, touched: NameSet, daemons: Daem
 
     After a rollback, for example, the old migration may refuse the newer schema.
     """
-    index, spared = index_of(spec), set[str]()
+    index = index_of(spec)
+    spared = set[str]()
     repeated = index.oneshots & touched
     for cohort in {*index.cohort_of.values()} if index.oneshots else ():
         is_repeated = not repeated.isdisjoint(index.expand(cohort.requires))
@@ -125,7 +128,8 @@ def _queue(
     spec: MasterSpec, state: MasterState, plan: Plan, moving: NameSet, daemons: Daemons
 ) -> tuple[MasterState, set[str]]:
     """Queue the replicas and the daemons that wait; return them and the old ones that cover."""
-    index, outgoing = index_of(spec), _find_outgoing(spec, state, plan, moving, daemons)
+    index = index_of(spec)
+    outgoing = _find_outgoing(spec, state, plan, moving, daemons)
     groups = {
         index.siblings(name): None
         for name in index.in_file_order(moving.union(outgoing) - index.oneshots)
@@ -156,7 +160,8 @@ def _find_outgoing(
     spec: MasterSpec, state: MasterState, plan: Plan, moving: NameSet, daemons: Daemons
 ) -> dict[str, Names]:
     """Map daemons to the removed processes that keep serving until the former pass a trial."""
-    predecessors, serving = find_predecessors(state), dict["Names", list[str]]()
+    predecessors = find_predecessors(state)
+    serving = dict["Names", list[str]]()
     for removal in state.deployment.removals:
         name = removal.name
         if removal.successors and name not in predecessors and _is_serving(state, name, daemons):
@@ -191,8 +196,10 @@ def _divide(
     state: MasterState, names: Names, plan: Plan, moving: NameSet, daemons: Daemons
 ) -> tuple[Names, Names]:
     """Return the daemons that need replacing, and those whose next run is a new one anyway."""
-    unproven, on_trial = state.deployment.find(FAILED, UNCONFIRMED), trials.find_names(state)
-    queue, fresh = [], []
+    unproven = state.deployment.find(FAILED, UNCONFIRMED)
+    on_trial = trials.find_names(state)
+    queue = []
+    fresh = []
     for name in names:
         current = daemons.get(name, Down())
         is_replaced = name in on_trial and find_pending(state, name).start not in ("", "starting")
@@ -205,7 +212,8 @@ def _divide(
 
 def _remove(spec: MasterSpec, state: MasterState, names: list[str], daemons: Daemons) -> Result:
     """Stop the removed daemons, except for those that `recovery` releases later."""
-    predecessors, behind = find_predecessors(state), recovery.find_behind(state)
+    predecessors = find_predecessors(state)
+    behind = recovery.find_behind(state)
     substituted = find_substituted(state).intersection(names)
     needed = {
         each.name
@@ -220,7 +228,8 @@ def _remove(spec: MasterSpec, state: MasterState, names: list[str], daemons: Dae
 
 def _update(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     """Start or restart these daemons at once, with the current configuration."""
-    index, changes = index_of(spec), replacements_of(state)
+    index = index_of(spec)
+    changes = replacements_of(state)
     replaced = [name for name in names if changes[name].method != ADD]
     state = rollout.dequeue(trials.set_outcome(state, replaced, None), replaced)
     state = start_order.replace_unsupervised(spec, state, replaced, daemons)

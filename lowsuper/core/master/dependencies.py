@@ -38,14 +38,17 @@ class Availability:
     """The state of the nodes of the dependency graph at one moment."""
 
     def __init__(self, spec: MasterSpec, state: MasterState, daemons: Daemons) -> None:
-        self._index, self._state, self._daemons = index_of(spec), state, daemons
+        self._index = index_of(spec)
+        self._state = state
+        self._daemons = daemons
         self._covered = find_serving_old_instances(state, daemons)
         self._abandoned: dict[str, bool] = {}
         self.newly_blocked: set[str] = set()  # the caller's additions to `Ordering.blocked`
 
     def is_available(self, node: str) -> bool:
         """Return whether a node satisfies `requires`, and is not about to be stopped or rerun."""
-        members, order = self._index.members(node), self._state.order
+        members = self._index.members(node)
+        order = self._state.order
         if self._covered and not members.isdisjoint(self._covered):
             return True
         settled = members - order.restarting - order.starting - order.waiting
@@ -59,7 +62,8 @@ class Availability:
 
     def is_pending(self, node: str) -> bool:
         """Return whether a first start attempt in a node is in progress or still expected."""
-        members, order = self._index.members(node), self._state.order
+        members = self._index.members(node)
+        order = self._state.order
         return (
             not members.isdisjoint(order.starting)
             or not members.isdisjoint(order.restarting)
@@ -77,7 +81,8 @@ class Availability:
 
     def is_lost(self, node: str) -> bool:
         """Return whether a node is unavailable and nothing is being done about it."""
-        members, order = self._index.members(node), self._state.order
+        members = self._index.members(node)
+        order = self._state.order
         if not (members.isdisjoint(order.stopping) and members.isdisjoint(order.stop_queue)):
             return False  # the question comes up again when the stop is complete
         return not (self.is_pending(node) or self.is_available(node))
@@ -89,7 +94,9 @@ class Availability:
         return self._abandoned[node]
 
     def _find_abandoned(self, node: str) -> bool:
-        index, todo, seen = self._index, [node], {node}
+        index = self._index
+        todo = [node]
+        seen = {node}
         for each in todo:
             if self._abandoned.get(each):
                 return True
@@ -190,11 +197,13 @@ def find_unmet(
     spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
 ) -> dict[str, Unmet]:
     """Return what each of these daemons would have to wait for."""
-    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    index = index_of(spec)
+    nodes = Availability(spec, state, daemons)
     obstacles: dict[Cohort | None, dict[str, bool]] = {None: {}}  # whether each node is lost
     unmet = {}
     for daemon in index.select(names):
-        name, cohort = daemon.name, index.cohort_of.get(daemon.name)
+        name = daemon.name
+        cohort = index.cohort_of.get(daemon.name)
         if cohort is not None and cohort not in obstacles:
             obstacles[cohort] = {
                 node: node in cohort.requires and nodes.is_abandoned(node)
@@ -208,8 +217,10 @@ def find_unmet(
 
 def with_dependencies(spec: MasterSpec, names: Iterable[str]) -> Names:
     """Return these daemons and their transitive `requires` and `wants`, in file order."""
-    index, found = index_of(spec), set(names)
-    todo, seen = list(found), set()
+    index = index_of(spec)
+    found = set(names)
+    todo = list(found)
+    seen = set()
     while todo:
         cohort = index.cohort_of.get(todo.pop())
         if cohort is not None and cohort not in seen:
@@ -248,7 +259,8 @@ def find_unblocked_members(
     spec: MasterSpec, state: MasterState, started: Iterable[str], daemons: Daemons
 ) -> set[str]:
     """Return the waiting members of networks that lack only `started` daemons and each other."""
-    index, coming = index_of(spec), {*started}
+    index = index_of(spec)
+    coming = {*started}
     connectors = index.connectors & coming
     queued = index.select(state.order.waiting) if connectors else ()
     members = {each.name for each in queued if not connectors.isdisjoint(each.requires)}
@@ -263,7 +275,9 @@ def find_unblocked_members(
 
 def select_first(spec: MasterSpec, names: Names) -> Names:
     """Return those of these daemons that depend on none of the others, even indirectly."""
-    index, later, seen = index_of(spec), set[str](), set[str]()
+    index = index_of(spec)
+    later = set[str]()
+    seen = set[str]()
     if not index.has_order:
         return names
     todo = list(names)
@@ -289,7 +303,8 @@ def with_dependents(
     Args:
         is_stop: Unlike a restart, a stop does not reach beyond a completed oneshot.
     """
-    index, found = index_of(spec), set(names)
+    index = index_of(spec)
+    found = set(names)
     added, lost = set(found), set(index.connectors)  # a network outlives its connector
     while added:
         nodes = {node for name in added for node in index.nodes_of(name)} - lost
@@ -317,5 +332,6 @@ def find_non_propagating(spec: MasterSpec, state: MasterState, daemons: Daemons)
     A oneshot is only a precondition for starting them, and a daemon whose old instance is still
     serving remains available.
     """
-    oneshots, covered = index_of(spec).oneshots, find_serving_old_instances(state, daemons)
+    oneshots = index_of(spec).oneshots
+    covered = find_serving_old_instances(state, daemons)
     return oneshots.union(covered) if covered else oneshots

@@ -65,7 +65,8 @@ def find_blocked(spec: MasterSpec, disabled: Names) -> dict[str, str]:
     """Map each daemon that cannot start to the disabled daemon that is the cause."""
     names = frozenset(disabled)
     blocked = {each.name: each.name for each in spec.daemons if is_disabled(each, names)}
-    index, todo = index_of(spec), list(blocked)
+    index = index_of(spec)
+    todo = list(blocked)
     for name in todo:
         for node in index.nodes_of(name):
             if index.members(node) <= blocked.keys():  # one replica of a set is enough

@@ -170,7 +170,8 @@ def _on_down(
     )
     if state.phase == STOPPING:
         return state, actions
-    daemon, this = index_of(spec).by_name.get(name), {name}
+    daemon = index_of(spec).by_name.get(name)
+    this = {name}
     if daemon is None:
         deployment = state.deployment
         if was_stopped and name in find_substituted(state):
@@ -229,7 +230,8 @@ def _on_finished(
 
 def _bind_spared(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> MasterState:
     """End the exemption of the dependents of a finished daemon, if their oneshots are complete."""
-    index, spared = index_of(spec), state.deployment.spared
+    index = index_of(spec)
+    spared = state.deployment.spared
     for cohort in (each for node in index.nodes_of(name) for each in index.dependents(node)):
         if not dependencies.find_unfinished_oneshots(index, cohort, daemons):
             spared -= cohort.names

@@ -80,7 +80,8 @@ def add_old_instances(state: MasterState, name: str, removed: Names) -> MasterSt
 
 def hand_over(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> MasterState:
     """Before replicas are stopped, let the removed daemons that cover for them cover their set."""
-    index, stopped = index_of(spec), {*names, *state.manually_stopped}
+    index = index_of(spec)
+    stopped = {*names, *state.manually_stopped}
     for name in index.in_file_order(
         {owner for owner, _ in state.deployment.old_instances} & {*names}
     ):

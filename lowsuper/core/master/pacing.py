@@ -55,4 +55,5 @@ class EventPacer:
             self._posted_before = posted
         elif posted - self._posted_before > EVENTS_PER_DAEMON * daemons + OTHER_EVENTS:
             self.is_overloaded = True
-        self._was_drained, self._slice_end = is_drained, None
+        self._was_drained = is_drained
+        self._slice_end = None

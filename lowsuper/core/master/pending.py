@@ -105,7 +105,8 @@ def find_substituted(state: MasterState) -> set[str]:
 
 def has_reversible_trial(spec: MasterSpec, state: MasterState, name: str) -> bool:
     """Return whether a daemon is on trial, and a failure would bring an earlier release back."""
-    deployment, changes = state.deployment, replacements_of(state)
+    deployment = state.deployment
+    changes = replacements_of(state)
     if name in deployment.pinned or name not in deployment.on_trial:
         return False
     related = index_of(spec).siblings(name) - deployment.undone
@@ -114,7 +115,8 @@ def has_reversible_trial(spec: MasterSpec, state: MasterState, name: str) -> boo
 
 def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
     """Return the daemons that may run on this node and were not stopped manually."""
-    manually_stopped, allowed_legions = frozenset(state.manually_stopped), (None, *state.lord_of)
+    manually_stopped = frozenset(state.manually_stopped)
+    allowed_legions = (None, *state.lord_of)
     return [
         each
         for each in daemons
@@ -191,7 +193,8 @@ def is_set_aside(state: MasterState, name: str, daemons: Daemons) -> bool:
     """Return whether a failed deployment keeps a daemon down, in favour of other processes."""
     if not state.deployment.is_unfinished:
         return False
-    pending, current = find_pending(state, name), daemons.get(name)
+    pending = find_pending(state, name)
+    current = daemons.get(name)
     is_down = pending.stop or type(current) is Down
     is_reverted = name in state.deployment.undone and is_inactive(current)
     has_failed = pending.rollout in (FAILED, UNCONFIRMED) or name in state.deployment.rejected

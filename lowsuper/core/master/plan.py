@@ -101,8 +101,12 @@ class _Planner:
         state: MasterState,
         daemons: Daemons,
     ) -> None:
-        self._started, self._after, self._state, self._daemons = started, after, state, daemons
-        self._index, self._generation = index_of(after), generation_of(before)
+        self._started = started
+        self._after = after
+        self._state = state
+        self._daemons = daemons
+        self._index = index_of(after)
+        self._generation = generation_of(before)
         # The last settings of each daemon that are known to have worked.
         self._old = {
             **started,
@@ -154,7 +158,9 @@ class _Planner:
 
     def select_removed(self, removed: Names) -> None:
         """Find the successors and dependents of the removed daemons and old instances (7)."""
-        index, names, owners = self._index, [*removed], {}
+        index = self._index
+        names = [*removed]
+        owners = {}
         for owner, old in self._state.deployment.old_instances:
             daemon = index.by_name.get(owner)
             if old in index.by_name:
@@ -178,12 +184,14 @@ class _Planner:
 
     def select_substitutes(self) -> None:
         """Find what the dependents of the removed daemons require instead (8)."""
-        index, state = self._index, self._state
+        index = self._index
+        state = self._state
         earlier = {x.name: x.substitutes for x in state.deployment.removals if x.substitutes}
         for name, removal in self.removals.items():
             if removal.successors:
                 continue
-            old, users = self._started[name], removal.dependents if self._is_serving(name) else ()
+            old = self._started[name]
+            users = removal.dependents if self._is_serving(name) else ()
             required = (*self._find_unproven_requirements(users), *earlier.get(name, ()))
             new = substitutes.select(state, old, index.select(required))
             names = tuple(each.name for each in new)
@@ -198,7 +206,8 @@ class _Planner:
 
     def _find_unproven_requirements(self, names: Names) -> list[str]:
         """Return the daemons that these newly require, unless they are known to work."""
-        index, unproven = self._index, self._state.deployment.unproven
+        index = self._index
+        unproven = self._state.deployment.unproven
         gained = {
             node
             for name in names
@@ -215,7 +224,8 @@ class _Planner:
 
     def order_resources(self, resolve: Resolver) -> None:
         """Let each daemon wait for the exit of those whose resources it takes over (6)."""
-        removals, fresh = self.removals, self._added | self._substitutes
+        removals = self.removals
+        fresh = self._added | self._substitutes
         # A new daemon holds nothing yet, and an old instance releases nothing unless it is removed.
         old = {
             name: each
@@ -265,7 +275,8 @@ class _Planner:
         return first if is_new or oneshots.intersection(first) else ()
 
     def _find_gained(self, name: str) -> Names:
-        old, new = self._old.get(name), self._index.by_name[name]
+        old = self._old.get(name)
+        new = self._index.by_name[name]
         if old is None:
             return ()
         known = (*old.wants, *old.after, *old.requires)
@@ -315,7 +326,8 @@ class _Planner:
 
     def _add_trial(self, daemon: DaemonSpec, new: Replacement) -> Replacement:
         """Decide whether a daemon gets a trial (5), and what it returns to if that fails (10)."""
-        name, old = daemon.name, self._old[daemon.name]
+        name = daemon.name
+        old = self._old[daemon.name]
         reverts = can_revert(daemon, self._after) and _is_reversible(old)  # in both versions
         is_rolled = runs_concurrently(daemon) and (bool(daemon.replica) or new.method == BESIDE)
         # A single daemon that is down has nothing to return to, unless an earlier release worked.
@@ -326,7 +338,8 @@ class _Planner:
 
     def _add_awaited(self, plan: dict[str, Replacement], leaving: set[str]) -> None:
         """Let serving daemons wait for the dependencies that may fail or stay as they are (3)."""
-        index, nodes = self._index, Availability(self._after, self._state, self._daemons)
+        index = self._index
+        nodes = Availability(self._after, self._state, self._daemons)
         waiting = {
             name
             for name in plan.keys() & index.cohort_of.keys() - leaving - index.oneshots

@@ -93,7 +93,9 @@ def _give_up(
 
 def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
     """Send a daemon back to its previous settings, and then the other replicas one at a time."""
-    index, changes, deployment = index_of(spec), replacements_of(state), state.deployment
+    index = index_of(spec)
+    changes = replacements_of(state)
+    deployment = state.deployment
     group = [each.name for each in select_enabled(state, index.select(index.siblings(name)))]
     reversible = {n for n in group if n in changes and changes[n].previous}
     undone = reversible - deployment.undone
@@ -164,7 +166,8 @@ def _has_old_process(state: MasterState, name: str, daemons: Daemons) -> bool:
 
 def find_behind(state: MasterState) -> NameSet:
     """Return the daemons that have a process on earlier settings, or may return to those."""
-    deployment, order = state.deployment, state.order
+    deployment = state.deployment
+    order = state.order
     return deployment.pinned.union(
         order.stop_queue | order.stopping,
         (name for name, _ in deployment.old_instances),
@@ -209,9 +212,11 @@ def _advance_removed(
     spec: MasterSpec, state: MasterState, removed: list[Removal], daemons: Daemons
 ) -> Result:
     behind = find_behind(state) | state.deployment.unproven
-    released, actions = list[str](), list["MasterAction"]()
+    released = list[str]()
+    actions = list["MasterAction"]()
     for removal in removed:
-        name, substitutes = removal.name, removal.substitutes
+        name = removal.name
+        substitutes = removal.substitutes
         is_needed = not behind.isdisjoint((*removal.dependents, *substitutes))
         if not trials.is_settled(state, name):
             continue
@@ -240,7 +245,8 @@ def _advance_removed(
 
 def _find_blocked(spec: MasterSpec, state: MasterState, removal: Removal, daemons: Daemons) -> str:
     """Return a substitute that cannot start because one of its own dependencies has failed."""
-    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    index = index_of(spec)
+    nodes = Availability(spec, state, daemons)
     for name in index.in_file_order(state.order.blocked.intersection(removal.substitutes)):
         required = index.cohort_of[name].requires if name in index.cohort_of else ()
         if any(map(nodes.is_abandoned, required)):

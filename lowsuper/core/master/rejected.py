@@ -50,9 +50,11 @@ def hold(
 def advance(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     """Forget the daemons that a command has started, and start those that are needed again."""
     state, cleared = _hear_witnesses(state, daemons)
-    held, needed = set(), []
+    held = set()
+    needed = []
     for daemon in index_of(spec).select(state.deployment.rejected):
-        name, pending = daemon.name, find_pending(state, daemon.name)
+        name = daemon.name
+        pending = find_pending(state, daemon.name)
         if pending.start or not (pending.stop or is_inactive(daemons.get(name))):
             continue
         is_covered = any(_covers(state, n, daemons) for n in _find_peers(spec, state, name))
@@ -75,7 +77,8 @@ def _ask_witnesses(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Re
     """Request a check for each inquiry that has no witness, once no rejected process can answer."""
     if not all(is_inactive(daemons.get(name)) for name in state.deployment.rejected):
         return state, ()
-    inquiries, checks = list[Inquiry](), dict[str, Dispatch]()
+    inquiries = list[Inquiry]()
+    checks = dict[str, Dispatch]()
     for each in state.deployment.inquiries:
         peers = () if each.witness else sorted(_find_peers(spec, state, each.name))
         witness = next((name for name in peers if is_serving(daemons.get(name))), "")
@@ -87,7 +90,8 @@ def _ask_witnesses(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Re
 
 def _hear_witnesses(state: MasterState, daemons: Daemons) -> tuple[MasterState, set[str]]:
     """End the inquiries whose witness has passed; also return the daemons whose outage is over."""
-    inquiries, cleared = list[Inquiry](), set[str]()
+    inquiries = list[Inquiry]()
+    cleared = set[str]()
     for each in state.deployment.inquiries:
         current = daemons.get(each.witness)
         if not isinstance(current, Up):  # another has to be asked

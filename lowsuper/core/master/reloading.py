@@ -50,7 +50,8 @@ def inherit_stops(
     """Keep a daemon or replica set stopped if only its number of replicas makes it new."""
     if not (added and state.manually_stopped):
         return state
-    index, stopped = index_of(spec), frozenset(state.manually_stopped)
+    index = index_of(spec)
+    stopped = frozenset(state.manually_stopped)
     previous: dict[str, set[str]] = {}  # by the name of the daemon or set
     for name in daemons.keys() - {*added}:
         stem, _, number = name.rpartition("-")
@@ -82,7 +83,8 @@ def _resume_triggered(
     covered = {name for name, alias in state.deployment.old_instances if alias in reload.survivors}
     # The reload cancels every queued start, such as one that waits for a mount.
     queued = (name for name in index_of(spec).manual_services if name in state.order.waiting)
-    interrupted, due = set(), [*state.due, *queued]
+    interrupted = set()
+    due = [*state.due, *queued]
     for each in spec.daemons:
         if starts_with_master(each) or each.name in reload.survivors:
             continue
@@ -101,7 +103,8 @@ def _begin_reload(
     spec: MasterSpec, state: MasterState, overlapping: Names, daemons: Daemons, now: Ns
 ) -> MasterState:
     """Enter the reloading phase."""
-    old, kept = state.deployment, state.reload.survivors
+    old = state.deployment
+    kept = state.reload.survivors
     background = (n for n in state.order.background | kept if is_start_pending(daemons.get(n)))
     state = rollout.suspend_all(state).replace(
         phase=RELOADING,
@@ -124,7 +127,8 @@ def reload_all(
     Each daemon restarts independently, unless hooks or dependencies require all daemons to stop
     first. Queued touch hooks belong to the old configuration and are discarded.
     """
-    index, forced = index_of(spec), state.reload.forced
+    index = index_of(spec)
+    forced = state.reload.forced
     phases = ("as-user",) if state.dropped else ("as-root", "as-user")
     # uWSGI runs the atexit hooks on reload; some configurations use them to stop a smart daemon.
     hooks = (*state.reload.old_exit_hooks, *find_hooks(spec, *phases))

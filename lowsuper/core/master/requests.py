@@ -121,7 +121,9 @@ def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
 
 def _find_needed(spec: MasterSpec, state: MasterState, names: Names) -> Names:
     """Return these daemons and their dependencies, but no replica that was taken out of its set."""
-    index, named, stopped = index_of(spec), frozenset(names), frozenset(state.manually_stopped)
+    index = index_of(spec)
+    named = frozenset(names)
+    stopped = frozenset(state.manually_stopped)
     return tuple(
         name
         for name in dependencies.with_dependencies(spec, names)
@@ -236,7 +238,8 @@ def _bind_dependents(
     spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
 ) -> MasterState:
     """Let the stop of a completed oneshot reach the dependents that `apply` has exempted."""
-    index, spared = index_of(spec), state.deployment.spared
+    index = index_of(spec)
+    spared = state.deployment.spared
     completed = (name for name in names if has_finished(daemons.get(name)))
     for node in (node for name in completed for node in index.nodes_of(name)):
         spared = spared.difference(*(x.names for x in index.dependents(node) if node in x.requires))
@@ -317,7 +320,8 @@ def _restart_active(
     spared: Names,
 ) -> Result:
     """Stop and start daemons. `others` are started next and may have to wait for them."""
-    index, order = index_of(spec), state.order
+    index = index_of(spec)
+    order = state.order
     needed = names - dependencies.find_non_propagating(spec, state, daemons)
     dependents = {*dependencies.with_dependents(spec, state, needed, daemons)}.difference(spared)
     affected = names | dependents

@@ -56,13 +56,15 @@ def enqueue(state: MasterState, queue: Names, siblings: Names = ()) -> MasterSta
 
     Those `siblings` that are not in the queue count as being on the new release.
     """
-    deployment, scope = state.deployment, {*queue, *siblings}
+    deployment = state.deployment
+    scope = {*queue, *siblings}
     merged = [x for x in deployment.rollouts if not scope.isdisjoint((*x.queue, *x.updated))]
     others = tuple(each for each in deployment.rollouts if each not in merged)
     names = dict.fromkeys((*queue, *(name for each in merged for name in each.queue)))
     done = dict.fromkeys((*siblings, *(name for each in merged for name in each.updated)))
     # Begin with the unproven daemons, or each further attempt would break one more.
-    failed, unproven = deployment.find(FAILED, REVERTED), deployment.unproven
+    failed = deployment.find(FAILED, REVERTED)
+    unproven = deployment.unproven
     ordered = sorted(names, key=lambda n: (n not in failed, n not in unproven))
     rollout = Rollout(tuple(ordered), tuple(name for name in done if name not in names))
     state = trials.set_outcome(trials.end(state, names), names, None)
@@ -71,7 +73,8 @@ def enqueue(state: MasterState, queue: Names, siblings: Names = ()) -> MasterSta
 
 def request(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
     """Queue a rolling restart. The other replicas of these daemons count as its siblings."""
-    index, deployment = index_of(spec), state.deployment
+    index = index_of(spec)
+    deployment = state.deployment
     enabled = {each.name for each in select_enabled(state, index.select(names))}
     if not enabled:
         return state
@@ -113,7 +116,8 @@ def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
     if not (state.deployment.is_unfinished or state.deployment.spared):
         return state, ()  # no deployment has left a trace
     cancelled = trials.find_names(state).intersection(names)
-    state, logs = withdraw(state, names), list[Log]()
+    state = withdraw(state, names)
+    logs = list[Log]()
     for rollout in state.deployment.rollouts:
         for name in index_of(spec).in_file_order(cancelled.intersection(rollout.updated))[:1]:
             state = _end(state, rollout, name)
@@ -123,7 +127,8 @@ def on_stop(spec: MasterSpec, state: MasterState, names: Names) -> Result:
 
 def on_start(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> MasterState:
     """Add replicas that an operator puts back, on the new release, to the rollout of their set."""
-    index, rollouts = index_of(spec), []
+    index = index_of(spec)
+    rollouts = []
     for each in state.deployment.rollouts:
         others = {*names}.difference(each.queue, each.updated)
         joined = index.in_file_order(
@@ -138,7 +143,8 @@ def acknowledge(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> M
 
     An outcome stays for as long as the deployment has a process or a replica on the old release.
     """
-    deployment, index = state.deployment, index_of(spec)
+    deployment = state.deployment
+    index = index_of(spec)
     affected = {name for name, _ in deployment.outcomes}.intersection(names)
     if not affected:
         return state
@@ -173,7 +179,8 @@ def cancel_disallowed(spec: MasterSpec, state: MasterState, event: LordChanged) 
     """
     legions = {each.name: each.legion for each in spec.daemons if legion.is_disallowed(state, each)}
     legions |= dict.fromkeys(() if event.lord else event.started, event.legion)
-    logs, on_trial = [], trials.find_names(state)
+    logs = []
+    on_trial = trials.find_names(state)
     for each in state.deployment.rollouts:
         unfinished = (*(name for name in each.updated if name in on_trial), *each.queue)
         if lost := tuple(name for name in unfinished if name in legions):
@@ -194,7 +201,8 @@ def on_run_failed(
     name = event.name
     if name in state.order.restarting or name in state.manually_stopped:
         return state, ()  # the run was being replaced anyway
-    index, on_trial = index_of(spec), trials.find_names(state)
+    index = index_of(spec)
+    on_trial = trials.find_names(state)
     rollout = next((each for each in state.deployment.rollouts if name in each.updated), None)
     # After its trial, a crash still ends the rollout of its set, but a routine exit does not.
     if name not in on_trial and (rollout is None or event.is_recycled):
@@ -222,7 +230,8 @@ def _end(state: MasterState, rollout: Rollout, *failed: str) -> MasterState:
 
 def is_covered(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> bool:
     """Return whether another replica covers for a daemon during an unfinished deployment."""
-    siblings, deployment = index_of(spec).siblings(name), state.deployment
+    siblings = index_of(spec).siblings(name)
+    deployment = state.deployment
     if not any(find_pending(state, n).rollout for n in siblings):
         return False
 
@@ -282,8 +291,10 @@ def _conclude_trials(
     spec: MasterSpec, state: MasterState, passed: set[str], daemons: Daemons
 ) -> Result:
     """End the trials that need no more time, and stop the old instances that they replace."""
-    index, on_trial = index_of(spec), trials.find_names(state)
-    covered, open_trials = find_serving_old_instances(state, daemons), on_trial - passed
+    index = index_of(spec)
+    on_trial = trials.find_names(state)
+    covered = find_serving_old_instances(state, daemons)
+    open_trials = on_trial - passed
 
     def may_retire(name: str) -> bool:
         """Return whether no sibling is still on trial, and all that are replaced are fit."""
@@ -304,7 +315,8 @@ def _conclude_trials(
 def _continue(spec: MasterSpec, state: MasterState, rollout: Rollout, daemons: Daemons) -> Result:
     """Replace the next daemon of a rollout, or complete it, if the rule allows that."""
     tried = trials.find_names(state).intersection(rollout.updated)
-    nodes, first = Availability(spec, state, daemons), select_first(spec, rollout.queue)
+    nodes = Availability(spec, state, daemons)
+    first = select_first(spec, rollout.queue)
     for name in (*index_of(spec).in_file_order(tried & state.order.blocked), *first[:1]):
         if node := next(filter(nodes.is_abandoned, _list_required(spec, state, name)), None):
             return _cancel(state, rollout, name, f"{node}, which is not ready")
@@ -349,7 +361,8 @@ def _replace_serving(
     # If the stop had to wait, the rule might forbid it by then.
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
-    index, change = index_of(spec), replacements_of(state).get(name)
+    index = index_of(spec)
+    change = replacements_of(state).get(name)
     # A daemon that returns to its previous settings does not need the new dependencies.
     if name in index.cohort_of and not find_previous(state, name):
         nodes = Availability(spec, state, daemons)
@@ -384,7 +397,8 @@ def _replace(
     advanced = Rollout(queue, (*rollout.updated, name))
     rollouts = tuple(advanced if each is rollout else each for each in state.deployment.rollouts)
     state = state.with_deployment(rollouts=rollouts)
-    change, current = replacements_of(state).get(name), daemons.get(name)
+    change = replacements_of(state).get(name)
+    current = daemons.get(name)
     actions: Actions = ()
     # A change in place needs no new process, unless the old one has exited in the meantime.
     if change and change.method == IN_PLACE and isinstance(current, Up):

@@ -67,7 +67,8 @@ def start_waiting(
     order = state.order
     if not order.waiting:
         return state, ()
-    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    index = index_of(spec)
+    nodes = Availability(spec, state, daemons)
     own = order.waiting if changed is None else order.waiting.intersection(changed)
     # A daemon that is still on its way up neither helps nor blocks its dependents.
     causes = [n for n in changed or () if n not in order.restarting and n not in own]
@@ -154,7 +155,8 @@ def _find_blocked(
     They need a device, which may never appear, or a dependency that is not being started. They
     still start if it becomes available later.
     """
-    order, reasons = state.order, dict[str, str]()
+    order = state.order
+    reasons = dict[str, str]()
     if index.has_devices:
         for daemon in index.select(own - order.blocked):
             if devices := find_unmet_devices(daemon, state):
@@ -210,7 +212,8 @@ def resume_restarts(
     order = state.order
     if not order.restart_waiting:
         return state, ()
-    index, nodes = index_of(spec), Availability(spec, state, daemons)
+    index = index_of(spec)
+    nodes = Availability(spec, state, daemons)
     own = order.restart_waiting if changed is None else order.restart_waiting.intersection(changed)
     outdated = {name for name in own if not awaits_dependencies(daemons.get(name))}
     queue = order.restart_waiting - outdated

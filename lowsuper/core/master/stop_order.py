@@ -113,7 +113,8 @@ def stop_and_start(
 
 def cancel_stop(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> Result:
     """Remove these daemons from the stop order, and stop those that were waiting for them."""
-    order, cancelled = state.order, frozenset(names)
+    order = state.order
+    cancelled = frozenset(names)
     state = _remove_predecessors(state, order.stop_queue & cancelled)
     queue = order.stop_queue - cancelled
     state = state.with_order(stop_queue=queue, stopping=order.stopping - cancelled)
@@ -158,7 +159,8 @@ def _select_formerly_needed(
     index: DaemonIndex, state: MasterState, names: Collection[str]
 ) -> set[str]:
     """Return the daemons with a stopping dependent that the configuration does not show."""
-    order, old_instances = state.order, state.deployment.old_instances
+    order = state.order
+    old_instances = state.deployment.old_instances
     has_hidden_dependents = order.former_dependencies or old_instances
     if not (names and has_hidden_dependents):
         return set()
@@ -188,7 +190,8 @@ def _has_stopping_dependent(index: DaemonIndex, order: Ordering, node: str) -> b
 
 def _advance(spec: MasterSpec, state: MasterState, candidates: Collection[str]) -> Result:
     """Stop those of the queued `candidates` whose dependents have stopped, last in file first."""
-    index, order = index_of(spec), state.order
+    index = index_of(spec)
+    order = state.order
     nodes = {node for name in candidates for node in index.nodes_of(name)}
     needed = {node for node in nodes if _has_stopping_dependent(index, order, node)}
     eligible = {name for name in candidates if needed.isdisjoint(index.nodes_of(name))}

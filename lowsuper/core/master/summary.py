@@ -18,7 +18,8 @@ MAX_NAMES = 5  # for each label
 
 def summarize(spec: MasterSpec, master: MasterState, daemons: Daemons) -> str:
     """Return text such as `1 of 2 daemons up; failed: web`, or "" if all is as configured."""
-    waiting, groups = find_waiting(spec, master), dict[str, list[str]]()
+    waiting = find_waiting(spec, master)
+    groups = dict[str, list[str]]()
     for each in spec.daemons:
         if label := _find_label(each, daemons.get(each.name), is_waiting=each.name in waiting):
             groups.setdefault(label, []).append(each.name)

@@ -33,10 +33,13 @@ def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemon
     """Set `survivors` and `postponed` for a reload that affects the `changed` daemons."""
     if state.reload.forced:
         return state.with_reload(survivors=NONE, postponed=NONE)
-    index, serving = index_of(spec), find_serving_old_instances(state, daemons)
+    index = index_of(spec)
+    serving = find_serving_old_instances(state, daemons)
     excluded = state.order.stopping | state.order.stop_queue | find_predecessors(state)
     enabled = {each.name: each for each in select_enabled(state, spec.daemons)}
-    survivors, postponed, is_changed = set[str](), set[str](), frozenset(changed).__contains__
+    survivors = set[str]()
+    postponed = set[str]()
+    is_changed = frozenset(changed).__contains__
     for name, each in enabled.items():
         current = daemons.get(name)
         if name in serving and each.overlap and not is_scheduled(each):

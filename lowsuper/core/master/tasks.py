@@ -102,7 +102,8 @@ def advance_tasks(spec: MasterSpec, state: MasterState, daemons: Daemons, now: N
             if not admitted:
                 return state, (*collected, *actions)
             state = state.replace(tasks=state.touch_hooks[:1], touch_hooks=state.touch_hooks[1:])
-        task, rest = state.tasks[0], state.tasks[1:]
+        task = state.tasks[0]
+        rest = state.tasks[1:]
         if not isinstance(task, str):
             pending = _leading_hooks(state.tasks)
             state = state.replace(tasks=state.tasks[len(pending) :])

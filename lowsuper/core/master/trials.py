@@ -135,10 +135,13 @@ def judge(
 ) -> tuple[MasterState, Actions, set[str]]:
     """Advance every trial; also return the daemons that have passed. The caller ends those."""
     specs = index_of(spec).by_name
-    trials, passed, deadlines = list[Trial](), set[str](), set["Ns"]()
+    trials = list[Trial]()
+    passed = set[str]()
+    deadlines = set["Ns"]()
     actions: list[MasterAction] = []
     for before in state.deployment.trials:
-        name, current = before.name, daemons.get(before.name)
+        name = before.name
+        current = daemons.get(before.name)
         # While a restart is pending, the process that is ready is still the old one.
         if not (isinstance(current, Up) and current.ready and is_settled(state, name)):
             trials.append(Trial(name))
@@ -184,7 +187,8 @@ def _measure_series(
     """
     if not can_share_check(daemon) or daemon.name in state.deployment.undone:
         return 0
-    index, name = index_of(spec), daemon.name
+    index = index_of(spec)
+    name = daemon.name
     sharing = {n for n in index.siblings(name) if index.by_name[n].health == daemon.health}
     sharing.update(alias for owner, alias in state.deployment.old_instances if owner == name)
     others = {each for each in sharing - {name} if is_serving(daemons.get(each))}
