@@ -88,7 +88,8 @@ class PastaSupervisor:
         self._started_at, self._output = self._loop.now(), b""
         try:
             self._name_server = forwarded_server()
-            self._pid, self._reader = _fork(build_command(self._ports), self._netns_fd)
+            argv = build_command(self._ports, forwards_dns=bool(self._name_server))
+            self._pid, self._reader = _fork(argv, self._netns_fd)
         except (LowsuperError, OSError) as error:
             self._on_failure(str(error))
             return

@@ -132,7 +132,7 @@ def _authenticates_loopback(changes: Sequence[EnvChange]) -> bool:
     return options.get("--auth-host", options.get("--auth", "trust")) != "trust"
 
 
-def build_command(ports: Sequence[PublishedPort]) -> list[str]:
+def build_command(ports: Sequence[PublishedPort], *, forwards_dns: bool) -> list[str]:
     """Return the command without its namespace argument. pasta prints its PID when it is ready.
 
     Raises:
@@ -148,7 +148,11 @@ def build_command(ports: Sequence[PublishedPort]) -> list[str]:
     # With explicit addresses, the host needs no default route and may change networks.
     argv += ["--config-net", "--ns-ifname", publish.INTERFACE, "--mac-addr", "02:00:c0:00:00:01"]
     argv += ["--address", publish.ADDRESS, "--netmask", str(publish.PREFIX_LENGTH)]
-    argv += ["--gateway", publish.GATEWAY, "--dns-forward", publish.NAME_SERVER]
+    argv += ["--gateway", publish.GATEWAY]
+    # With this option, older versions change the sender of every reply from the host's name
+    # server, so a daemon that has queried that server directly would discard the reply.
+    if forwards_dns:
+        argv += ["--dns-forward", publish.NAME_SERVER]
     argv += list_interface_options(ports)
     for port in ports:
         check_bind(port)

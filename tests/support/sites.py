@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import select
 import shutil
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from lowsuper.linux import mount
 from tests.support.masters import DEADLINE, need
 from tests.support.networks import Host
+from tests.support.polling import retry
 
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
+ROUTER = "10.9.0.2"  # the ordinary name server, on another host
+STUB = "127.0.0.9"  # a name server on the loopback interface
 UPLINK = (
     "ip link add up0 type veth; ip link set veth0 up; ip link set up0 up;"
     "ip addr add 10.9.0.1/24 dev up0; ip addr add fe80::9/64 dev up0"
@@ -26,10 +31,43 @@ class Site:
         self.host = Host()
         stack.callback(self.host.close)
         self.resolv_conf = directory / "resolv.conf"
-        self.resolv_conf.write_text("nameserver 127.0.0.9\n")
+        self.resolv_conf.write_text(f"nameserver {ROUTER}\n")
 
     def add_uplink(self):
         self.host.busybox("sh", "-ec", UPLINK)
+
+    def add_router(self):
+        """Connect another host, and return the PID of a process on it."""
+        router = Host()
+        self.stack.callback(router.close)
+        self.add_uplink()
+        self.host.busybox("ip", "link", "set", "veth0", "netns", str(router.pid))
+        router.busybox("sh", "-ec", f"ip link set veth0 up; ip addr add {ROUTER}/24 dev veth0")
+        return router.pid
+
+    def follow_name_servers(self, start, order):
+        """Give the host each name server in turn, and query it from the PID `start()`."""
+        servers = {
+            ROUTER: self.listen(self.add_router(), ROUTER, 53, UDP),
+            STUB: self.listen(self.host.pid, STUB, 53, UDP),
+        }
+        self.resolv_conf.write_text(f"nameserver {order[0]}\n")
+        pid = start()
+
+        def query():
+            _, address = Path(f"/proc/{pid}/root/etc/resolv.conf").read_text().split()
+            with self.connect(pid, address, 53, UDP) as client:
+                client.send(b"query")
+                while client not in (ready := select.select([client, server], [], [], 1)[0]):
+                    if not ready:
+                        raise TimeoutError
+                    server.sendto(*server.recvfrom(9))
+                assert client.recv(9) == b"query"
+
+        for current in order:
+            self.resolv_conf.write_text(f"nameserver {current}\n")
+            server = servers[current]
+            retry(query, OSError, ValueError)
 
     @property
     def prefix(self):

@@ -68,8 +68,9 @@ class PrivateNetworks:
             OSError: pasta is missing, or a port cannot be published.
         """
         namespace = self._find_namespace(spec.name)
+        forwards_dns = bool(resolver.forwarded_server())
         try:
-            argv = pasta_command.build_command(spec.publish)
+            argv = pasta_command.build_command(spec.publish, forwards_dns=forwards_dns)
         except UnsupportedError as error:
             raise KernelError("network", 0, spec.origin.value, str(error)) from None
         self._log_faults(argv[0], spec)

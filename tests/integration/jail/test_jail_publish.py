@@ -6,7 +6,6 @@ import os
 import re
 import signal
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -25,7 +24,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import retry
-from tests.support.sites import TCP, UDP, Site, exchange
+from tests.support.sites import ROUTER, STUB, TCP, UDP, Site, exchange
 
 pytestmark = needs_root
 
@@ -77,6 +76,7 @@ def test_ports_are_published_on_their_addresses(site, extra):
 def test_jail_reaches_the_network_but_not_host_loopback(site):
     host = site.host.pid
     site.listen(host, "127.0.0.1", 7000)
+    site.resolv_conf.write_text(f"nameserver {STUB}\n")
     private = site.listen(host, "127.0.0.1", 7000, UDP)
     jail = find_jail_init(site.begin("8080:80").wait_ready())
     site.add_uplink()  # the host was offline at the start
@@ -93,11 +93,9 @@ def test_jail_reaches_the_network_but_not_host_loopback(site):
         private.recv(1)
 
 
-def test_dns_reaches_a_resolver_on_host_loopback(site):
-    server = site.listen(site.host.pid, "127.0.0.9", 53, UDP)
-    jail = find_jail_init(site.begin("8080:80").wait_ready())
-    _, address = Path(f"/proc/{jail}/root/etc/resolv.conf").read_text().split()
-    exchange(site.connect(jail, address, 53, UDP), server)
+@pytest.mark.parametrize("order", [(ROUTER, STUB, ROUTER), (STUB, ROUTER)])
+def test_dns_follows_the_name_server_of_the_host(site, order):
+    site.follow_name_servers(lambda: find_jail_init(site.begin("8080:80").wait_ready()), order)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from lowsuper.client import Client, ClientError
 from tests.support.images import build_image, require
 from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone
 from tests.support.polling import retry, wait_until
-from tests.support.sites import TCP, UDP, Site, exchange
+from tests.support.sites import ROUTER, STUB, TCP, UDP, Site, exchange
 
 pytestmark = needs_root
 
@@ -65,9 +65,11 @@ def test_members_share_a_network_that_only_published_ports_enter(site):
     site.add_uplink()
     server = site.listen(host, "10.9.0.1", 7001, TCP)
     exchange(site.connect(db, "10.9.0.1", 7001), server)
-    resolver = site.listen(host, "127.0.0.9", 53, UDP)
-    _, address = Path(f"/proc/{web}/root/etc/resolv.conf").read_text().split()
-    exchange(site.connect(web, address, 53, UDP), resolver)
+
+
+@pytest.mark.parametrize("order", [(ROUTER, STUB, ROUTER), (STUB, ROUTER)])
+def test_dns_follows_the_name_server_of_the_host(site, order):
+    site.follow_name_servers(lambda: pid_of(site.start(MEMBER), "web"), order)
 
 
 def test_connector_stays_root_after_the_users_have_changed(site):
