@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import functools
-from collections import Counter
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2] / "lowsuper"
@@ -25,7 +24,6 @@ class Imports(ast.NodeVisitor):
     def __init__(self):
         self.found = {"now": set(), "called": set(), "types": set()}
         self.when = "now"
-        self.statements = Counter()
 
     def generic_visit(self, node):
         if not isinstance(node, ast.expr | ast.Assign | ast.Expr | ast.Return):  # for speed
@@ -42,12 +40,10 @@ class Imports(ast.NodeVisitor):
         self._visit_as("called" if self.when == "now" else self.when, node.body)
 
     def visit_Import(self, node):
-        self.statements[self.when] += 1
         self.found[self.when].update(alias.name for alias in node.names)
 
     def visit_ImportFrom(self, node):
         assert node.level == 0, "imports are absolute"
-        self.statements[self.when] += 1
         self.found[self.when].update(f"{node.module}.{alias.name}" for alias in node.names)
 
     def _visit_as(self, when, nodes):
@@ -58,14 +54,10 @@ class Imports(ast.NodeVisitor):
 
 
 @functools.cache
-def parse_imports(name):
+def read_imports(name):
     visitor = Imports()
     visitor.visit(ast.parse(MODULES[name].read_text(encoding="utf-8")))
-    return visitor
-
-
-def read_imports(name):
-    return parse_imports(name).found
+    return visitor.found
 
 
 def own(imports):

@@ -12,6 +12,7 @@ import pytest
 
 from lowsuper.linux.native import lib
 from lowsuper.process.spawn import HELPER
+from tests.support.budgets import check_budget
 from tests.support.masters import children_of, has_cgroups, name_of, need, status_of
 
 FEW, MANY = 60, 160  # the first daemons fit into the heap that the imports have left free
@@ -20,15 +21,16 @@ PER_ITERATION = re.compile(
 )
 """The calls of each event loop iteration. The number of iterations depends on the system load."""
 
+# The usual values; `check_budget` adds a margin.
 CALLS_TO_START = 45  # 14 of them for a pipe of its own
-CALLS_TO_STOP = 18.9  # one checks for unwritten output; four pass the cgroup to the guard
-BYTES = 5_800  # about 5,500
+CALLS_TO_STOP = 18  # one checks for unwritten output; four pass the cgroup to the guard
+BYTES = 5_500
 
 PLAIN = "attach-daemon2 = cmd=sleep 1000,name=d{0}\n"
 LOGGED = "[daemon:d{0}]\ncommand = sleep 1000\nlog = {{T}}/{0}.log\n"
 EDITION_2 = "[lowsuper]\nedition = 2\nstate-dir = {T}/state\n"
-LOGGED_CALLS_TO_START = 70.8  # about 67.5
-RELAY_BYTES = 15_900  # one page of data, and two or three of stack
+LOGGED_CALLS_TO_START = 68
+RELAY_BYTES = 16_000  # one page of data, and two or three of stack
 
 
 @pytest.fixture
@@ -66,11 +68,9 @@ def test_per_daemon_cost_is_within_budget(measure):
     measure(1)  # the first master may write the bytecode archive
     few, many = measure(FEW), measure(MANY)
     start, stop, memory = ((b - a) / (MANY - FEW) for a, b in zip(few, many, strict=True))
-    assert (start <= CALLS_TO_START, stop <= CALLS_TO_STOP, memory <= BYTES) == (True,) * 3, (
-        start,
-        stop,
-        memory,
-    )
+    check_budget("system calls to start a daemon", start, CALLS_TO_START)
+    check_budget("system calls to stop a daemon", stop, CALLS_TO_STOP)
+    check_budget("bytes per daemon", memory, BYTES)
 
 
 @pytest.mark.slow
@@ -81,7 +81,9 @@ def test_start_of_a_daemon_with_a_log_is_within_budget(measure):
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         daemon = LOGGED.replace("{{T}}", f"{directory}/logs")
         few, many = measure(FEW, daemon, EDITION_2), measure(MANY, daemon, EDITION_2)
-    assert 0 < (many[0] - few[0]) / (MANY - FEW) <= LOGGED_CALLS_TO_START
+    calls = (many[0] - few[0]) / (MANY - FEW)
+    assert calls > 0
+    check_budget("system calls to start a daemon with a log", calls, LOGGED_CALLS_TO_START)
 
 
 def test_memory_of_an_idle_relay_is_within_budget(masters):
@@ -93,7 +95,7 @@ def test_memory_of_an_idle_relay_is_within_budget(masters):
     master.wait_idle()
     relays = [pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-relay"]
     assert len(relays) == MANY
-    assert sum(map(memory_of, relays)) / MANY <= RELAY_BYTES
+    check_budget("bytes per relay", sum(map(memory_of, relays)) / MANY, RELAY_BYTES)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import pytest
 from once import find_shared, make_once
 
 from lowsuper.importer import DEFERRED
+from tests.support.budgets import check_budget
 from tests.support.fake_master import FakeMaster, daemon
 from tests.support.masters import SUPPORT, has_cgroups, needs_root, own_cgroup
 
@@ -35,12 +36,12 @@ LIST_EXECUTED = (
     "print(*(name for name, module in sys.modules.items() if type(module) is type(sys)))"
 )
 DEFERRED_MODULES = {f"{package}.{name}" for package, names in DEFERRED.items() for name in names}
-# Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
-# built; these leave about 15% of headroom with Debian 12's Python.
-MAX_STATUS_RATIO = 2.0  # beyond the start of Python with site-packages
-MAX_START_RATIO = 6.91
-MAX_JAIL_RATIO = 7.86
-MAX_CHECK_RATIO = 5.89
+# The usual numbers of instructions, as multiples of `python -c pass`. They depend on how the
+# interpreter was built; `check_budget` adds a margin.
+STATUS_RATIO = 2  # beyond the start of Python with site-packages
+START_RATIO = 7
+JAIL_RATIO = 8
+CHECK_RATIO = 6
 
 
 def count(tmp_path, *command, **env):
@@ -166,7 +167,8 @@ def test_optional_state_machines_are_loaded_only_for_daemons_that_need_them(file
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_start_takes_few_instructions(file, tmp_path, empty_program):
-    assert measure(tmp_path, file) / empty_program < MAX_START_RATIO
+    ratio = measure(tmp_path, file) / empty_program
+    check_budget("instructions relative to an empty program", ratio, START_RATIO)
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
@@ -175,13 +177,15 @@ def test_start_of_a_jail_takes_few_instructions(file, tmp_path, empty_program):
     (tmp_path / "root").mkdir()
     file.write_text(f"[uwsgi]\nnamespace = {tmp_path}/root\nattach-daemon = /bin/true\n")
     env = {"JAIL": "1", "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
-    assert measure(tmp_path, file, **env) / empty_program < MAX_JAIL_RATIO
+    ratio = measure(tmp_path, file, **env) / empty_program
+    check_budget("instructions relative to an empty program", ratio, JAIL_RATIO)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_check_takes_few_instructions(file, tmp_path, empty_program):
-    assert measure(tmp_path, "check", file) / empty_program < MAX_CHECK_RATIO
+    ratio = measure(tmp_path, "check", file) / empty_program
+    check_budget("instructions relative to an empty program", ratio, CHECK_RATIO)
 
 
 @pytest.mark.slow
@@ -193,7 +197,9 @@ def test_status_takes_few_instructions(tmp_path, empty_program):
     try:
         program = "import sys; from lowsuper.cli import main; sys.exit(main(sys.argv[1:]))"
         runtime = {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
-        most = count(tmp_path, sys.executable, "-c", "pass") + MAX_STATUS_RATIO * empty_program
-        assert count(tmp_path, sys.executable, "-c", program, "status", **runtime) < most
+        python = count(tmp_path, sys.executable, "-c", "pass")
+        status = count(tmp_path, sys.executable, "-c", program, "status", **runtime)
+        ratio = (status - python) / empty_program
+        check_budget("instructions relative to an empty program", ratio, STATUS_RATIO)
     finally:
         master.close()

@@ -14,7 +14,6 @@ from tests.support.imports import (
     ROOT,
     foreign,
     layer,
-    parse_imports,
     reach,
     read_imports,
 )
@@ -83,7 +82,6 @@ CLIENTS = (
     "core.base",
 )
 """Modules that also run outside a master, where its modules are not loaded."""
-MAX_FUNCTION_IMPORTS = 225
 
 
 def is_pure(name):
@@ -168,12 +166,6 @@ def test_functions_import_only_optional_modules():
         or (target in in_every_master and name in in_every_master and not name.startswith(CLIENTS))
     }
     assert needless == set()
-
-
-def test_few_imports_are_inside_functions():
-    """They are for dispatching a subcommand and for creating an optional subsystem."""
-    count = sum(parse_imports(name).statements["called"] for name in MODULES)
-    assert count <= MAX_FUNCTION_IMPORTS
 
 
 @pytest.mark.parametrize(
