@@ -1,7 +1,8 @@
 """Immutable values with named fields.
 
 To type checkers and `match`, a record behaves like a frozen dataclass with slots. lowsuper has
-hundreds of such classes, and `dataclasses` would make its start several times slower.
+hundreds of such classes, and `dataclasses` would make its start several times slower. The plugin in
+tests/plugins/mypy_records.py lets mypy check the arguments of `replace`.
 """
 
 from __future__ import annotations
@@ -38,8 +39,17 @@ class RecordMeta(type):
 
     def __new__(mcs, name: str, bases: tuple[type, ...], body: dict[str, Any]) -> RecordMeta:
         """Create a record class; a value assigned to a field becomes its default."""
+        for base in bases:
+            if isinstance(base, RecordMeta) and base is not Record:
+                # The fields of both classes would claim the same positions in the tuple.
+                raise TypeError(f"{name} cannot be a subclass of the record {base.__name__}")
         fields = tuple(body.get("__annotations__", ()))
-        defaults, indexes, required_count = {}, {}, 0
+        if not fields and tuple not in bases:
+            # An empty tuple is false. Other records keep the tuple's own test, which is faster.
+            body["__bool__"] = lambda _: True
+        defaults = {}
+        indexes = {}
+        required_count = 0
         body["default_values"] = tuple([body.get(field, _REQUIRED) for field in fields])
         for index, field in enumerate(fields):
             if field in body:
@@ -72,9 +82,9 @@ if TYPE_CHECKING:
 else:
 
     class Record(tuple, metaclass=RecordMeta):
-        """A tuple with named fields. Like any empty tuple, a record without fields is false.
+        """A tuple with named fields. It is true even if it has none.
 
-        Records of different classes are never equal. Record classes must not have subclasses.
+        Records of different classes are never equal. Record classes cannot have subclasses.
         """
 
         def __new__(cls, /, *values: object, **named: object) -> Self:

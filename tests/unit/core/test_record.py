@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
-
 import pytest
 
-from lowsuper.core import daemon, events, master
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec import model
-from lowsuper.process import plan
 
 
 class Point(Record):
@@ -123,12 +118,14 @@ def test_record_class_is_an_ordinary_class():
     )
 
 
-@pytest.mark.parametrize("module", [events, daemon, master, model, plan])
-def test_module_has_records_that_do_not_inherit_from_each_other(module):
-    found = [
-        value
-        for _, value in inspect.getmembers(module, inspect.isclass)
-        if issubclass(value, Record) and value is not Record
-    ]
-    assert found
-    assert len({value.__bases__ for value in found}) == 1
+@pytest.mark.parametrize("base", [Point, Empty])
+def test_subclass_of_a_record_is_refused(base):
+    with pytest.raises(TypeError, match=base.__name__):
+
+        class Derived(base):
+            w: int = 4
+
+
+def test_every_record_is_true():
+    assert Empty()
+    assert Point(0, 0, 0)
