@@ -34,7 +34,7 @@ from lowsuper.core.spec.model import (
     outlives_master,
     starts_with_master,
 )
-from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.core.spec.values import NO_ORIGIN, ConfigProblem
 from lowsuper.hooks.file_actions import list_new_directories
 from lowsuper.linux import listener, procfs, sockdiag
 from lowsuper.linux.holders import search_holders
@@ -136,7 +136,7 @@ class Preflight:
         spec, names = spec.replace(jail=None), frozenset(restarted)
         # Check one of the replicas that differ only in REPLICA, their last variable.
         alike = {
-            x.replace(name="", replica=0, origin=None, env=x.env[:-1]) if x.replica else x: x
+            x.replace(name="", replica=0, origin=NO_ORIGIN, env=x.env[:-1]) if x.replica else x: x
             for x in daemons
         }
         daemons, by_generation = list(alike.values()), {}

@@ -27,6 +27,7 @@ from lowsuper.core.report.log_events import (
     DaemonStarted,
     DaemonStopped,
     WatchLoopDetected,
+    without_retry,
 )
 from lowsuper.core.spec.model import is_alias, outlives_master, starts_with_master
 
@@ -522,10 +523,10 @@ def find_failure(history: DaemonHistory, stage: str | None, state: State) -> Log
     if not faults or stage not in ("failed", "reverted"):
         return history.failure
     is_undone = stage == "reverted" or type(state) is Down or is_going_down(state)
-    if is_undone and hasattr(faults[-1], "retry_delay"):
-        return faults[-1].replace(retry_delay=None)
+    if is_undone:
+        return without_retry(faults[-1])
     # Otherwise the last exit already describes a crash.
-    return faults[-1] if is_undone or isinstance(faults[-1], Failure) else history.failure
+    return faults[-1] if isinstance(faults[-1], Failure) else history.failure
 
 
 def find_exit_before_failure(history: DaemonHistory) -> Ns | None:

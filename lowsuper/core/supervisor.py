@@ -87,7 +87,7 @@ from lowsuper.core.master.pending import (
 )
 from lowsuper.core.master.states import STOP
 from lowsuper.core.reload import changes
-from lowsuper.core.report.log_events import ScheduledRunBlocked
+from lowsuper.core.report.log_events import ScheduledRunBlocked, without_retry
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 from lowsuper.core.spec.replicas import is_surplus
 
@@ -335,7 +335,7 @@ class Supervisor:
     def _log_daemon_event(self, name: str, event: LogEvent) -> None:
         """Log an event of a daemon's state machine, without a retry that a recovery cancels."""
         if getattr(event, "retry_delay", 0) and has_reversible_trial(self.spec, self.master, name):
-            event = event.replace(retry_delay=None)
+            event = without_retry(event)
         self._effects.log_event(event)
 
     def _log_master_event(self, event: LogEvent) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
-from lowsuper.core.spec.values import ConfigOrigin, Endpoint, Secret
+from lowsuper.core.spec.values import NO_ORIGIN, Endpoint, Secret
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 CHANNEL_FD, CONFIG_FD, PROMISE_FD = 3, 4, 5
 """Descriptors inherited by the agent: master socket, configuration, optional promise file."""
-
-_NO_ORIGIN = ConfigOrigin("", 0, "", "")
 
 
 class AgentConfig(Record):
@@ -107,7 +105,7 @@ def _build(kind: type[Record], document: dict[str, Any]) -> Any:  # noqa: ANN401
         name: _build_field(kind, name, value) for name, value in document.items()
     }
     if kind is LegionSpec:
-        fields["origin"] = _NO_ORIGIN
+        fields["origin"] = NO_ORIGIN
     return kind(**fields)
 
 

@@ -73,7 +73,18 @@ if TYPE_CHECKING:
         def out(self) -> str:
             """The cause of a pending suspension: "hook", "master" or empty."""
 
-        def replace(self, **changes: Any) -> Self:  # noqa: ANN401  # as in Record
+        def replace(
+            self,
+            *,
+            state: str = ...,
+            until: Ns = ...,
+            reason: str = ...,
+            busy: bool = ...,
+            asked: Ns = ...,
+            suspended: Ns = ...,
+            quits: bool = ...,
+            out: str = ...,
+        ) -> Self:
             """Return a copy with some fields changed."""
 
 

@@ -27,7 +27,7 @@ from lowsuper.core.spec.hook import (
     WriteFifo,
     WriteFile,
 )
-from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
+from lowsuper.core.spec.values import NO_ORIGIN, Command, ConfigOrigin, EnvChange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -360,7 +360,7 @@ def parse_handler(text: str) -> tuple[HookAction, bool]:
 
 
 def _create(action: HookAction, *, private: bool = False) -> Hook:
-    return Hook("", action, ConfigOrigin("", 0, "", ""), private)
+    return Hook("", action, NO_ORIGIN, private)
 
 
 def read_hook(text: str) -> Hook:

@@ -284,7 +284,7 @@ def shut_down(
         if DROP_PRIVILEGES in state.tasks and _drops_privileges(spec)
         else find_hooks(spec, "as-user-atexit")
     )
-    tasks = (DRAIN, *exit_hooks, FINISH)
+    tasks: tuple[Task | Hook, ...] = (DRAIN, *exit_hooks, FINISH)
     state = state.replace(
         phase=STOPPING,
         since=now,

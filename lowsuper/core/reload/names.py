@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections import deque
 
+from lowsuper.core.spec.values import NO_ORIGIN
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Hashable, Mapping, Sequence
@@ -66,7 +68,7 @@ def _by_pidfile(daemon: DaemonSpec, directory: str) -> Hashable:
 
 
 def _by_spec(daemon: DaemonSpec, _: str) -> Hashable:
-    return daemon.replace(name="", stem="", origin=None, generation=None)
+    return daemon.replace(name="", stem="", origin=NO_ORIGIN, generation=None)
 
 
 def _by_text(daemon: DaemonSpec, _: str) -> Hashable:

@@ -640,3 +640,10 @@ MasterLogEvent = (
     | ShutdownCompleted
 )
 LogEvent = ProcessLogEvent | ProbeLogEvent | PolicyLogEvent | PidfileLogEvent | MasterLogEvent
+
+
+def without_retry(event: LogEvent) -> LogEvent:
+    """Return the event without its announcement of a further start, if it has one."""
+    if isinstance(event, StartFailed | DaemonDied | DaemonStopped | PidfileWaitFailed):
+        return event.replace(retry_delay=None)
+    return event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint, Secret
+from lowsuper.core.spec.values import NO_ORIGIN, Command, ConfigOrigin, Endpoint, Secret
 
 LEGION_EVENTS = ("setup", "join", "lord", "unlord", "death", "node-joined", "node-left")
 """The events that can trigger a legion hook."""
@@ -78,9 +78,8 @@ class LegionSpec(Record):
     @property
     def settings(self) -> LegionSpec:
         """This configuration without its place in the files, for comparisons."""
-        nowhere = ConfigOrigin("", 0, "", "")
-        hooks = tuple(each.replace(origin=nowhere) for each in self.hooks)
-        return self.replace(origin=nowhere, hooks=hooks)
+        hooks = tuple(each.replace(origin=NO_ORIGIN) for each in self.hooks)
+        return self.replace(origin=NO_ORIGIN, hooks=hooks)
 
 
 def margin(tolerance: Ns) -> Ns:

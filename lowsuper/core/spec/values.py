@@ -24,6 +24,10 @@ class ConfigOrigin(Record):
         return ConfigOrigin(line.file, line.line, key, value)
 
 
+NO_ORIGIN = ConfigOrigin("", 0, "", "")
+"""Stands in where a setting has no location, or where its location must not matter."""
+
+
 class ConfigProblem(Record):
     """An error or warning about the configuration."""
 
