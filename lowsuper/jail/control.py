@@ -62,14 +62,14 @@ if TYPE_CHECKING:
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.jail.memory import JailConfigs, JailLegacy
+    from lowsuper.jail.carryover import InheritedState, JailConfigs
     from lowsuper.linux.loop import EventLoop
 
     class OuterProcessView(Protocol):
         """The interface of a jail's outer process that the request handler uses."""
 
         configs: JailConfigs
-        legacy: JailLegacy
+        inherited: InheritedState
 
         @property
         def last_setup(self) -> tuple[int, str]:
@@ -364,9 +364,9 @@ class OuterRequestHandler:
         names = yield from resolve_names(request.names, {each.name: each for each in spec.daemons})
         change = change_names(spec, request, names)
         yield from self._record_writer.update(
-            connection, record, lambda old: change((*old, *self._outer.legacy.disabled))
+            connection, record, lambda old: change((*old, *self._outer.inherited.disabled))
         )
-        self._outer.legacy.disabled = change(self._outer.legacy.disabled)
+        self._outer.inherited.disabled = change(self._outer.inherited.disabled)
         _amend_request(connection, stored=True)
         yield from self._forward()
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.log.master import MasterLog
-    from lowsuper.master.config_reader import ConfigReader, Judge
+    from lowsuper.master.config_worker import ConfigWorker, Judge
     from lowsuper.master.interfaces import MasterInterfaces
     from lowsuper.master.runtime import ProcessRuntime
 
@@ -278,7 +278,7 @@ def _resolve_chdir(spec: MasterSpec, start_directory: str) -> str | None:
 class ConfigReloader:
     """Reloads the configuration in a worker process, without blocking the event loop."""
 
-    _reader: ConfigReader | None = None  # created on first use
+    _reader: ConfigWorker | None = None  # created on first use
     _current: MasterSpec  # when the latest read began
     _replaced: MasterSpec | None = None  # by the latest change, if that displaces a socket
     _undo: MasterSpec | None = None  # what the next `apply` loads in place of the files
@@ -351,7 +351,7 @@ class ConfigReloader:
             self._on_loaded(None, False)
 
     def _read(self, started: Mapping[str, DaemonSpec], states: Mapping[str, State] | Judge) -> None:
-        from lowsuper.master.config_reader import ConfigReader, reread
+        from lowsuper.master.config_worker import ConfigWorker, reread
 
         source, current, applies = self._source, self._current, self.applies
         if isinstance(source, ConfigLoader):
@@ -367,7 +367,7 @@ class ConfigReloader:
             def read() -> MasterSpec:
                 return decode_daemons(current, data)
 
-        self._reader = self._reader or ConfigReader(self._loop, self._on_read)
+        self._reader = self._reader or ConfigWorker(self._loop, self._on_read)
         if callable(states):
             self._reader.start(current, read, states)
         else:

@@ -12,7 +12,7 @@ from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.spec.index import index_of
 from lowsuper.linux.safepath import canonical_path
 from lowsuper.master.config_loader import find_checksum, require_same_jail
-from lowsuper.master.config_reader import read_and_judge
+from lowsuper.master.config_worker import read_and_judge
 from lowsuper.process.release import find_target
 
 TYPE_CHECKING = False

@@ -212,10 +212,14 @@ def _on_invalid_pidfile(
     has_no_successor = state.empty or (spec.daemonize and lookup_ok)
     if is_due_to_reload(state) and (has_no_successor or state.expired):
         return restart_notified(spec, state, now)
-    if state.main_lost and (has_no_successor or (has_crashed and state.expired)):
+    # The workers of a crashed main process may linger, but none has taken over in time.
+    is_crash_final = has_crashed and state.expired
+    if state.main_lost and (has_no_successor or is_crash_final):
         # The daemon has exited. Every following state sets or cancels the timer itself.
         exited = Exited(state.run, state.status, not state.empty, state.oom)
         return handle_exit(spec, state, exited, now, lookup_ok=lookup_ok)
+    # After a start, any process that is left may yet write the pidfile, as a database does after a
+    # long recovery. Only `start_timeout` ends that wait.
     if not state.main_lost and not state.empty:
         return _still_starting(spec, state, now, lookup_ok=lookup_ok)
     if state.expired or (state.empty and not state.delegated):  # no process will write the file

@@ -305,7 +305,8 @@ def with_dependents(
     """
     index = index_of(spec)
     found = set(names)
-    added, lost = set(found), set(index.connectors)  # a network outlives its connector
+    added = set(found)
+    lost = set(index.connectors)  # a network outlives its connector
     while added:
         nodes = {node for name in added for node in index.nodes_of(name)} - lost
         added = set()

@@ -133,7 +133,9 @@ def _revert_ports(spec: MasterSpec, state: MasterState, name: str, daemons: Daem
         return state, ()
     members = (each for each in spec.daemons if each.network == network)
     needed = {port for x in members for port in (find_previous(state, x.name) or x).publish}
-    if needed <= {*index.by_name[change.name].publish} or not needed <= {*change.previous.publish}:
+    new_ports_suffice = needed <= {*index.by_name[change.name].publish}
+    old_ports_suffice = needed <= {*change.previous.publish}
+    if new_ports_suffice or not old_ports_suffice:
         return state, ()
     state, actions = _revert(spec, state, change.name, daemons)
     return trials.set_outcome(state, (change.name,), None), actions  # it has not failed itself

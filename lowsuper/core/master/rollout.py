@@ -44,8 +44,10 @@ if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
     from lowsuper.core.spec.model import MasterSpec
 
+_LARGE = 32  # from this number of trials and rollouts, `advance` handles changes in batches
+_BATCH = "deployment"  # the name of the timer for the next batch
 # The delay grows with the cost of `advance`, which thus keeps a fixed share of the master's time.
-_LARGE, _DELAY_PER_ITEM, _BATCH = 32, 500_000, "deployment"
+_DELAY_PER_ITEM: Ns = 500_000
 
 
 # Requests.

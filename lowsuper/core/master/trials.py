@@ -36,7 +36,8 @@ _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
 # A series fails at its sixth failed probe, which is 40% of the new process's share. If all answer
 # equally often, at most 1 series in 500 misses a broken process, in a set of up to six. The maximum
 # keeps errors in 5% of the responses from failing a larger set, whose next trials find the fault.
-_PROBES_PER_PROCESS, _MAX_PROBES = 15, 100
+_PROBES_PER_PROCESS = 15
+_MAX_PROBES = 100
 
 
 def find_names(state: MasterState) -> NameSet:

@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.image.overlays import OverlayManager
+    from lowsuper.jail.carryover import InheritedState, JailConfigs
     from lowsuper.jail.chroot import NamespaceFd
     from lowsuper.jail.inside import MasterRunner
-    from lowsuper.jail.memory import JailConfigs, JailLegacy
     from lowsuper.linux.primitives import _socket
     from lowsuper.master.jail.network import JailNetwork
     from lowsuper.master.runtime import ProcessRuntime
@@ -60,11 +60,14 @@ class JailRunner:
         name: str,
         supervise: MasterRunner,
         configs: JailConfigs,
-        legacy: JailLegacy,
+        inherited: InheritedState,
     ) -> None:
         """Create no jail yet. `supervise` runs the master of the instance `name` inside one."""
         self._runtime, self._loop, self._log = runtime, runtime.loop, runtime.log
-        self._name, self._supervise, self._configs, self._legacy = name, supervise, configs, legacy
+        self._name = name
+        self._supervise = supervise
+        self._configs = configs
+        self._inherited = inherited
         self.output = JailOutput(runtime)
         self.sources: dict[str, str] = {}  # of the current jail; see `locate_sources`
 
@@ -136,7 +139,7 @@ class JailRunner:
             self._runtime.exec_context.export_hook_variables()
             inner = InnerChannel(channel, self._name, outer_pid)
             inner.cgroup_fd = cgroup_fd
-            self._legacy.pass_to(inner, self._configs.current)
+            self._inherited.pass_to(inner, self._configs.current)
             spec = self._configs.mark_repeated().replace(jail=jail_spec)
             run_jail(spec, inner, outer_pidfd, self._supervise, joined)
 

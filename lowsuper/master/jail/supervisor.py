@@ -35,7 +35,7 @@ from lowsuper.core.master.states import LEAVE
 from lowsuper.core.spec import hook as hook_actions
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.jail import ids, lifecycle
-from lowsuper.jail.memory import JailConfigs, JailLegacy
+from lowsuper.jail.carryover import InheritedState, JailConfigs
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.safepath import absolute_path
 from lowsuper.master.config_loader import ConfigReloader
@@ -102,11 +102,12 @@ class JailSupervisor:
         self._state = lifecycle.JailState()
         self._queue: list[Event] = []
         self._exit_code: int | None = None
-        self.configs, self.legacy = JailConfigs(spec), JailLegacy()
+        self.configs = JailConfigs(spec)
+        self.inherited = InheritedState()
         self._runtime = ProcessRuntime(log, instance_lock, self.post_master, log.put_event)
         self._loop = self._runtime.loop
         self._runner = JailRunner(
-            self._runtime, instance_lock.name, supervise, self.configs, self.legacy
+            self._runtime, instance_lock.name, supervise, self.configs, self.inherited
         )
         self._runner.on_message, self._runner.on_exit = self._on_message, self._on_exit
         log.on_redirect = lambda: self._runtime.watch_log(self._runner.send_log_fd)
@@ -199,7 +200,7 @@ class JailSupervisor:
         """Record an attempt to create the jail, whether or not it has succeeded."""
         self.configs.note_attempt()
         if not self.last_setup[1]:
-            self.legacy.settle(self.spec)
+            self.inherited.settle(self.spec)
         if self._handler is not None:
             self._handler.wake_waiters()  # the next attempt may finish in this iteration too
 
@@ -232,7 +233,7 @@ class JailSupervisor:
             case ["accepted"]:
                 self._queue.append(lifecycle.JailAccepted())
             case ["stopped" | "started" as message, name, flag]:
-                self.legacy.update(message, name, flag)
+                self.inherited.update(message, name, flag)
             case ["summary", text]:
                 self._interfaces.summary = text
             case ["ready"]:
@@ -245,7 +246,7 @@ class JailSupervisor:
             case ["applied", number]:
                 self.configs.confirm(number)
             case ["deployed"]:
-                self.configs.proven = None
+                self.configs.complete_apply()
             case ["failed", code, text]:
                 jail_process.failure, jail_process.code = text, int(code)
             case ["finished", code]:
@@ -264,10 +265,8 @@ class JailSupervisor:
 
     def _on_exit(self, exit_event: lifecycle.JailExited) -> None:
         """Queue the jail's exit event, and undo the environment changes made by hooks."""
-        configs = self.configs
-        if configs.proven is not None and self._state.goal == lifecycle.RUN:
+        if self._state.goal == lifecycle.RUN and self.configs.undo_unfinished_apply():
             self._log.put("apply had not reached every daemon; using the previous configuration")
-            configs.current, configs.proven = configs.proven, None
         self._runtime.exec_context.restore(self.spec.env)
         self._queue.append(exit_event)
         if self._state.goal == lifecycle.RUN:
@@ -335,7 +334,7 @@ class JailSupervisor:
 
     def _start_jail(self) -> None:
         stored = () if self.relay else self.find_disabled_record().load(self._log.put)
-        self.legacy.disabled = tuple(sorted({*self.legacy.disabled, *stored}))
+        self.inherited.disabled = tuple(sorted({*self.inherited.disabled, *stored}))
         self._runner.start()
 
     def _signal(self, signal: int) -> None:
@@ -359,7 +358,7 @@ class JailSupervisor:
             self._loader.start_directory,
             sources=self.sources,
             temporary={(each.device, each.inode) for each in created},
-            stopped={*self.legacy.stopped, *self.legacy.disabled},
+            stopped={*self.inherited.stopped, *self.inherited.disabled},
         )
 
     def _validate_reload(self, spec: MasterSpec) -> None:
@@ -376,8 +375,7 @@ class JailSupervisor:
         if self._interfaces.request_handler is not None:
             self._interfaces.request_handler.on_loaded(spec, None, self._reloader.messages)
         if not self._state.may_revert:
-            environment = self._runtime.exec_context.save_state()
-            self.configs.previous = self.configs.proven or self.spec, environment
+            self.configs.save_before_reload(self._runtime.exec_context.save_state())
         self._reconfigure(spec)
         self._queue.append(ConfigReloaded())
 
@@ -385,7 +383,7 @@ class JailSupervisor:
         """Return to the last configuration that a jail has accepted."""
         spec, environment = self.configs.previous
         self._queue.insert(0, ConfigRestored())
-        self.legacy.reload_failed = True
+        self.inherited.reload_failed = True
         self._runtime.exec_context.restore_hook_variables(environment)
         self._reloader.restore(spec)
         self._reconfigure(spec)

@@ -29,7 +29,9 @@ class JailConfigs:
 
     def replace(self, spec: MasterSpec) -> None:
         """Switch to the configuration of a reload, which supersedes every `apply`."""
-        self.current, self.proven, self._offers = spec, None, []
+        self.current = spec
+        self.proven = None
+        self._offers = []
 
     def offer(self, spec: MasterSpec) -> str:
         """Keep a configuration until the jailed master has applied it; return its number."""
@@ -40,7 +42,24 @@ class JailConfigs:
     def confirm(self, number: str) -> None:
         """Switch to an offered configuration, because a restarted jail must use it too."""
         if (offered := dict(self._offers).get(number)) is not None:
-            self.proven, self.current = self.proven or self.current, offered
+            self.proven = self.proven or self.current
+            self.current = offered
+
+    def complete_apply(self) -> None:
+        """Record that the current configuration has reached every daemon."""
+        self.proven = None
+
+    def undo_unfinished_apply(self) -> bool:
+        """Restore the configuration before an unfinished `apply`; return whether there is one."""
+        if self.proven is None:
+            return False
+        self.current = self.proven
+        self.proven = None
+        return True
+
+    def save_before_reload(self, environment: SavedEnvironment) -> None:
+        """Record what a reload returns to if it fails."""
+        self.previous = self.proven or self.current, environment
 
     def note_attempt(self) -> None:
         """Record that a jail may have run the current hooks."""
@@ -53,7 +72,7 @@ class JailConfigs:
         return self.current.replace(hooks=tuple(marked))
 
 
-class JailLegacy:
+class InheritedState:
     """The state that a jailed master inherits from its predecessor."""
 
     def __init__(self) -> None:

@@ -50,7 +50,7 @@ def reread(
     return spec
 
 
-class ConfigReader:
+class ConfigWorker:
     """Reads and checks the configuration in a worker process, one read at a time."""
 
     def __init__(self, loop: EventLoop, on_result: ResultCallback) -> None:
