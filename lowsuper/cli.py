@@ -181,11 +181,10 @@ def _control_or_start(args: list[str]) -> int:
         try:
             return _start(args[1:], has_default=True)
         except ConfigError as error:
-            if _lacks_dashes(args[1:], error):
-                _print_error(
-                    "run: missing -- before the command; usage: lowsuper run FILE -- COMMAND; "
-                    "for a daemon of a running master, use lowsuper exec NAME COMMAND"
-                )
+            from lowsuper.session.advice import advise
+
+            if advice := advise(args[1:], error):
+                _print_error(f"run: {advice}")
             raise
     if _may_contain_subcommand(args):
         gc.set_threshold(_GC_THRESHOLD)
@@ -206,18 +205,6 @@ def _may_contain_subcommand(args: list[str]) -> bool:
     from lowsuper.core.verbs import SUBCOMMANDS
 
     return args[0] in words or not SUBCOMMANDS.keys().isdisjoint(words)
-
-
-def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
-    """Return whether the error suggests a missing `--` in `run FILE -- COMMAND`."""
-    invalid_keys = {
-        each.origin.key for each in error.problems if each.origin.file == "command line"
-    }
-    if not invalid_keys.isdisjoint(("--timeout", "--keep-logs", "--quiet", "-q")):
-        return True
-    # A second operand that is not an existing file is probably the command.
-    files = [arg for arg in args[:2] if not arg.startswith("-")]
-    return bool(invalid_keys) and len(files) == 2 and not os.path.exists(files[1])
 
 
 def _prepare_many_imports() -> Archive:

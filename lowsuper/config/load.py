@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import placeholders
 from lowsuper.config.build import build_spec
-from lowsuper.config.read.arguments import parse_arguments, parse_environment
+from lowsuper.config.read.arguments import parse_arguments, parse_command_line, parse_environment
 from lowsuper.config.read.ini import MACHINE
 from lowsuper.config.read.reader import ConfigReader
 from lowsuper.config.read.requests import CheckPath, ReadDirectory, RequestFailure
@@ -34,7 +34,18 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> RequestGenerat
     Raises:
         ConfigError: The configuration is invalid; the exception lists all problems.
     """
-    initial_options = (*parse_environment(environ), *parse_arguments(arguments))
+    command_line = parse_command_line(arguments)
+    spec = yield from _load((*parse_environment(environ), *command_line.options), environ)
+    if command_line.only:
+        from lowsuper.config.only import add_only  # lazy for fast startup
+
+        spec = yield from add_only(spec, command_line.only)
+    return spec
+
+
+def _load(
+    initial_options: Sequence[Option], environ: Mapping[str, str]
+) -> RequestGenerator[MasterSpec]:
     config = yield from ConfigReader(environ).read(initial_options)
     directories: dict[str, tuple[EnvChange, ...]] = {}
     problems = list(config.problems)

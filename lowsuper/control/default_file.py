@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 
 from lowsuper.config.instance import options
-from lowsuper.config.read.arguments import names_file_or_daemon, parse_arguments, parse_environment
+from lowsuper.config.read.arguments import parse_arguments, parse_command_line, parse_environment
+from lowsuper.config.read.ini import FORMATS
 from lowsuper.control.discovery import DEFAULT_FILE, find_project_file
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.config.read.option import Option
+
 _NEUTRAL = ("daemonize", "daemonize2", "strict")  # they make no sense without a configuration
-_WORK = (options.HOOK, options.JAIL, options.LEGION)  # a master can do these without daemons
+_WORK = (options.DAEMON, options.CRON, options.HOOK, options.JAIL, options.LEGION)
 
 
 def add_default_file(args: list[str]) -> list[str]:
@@ -20,7 +24,7 @@ def add_default_file(args: list[str]) -> list[str]:
     Raises:
         LowsuperError: The file is needed, but is missing or belongs to another user.
     """
-    if is_configured(args):
+    if not _needs_default_file(args):
         return args
     if not os.path.isfile(DEFAULT_FILE):
         if above := find_project_file():
@@ -39,10 +43,42 @@ def add_default_file(args: list[str]) -> list[str]:
     return [DEFAULT_FILE, *args]
 
 
-def is_configured(args: list[str]) -> bool:
-    """Return whether the arguments or the environment take the place of the default file."""
-    with suppress(ConfigError):  # reported when the configuration is loaded
-        if all(each.name in _NEUTRAL for each in parse_arguments(args)):
-            rows = (options.find_row(each.name) for each in parse_environment(os.environ))
-            return names_file_or_daemon(os.environ) or any(x and x.target in _WORK for x in rows)
-    return True
+def is_unconfigured(args: list[str]) -> bool:
+    """Return whether the arguments and the environment leave a master without any purpose."""
+    try:
+        given = parse_arguments(args)
+    except ConfigError:  # reported when the configuration is loaded
+        return False
+    is_neutral = all(each.name in _NEUTRAL for each in given)
+    return is_neutral and not any(map(_defines_work, parse_environment(os.environ)))
+
+
+def _needs_default_file(args: list[str]) -> bool:
+    try:
+        command_line = parse_command_line(args)
+    except ConfigError:  # reported when the configuration is loaded
+        return False
+    given = (*parse_environment(os.environ), *command_line.options)
+    if any(_find_name(each) in FORMATS for each in given):
+        return False
+    exists = os.path.isfile(DEFAULT_FILE)
+    if any(map(_defines_work, given)):
+        return exists and bool(command_line.only)
+    # Without the file, an option such as --stats still starts a master that has no daemons.
+    return exists or bool(command_line.only) or is_unconfigured(args)
+
+
+def _find_name(option: Option) -> str:
+    """Return the name of the setting that an option gives, also by way of `--set`."""
+    name = option.value.partition("=")[0] if option.name == "set" else option.name
+    return options.normalize(name)
+
+
+def _defines_work(option: Option) -> bool:
+    """Return whether an option names a file, or gives a master something to run or to share."""
+    name = _find_name(option)
+    # A custom option can stand for any other.
+    if name in (*FORMATS, "declare-option", "declare-option2", "setns-socket"):
+        return True
+    row = options.find_row(name)
+    return row is not None and row.target in _WORK

@@ -300,6 +300,7 @@ def explain_next_action(
     *,
     waiting: bool,
     held: bool,
+    left_out: bool = False,
     disabled: bool = False,
     missing: Sequence[tuple[str, str]] = (),
     standby_reason: str = "",
@@ -312,6 +313,7 @@ def explain_next_action(
         now: The current time, CLOCK_MONOTONIC.
         waiting: The daemon is waiting for its dependencies.
         held: An operator stopped the daemon.
+        left_out: The operator did so with `run --only`.
         missing: The name and state description of each dependency that is not ready.
         standby_reason: The result of `explain_standby`, or "".
         has_resigned: This node has resigned from the daemon's legion.
@@ -321,6 +323,8 @@ def explain_next_action(
     may_start = not (held or standby_reason)
     if disabled and is_idle:
         return "disabled by an operator, even after a reboot; use lowsuper enable to start it"
+    if left_out and is_idle:
+        return "left out by an operator with run --only; use lowsuper start to start it"
     legion_note = ""
     if standby_reason:
         legion_note = f"; it then {standby_reason}"

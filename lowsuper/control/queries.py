@@ -26,7 +26,7 @@ from lowsuper.core.base.jsonline import encode
 from lowsuper.core.base.output_text import MAX_BYTES, bound
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Down, Up
-from lowsuper.core.master import find_pending, find_waiting, is_ready
+from lowsuper.core.master import find_pending, find_waiting, is_ready, selection
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import find_blocked, is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
@@ -170,6 +170,7 @@ class QueryHandler:
                 waiting=waiting is not None,
                 missing=[(other, self._describe_dependency(other)) for other in unmet],
                 held=name in master.manually_stopped,
+                left_out=selection.is_left_out(self._supervisor.spec, master, name),
                 disabled=self._is_disabled(spec),
                 standby_reason=self._explain_standby(spec),
                 has_resigned=spec.legion in find_resigned(master),
@@ -204,10 +205,11 @@ class QueryHandler:
         if request.goal in (RUNNING, READY):
             names = self._context.exclude_triggered(names, request)
             names = self._context.exclude_set_aside(names, request)
+            skipped = selection.find_left_out(self._supervisor.spec, self._supervisor.master)
             if disabled := self._supervisor.master.disabled:  # skipped, as by `start`
-                blocked = find_blocked(self._supervisor.spec, disabled)
-                is_named = self._context.is_named
-                names = [x for x in names if x not in blocked or is_named(x, request)] or names
+                skipped = skipped.union(find_blocked(self._supervisor.spec, disabled))
+            is_named = self._context.is_named
+            names = [x for x in names if x not in skipped or is_named(x, request)] or names
         old_instances: list[str] = []  # old instances must stop too; see `overlap`
         if request.goal == STOPPED:
             overlaps = self._supervisor.master.deployment.old_instances

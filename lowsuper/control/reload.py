@@ -16,7 +16,7 @@ from lowsuper.control.server import LATER
 from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.daemon import Down, Stopping
-from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert
+from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert, selection
 from lowsuper.core.master.dependencies import find_manual_needs, find_unblocked_members
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.reload import changes, names, succession
@@ -161,7 +161,8 @@ class ReloadHandler:
         self, spec: MasterSpec, differences: changes.ConfigDiff
     ) -> tuple[tuple[str, RunId], ...]:
         """Return the name and last run of each daemon that the change starts on this node."""
-        master, states = self._supervisor.master, self._supervisor.states
+        master = selection.follow(spec, self._supervisor.master)
+        states = self._supervisor.states
         blocked = find_blocked(spec, master.disabled) if master.disabled else {}
         started = {*differences.started}
         started |= find_unblocked_members(spec, master, started, states)

@@ -78,12 +78,14 @@ class InheritedState:
     def __init__(self) -> None:
         self.stopped: set[str] = set()  # daemons that an operator has stopped
         self.started: set[str] = set()  # manual daemons that are active
+        self.selected: set[str] = set()  # see `core.master.selection`
         self.disabled: tuple[str, ...] = ()  # outlasts damage to the record
         self.reload_failed = False  # the next jail that comes up must raise an alert
 
     def update(self, message: str, name: str, flag: str) -> None:
-        """Apply the message `stopped` or `started` from the jail."""
-        names = self.stopped if message == "stopped" else self.started
+        """Apply the message `stopped`, `started` or `selected` from the jail."""
+        by_message = {"stopped": self.stopped, "started": self.started, "selected": self.selected}
+        names = by_message[message]
         if flag == "0":
             names.discard(name)
         elif len(names) < MAX_NAMES:
@@ -94,6 +96,7 @@ class InheritedState:
         inner.disabled, inner.reload_failed = self.disabled, self.reload_failed
         inner.stopped = tuple(each.name for each in spec.daemons if each.name in self.stopped)
         inner.started = tuple(x for x in index_of(spec).manual_services if x in self.started)
+        inner.selected = frozenset(self.selected)
 
     def settle(self, spec: MasterSpec) -> None:
         """Forget what no longer applies once a jail has accepted a configuration."""

@@ -98,6 +98,7 @@ class InnerChannel:
         "pid",
         "post",
         "reload_failed",
+        "selected",
         "server",
         "started",
         "stopped",
@@ -113,6 +114,7 @@ class InnerChannel:
         self.disabled: tuple[str, ...] = ()  # from the record, which is outside the jail
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
         self.started: tuple[str, ...] = ()  # the active manual daemons, likewise
+        self.selected = frozenset[str]()  # the daemons that `--only` does not leave out, likewise
         self.reload_failed = False  # this jail replaces one whose configuration failed
         self._is_deploying = False
         self._previews: list[bytes] = []
@@ -137,6 +139,12 @@ class InnerChannel:
         if names != self.started:
             self._send_changes("started", set(self.started), set(names))
             self.started = names
+
+    def report_selected(self, names: frozenset[str]) -> None:
+        """Report the daemons that `--only` no longer leaves out, for the next jail."""
+        if names is not self.selected:
+            self._send_changes("selected", set(self.selected), set(names))
+            self.selected = names
 
     def _send_changes(self, message: str, known: set[str], current: set[str]) -> None:
         for name in current ^ known:

@@ -132,6 +132,7 @@ class MainLoop:
         channel, state = self._context.jail_channel, self._supervisor.master
         assert channel is not None
         channel.report_stopped(state.manually_stopped)
+        channel.report_selected(state.selected)
         if state.phase in (BOOTING, RUNNING):  # a jail that is being replaced stops all daemons
             spec, states = self._supervisor.spec, self._supervisor.states
             channel.report_started(find_active_manual(spec, state, states))

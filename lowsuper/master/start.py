@@ -198,7 +198,7 @@ def _supervise(
     effects.bind(master)
     if not isinstance(files, ConfigLoader):
         supervisor.master = supervisor.master.replace(
-            manually_stopped=files.stopped, due=files.started
+            manually_stopped=files.stopped, due=files.started, selected=files.selected
         )
     master.initialize(spec, None if controller is None else controller.early)
     prepared()

@@ -24,7 +24,16 @@ from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
 from lowsuper.core.events import ControlCommand
-from lowsuper.core.master import BOOTING, ENDED, STOPPING, find_pending, is_inactive, is_ready
+from lowsuper.core.master import (
+    BOOTING,
+    ENDED,
+    STOPPING,
+    find_pending,
+    is_inactive,
+    is_ready,
+    selection,
+)
+from lowsuper.core.master.dependencies import with_dependencies
 from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import DaemonAdopted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -216,10 +225,11 @@ class RunnerChannel:
             self._supervisor.post(ControlCommand("kill", (), REQUESTER))
             return
         specs = self._supervisor.specs
+        left_out = selection.find_left_out(self._supervisor.spec, self._supervisor.master)
         keep_running = [
             name
             for name, spec in specs.items()
-            if spec.pidfile and not self._was_started_here(name)
+            if spec.pidfile and (name in left_out or not self._was_started_here(name))
         ]
         reason = REQUESTER if packet else f"{REQUESTER}: the parent process exited"
         self._shutdown = OrderedShutdown(
@@ -262,10 +272,15 @@ class RunnerChannel:
     def _check_readiness(self, *, is_stopping: bool) -> None:
         supervisor = self._supervisor
         states, specs = supervisor.states, supervisor.specs
+        left_out = selection.find_left_out(supervisor.spec, supervisor.master)
+        requested = with_dependencies(
+            supervisor.spec, selection.find_requested_manual(supervisor.spec)
+        )
         unready = [
             name
             for name, state in states.items()
-            if not (is_ready(state) or not starts_with_master(specs[name]))
+            if (starts_with_master(specs[name]) or name in requested)
+            and not (is_ready(state) or name in left_out)
             and not (isinstance(state, Finished) and state.outcome != "failed")
         ]
         if is_stopping and self._unready is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from lowsuper.control import default_file
 from lowsuper.control.discovery import DEFAULT_FILE
 from lowsuper.core.base.errors import EXIT_FAILED, escape_controls
 from lowsuper.core.base.options import OPERAND, OptionParser, OptionSpec
@@ -23,16 +24,18 @@ if TYPE_CHECKING:
     from lowsuper.session.channel import RunnerChannel
 
 USAGE = """\
-usage: lowsuper run [FILE] [-d LOGFILE] [--OPTION [VALUE]]...
+usage: lowsuper run [FILE] [--only NAMES] [-d LOGFILE] [--OPTION [VALUE]]...
        lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
 
 The first form supervises the daemons of FILE, by default ./lowsuper.ini, until
-Ctrl-C or lowsuper shutdown. With FILE, any option of the file can be added.
+Ctrl-C or lowsuper shutdown. Any option of the file can be added.
 
+  --only NAMES     start only these daemons, groups or patterns, such as
+                   db,redis, and their dependencies; lowsuper start adds others
   -d LOGFILE       run in the background, and write the output to LOGFILE
 
 The second form starts the daemons, waits until all are ready, runs COMMAND, and
-stops the daemons when COMMAND exits. It has no default for FILE.
+stops the daemons when COMMAND exits. It uses ./lowsuper.ini only with --only.
 
   --timeout TIME   maximum time for the daemons to become ready, such as 30s
   --strict         terminate COMMAND if a daemon fails permanently or the master
@@ -100,6 +103,11 @@ class RunOptions:
         if not self.command and self.client_fd is None:
             raise ValueError("missing command after --")
 
+    @property
+    def has_only(self) -> bool:
+        """Whether the master is to start only some daemons."""
+        return any(each.partition("=")[0] == "--only" for each in self.arguments)
+
     def _set_option(self, name: str, value: str) -> None:
         if name == "--keep-logs":
             self.log_directory = os.path.abspath(value)
@@ -134,7 +142,9 @@ def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], in
     except OSError as error:
         sys.stderr.write(f"lowsuper: run: --keep-logs {options.log_directory}: {error.strerror}\n")
         return EXIT_FAILED
-    if options.client_fd is None:
+    if options.client_fd is None and options.has_only:
+        options.arguments = default_file.add_default_file(options.arguments)
+    elif options.client_fd is None:
         _warn_about_default_file(options, argv)
     state = {} if options.client_fd is None else attached.receive_state(options.client_fd)
     resources = RunResources(state)
@@ -154,9 +164,7 @@ def _warn_about_default_file(options: RunOptions, argv: Sequence[str]) -> None:
         return
     from shlex import join
 
-    from lowsuper.control.default_file import is_configured
-
-    if not is_configured(options.arguments):
+    if default_file.is_unconfigured(options.arguments):
         command = escape_controls(join(["lowsuper", "run", DEFAULT_FILE, *argv]))
         print_message(f"warning: ./{DEFAULT_FILE} is not used; to start its daemons: {command}")
 

@@ -221,6 +221,7 @@ class Operator:
     def __init__(self):
         self.host, self.master = SimulatedHost(), None
         self.host.random = IN_ORDER
+        self.chosen = ()
         self.keys, self.arguments, self.installed, self.seen = {"master": {}}, {}, {}, []
 
     def play(self, line):
@@ -257,12 +258,17 @@ class Operator:
             lines += [
                 f"{key} = {value}" for key, value in keys.items() if value and key != "command"
             ]
-        return load("\n".join(lines))
+        return load("\n".join(lines)).replace(only=self.chosen)
 
     def find_ready_time(self, spec):
         return parse_program(spec.replace(pidfile=None), spec.command.argv).ready_after
 
     # Commands for the master. Those for daemons are in `play`.
+
+    def only(self, names):
+        """Give the next master the option --only."""
+        self.chosen = tuple(names.split())
+        return ""
 
     def boot(self, edits):
         """Start a master, and kill the previous one."""

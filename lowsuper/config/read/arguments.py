@@ -2,6 +2,7 @@
 
 Accepted forms are `--key value`, `--key=value`, `--flag` and short options such as `-M` and `-d
 FILE`. The remaining arguments are configuration files, which are read after all options.
+`--only` is not an option of the configuration, so no file or variable can set it.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from lowsuper.config.instance import options
 from lowsuper.config.read.ini import FORMATS
 from lowsuper.config.read.option import Option
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.record import Record
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 COMMAND_LINE = "command line"
 ENVIRONMENT = "environment"
 
+_ONLY = "only"
 _MAX_CANDIDATES = 6
 """Maximum number of candidates listed for an ambiguous option prefix."""
 _PREFIXES = ("UWSGI_", "LOWSUPER_")
@@ -47,6 +50,13 @@ _COMMANDS = {
 """The lowsuper equivalents of the `uwsgi --NAME PIDFILE` control commands."""
 
 
+class CommandLine(Record):
+    """The parsed arguments of a master."""
+
+    options: tuple[Option, ...]  # each file argument is an `ini` option, after the others
+    only: tuple[str, ...]  # the daemons, groups and patterns of `--only`
+
+
 class _ArgumentParser:
     """Splits command-line arguments into options and configuration files."""
 
@@ -56,10 +66,11 @@ class _ArgumentParser:
         self._declared: dict[str, bool] = {}
         self.options: list[Option] = []
         self.files: list[str] = []
+        self.only: list[str] = []
         self.problems: list[ConfigProblem] = []
 
     def parse(self) -> None:
-        """Parse all arguments into `options`, `files` and `problems`."""
+        """Parse all arguments into `options`, `files`, `only` and `problems`."""
         while self._index < len(self._arguments):
             argument = self._arguments[self._index]
             self._index += 1
@@ -75,6 +86,9 @@ class _ArgumentParser:
 
     def _parse_long(self, argument: str) -> None:
         name, equals, value = argument[2:].partition("=")
+        if name == _ONLY and name not in self._declared:
+            self._parse_only(argument)
+            return
         is_known = name in self._declared or options.is_option(name)
         if not is_known and (full := self._complete(name)):
             name, is_known = full, True
@@ -96,6 +110,17 @@ class _ArgumentParser:
             self._add_with_next(name, argument)
         else:
             self._add(name, "")
+
+    def _parse_only(self, argument: str) -> None:
+        _, equals, value = argument.partition("=")
+        following = self._arguments[self._index : self._index + 1]
+        if not equals and following and not following[0].startswith("-"):
+            value = following[0]
+            self._index += 1
+        names = value.replace(",", " ").split()
+        if not names:  # an unset variable in a script must not start everything
+            self._error(argument, "missing value, as in --only db,redis")
+        self.only += names
 
     def _complete(self, prefix: str) -> str:
         """Expand an unambiguous option prefix like getopt_long(3), or return ""."""
@@ -143,8 +168,8 @@ class _ArgumentParser:
         )
 
 
-def parse_arguments(arguments: Sequence[str]) -> tuple[Option, ...]:
-    """Parse a command line into options; each file argument becomes an `ini` option.
+def parse_command_line(arguments: Sequence[str]) -> CommandLine:
+    """Parse the command line of a master.
 
     The arguments exclude the program name and any options handled by the subcommand.
 
@@ -156,7 +181,12 @@ def parse_arguments(arguments: Sequence[str]) -> tuple[Option, ...]:
     if parser.problems:
         raise ConfigError(parser.problems)
     files = [Option("ini", name, ConfigOrigin(COMMAND_LINE, 0, "", name)) for name in parser.files]
-    return (*parser.options, *files)
+    return CommandLine((*parser.options, *files), tuple(dict.fromkeys(parser.only)))
+
+
+def parse_arguments(arguments: Sequence[str]) -> tuple[Option, ...]:
+    """Return the options of a command line, or raise ConfigError."""
+    return parse_command_line(arguments).options
 
 
 def names_file_or_daemon(environ: Mapping[str, str]) -> bool:

@@ -21,6 +21,7 @@ from lowsuper.core.master import (
     overlap,
     recovery,
     rollout,
+    selection,
     start_order,
     stop_order,
     survivors,
@@ -268,7 +269,8 @@ def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
     is_busy = state.active_count > len(connected) or state.tasks or state.reload.loading
     if state.phase != RUNNING or is_busy or not spec.daemons:
         return False
-    if any(is_scheduled(each) or each.start == ON_DEMAND for each in spec.daemons):
+    selected = [x for x in spec.daemons if not selection.is_left_out(spec, state, x.name)]
+    if any(is_scheduled(each) or each.start == ON_DEMAND for each in selected):
         return False
     blocked = index_of(spec).select(state.order.blocked)
     if any(dependencies.find_unmet_devices(each, state) for each in blocked):
@@ -281,7 +283,7 @@ def is_done(spec: MasterSpec, state: MasterState, daemons: Daemons) -> bool:
             and each.name not in state.manually_stopped
             and find_pending(state, each.name).start in ("", "blocked")
         )
-        for each in spec.daemons
+        for each in selected
         if each.name not in connected
     )
 

@@ -52,6 +52,7 @@ from lowsuper.core.master import (
     reloading,
     requests,
     rollout,
+    selection,
     start_order,
     stop_order,
     throttle,
@@ -185,6 +186,8 @@ def _handle_event(  # noqa: C901, PLR0912
 ) -> Result:
     match event:
         case Boot():
+            if spec.only:
+                state = disabled.keep_stopped(spec, selection.follow(spec, state))
             return advance_tasks(
                 spec, state.replace(since=now, tasks=startup_tasks(spec)), daemons, now
             )
@@ -376,6 +379,7 @@ def _on_config_loaded(
     now: Ns,
 ) -> Result:
     """Update the daemons to match the newly activated configuration."""
+    state = selection.follow(spec, state)
     state = reloading.inherit_stops(spec, state, event.added, daemons)
     state = disabled.keep_stopped(spec, state.with_reload(loading=False))
     if state.phase in (STOPPING, ENDED):

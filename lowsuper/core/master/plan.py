@@ -7,7 +7,7 @@ The numbers refer to the rules under DEPLOYMENTS in lowsuper-startup(5). `diff` 
 from __future__ import annotations
 
 from lowsuper.core.daemon import Down
-from lowsuper.core.master import substitutes, trials
+from lowsuper.core.master import selection, substitutes, trials
 from lowsuper.core.master.conditions import has_finished, is_broken, is_inactive, is_serving
 from lowsuper.core.master.dependencies import Availability, with_dependencies
 from lowsuper.core.master.pending import find_pending, replacements_of, select_enabled
@@ -59,8 +59,11 @@ def make_plan(  # noqa: PLR0917
     resolve: Resolver,
 ) -> ConfigDiff:
     """Add the plan to the result of `changes.compare(before, started, after)`."""
+    left_out = selection.find_left_out(after, state)
+    state = selection.follow(after, state)
     planner = _Planner(before, started, after, state, daemons)
     planner.select_changed(diff)
+    planner.select_admitted(left_out & state.selected)
     planner.select_removed(diff.removed)
     planner.select_substitutes()
     planner.order_resources(resolve)
@@ -155,6 +158,10 @@ class _Planner:
         # The file is restored, but the previous settings have not worked in the meantime.
         behind = select_enabled(self._state, self._index.select(self._state.deployment.pinned))
         self._revive(each.name for each in behind if is_broken(self._daemons.get(each.name)))
+
+    def select_admitted(self, names: Iterable[str]) -> None:
+        """Start the daemons that `--only` has left out so far, and that are needed now."""
+        self._revive(names)
 
     def select_removed(self, removed: Names) -> None:
         """Find the successors and dependents of the removed daemons and old instances (7)."""

@@ -14,6 +14,7 @@ from lowsuper.core.master import (
     legion,
     overlap,
     rollout,
+    selection,
     start_order,
     stop_order,
     throttle,
@@ -115,6 +116,7 @@ def _allow(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:
     if allowed.isdisjoint(state.manually_stopped):
         return state
     state = rollout.on_start(spec, state, allowed.intersection(state.manually_stopped))
+    state = selection.add(spec, state, allowed)
     remaining = tuple(name for name in state.manually_stopped if name not in allowed)
     return disabled.keep_stopped(spec, state.replace(manually_stopped=remaining))
 

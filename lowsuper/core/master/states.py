@@ -240,6 +240,7 @@ class MasterState(Record):
     # Which daemons should run.
     manually_stopped: Names = ()  # stopped by an operator, until explicitly started
     disabled: Names = ()  # see `disabled`
+    selected: NameSet = NONE  # see `selection`
     due: Names = ()  # triggered daemons, to be started after the current startup or reload
     lord_of: Names = ()  # legions of which this node is the lord
     resigned: tuple[tuple[str, str], ...] = ()  # (legion, failed daemon); see `legion`

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
+from lowsuper.core.base import wildcards
 from lowsuper.core.spec.model import MANUAL, is_connector
 from lowsuper.core.spec.replicas import find_members
 
@@ -97,6 +98,17 @@ class DaemonIndex:
     def select(self, names: Iterable[str]) -> list[DaemonSpec]:
         """Return the configured daemons among `names`, in file order."""
         return [self.by_name[name] for name in self.in_file_order(names)]
+
+    def find_named(self, name: str) -> list[DaemonSpec]:
+        """Return the daemon with this name, or else the members of such a group or replica set."""
+        if name in self.by_name:
+            return [self.by_name[name]]
+        return [each for each in self.daemons if name in each.groups]
+
+    def find_matching(self, name: str) -> list[DaemonSpec]:
+        """Like `find_named`, but also accept a pattern."""
+        matching = (each for each in self.daemons if wildcards.matches(name, each.name))
+        return self.find_named(name) or list(matching)
 
     def members(self, node: str) -> NameSet:
         """Return the daemons that a node stands for."""

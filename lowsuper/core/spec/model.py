@@ -296,6 +296,7 @@ class MasterSpec(Record):
     image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images
     checksums: tuple[int, ...] = ()  # of `files`, when the master read them
     run_dir: str = ""  # the value of %(run-dir), if the configuration uses it
+    only: tuple[str, ...] = ()  # the daemons, groups and patterns of `--only`; empty: all
 
 
 def generation_of(spec: MasterSpec) -> Generation:

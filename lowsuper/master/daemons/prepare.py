@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.master import selection
 from lowsuper.core.spec.model import (
     STDIN_PIPE,
     has_plain_environment,
@@ -80,7 +81,16 @@ class StartPreparer:
         if self.networks is not None:
             self.networks.configure(daemons)
         if self._sockets is not None or any(daemon.listen for daemon in daemons):
-            self.listen_sockets.configure(spec, daemons)
+            self.listen_sockets.configure(self._without_left_out(spec), daemons)
+
+    def _without_left_out(self, spec: MasterSpec) -> MasterSpec:
+        """Omit the daemons that `--only` leaves out, so that their ports are free until a start."""
+        may_lose_access = spec.user is not None and not spec.master_as_root
+        if not spec.only or may_lose_access:
+            return spec
+        state = selection.follow(spec, self._context.supervisor.master)
+        left_out = selection.find_left_out(spec, state)
+        return spec.replace(daemons=tuple(x for x in spec.daemons if x.name not in left_out))
 
     def get_overlays(self) -> OverlayManager:
         """Return the manager of images and overlays, importing and creating it on first use."""

@@ -232,7 +232,7 @@ class JailSupervisor:
                 self._queue.append(lifecycle.JailEntered())
             case ["accepted"]:
                 self._queue.append(lifecycle.JailAccepted())
-            case ["stopped" | "started" as message, name, flag]:
+            case ["stopped" | "started" | "selected" as message, name, flag]:
                 self.inherited.update(message, name, flag)
             case ["summary", text]:
                 self._interfaces.summary = text
