@@ -141,6 +141,12 @@ class ClientConnection:
         self.is_closing = False  # close the connection when all output is sent
         self.mask = READ
 
+    def is_connected(self) -> bool:
+        """Return False once the client has hung up, even if the server has yet to notice."""
+        poller = select.poll()
+        poller.register(self.fd, select.POLLHUP)
+        return not poller.poll(0)
+
     def park(self) -> None:
         """Suspend the job until `wake` is called."""
         if self.is_woken:

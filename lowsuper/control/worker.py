@@ -81,7 +81,9 @@ class WorkerPool:
 
     def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
+        # A worker counts until it is reaped, which a hung file system can delay for ever.
         self._count = self._streams = 0
+        self._followers: list[ClientConnection] = []  # the client of each stream
         self._slot_waiters: list[Callable[[], None]] = []  # called when a slot becomes free
 
     def stream(self, connection: ClientConnection, work: WorkerTask) -> ResponseJob:
@@ -90,12 +92,18 @@ class WorkerPool:
         Raises:
             RequestError: There are too many streams, or the first output timed out.
         """
-        if self._streams >= MAX_STREAMS:
+        if sum(each.is_connected() for each in self._followers) >= MAX_STREAMS:
             reason = f"too many clients are following logs (maximum {MAX_STREAMS}); try again later"
             raise RequestError(TOO_MANY, reason)
-        worker = start_task(self._loop, work, connection.wake, self._on_stream_exit)
-        self._streams += 1
-        yield from self._relay_output(worker, connection)
+        self._followers.append(connection)
+        try:
+            # The workers of clients that have just disconnected may still be exiting.
+            yield from self._wait_for_slot(connection, lambda: self._streams, MAX_STREAMS)
+            worker = start_task(self._loop, work, connection.wake, self._on_stream_exit)
+            self._streams += 1
+            yield from self._relay_output(worker, connection)
+        finally:
+            self._followers.remove(connection)
 
     def respond(self, connection: ClientConnection, work: WorkerTask) -> ResponseJob:
         """Start a short-lived worker and yield its output.
@@ -103,7 +111,7 @@ class WorkerPool:
         Raises:
             RequestError: The wait for a free slot or for the first output timed out.
         """
-        yield from self._wait_for_slot(connection)
+        yield from self._wait_for_slot(connection, lambda: self._count, MAX_WORKERS)
         worker = start_task(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
         yield from self._relay_output(worker, connection)
@@ -112,7 +120,7 @@ class WorkerPool:
         self, connection: ClientConnection, work: WorkerTask, timeout: Ns = TIMEOUT
     ) -> Generator[bytes | int, None, bytes | None]:
         """Return a worker's complete output, or None if it times out or is too large."""
-        yield from self._wait_for_slot(connection)
+        yield from self._wait_for_slot(connection, lambda: self._count, MAX_WORKERS)
         worker = start_task(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
         key, deadline = _timer_key(connection), self._loop.now() + timeout
@@ -144,14 +152,14 @@ class WorkerPool:
             return {}
         return {} if "error" in result else result
 
-    def _wait_for_slot(self, connection: ClientConnection) -> ResponseJob:
+    def _wait_for_slot(
+        self, connection: ClientConnection, count_workers: Callable[[], int], limit: int
+    ) -> ResponseJob:
         key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT
         try:
-            while self._count >= MAX_WORKERS:
+            while count_workers() >= limit:
                 if self._loop.now() >= deadline:
-                    raise RequestError(
-                        TOO_MANY, f"too many blocked file reads (maximum {MAX_WORKERS})"
-                    )
+                    raise RequestError(TOO_MANY, f"too many blocked file reads (maximum {limit})")
                 self._slot_waiters.append(connection.wake)
                 self._loop.set_timer(key, deadline, connection.wake)
                 yield PARK
@@ -183,12 +191,16 @@ class WorkerPool:
 
     def _on_worker_exit(self, _status: int) -> None:
         self._count -= 1
-        waiters, self._slot_waiters = self._slot_waiters, []
-        for wake in waiters:
-            wake()
+        self._wake_slot_waiters()
 
     def _on_stream_exit(self, _status: int) -> None:
         self._streams -= 1
+        self._wake_slot_waiters()
+
+    def _wake_slot_waiters(self) -> None:
+        waiters, self._slot_waiters = self._slot_waiters, []
+        for wake in waiters:
+            wake()
 
 
 def timeout_message(timeout: Ns = TIMEOUT) -> str:

@@ -7,14 +7,20 @@ import os
 import struct
 import threading
 import time
+from collections import Counter
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from lowsuper.control.worker import MAX_STREAMS
 from tests.support.control import Client, socket_of
 from tests.support.masters import DEADLINE, need, needs_root
+from tests.support.polling import wait_until
+from tests.support.tracing import suspended
 
 WEB = "attach-daemon2 = name=web,cmd=sleep 1000{}\n"
+FOLLOW = b'{"do":"logs","name":"web","follow":true}\n'
 MNT_FORCE, MNT_DETACH = 1, 2
 
 
@@ -134,22 +140,36 @@ def test_concurrent_requests_each_get_a_response(masters):
             client.__exit__()
 
 
+def connect_clients(masters, stack: ExitStack, count: int) -> list[Client]:
+    return [stack.enter_context(Client(socket_of(masters))) for _ in range(count)]
+
+
 def test_stream_limit_excludes_disconnected_clients(masters):
     log = masters.directory / "web.log"
     master = masters.start(WEB.format(f",log={log}"))
     log.write_text("one\n")
     family = master.family()
     for _ in range(3):
-        clients = [Client(socket_of(masters)) for _ in range(33)]
-        answers = []
-        try:
+        with ExitStack() as stack:
+            clients = connect_clients(masters, stack, MAX_STREAMS + 1)
             for client in clients:
-                client.send(b'{"do":"logs","name":"web","follow":true}\n')
-            answers = [client.next() for client in clients]
-        finally:
-            for client in clients:
-                client.__exit__()
-        assert [each.get("error") for each in answers].count("too-many") == 1
-        end = time.monotonic() + DEADLINE
-        while master.family() != family:
-            assert time.monotonic() < end
+                client.send(FOLLOW)
+            errors = Counter(client.next().get("error") for client in clients)
+        assert errors == {None: MAX_STREAMS, "too-many": 1}
+        wait_until(lambda: master.family() <= family, "a worker has outlived its client")
+
+
+@needs_root  # other users cannot have this many connections
+def test_stream_is_available_as_soon_as_its_client_has_disconnected(masters):
+    log = masters.directory / "web.log"
+    master = masters.start(WEB.format(f",log={log}"))
+    with ExitStack() as stack:
+        successors = connect_clients(masters, stack, MAX_STREAMS)
+        followers = connect_clients(masters, stack, MAX_STREAMS)
+        for client in followers:
+            client.done("logs", name="web", follow=True)
+        for follower, successor in zip(followers, successors, strict=True):
+            with suspended(master.pid):  # it finds the request while the old worker still runs
+                successor.send(FOLLOW)
+                follower.__exit__()
+            assert successor.next().get("error") is None
