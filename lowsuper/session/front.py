@@ -434,16 +434,23 @@ def is_helper(pid: int) -> bool:
     try:
         return os.path.samefile(f"/proc/{pid}/exe", HELPER)
     except OSError:
-        return False  # the process has exited or belongs to another user
+        # The helpers that carry output are not dumpable, so their link requires CAP_SYS_PTRACE.
+        return read_name(pid) in ("lowsuper-logger", "lowsuper-relay", "lowsuper-tee")
+
+
+def read_name(pid: int) -> str:
+    """Return the name of a process, or "" if it is gone or hidden."""
+    try:
+        with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
+            return file.read().strip()
+    except OSError:
+        return ""
 
 
 def describe_process(pid: int) -> str:
     """Format a process as "pid PID (NAME)"."""
-    try:
-        with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
-            return f"pid {pid} ({file.read().strip()})"
-    except (FileNotFoundError, ProcessLookupError):
-        return f"pid {pid}"
+    name = read_name(pid)
+    return f"pid {pid} ({name})" if name else f"pid {pid}"
 
 
 def print_message(text: str) -> None:

@@ -253,8 +253,7 @@ class Master:
 
     def guard(self) -> int:
         """Return the PID of the master's guard process."""
-        (pid,) = [pid for pid in children_of(self.pid) if name_of(pid) == "lowsuper-guard"]
-        return pid
+        return wait_child(self.pid, "lowsuper-guard")
 
     # Process control.
 
@@ -547,6 +546,23 @@ def children_of(pid: int) -> list[int]:
                 text = Path(f"/proc/{pid}/task/{task}/children").read_text()
                 found += map(int, text.split())
     return found
+
+
+def find_children(parent: int, name: str) -> list[int]:
+    """Return the live children of a process that have this name now; see also `wait_child`."""
+    return [pid for pid in children_of(parent) if name_of(pid) == name and is_alive(pid)]
+
+
+def wait_child(parent: int, name: str) -> int:
+    """Wait until a process has exactly one live child with this name, and return its PID.
+
+    A helper sets its name only after it has started, and the kernel's list of children can omit
+    one while another exits.
+    """
+    for _ in attempts(lambda: f"expected one {name} among: {describe(children_of(parent))}"):
+        if len(found := find_children(parent, name)) == 1:
+            break
+    return found[0]
 
 
 def wait_children(before: set[int], timeout: float = 10.0) -> list[str]:

@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -29,12 +28,11 @@ from tests.support.masters import (
     needs_root,
     send,
     status_of,
+    wait_child,
     wait_gone,
-    wait_text,
 )
 from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
-from tests.support.tracing import suspended
 
 RUN = (*PROGRAM, "run")
 ONE = "attach-daemon = sleep 1000\n"
@@ -195,45 +193,30 @@ def test_leftover_processes_are_terminated(run):
     assert "terminating leftover processes: pid " in result.stderr
 
 
-def test_slow_logger_is_not_reported_as_a_leftover_of_the_command(run, tmp_path):
-    """The log process is suspended during shutdown.
-
-    It resumes after other processes would have been signalled.
-    """
-    found, held = tmp_path / "logger", tmp_path / "held"
-    script = f"""
-import os, time
-from pathlib import Path
-def name_of(path):
-    try: return (path / "comm").read_text().strip()
-    except OSError: return ""
-logger = {str(tmp_path / "web.log")!r}
-for path in Path("/proc").glob("[0-9]*"):
-    if name_of(path).startswith("lowsuper-log"):
-        if any(os.path.realpath(fd) == logger for fd in (path / "fd").glob("*")):
-            Path({str(found)!r}).write_text(path.name)
-while not Path({str(held)!r}).exists(): time.sleep(0.01)
-"""
-
-    def go_on() -> None:
-        pid = wait_text(found, r"\d+$")[0]
-        master = int(parent_of(pid))
-        with suspended(int(pid)):
-            held.touch()
-            wait_gone(master)
-            time.sleep(1.2)  # a deliberate delay
-
-    thread = threading.Thread(target=go_on)
-    thread.start()
-    text = "attach-daemon2 = name=web,cmd=sleep 1000,log={T}/web.log,log_maxsize=1M\n"
-    result = run(text, sys.executable, "-c", script)
-    thread.join()
-    assert (result.returncode, found.exists()) == (0, True)
-    assert "leftover" not in result.stderr
-
-
-def parent_of(pid: str) -> str:
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]
+@pytest.mark.parametrize(
+    "prefix",
+    [(), pytest.param(("setpriv", "--bounding-set=-sys_ptrace"), marks=needs_root)],
+    ids=["plain", "without-ptrace"],  # that capability is needed to inspect the logger in /proc
+)
+def test_slow_logger_is_not_reported_as_a_leftover_of_the_command(begin, tmp_path, prefix):
+    """The logger exits after its last writer, which here is the test."""
+    daemon = "attach-daemon2 = name=web,cmd=sleep 1000,log={T}/web.log,log_maxsize=1M\n"
+    script = "echo up; until [ -e held ]; do sleep 0.02; done"
+    front = begin("state-dir = {T}/state\n" + daemon, "sh", "-c", script, prefix=prefix)
+    front.wait_output("^up")
+    master = master_of(front)
+    logger = wait_child(master, "lowsuper-logger")
+    (fifo,) = filter(Path.is_fifo, (tmp_path / "state").rglob("*"))
+    with fifo.open("w") as writer:
+        (tmp_path / "held").touch()
+        wait_gone(master)
+        time.sleep(1.2)  # leftover processes are signalled within this time
+        assert is_alive(logger)
+        writer.write("late\n")
+    assert front.wait() == 0
+    front.expect_silence("leftover")
+    assert (tmp_path / "web.log").read_text() == "late\n"
+    assert front.family() == set()
 
 
 # Daemons that are not ready.
