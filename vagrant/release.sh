@@ -31,7 +31,8 @@ usage() {
 check_guides() {
   sh vagrant/provision.sh setup
   unset LOWSUPER_VENV
-  previous=$("$python" -c 'from tests.support.releases import RELEASES; print(RELEASES[-1])')
+  previous=$("$python" -c 'from tests.support.releases import RELEASES
+print(list(RELEASES.values())[-1])')
   # shellcheck disable=SC2046
   set -- $(git grep -lE 'run_guide|parse_guide|read_example|"examples?"|examples?/|vagrant/project' \
     "$previous" tests/integration/config tests/integration/examples tests/integration/image \

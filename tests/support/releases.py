@@ -26,11 +26,19 @@ import lowsuper
 from tests.support.events import PREFIX
 from tests.support.masters import ROOT, Master, Pattern, need
 
-RELEASES = ("d3a341e", "22378cb", "e581b87", "443500bb", "d323444e", "9f2e0f3f")
-"""The commits of all supported releases, oldest first."""
+RELEASES = {
+    "0.1.0": "d3a341e",
+    "0.2.0": "22378cb",
+    "0.3.0": "e581b87",
+    "0.4.0": "443500bb",
+    "0.5.0": "d323444e",
+    "0.6.0": "9f2e0f3f",
+    "1.0.0": "61bbb510",
+}
+"""The commit of each supported release, oldest first."""
 
-REEXEC_RELEASES = RELEASES[1:]
-"""The releases that have `lowsuper reexec`."""
+REEXEC_RELEASES = tuple(commit for version, commit in RELEASES.items() if version != "0.1.0")
+"""The commits of the releases that have `lowsuper reexec`."""
 
 WHEEL_TAG = f"cp311-abi3-linux_{os.uname().machine}"
 

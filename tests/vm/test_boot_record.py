@@ -19,9 +19,9 @@ from machine import ROOT, on_demand
 from qemu import MINIMAL, Qemu
 from target import PACKAGE
 
-from tests.support.releases import read_release
+from tests.support.releases import RELEASES, read_release
 
-PREVIOUS = "e581b87"
+PREVIOUS = RELEASES["0.3.0"]
 MASTER = r"""#!/bin/sh
 export PATH=/bin
 busybox mount -t proc proc /proc  # needed to run the other applets

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.init import roots
-from tests.support.releases import read_release
+from tests.support.releases import RELEASES, read_release
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("busybox"), reason="needs: root and busybox"
@@ -128,7 +128,7 @@ def run_script(script, *arguments):
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
 
 
-@pytest.fixture(params=["b5ba00f", "e581b87", "443500bb"])
+@pytest.fixture(params=["b5ba00f", RELEASES["0.3.0"], RELEASES["0.4.0"], RELEASES["1.0.0"]])
 def old_script(request, tmp_path):
     return read_release(request.param, tmp_path / "release") / "vagrant/update-root.sh"
 

@@ -16,7 +16,7 @@ from tests.support.jails import own_mounts
 from tests.support.masters import DEADLINE, kill_all, needs_root
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.releases import REEXEC_RELEASES
+from tests.support.releases import REEXEC_RELEASES, RELEASES
 
 pytestmark = [needs_root, pytest.mark.slow]
 
@@ -41,7 +41,7 @@ def test_rollout_of_an_earlier_release_continues(masters, tmp_path, start_earlie
         "replicas = 3\nmin_uptime = 0\nready = exec:test -e {T}/go\nenv = V="
     )
     (tmp_path / "go").touch()
-    master = start_earlier("e581b87", f"{text}1\n")
+    master = start_earlier(RELEASES["0.3.0"], f"{text}1\n")
     with Client(socket_of(masters)) as client:
         before = {name: client.daemon(name)["pid"] for name in ("proxy", "web-2", "web-3")}
         (tmp_path / "go").unlink()
@@ -77,7 +77,9 @@ def test_apply_after_an_upgrade_leaves_containers_alone(masters, tmp_path, start
             lines.insert(0, f"attach-daemon2 = name={name}_{number},{image},{keys}".rstrip(","))
             lines.append(f"[daemon:{name}{number}]\n{image}\n{keys}")
     with own_mounts():
-        master = start_earlier("e581b87", f"image-dir = {{T}}/images\n{options}" + "\n".join(lines))
+        master = start_earlier(
+            RELEASES["0.3.0"], f"image-dir = {{T}}/images\n{options}" + "\n".join(lines)
+        )
         with Client(socket_of(masters)) as client:
             install(tmp_path)
             client.done("reexec")
@@ -91,7 +93,9 @@ def test_commands_in_a_container_of_an_earlier_release_have_hosts(masters, tmp_p
     build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"])
     keys = "image = oci-archive:{T}/app.tar\npost_stop = grep localhost /etc/hosts"
     with own_mounts():
-        master = start_earlier("e581b87", f"image-dir = {{T}}/images\n[daemon:app]\n{keys}\n")
+        master = start_earlier(
+            RELEASES["0.3.0"], f"image-dir = {{T}}/images\n[daemon:app]\n{keys}\n"
+        )
         with Client(socket_of(masters)) as client:
             install(tmp_path)
             client.done("reexec")
@@ -137,7 +141,7 @@ def test_sockets_of_an_earlier_release_stay_usable(masters, tmp_path, start_earl
         "[daemon:web]\nreplicas = 2\nmin_uptime = 0\nrestart = never\n"
     )
     good = f"{text}command = sleep 1000\nlisten = 127.0.0.1:{free_port()}\n"
-    master = start_earlier("e581b87", good)
+    master = start_earlier(RELEASES["0.3.0"], good)
     with Client(socket_of(masters)) as client:
         before = {name: client.daemon(name)["pid"] for name in ("any", "web-2")}
         masters.write(f"{text}command = false\nready = notify\nlisten = {{T}}/new.sock\n")
@@ -159,7 +163,7 @@ def test_skipped_replica_keeps_the_environment_of_an_earlier_release(
         "[daemon:web]\nreplicas = 2\nbackoff = 20ms..20ms\n"
         'command = sh -c \'echo "replica $REPLICA: $OLD,$BAD"; [ "$BAD" ] || exec sleep 1000\'\n'
     )
-    master = start_earlier("e581b87", f"env = OLD=1\n{web}")
+    master = start_earlier(RELEASES["0.3.0"], f"env = OLD=1\n{web}")
     with Client(socket_of(masters)) as client:
         masters.write(f"env = BAD=1\n{web}")
         client.done("apply")
@@ -190,7 +194,9 @@ def test_upgrade_is_refused_while_the_path_policy_refuses_a_path(
     (tmp_path / "private").mkdir(0o700)
     link.symlink_to("private")
     os.lchown(link, 4321, 4321)
-    master = start_earlier("e581b87", f"{option}\n[daemon:d]\ncommand = sleep 1000\n{key}\n")
+    master = start_earlier(
+        RELEASES["0.3.0"], f"{option}\n[daemon:d]\ncommand = sleep 1000\n{key}\n"
+    )
     with Client(socket_of(masters)) as client:
         install(tmp_path)
         assert str(link) in client.refused("reexec")[1]

@@ -32,10 +32,10 @@ SOLES = {
 }
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=list(RELEASES))
 def release(request, tmp_path, tmp_path_factory):
     """An earlier release, installed alongside the version under test."""
-    source = find_source(request.param, find_place(tmp_path_factory.getbasetemp()))
+    source = find_source(RELEASES[request.param], find_place(tmp_path_factory.getbasetemp()))
     return install_release(source, tmp_path / "release")
 
 

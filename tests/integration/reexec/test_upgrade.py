@@ -125,12 +125,12 @@ def use_everything(masters, master: Master) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("version", list(RELEASES))
 def test_installation_does_not_break_running_masters(
-    masters, tmp_path, tmp_path_factory, own_system, commit
+    masters, tmp_path, tmp_path_factory, own_system, version
 ):
     masters.allow_survivors()
-    source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
+    source = find_source(RELEASES[version], find_place(tmp_path_factory.getbasetemp()))
     wheels = pack_wheels(tmp_path / "wheels")
     # The first release was in the prefix itself; each later one has a tree of its own.
     first, second, unused = (
