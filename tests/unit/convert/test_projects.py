@@ -9,6 +9,7 @@ import pytest
 
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.compose.container import image_reference
+from lowsuper.convert.compose.yaml_loader import MAX_EXPANDED_SIZE, Loader
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
 from tests.support.config_world import load_text
 from tests.support.convert_inputs import omit_unpublished
@@ -138,10 +139,18 @@ def test_unknown_user_must_be_chosen(convert, files):
     assert losses
 
 
+def test_loader_counts_each_use_of_an_alias():
+    value = "x" * (MAX_EXPANDED_SIZE // 100)
+    at_limit = f"- &long {value}\n" + "- *long\n" * 99
+    assert Loader().load(at_limit, "compose.yaml") == [value] * 100
+    with pytest.raises(ConvertError):
+        Loader().load(at_limit + "- *long\n", "compose.yaml")
+
+
 @pytest.mark.parametrize("use", ["{command: *long}", "{extends: a}"])
 def test_repeated_long_value_is_refused(convert, use):
     text = f"services:\n  a: {{command: &long {'x' * 50_000}}}\n"
-    with pytest.raises(ConvertError, match="MiB"):
+    with pytest.raises(ConvertError, match="expands"):
         convert({"compose.yaml": text + "".join(f"  s{n}: {use}\n" for n in range(200))})
 
 

@@ -70,7 +70,7 @@ def test_probe_resumes_only_for_a_running_service_that_is_not_ready():
     unready = Up(1, 2, 3, 4, ready=False)
     assert needs_probe(BY_PIPE, unready)
     assert not any(needs_probe(BY_PIPE, state) for state in (Up(1, 2, 3, 4), Starting(1, 2, 3)))
-    assert not needs_probe(PLAIN.replace(kind="oneshot"), unready)
+    assert not needs_probe(BY_PIPE.replace(kind="oneshot"), unready)
 
 
 def test_legion_secret_is_handed_over():
