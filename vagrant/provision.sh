@@ -10,6 +10,8 @@
 #                        LOWSUPER_TIER each make the tests run directly on this host. Without root
 #                        or its privileges, run the tests that are possible, and list the others.
 #   unit [ARGUMENT...]   Run the unit tests, which need few packages.
+#   quick [ARGUMENT...]  Run ruff, mypy and the tests in tests/unit, sim and property. These need
+#                        only the build tools, also if they are named as arguments of "test".
 #   setup                Install everything that "run" and "test" need, and run nothing.
 #   install              Install into /opt/lowsuper, with /usr/local/bin/lowsuper,
 #                        /sbin/lowsuper-init, the manual pages and the unit lowsuper@.service.
@@ -28,7 +30,7 @@
 #
 # As root on Debian, each command first installs what is missing. The services of newly installed
 # packages are neither started nor enabled, and no PostgreSQL cluster is created. Given the build
-# tools, run, test, unit and wheels need neither root nor apt, and install needs no apt.
+# tools, run, test, unit, quick and wheels need neither root nor apt, and install needs no apt.
 #
 # Environment:
 #   PYTHON               The interpreter. Default: the first suitable python3 or python3.N in PATH,
@@ -39,6 +41,9 @@
 #                        host rules out a test.
 #   LOWSUPER_TIER        "any" skips a test that lacks a prerequisite, and "root" fails it. "vm" adds
 #                        the on-demand machines. Default: any, or root with LOWSUPER_REQUIRE_ALL.
+#   TEST_CONSTRAINTS     The versions of the Python packages for tests on this host. Default:
+#                        tests/constraints.txt. /dev/null allows the newest.
+#   TEST_SKIP_LINTERS    If not empty, "test" on this host leaves out ruff, mypy and shellcheck.
 
 # shellcheck disable=SC2034,SC2154
 set -eu
@@ -68,7 +73,7 @@ clean_up() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
-run | test | unit | setup | install | box) ;;
+run | test | unit | quick | setup | install | box) ;;
 uninstall) [ $# -eq 0 ] || die 'uninstall takes no arguments' ;;
 examples)
   # shellcheck disable=SC2086
@@ -84,7 +89,7 @@ wheels | dist) [ $# -eq 1 ] || die "$command requires an output directory" ;;
 esac
 case $command in
 test) export LOWSUPER_TIER="$tier" ;;
-run | unit | wheels) ;;
+run | unit | quick | wheels) ;;
 *) is_root || die "must be run as root: sudo sh $0 $command" ;;
 esac
 if [ "$command" = test ] && [ $# -eq 0 ]; then
@@ -119,7 +124,7 @@ run)
   ;;
 test)
   if [ $# -gt 0 ]; then
-    set_up_tests
+    set_up_selected_tests "$@"
     cd "$root"
     clean_up
     exec "$venv/bin/python" -m pytest "$@"
@@ -127,10 +132,15 @@ test)
   run_all_checks
   ;;
 unit)
-  require_build_tools
-  install_editable test
+  set_up_quick_tests
   cd "$root"
   run_pytest --numprocesses auto tests/unit "$@"
+  ;;
+quick)
+  set_up_quick_tests
+  cd "$root"
+  check_python
+  run_quick_tests -m 'not slow' "$@"
   ;;
 setup) set_up_tests ;;
 install) install_lowsuper ;;

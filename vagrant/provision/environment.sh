@@ -2,6 +2,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154
 
 pip_advice='see the output above; the first installation requires network access'
+constraints=${TEST_CONSTRAINTS:-$root/tests/constraints.txt}
 
 # create_venv DIRECTORY: an existing environment is repaired unless it uses another interpreter.
 create_venv() {
@@ -28,6 +29,16 @@ pip_install() {
   "$environment/bin/python" -m pip --disable-pip-version-check --no-input install "$@"
 }
 
+# Like pip_install, with the pinned versions. Unlike --constraint, the variables also apply to the
+# build backend; which of them does depends on pip's version. They are split at spaces, hence a URL.
+pip_install_pinned() (
+  url=$("$python" -c 'import pathlib, sys
+print(pathlib.Path(sys.argv[1]).absolute().as_uri())' "$constraints")
+  export PIP_CONSTRAINT="${PIP_CONSTRAINT:-} $url"
+  export PIP_BUILD_CONSTRAINT="${PIP_BUILD_CONSTRAINT:-} $url"
+  pip_install "$@"
+)
+
 # Print a digest of the inputs of an editable installation.
 digest_inputs() {
   {
@@ -35,6 +46,7 @@ digest_inputs() {
     uname -m
     printf '%s\n' "$root"
     cat "$root/pyproject.toml"
+    [ ! -e "$constraints" ] || cat "$constraints"
     grep '^__version__' "$root/lowsuper/__init__.py" # it is compiled into the C programs
     find "$root/csrc" -type f | LC_ALL=C sort | tr '\n' '\0' | xargs -0 cat
   } | sha256sum
@@ -59,12 +71,16 @@ install_editable() {
   create_venv "$venv"
   rm -f "$stamp"
   if [ "$1" = test ]; then
-    requirement="${root}[test]" warnings_are_errors=ON
+    requirement="${root}[test]"
+    warnings_are_errors=ON
+    installer=pip_install_pinned
   else
-    requirement="${root}[legion,timers]" warnings_are_errors=OFF
+    requirement="${root}[legion,timers]"
+    warnings_are_errors=OFF
+    installer=pip_install
   fi
   run_step "installing lowsuper into $venv" "$pip_advice" \
-    pip_install "$venv" "--config-settings=cmake.define.LOWSUPER_WERROR=$warnings_are_errors" \
+    "$installer" "$venv" "--config-settings=cmake.define.LOWSUPER_WERROR=$warnings_are_errors" \
     --compile --editable "$requirement"
   printf '%s %s\n' "$1" "$digest" >"$stamp"
 }

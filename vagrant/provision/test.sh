@@ -73,7 +73,8 @@ install_test_programs() {
 install_test_tools() {
   create_venv "$venv"
   [ ! -e "$venv/lowsuper-stamp" ] || return 0
-  run_step "installing the test tools into $venv" "$pip_advice" pip_install "$venv" $("$python" -c '
+  run_step "installing the test tools into $venv" "$pip_advice" \
+    pip_install_pinned "$venv" $("$python" -c '
 import sys, tomllib
 extra = tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["test"]
 print(*(each.replace(" ", "") for each in extra if not each.startswith("lowsuper")))
@@ -105,6 +106,55 @@ set_up_tests() {
   unpack_appliance_packages
 }
 
+set_up_quick_tests() {
+  require_build_tools
+  install_test_environment
+}
+
+# is_in_quick_tier PATH: the path is absolute.
+is_in_quick_tier() {
+  for directory in $quick_tiers; do
+    case $1/ in "$root/$directory"/*) return 0 ;; esac
+  done
+  return 1
+}
+
+# selects_only_quick_tests ARGUMENT...: whether these arguments confine pytest to the quick tiers.
+selects_only_quick_tests() (
+  cd "$root" || exit
+  has_quick_path=false
+  is_value=false
+  for argument; do
+    if "$is_value"; then
+      is_value=false
+      continue
+    fi
+    case $argument in
+    -k | -m | --deselect | --ignore | --rootdir) is_value=true ;; # it may look like a test's path
+    -*) ;;
+    *)
+      path=$(readlink -m "${argument%%::*}")
+      if is_in_quick_tier "$path"; then
+        has_quick_path=true
+      else
+        case $path/ in "$root/" | "$root"/tests/*) return 1 ;; esac
+      fi
+      ;;
+    esac
+  done
+  "$has_quick_path"
+)
+
+# set_up_selected_tests ARGUMENT...: install what pytest needs with these arguments.
+set_up_selected_tests() {
+  # A few quick tests compare with other programs, so they need them if a skip is an error.
+  if [ "$LOWSUPER_TIER" = any ] && selects_only_quick_tests "$@"; then
+    set_up_quick_tests
+  else
+    set_up_tests
+  fi
+}
+
 # A restricted run goes on without the programs that could not be installed. Tests check for most
 # programs that they use, but those with real processes take a few for granted.
 omit_tiers_without_programs() {
@@ -122,6 +172,11 @@ run_pytest() {
   [ -z "${tester:-}" ] || set -- setpriv --reuid="$tester" --regid="$tester" --init-groups \
     env HOME="$scratch" USER="$tester" LOGNAME="$tester" "$@"
   "$@"
+}
+
+# shellcheck disable=SC2086
+run_quick_tests() {
+  run_pytest --quiet -rfE --numprocesses "$(nproc)" --maxschedchunk 20 "$@" $quick_tiers
 }
 
 # Compile the tests once instead of once per worker. The real run reports collection errors.
@@ -151,6 +206,13 @@ install_if_possible() {
   if is_root && command -v dpkg-query >/dev/null; then install_packages "$@"; fi
 }
 
+check_python() {
+  inform 'running ruff and mypy'
+  "$venv/bin/python" -m ruff check . || die 'ruff found problems'
+  "$venv/bin/python" -m ruff format --check . || die 'run "ruff format ."'
+  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
+}
+
 # Only a restricted host can lack shellcheck.
 check_scripts() {
   if ! command -v shellcheck >/dev/null; then
@@ -175,10 +237,7 @@ set_up_and_lint() {
   programs=$!
   install_test_environment
   unset PIP_COMPILE
-  inform 'running ruff and mypy'
-  "$venv/bin/python" -m ruff check . || die 'ruff found problems'
-  "$venv/bin/python" -m ruff format --check . || die 'run "ruff format ."'
-  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
+  [ -n "${TEST_SKIP_LINTERS:-}" ] || check_python
   compile_tests $quick_tiers &
   collection=$!
   compile_tests $slow_tiers
@@ -187,7 +246,7 @@ set_up_and_lint() {
     [ -n "$scratch" ] || exit 1
     omit_tiers_without_programs
   fi
-  check_scripts
+  [ -n "${TEST_SKIP_LINTERS:-}" ] || check_scripts
 }
 
 # An emulated Debian would miss its deadlines among the many workers of the slow tiers, so this test
@@ -211,8 +270,7 @@ run_all_checks() {
   run_guest_test >"$venv/guest-test.log" 2>&1 &
   guest=$!
   unpack_appliance_packages &
-  run_pytest --quiet -rfE --skip-list="$skipped" --numprocesses "$(nproc)" --maxschedchunk 20 \
-    -m "$marks" $quick_tiers || result=$?
+  run_quick_tests --skip-list="$skipped" -m "$marks" || result=$?
   wait "$!"
   wait "$guest" || result=$?
   cat "$venv/guest-test.log"

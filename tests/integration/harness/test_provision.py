@@ -15,7 +15,9 @@ from tests.support.masters import ROOT, need
 PYTHON = Path(sys.executable).resolve()
 PRELUDE = """
 python=python3 wheels=
-for part in common packages tools environment run; do . "$root/vagrant/provision/$part.sh"; done
+for part in common packages tools environment run test; do
+  . "$root/vagrant/provision/$part.sh"
+done
 log=log
 """
 
@@ -103,6 +105,31 @@ def test_new_version_makes_an_editable_installation_outdated(provision, tmp_path
         return provision(f"PATH={os.defpath} root=. python={PYTHON}; digest_inputs").stdout
 
     assert digest("1.0") == digest("1.0") != digest("1.1")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "installs_servers"),
+    [
+        ("tests/unit -k fifo", False),
+        ("-n 2 -k tests ./tests/sim/ tests/property/test_parsers.py::test[a/b]", False),
+        ('"$root/tests/unit/core" --basetemp /tmp/x', False),
+        ("tests/unit tests/root", True),
+        ("tests/unit .", True),
+        ("--ignore tests/unit", True),
+        ("-k fifo", True),
+    ],
+)
+def test_quick_tests_install_no_servers(provision, arguments, installs_servers):
+    result = provision(f"""
+        install_packages() {{ echo "$@"; }}
+        for name in require_build_tools install_test_environment unpack_kernel; do
+            eval "$name() {{ :; }}"
+        done
+        LOWSUPER_TIER=any venv=venv
+        set_up_selected_tests {arguments}
+    """)
+    assert result.returncode == 0, result.stderr
+    assert ("postgresql" in result.stdout.split()) == installs_servers
 
 
 def test_release_check_repeats_only_the_stages_that_have_not_passed(tmp_path):

@@ -1,0 +1,30 @@
+# The hooks use the pinned tools in .venv, which .ci/quick creates. To enable them: pre-commit install
+minimum_pre_commit_version: "3.2"
+default_install_hook_types: [pre-commit, pre-push]
+default_stages: [pre-commit]
+repos:
+  - repo: local
+    hooks:
+      - id: ruff-check
+        name: ruff check
+        entry: .venv/bin/ruff check --force-exclude
+        language: system
+        files: \.pyi?$
+      - id: ruff-format
+        name: ruff format
+        entry: .venv/bin/ruff format --force-exclude
+        language: system
+        files: \.pyi?$
+      - id: mypy
+        name: mypy
+        entry: .venv/bin/mypy
+        language: system
+        files: \.pyi?$|^pyproject\.toml$
+        pass_filenames: false
+      - id: quick
+        name: .ci/quick
+        entry: .ci/quick
+        language: script
+        stages: [pre-push]
+        always_run: true
+        pass_filenames: false
