@@ -20,10 +20,10 @@ from lowsuper.control.server import LATER, PARK
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon import AwaitingPidfile, Stopping, Up
 from lowsuper.core.master import has_finished
-from lowsuper.core.master.conditions import has_failed, is_serving
-from lowsuper.core.master.dependencies import find_non_propagating, find_unmet, with_dependents
+from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.disabled import find_blocked
-from lowsuper.core.master.pending import find_previous
+from lowsuper.core.master.pending import find_previous, select_running
+from lowsuper.core.master.restart_guard import RestartGuard, find_stopped
 from lowsuper.core.master.start_order import find_stopped_smart
 from lowsuper.core.master.states import RUNNING, START
 from lowsuper.core.report.log_events import DaemonSignalled
@@ -109,8 +109,7 @@ class CommandHandler:
         self._require_sockets(names, in_turn=in_turn)
         if in_turn:
             self._require_same_release(names)
-        else:
-            self._require_oneshots(names)
+        self._require_oneshots(command, names)
         if self._supervisor.master.phase != RUNNING:
             return []  # hooks may be changing the files
         stopped = self._find_interrupted(names, in_turn=in_turn)
@@ -128,15 +127,13 @@ class CommandHandler:
         if not self._supervisor.is_drained:
             yield LATER
         self._context.require_running()
+        self._require_oneshots(command, names)  # one may have failed during the check
         return warnings
 
     def _find_interrupted(self, names: list[str], *, in_turn: bool) -> list[DaemonSpec]:
         """Return the settings for the next start of each serving daemon that a restart stops."""
         spec, master, table = self._supervisor.spec, self._supervisor.master, self._supervisor.table
-        stopped = {each.name for each in index_of(spec).select(names) if not each.overlap}
-        if not in_turn:
-            needed = stopped - find_non_propagating(spec, master, table.states)
-            stopped.update(with_dependents(spec, master, needed, table.states))
+        stopped = find_stopped(spec, master, names, table.states, in_turn=in_turn)
         pinned = () if in_turn else master.deployment.pinned
         return [
             (find_previous(master, x.name) or table.specs[x.name]) if x.name in pinned else x
@@ -159,22 +156,15 @@ class CommandHandler:
                 text = f"{daemon.name} would start the rejected release {daemon.chdir}"
                 raise RequestError(FAILED, f"{text}; switch the link and use lowsuper apply")
 
-    def _require_oneshots(self, names: list[str]) -> None:
-        """Raise RequestError if a failed oneshot would keep a serving daemon from coming back."""
-        spec, states = self._supervisor.spec, self._supervisor.states
-        index = index_of(spec)
-        failed = {name for name in index.oneshots.difference(names) if has_failed(states[name])}
-        if not failed:
-            return
-        serving = (
-            x.name for x in index.select(names) if not x.overlap and is_serving(states[x.name])
-        )
-        # Unlike one after a crash, a requested restart may be meant to load the new code.
-        master = self._supervisor.master.with_deployment(spared=frozenset())
-        for name, unmet in find_unmet(spec, master, serving, states).items():
-            for oneshot in index.in_file_order(failed.intersection(unmet.lost)):
-                text = f"{name} requires {oneshot}, which has failed; start it first"
-                raise RequestError(FAILED, text)
+    def _require_oneshots(self, command: str, names: list[str]) -> None:
+        """Raise RequestError if a restart would stop a daemon whose required oneshot has failed."""
+        master = self._supervisor.master
+        states = self._supervisor.states
+        if command == "try-restart":
+            names = list(select_running(master, names, states))
+        guard = RestartGuard(self._supervisor.spec, master, states, names)
+        if refusal := guard.find_refusal(names, in_turn=command == "rolling-restart"):
+            raise RequestError(FAILED, refusal)
 
     def _describe_outlook(self, command: str, connection: ClientConnection) -> dict[str, object]:
         """Return the fields that tell a client how to wait for the result of a start or restart."""

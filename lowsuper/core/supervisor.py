@@ -13,7 +13,7 @@ from lowsuper.core import daemon as machine
 from lowsuper.core import master
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.record import Record
-from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, is_recycled
+from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_INTERVAL, ONESHOT, is_recycled
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.events import (
     AnnounceReady,
@@ -76,7 +76,12 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.master import legion, plan, trials
-from lowsuper.core.master.conditions import has_run_failed, is_accompanied
+from lowsuper.core.master.conditions import (
+    has_run_failed,
+    is_accompanied,
+    judge_attempt,
+    shows_failed_attempt,
+)
 from lowsuper.core.master.decode import ShutdownRequest, decode_request
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.pending import (
@@ -179,6 +184,9 @@ class Supervisor:
         self.master = state
         self.table.resume(daemons)
         self.table.restored = find_substituted(state) | state.deployment.undone
+        for name, spec in self.specs.items():  # 1.0.0 did not save `failed_oneshots`
+            if spec.kind == ONESHOT and shows_failed_attempt(self.states[name]):
+                self._mark_oneshot(name, has_failed=True)
 
     def has_active_daemons(self, name: str) -> bool:
         """Return whether any daemon of a legion may still have processes."""
@@ -280,6 +288,8 @@ class Supervisor:
         state, actions = machine.step(limited, before, event, self._effects.now())
         if state is not before:
             table.states[name] = state
+            if spec.kind == ONESHOT:
+                self._record_attempt(spec, before, event, state)
             self._effects.on_state_changed(name, state)
             if master.awaits_state_changes(self.master):
                 self._queue_state_change(name)
@@ -302,6 +312,19 @@ class Supervisor:
             failure = _daemon_failure_event(action, error)
             if failure is not None:
                 self._followups.append((name, failure))
+
+    def _record_attempt(
+        self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
+    ) -> None:
+        is_success = judge_attempt(spec, before, event, state)
+        if is_success is not None:
+            name = find_owner(self.master, spec.name) or spec.name  # the runs of a job can overlap
+            self._mark_oneshot(name, has_failed=not is_success)
+
+    def _mark_oneshot(self, name: str, *, has_failed: bool) -> None:
+        failed = self.master.failed_oneshots
+        if has_failed != (name in failed):
+            self.master = self.master.replace(failed_oneshots=failed ^ {name})
 
     def _report_failed_run(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
@@ -476,6 +499,7 @@ class Supervisor:
                 self.table.restore(name, alias)
             case RemoveDaemon(name=name):
                 self.table.remove(name)
+                self._mark_oneshot(name, has_failed=False)
                 effects.on_daemon_removed(name)
             case RunHook(hook=hook):
                 effects.run_hook(hook)

@@ -13,7 +13,8 @@ from lowsuper.core.daemon import (
     Up,
 )
 from lowsuper.core.daemon.states import DONE, DOWN, FAILED, RELOADED
-from lowsuper.core.events import Kill, Reload, Restart, Stop, Terminate
+from lowsuper.core.events import Exited, Kill, Reload, Restart, Stop, Terminate
+from lowsuper.core.spec.model import has_succeeded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -110,6 +111,27 @@ def has_run_failed(before: State, event: DaemonEvent, after: State) -> bool:
     if has_finished(after) or is_start_pending(after):  # a oneshot has succeeded
         return False
     return after.run != before.run or not isinstance(after, alive)
+
+
+def judge_attempt(
+    oneshot: DaemonSpec, before: State, event: DaemonEvent, after: State
+) -> bool | None:
+    """Return whether a oneshot's attempt has succeeded, or None if the transition has no result.
+
+    A oneshot counts as failed from a failed attempt until a successful one, whatever its state is
+    meanwhile. An attempt that a request interrupts has no result.
+    """
+    if has_finished(after):
+        return True
+    if isinstance(event, Exited) and has_succeeded(oneshot, event.status):
+        return None  # `post_stop` or the stop of its remaining processes comes first
+    return False if has_run_failed(before, event, after) else None
+
+
+def shows_failed_attempt(state: State) -> bool:
+    """Return whether the state of a oneshot alone proves that its last attempt has failed."""
+    is_retry = isinstance(state, Starting | Up) and state.spawns > 1
+    return is_retry or (is_broken(state) and not has_finished(state))
 
 
 def can_share_check(daemon: DaemonSpec) -> bool:

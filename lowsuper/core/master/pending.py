@@ -21,7 +21,7 @@ from lowsuper.core.spec.model import outlives_master, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
     from typing import Literal
 
     from lowsuper.core.master.states import Daemons, MasterState, Names, Outcome
@@ -132,6 +132,14 @@ def select_autostart(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[
 def is_stopped(state: MasterState, name: str, daemons: Daemons) -> bool:
     """Return whether a daemon is inactive and has not been sent a Start event."""
     return is_inactive(daemons.get(name)) and name not in state.order.starting
+
+
+def select_running(state: MasterState, names: Collection[str], daemons: Daemons) -> Names:
+    """Return those of these daemons that `try-restart` restarts."""
+    idle = {name for name in names if is_stopped(state, name, daemons)}
+    idle.difference_update(find_serving_old_instances(state, daemons), state.deployment.rejected)
+    idle.update(state.manually_stopped)
+    return tuple(name for name in names if name not in idle)
 
 
 def find_active_manual(spec: MasterSpec, state: MasterState, daemons: Daemons) -> tuple[str, ...]:

@@ -23,11 +23,11 @@ from lowsuper.core.master.conditions import has_finished, is_inactive, is_stoppi
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
-    find_serving_old_instances,
     find_waiting,
     is_stopped,
     select_autostart,
     select_enabled,
+    select_running,
 )
 from lowsuper.core.master.states import SKIPPED, START, TERMINATE, MasterState
 from lowsuper.core.report.log_events import ScheduledRunBlocked, ScheduledRunSkipped
@@ -81,12 +81,7 @@ def handle_command(
         case "restart" | "try-restart":
             state = start_order.replace_unsupervised(spec, state, names, daemons)
             if command == "try-restart":
-                idle = {n for n in names if is_stopped(state, n, daemons)}
-                idle.difference_update(
-                    find_serving_old_instances(state, daemons), state.deployment.rejected
-                )
-                idle.update(state.manually_stopped)
-                names = tuple(name for name in names if name not in idle)
+                names = select_running(state, names, daemons)
             else:
                 state = _replace_started_by_hand(spec, state, names, daemons)
                 if not index_of(spec).oneshots.isdisjoint(names):  # they are to wait for it

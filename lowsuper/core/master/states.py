@@ -237,6 +237,7 @@ class MasterState(Record):
     code: int = 0  # the master's exit code
     active_count: int = 0  # daemons that were sent Start and are not down yet
     pending_starts: int = 0  # daemons whose first start attempt has no outcome yet
+    failed_oneshots: NameSet = NONE  # including jobs; see `conditions.judge_attempt`
     # Which daemons should run.
     manually_stopped: Names = ()  # stopped by an operator, until explicitly started
     disabled: Names = ()  # see `disabled`

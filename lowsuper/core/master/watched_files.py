@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Finished
-from lowsuper.core.events import ReloadFileTouched
+from lowsuper.core.events import Log, ReloadFileTouched
 from lowsuper.core.master import requests, throttle
+from lowsuper.core.master.pending import select_running
+from lowsuper.core.master.restart_guard import RestartGuard
 from lowsuper.core.master.states import FileChanges
+from lowsuper.core.report.log_events import RequestIgnored
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,11 +64,17 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
                 finished.append(each.name)
         elif touched := [path for path in files.touched if path in each.touch]:
             by_reason.setdefault(f"touch {touched[0]}", []).append(each.name)
+    changed = [name for names in by_reason.values() for name in names]
+    running = select_running(state, changed, daemons)
+    guard = RestartGuard(spec, state, daemons, (*running, *finished))
+    refusals = {name: text for name in running if (text := guard.find_refusal((name,)))}
     actions: Actions = ()
     for reason, names in by_reason.items():
+        logs = [Log(RequestIgnored(reason, refusals[name])) for name in names if name in refusals]
+        allowed = tuple(name for name in names if name not in refusals)
         state, more = requests.handle_command(
-            spec, state, "try-restart", tuple(names), daemons, reason=reason
+            spec, state, "try-restart", allowed, daemons, reason=reason
         )
-        actions = (*actions, *more)
+        actions = (*actions, *logs, *more)
     due = tuple(dict.fromkeys((*state.due, *finished)))
     return state.replace(files=FileChanges(), due=due), actions

@@ -243,7 +243,7 @@ def test_rollback_whose_migration_refuses_the_new_schema(masters, keys):
         assert (code, "rejected" in output) == (1, False)
         [pid] = serving(client).values()
         client.reexec()
-        assert keys or run(masters, "restart", "web")[0] == 1
+        assert run(masters, "restart", "web")[0] == 1
         os.kill(pid, 9)
         wait_until(lambda: serving(client).get("web", pid) != pid)
 

@@ -17,7 +17,7 @@ from lowsuper.client.daemon import Daemon, Reasons
 from lowsuper.client.startup import _StartTracker
 from lowsuper.control.commands import CommandHandler
 from lowsuper.control.context import RequestContext
-from lowsuper.control.protocol import STOPPED, ControlRequest
+from lowsuper.control.protocol import STOPPED, ControlRequest, RequestError
 from lowsuper.control.queries import QueryHandler
 from lowsuper.control.reload import ReloadHandler
 from lowsuper.control.server import PARK
@@ -223,6 +223,14 @@ class Master:
         return None if handler._hook_run else not hooks.failure
 
     # Commands.
+
+    def refuses(self, command: str, names) -> bool:
+        """Return whether a kind of restart is refused because a oneshot has failed."""
+        try:
+            CommandHandler(self._context, None, WORKERS)._require_oneshots(command, list(names))
+        except RequestError:
+            return True
+        return False
 
     def change_state(self, verb: str, name: str, *, rolling: bool) -> Wait:
         request = ControlRequest(verb, (name,), rolling=rolling)

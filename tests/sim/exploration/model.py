@@ -340,6 +340,8 @@ class Step:
             self.client = Client(verb, target)
             return
         if verb == "restart":
+            if self.master.refuses("rolling-restart" if rolling else verb, names):
+                return
             self._permit_restart(names, is_gradual=rolling)
         runs = {each.name: each.run for each in self.processes.values()}
         for name in names:

@@ -1,0 +1,100 @@
+"""No requested restart replaces a serving daemon whose required oneshot has failed."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.report.log_events import RequestIgnored
+from tests.sim.scenario import Control, Operator
+
+BOOT = "boot db:; migrate: type=oneshot; web: requires=migrate,db touch=/stamp watch=/src"
+FAIL = ("install migrate --crash=40", "start migrate")
+
+
+def play(*steps, keys=""):
+    operator = Operator()
+    for step in (f"{BOOT}; {keys}" if keys else BOOT, *steps):
+        operator.play(step)
+    return operator
+
+
+def refuses(operator, request):
+    command, *names = request.split()
+    return Control(operator.master.supervisor).refuses(command, names)
+
+
+@pytest.mark.parametrize("keys", ["", "web: overlap=true", "migrate: restart=never"])
+@pytest.mark.parametrize(
+    "step",
+    ["wait", "apply", "apply web: v2", "reexec", "reset-failed migrate", "start migrate (1s)"],
+)
+def test_every_path_refuses(keys, step):
+    operator = play(*FAIL, step, keys=keys)
+    for command in ("restart", "try-restart", "rolling-restart"):
+        assert refuses(operator, f"{command} web")
+    for path in ("/stamp", "/src"):
+        assert "web" not in operator.play(f"touch {path}")
+    assert len(operator.master.logged(RequestIgnored)) == 2
+
+
+@pytest.mark.parametrize("failure", ["--crash", "--missing", "--exit=never"])
+def test_only_a_success_ends_the_refusal(failure):
+    steps = f"install migrate {failure}", "start migrate", "stop migrate"
+    operator = play(*steps, keys="migrate: start_timeout=5s")
+    assert refuses(operator, "restart web")
+    operator.play("install migrate")
+    operator.play("start migrate")
+    assert "start web" in operator.play("touch /stamp")
+
+
+def test_interrupted_attempt_is_no_failure():
+    assert not refuses(play("start migrate (1s)", "stop migrate"), "restart web")
+
+
+def test_success_with_a_remaining_process_is_no_failure():
+    assert not refuses(play("install migrate --child=5", "start migrate (3s)"), "restart web")
+
+
+def test_restart_may_include_the_oneshot():
+    operator = play(*FAIL, keys="migrate: restart=never")
+    assert not refuses(operator, "restart migrate web")
+    assert refuses(operator, "try-restart migrate web")  # that would skip it
+
+
+@pytest.mark.parametrize("restart", ["never", "on-failure"])
+def test_watch_may_include_the_oneshot(restart):
+    operator = play(*FAIL, "install migrate", keys=f"migrate: watch=/src restart={restart}")
+    assert operator.play("touch /src").endswith("done migrate, start web")
+
+
+def test_touch_restarts_the_other_daemons():
+    assert "start other" in play(*FAIL, keys="other: touch=/stamp").play("touch /stamp")
+
+
+def test_failure_behind_a_oneshot_that_has_to_run_again():
+    operator = play(*FAIL, keys="smoke: type=oneshot requires=migrate; web: requires=smoke")
+    assert not refuses(operator, "restart web")
+    assert refuses(operator, "restart smoke web")
+    operator.play("apply smoke: v2")
+    assert refuses(operator, "restart web")
+
+
+def test_restart_of_a_dependency_is_refused_only_if_the_daemon_would_stay_down():
+    operator = play(*FAIL)
+    assert refuses(operator, "restart db")
+    operator.play("apply")
+    assert not refuses(operator, "restart db")
+    assert "start web" in operator.play("restart db")
+
+
+def test_old_configuration_does_not_need_a_new_oneshot():
+    operator = play("apply seed: type=oneshot --crash; web: v2 requires=seed")
+    assert not refuses(operator, "restart web")
+
+
+def test_failure_is_recognized_in_a_state_that_did_not_record_it():
+    operator = play("install migrate --crash", "start migrate")
+    supervisor = operator.master.supervisor
+    supervisor.master = supervisor.master.replace(failed_oneshots=frozenset())
+    operator.play("reexec (0.001s)")
+    assert refuses(operator, "restart web")
