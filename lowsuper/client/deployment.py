@@ -6,6 +6,7 @@ from contextlib import suppress
 from time import monotonic
 
 from lowsuper.client.connection import ClientError, UnknownNameError, WaitTimeoutError
+from lowsuper.client.oneshots import Oneshots
 from lowsuper.client.startup import (
     INACTIVE_STATES,
     EventWaiter,
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from lowsuper.client.startup import MasterClient, ProgressCallback
 
     Plan = dict[str, dict[str, Any]]  # by daemon name; see `diff` in lowsuper-control(7)
+    Groups = dict[str, list[str]]  # the daemons in each of `_GROUPS`
 
 RECOVERY_TIMEOUT = 30.0  # seconds after a failure, if the caller has set no deadline
 _GROUPS = {
@@ -46,8 +48,9 @@ def await_deployment(
 ) -> None:
     """Wait until the daemons of an `apply` are up; see `startup.await_up`.
 
-    `on_failure` gets the message of the first failure. The error is raised when the reverts and
-    trials are over, and its `answer` lists the daemons of each group in `result`.
+    `on_failure` gets the message of the first failure. The error is raised when the reverts,
+    the trials and the first attempts of oneshots are over. Its `answer` lists the daemons of each
+    group in `result`.
     """
     changes, runs = response.get("changes", {}), response.get("runs", {})
     rejoins = any(key.startswith("legion") for key in changes.get("master", ()))
@@ -59,40 +62,77 @@ def await_deployment(
         if "changes" not in response:  # a rolling restart
             await_rejected(master, error, end)
             raise
-        plan = changes.get("plan", {}).get("daemons", {})
-        answer, message = error.answer, error.message
+        oneshots = Oneshots(response)
+        answer = error.answer
+        message = error.message
+        if error.code == "timeout":
+            with suppress(ClientError):
+                for name, attempt in oneshots.find_retried(master).items():
+                    cause = attempt["failure"].removeprefix(f"{name}: ")
+                    message += f"; {name} has failed and is being retried: {cause}"
+                    answer = {**answer, "lines": [*answer.get("lines", ()), *attempt["lines"]]}
         if on_failure is not None:
             on_failure(message)
         with suppress(ClientError):
-            result = _Aftermath(plan, runs, answer.get("failed", "")).wait(master, end, on_progress)
-            texts = [f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names]
-            moved = {name for name, keys in changes.get("changed", {}).items() if "publish" in keys}
-            if moved.intersection(result["old"]) and moved.intersection(result["new"]):
-                texts.append(_MIXED_PORTS)
-            answer = {"lines": [], **answer, "result": result, "outlook": "; ".join(texts)}
+            plan = changes.get("plan", {}).get("daemons", {})
+            aftermath = _Aftermath(plan, runs, answer.get("failed", ""), oneshots)
+            result, running = aftermath.wait(master, end, on_progress)
+            outlook = _describe_outlook(changes, result, running)
+            answer = {"lines": [], **answer, "result": result, "outlook": outlook}
+            answer["running_oneshots"] = running
         raise type(error)(error.code, message, answer) from None
+
+
+def _describe_outlook(changes: dict[str, Any], result: Groups, running: list[str]) -> str:
+    """Describe what a failed deployment has left behind."""
+    texts = [f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names]
+    moved = {name for name, keys in changes.get("changed", {}).items() if "publish" in keys}
+    if moved.intersection(result["old"]) and moved.intersection(result["new"]):
+        texts.append(_MIXED_PORTS)
+    if running:
+        texts.append(f"still running, and another apply may interrupt: {abridge(running)}")
+    return "; ".join(texts)
 
 
 class _Aftermath:
     """Follows the daemons of a failed `apply`, and sorts them into `_GROUPS`."""
 
-    def __init__(self, plan: Plan, runs: dict[str, int], failed: str) -> None:
-        self._plan, self._runs, self._failed = plan, runs, failed
+    def __init__(self, plan: Plan, runs: dict[str, int], failed: str, oneshots: Oneshots) -> None:
+        self._plan = plan
+        self._runs = runs
+        self._failed = failed
+        self._oneshots = oneshots
         self._broken = set[str]()  # seen to fail; their retries are not awaited
 
     def wait(
         self, master: MasterClient, end: float | None, on_progress: ProgressCallback | None
-    ) -> dict[str, list[str]]:
-        """Return the groups once no revert or trial is pending, or at the deadline."""
+    ) -> tuple[Groups, list[str]]:
+        """Return the groups and the running oneshots, at the latest at the deadline."""
         end = monotonic() + RECOVERY_TIMEOUT if end is None else end
+        was_settled = False
         with EventWaiter(master, end, on_progress, "in time") as waiter:
             while True:
-                result = self._sort(daemons := master.status())
-                awaited = [name for name in result["pending"] if self._is_awaited(daemons[name])]
-                if not awaited or monotonic() >= end:
-                    return result
-                with suppress(WaitTimeoutError, UnknownNameError):  # query the status again
-                    waiter.wait(awaited)
+                daemons = master.status()
+                result = self._sort(daemons)
+                awaited = self._list_awaited(daemons, result)
+                # Race: one status can fall between the end of a oneshot and the start of the next.
+                if (was_settled and not awaited) or monotonic() >= end:
+                    return result, self._oneshots.list_running(daemons)
+                was_settled = not awaited
+                if awaited:
+                    with suppress(WaitTimeoutError, UnknownNameError):  # query the status again
+                        waiter.wait(awaited)
+
+    def _list_awaited(self, daemons: dict[str, Daemon], result: Groups) -> list[str]:
+        """Return the daemons and oneshots that a rollback must not interrupt."""
+        pending = [daemons[name] for name in result["pending"] if daemons[name].type != "oneshot"]
+        recovering = [each.name for each in pending if self._is_awaited(each)]
+        covered = _find_covered(daemons)
+        # A daemon that an operator has stopped is not in `runs`.
+        down = [daemons[name] for name in result["down"] if name in self._runs]
+        down += [each for each in pending if not (each.ready or each.name in covered)]
+        is_urgent = any(each.type != "oneshot" for each in down)
+        return recovering + self._oneshots.list_awaited(daemons, is_urgent=is_urgent)
 
     def _is_awaited(self, daemon: Daemon) -> bool:
         """Return whether a pending daemon is on trial or takes part in a revert.
@@ -104,9 +144,9 @@ class _Aftermath:
         is_exchanged = "substitutes" in self._plan.get(daemon.name, {})
         return is_exchanged or daemon.rollout in ("active", "failed")
 
-    def _sort(self, daemons: dict[str, Daemon]) -> dict[str, list[str]]:
-        covered = {name.partition("~")[0] for name, x in daemons.items() if "~" in name and x.ready}
-        result: dict[str, list[str]] = {key: [] for key in _GROUPS}
+    def _sort(self, daemons: dict[str, Daemon]) -> Groups:
+        covered = _find_covered(daemons)
+        result: Groups = {key: [] for key in _GROUPS}
         for name, daemon in daemons.items():
             if "~" not in name and (name in self._plan or name in self._runs or daemon.rollout):
                 group = self._classify(daemon)
@@ -137,6 +177,11 @@ class _Aftermath:
             return "failed"
         is_due = daemon.is_active and daemon.run <= self._runs.get(daemon.name, -1)
         return "pending" if is_due or daemon.rollout in ("queued", "active") else "new"
+
+
+def _find_covered(daemons: dict[str, Daemon]) -> set[str]:
+    """Return the daemons whose old instance is serving."""
+    return {name.partition("~")[0] for name, each in daemons.items() if "~" in name and each.ready}
 
 
 def _is_between_runs(daemon: Daemon) -> bool:

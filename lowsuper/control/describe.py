@@ -521,6 +521,11 @@ def failure_text(event: LogEvent | None) -> str | None:
     return None if event is None else messages.format_log_event(event)
 
 
+def is_fault(event: LogEvent) -> bool:
+    """Return whether an event reports the failure of a start or a run."""
+    return isinstance(event, Failure | DaemonDied)
+
+
 def find_failure(history: DaemonHistory, stage: str | None, state: State) -> LogEvent | None:
     """Return the event of a failed start. Later starts do not hide that of a failed deployment."""
     faults = [x for _, x in history.events if isinstance(x, Failure | DaemonDied | DaemonCompleted)]
@@ -539,7 +544,7 @@ def find_exit_before_failure(history: DaemonHistory) -> Ns | None:
     for at, event in history.events:
         if isinstance(event, DaemonStarted):
             before_run = exited_at
-        if isinstance(event, Failure | DaemonDied):
+        if is_fault(event):
             before_failure = before_run
         if isinstance(event, DaemonDied | DaemonStopped | DaemonCompleted):
             exited_at = at

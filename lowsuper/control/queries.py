@@ -27,6 +27,7 @@ from lowsuper.core.base.output_text import MAX_BYTES, bound
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Down, Up
 from lowsuper.core.master import find_pending, find_waiting, is_ready, selection
+from lowsuper.core.master.conditions import is_inactive, is_start_pending
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.disabled import find_blocked, is_disabled
 from lowsuper.core.master.legion import find_resigned, is_disallowed
@@ -81,9 +82,10 @@ class QueryHandler:
             self._output.on_started(self._supervisor.specs[name])
 
     def on_log_event(self, name: str, event: LogEvent) -> None:
-        """Discard a daemon's cached status, and remember the log of a run that is reverted."""
+        """Discard a daemon's cached status, and remember the log of a reverted or retried run."""
         self.invalidate(name)
-        if type(event) is RecoveryStarted:
+        is_failed_attempt = self._is_retried(name) and describe.is_fault(event)
+        if type(event) is RecoveryStarted or is_failed_attempt:
             spec, now = self._supervisor.specs[name], format_rfc3339(time_ns())
             self._failed_runs[name] = spec, self._output.mark_failure(spec, now)
 
@@ -134,7 +136,9 @@ class QueryHandler:
         spec = yield from self._context.resolve_one(request)
         name = spec.name
         history = self._master.histories.get(name)
-        lines, no_lines = yield from self._read_output(spec, connection)
+        is_reverted = self._find_rollout_stage(name) == "reverted"
+        lines, no_lines = yield from self._read_output(spec, connection, of_failure=is_reverted)
+        failed_attempt = yield from self._describe_failed_attempt(spec, connection)
         if self._supervisor.specs.get(name) is not spec:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
@@ -150,6 +154,7 @@ class QueryHandler:
             **self._describe(name, spec, waiting),
             **self._describe_devices(),
             **self._describe_notices(),
+            **failed_attempt,
             failure=describe.failure_text(fault),
             failed_step=fault.step if isinstance(fault, StartFailed) else None,
             clean_exit=last is not None and has_succeeded(configured, last.status),
@@ -180,14 +185,33 @@ class QueryHandler:
             **timestamp_fields(now),
         )
 
-    def _read_output(
+    def _is_retried(self, name: str) -> bool:
+        """Return whether a oneshot has failed, and its restart policy has taken over."""
+        if name not in self._supervisor.master.failed_oneshots:
+            return False
+        state = self._supervisor.states.get(name)
+        return not (is_inactive(state) or is_start_pending(state))
+
+    def _describe_failed_attempt(
         self, spec: DaemonSpec, connection: ClientConnection
+    ) -> Generator[bytes | int, None, dict[str, object]]:
+        """Return the field for the failure that the retry of a oneshot would otherwise hide."""
+        history = self._master.histories.get(spec.name)
+        events = () if history is None else history.events
+        faults = [event for _, event in events if describe.is_fault(event)]
+        if not (faults and self._is_retried(spec.name)):
+            return {}
+        lines, _ = yield from self._read_output(spec, connection, of_failure=True)
+        return {"failed_attempt": {"failure": describe.failure_text(faults[-1]), "lines": lines}}
+
+    def _read_output(
+        self, spec: DaemonSpec, connection: ClientConnection, *, of_failure: bool
     ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
-        """Return the lines for `why`: after a revert, those of the run that has failed."""
+        """Return the lines for `why`: the latest, or those of the run that has failed."""
         history, since, until = self._master.histories.get(spec.name), "", None
         if history is not None and (exited_at := describe.find_exit_before_failure(history)):
             since = format_rfc3339(time_ns() - monotonic_ns() + exited_at)
-        if self._find_rollout_stage(spec.name) == "reverted" and spec.name in self._failed_runs:
+        if of_failure and spec.name in self._failed_runs:
             spec, until = self._failed_runs[spec.name]
         read = self._output.read_last
         lines, no_lines = yield from read(spec, connection, WHY_LOG_TIMEOUT, since, until)

@@ -97,7 +97,15 @@ class ReloadHandler:
             for key, found in (yield from self._workers.inspect(connection, check_files)).items():
                 if remaining := {name: x for name, x in found.items() if name not in moved}:
                     description[key] = remaining
-        yield success_response(changes=description, names=names, runs=runs, **result.warnings)
+        fields = {**self._describe_needed(runs), **result.warnings}
+        yield success_response(changes=description, names=names, runs=runs, **fields)
+
+    def _describe_needed(self, runs: dict[str, RunId]) -> dict[str, list[str]]:
+        """Return the field for the started oneshots on which a daemon depends, if there are any."""
+        index = index_of(self._supervisor.spec)
+        started = index.oneshots.intersection(runs)
+        needed = [each.name for each in index.list_dependencies() if each.name in started]
+        return {"needed_oneshots": needed} if needed else {}
 
     def on_state_change(self, name: str, state: State) -> None:
         """Follow the daemons that an apply has started."""

@@ -8,10 +8,12 @@ import re
 import socket
 import subprocess
 import sys
+import time
 
 import pytest
 
 from lowsuper.client import ClientError
+from lowsuper.client.deployment import await_deployment
 from tests.support.control import socket_of
 from tests.support.deployments import QUICK, SLEEP, connect, run, serving, wait_replaced
 from tests.support.masters import DEADLINE, PROGRAM, needs_root, read_environ, wait_file
@@ -303,3 +305,37 @@ def test_error_names_the_steps_that_move_a_port_to_listen(masters):
             masters.write(f"{text}overlap = {overlap}\n")
             client.apply(wait=True, timeout=DEADLINE)
         assert client.status()["web"].release.endswith("v2")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", ["", "log = migrate.log\n"])
+def test_timeout_shows_the_failure_that_a_retry_hides(masters, keys):
+    migrate = f"[daemon:migrate]\ntype = oneshot\nrelease = current\ncommand = ./app\n{keys}"
+    retry = "sleep 0.2; seq 100; touch ../retried; exec sleep 1000"
+    with start(masters, migrate, "true") as client:
+        switch(masters, "v2", f"mkdir tried || {{ {retry}; }}; echo violated; exit 3")
+        response = client.request("apply")
+        wait_until((masters.directory / "retried").exists)
+        with pytest.raises(ClientError) as failure:
+            await_deployment(client, response, time.monotonic(), None)
+    assert failure.value.code == "timeout"
+    assert "exited with 3" in failure.value.message
+    assert any("violated" in line for line in failure.value.answer["lines"])
+    assert failure.value.answer["running_oneshots"] == ["migrate"]
+
+
+@pytest.mark.slow
+def test_failed_apply_lets_a_chain_of_migrations_finish(masters):
+    gate = masters.directory / "gate"
+    oneshots = (
+        "[daemon:assets, schema, data]\ntype = oneshot\n[daemon:assets]\ncommand = false\n"
+        f"[daemon:schema]\ncommand = until test -e {gate}; do sleep 0.05; done\n"
+        "[daemon:data]\ncommand = sleep 0.2\nafter = schema\n"
+    )
+    with start(masters, WEB) as client:
+        masters.write(EDITION + WEB + oneshots)
+        response = client.request("apply")
+        with pytest.raises(ClientError) as failure:
+            await_deployment(client, response, None, None, lambda _: gate.touch())
+    assert response["needed_oneshots"] == ["schema"]
+    assert failure.value.answer["result"]["new"] == ["schema", "data"]
