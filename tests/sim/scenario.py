@@ -78,6 +78,7 @@ LOG = {
     "ReloadFailed": "restored",
     "ActionThrottled": "throttled",
     "RequestIgnored": "ignored",
+    "SmartWaitExpired": "wait expired",
     "ShutdownCompleted": "exit {code}",
 }
 LEGION = "legion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef"
@@ -288,6 +289,10 @@ class Operator:
         self.master.fifo("R")
 
     def shutdown(self, _):
+        self.master.terminate()
+
+    def end_container(self, _):
+        self.master.ask(events.SmartFateChanged("stop"))
         self.master.terminate()
 
     def disable(self, names):

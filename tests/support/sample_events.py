@@ -46,6 +46,7 @@ from lowsuper.core.report.log_events import (
     ShutdownCompleted,
     ShutdownForced,
     ShutdownStarted,
+    SmartWaitExpired,
     SpawnStalled,
     StartFailed,
     StartRefusedNotLord,
@@ -384,6 +385,13 @@ LINES = [
     (
         ShutdownStarted("SIGTERM", 1, 2),
         "SIGTERM: stopping 1 daemon, leaving 2 daemons running",
+    ),
+    (
+        SmartWaitExpired(("db",), ("worker",), 5 * SECOND),
+        (
+            "timed out after 5 s waiting for worker to stop; stopping smart daemons now: db; "
+            "to wait longer, declare the dependency with requires or after in a daemon section"
+        ),
     ),
     (ShutdownForced("SIGINT"), "SIGINT again: sending SIGKILL to all stopping daemons"),
     (

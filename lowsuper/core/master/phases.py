@@ -258,7 +258,9 @@ def _on_fate_changed(
     state = state.replace(smart_fate=event.fate)
     if is_awaited:
         smart = [each.name for each in spec.daemons if outlives_master(each)]
-        return stop_order.stop(spec, state, smart, STOP, daemons)
+        state, timer = stop_order.begin_smart_wait(spec, state, now)
+        state, stops = stop_order.stop(spec, state, smart, STOP, daemons)
+        return state, (*timer, *stops)
     if event.reason and state.phase not in (STOPPING, ENDED):
         return shut_down(spec, state, event.reason, daemons, now)
     return state, ()
@@ -420,7 +422,7 @@ def _on_daemon_notification(
 def _on_timer(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Handle changed files and delayed hooks; `step` retries delayed starts and reloads."""
     if state.phase in (STOPPING, ENDED):
-        return state, ()
+        return stop_order.expire_smart_wait(spec, state, now)
     state, timer = throttle.set_timer(state, now)
     handle = advance_tasks if now < state.files.deadline else _on_files_settled
     state, actions = handle(spec, state, daemons, now)

@@ -76,6 +76,7 @@ class Ordering(Record):
     waits: tuple[Wait, ...] = ()  # see `core.reload.succession`
     former_dependencies: frozenset[tuple[str, str]] = frozenset()  # of processes; not configured
     outdated: NameSet = NONE  # smart daemons whose next start must not adopt a running process
+    stop_last: NameSet = NONE  # smart daemons that a shutdown stops after the plain ones
 
 
 class Reloading(Record):

@@ -2,25 +2,35 @@
 
 A daemon that is stopped along with a required dependency starts again when that dependency does.
 Dependents include old instances, and processes whose dependency the configuration no longer has.
+
+A shutdown that stops smart daemons lets them wait for the plain ones too, for a limited time. A
+smart daemon is often their database, and `attach-daemon` cannot declare that dependency.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.events import Dispatch, Reload, Stop, StopIfRunning, Terminate
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import Dispatch, Log, Reload, Stop, StopIfRunning, Terminate
+from lowsuper.core.master import throttle
 from lowsuper.core.master.dependencies import with_dependents
 from lowsuper.core.master.pending import find_unsupervised, is_stopped, select_enabled
 from lowsuper.core.master.start_order import drop_waiting, find_stopped_smart
-from lowsuper.core.master.states import RELOAD, START, STOP
+from lowsuper.core.master.states import NONE, RELOAD, START, STOP
+from lowsuper.core.report.log_events import SmartWaitExpired
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import outlives_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.master.states import Daemons, MasterState, Names, Ordering, Result
+    from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Ordering, Result
     from lowsuper.core.spec.index import DaemonIndex
     from lowsuper.core.spec.model import MasterSpec
+
+SMART_WAIT = 5 * SECOND  # half of the time after which `docker stop` kills the container
 
 
 def stop(
@@ -111,6 +121,47 @@ def stop_and_start(
     return stop(spec, state, names, mode, daemons)
 
 
+def begin_smart_wait(spec: MasterSpec, state: MasterState, now: Ns) -> Result:
+    """Let the smart daemons stop last, if the shutdown that began at `state.since` stops them."""
+    smart = frozenset(each.name for each in spec.daemons if outlives_master(each))
+    deadline = state.since + SMART_WAIT
+    if state.smart_fate != STOP or not smart or now >= deadline:
+        return state, ()
+    return throttle.wake_at(state.with_order(stop_last=smart), now, "smart daemons", deadline)
+
+
+def expire_smart_wait(spec: MasterSpec, state: MasterState, now: Ns) -> Result:
+    """Stop the smart daemons whose time is up, except those that a dependent still needs."""
+    order = state.order
+    waiting = order.stop_last & order.stop_queue
+    if not waiting:
+        return state, ()
+    if now < state.since + SMART_WAIT:  # the timer was for something else
+        return throttle.set_timer(state, now)
+    state, stops = _advance(spec, state.with_order(stop_last=NONE), waiting)
+    if not stops:
+        return state, ()
+    smart = tuple(sorted(waiting - state.order.stop_queue))
+    plain = tuple(sorted((order.stopping | order.stop_queue) - order.stop_last))
+    return state, (Log(SmartWaitExpired(smart, plain, SMART_WAIT)), *stops)
+
+
+def _select_waiting_smart(index: DaemonIndex, order: Ordering, eligible: set[str]) -> NameSet:
+    """Return the smart daemons that still wait for plain ones when the `eligible` ones stop."""
+    if not (order.stopping | eligible) <= order.stop_last:
+        return order.stop_last
+    # Any plain daemon that remains is waiting for smart dependents, which must therefore go first.
+    needed = list(order.stop_queue - order.stop_last)
+    if not needed:
+        return NONE
+    dependents = set[str]()
+    for name in needed:
+        for cohort in (each for node in index.nodes_of(name) for each in index.dependents(node)):
+            needed += cohort.names - dependents
+            dependents |= cohort.names
+    return order.stop_last - dependents
+
+
 def cancel_stop(spec: MasterSpec, state: MasterState, names: Iterable[str]) -> Result:
     """Remove these daemons from the stop order, and stop those that were waiting for them."""
     order = state.order
@@ -192,12 +243,16 @@ def _advance(spec: MasterSpec, state: MasterState, candidates: Collection[str]) 
     """Stop those of the queued `candidates` whose dependents have stopped, last in file first."""
     index = index_of(spec)
     order = state.order
+    if order.stop_last and order.stopping <= order.stop_last:  # no plain daemon is stopping
+        candidates = (order.stop_last & order.stop_queue).union(candidates)
     nodes = {node for name in candidates for node in index.nodes_of(name)}
     needed = {node for node in nodes if _has_stopping_dependent(index, order, node)}
     eligible = {name for name in candidates if needed.isdisjoint(index.nodes_of(name))}
     held = _select_formerly_needed(index, state, eligible)
     if order.stopping or eligible != held:  # otherwise old and new dependencies form a cycle
         eligible -= held
+    if not order.stop_last.isdisjoint(eligible):
+        eligible -= _select_waiting_smart(index, order, eligible)
     queue = order.stop_queue - eligible if eligible else order.stop_queue
     has_stale_modes = order.stop_modes and not queue  # the last queued daemon has exited by itself
     if not (eligible or has_stale_modes):

@@ -276,8 +276,9 @@ def shut_down(
     }
     smart = min(state.active_count - already_down, len(surviving))
     log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
+    state, timer = stop_order.begin_smart_wait(spec, state.replace(since=now), now)
     state, stop_actions = _stop_daemons(spec, state, surviving, daemons)
-    shutdown_actions: Actions = (Log(log_event), *load, *stop_actions, *hook)
+    shutdown_actions: Actions = (Log(log_event), *load, *timer, *stop_actions, *hook)
     # Hooks meant for the unprivileged user must not run if privileges were never dropped.
     exit_hooks = (
         ()
@@ -287,7 +288,6 @@ def shut_down(
     tasks: tuple[Task | Hook, ...] = (DRAIN, *exit_hooks, FINISH)
     state = state.replace(
         phase=STOPPING,
-        since=now,
         tasks=tasks,
         touch_hooks=(),
         due=(),
@@ -317,7 +317,7 @@ def _stop_daemons(
         names = tuple(name for name in names if name not in surviving)
     elif state.smart_fate == STOP:  # a reload may have left some that are yet to be adopted
         state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
-    has_order = index_of(spec).has_order or state.order.former_dependencies
+    has_order = index_of(spec).has_order or state.order.former_dependencies or state.order.stop_last
     if not (has_order or lookups or state.smart_fate == UNDECIDED):
         return state, (Broadcast(Stop()),)
     state, stops = stop_order.stop(spec, state, names, STOP, daemons)

@@ -460,6 +460,16 @@ class ShutdownStarted(Record):
     smart: int = 0  # daemons that are left running
 
 
+class SmartWaitExpired(Record):
+    """A shutdown stops smart daemons although plain ones have not finished stopping."""
+
+    wire_name = "SmartWaitExpired"
+
+    stopped: tuple[str, ...]
+    remaining: tuple[str, ...]
+    waited: Ns
+
+
 class ShutdownForced(Record):
     """A second shutdown request made the master kill the remaining daemons."""
 
@@ -625,6 +635,7 @@ MasterLogEvent = (
     | HookFailed
     | StartupCompleted
     | ShutdownStarted
+    | SmartWaitExpired
     | ShutdownForced
     | ReloadStarted
     | ApplyStarted

@@ -326,6 +326,12 @@ def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
         case log_events.ShutdownStarted(reason=why, count=count, smart=smart):
             left_running = f", leaving {_format_daemon_count(smart)} running" if smart else ""
             return f"{why}: stopping {_format_daemon_count(count)}{left_running}"
+        case log_events.SmartWaitExpired(stopped=smart, remaining=plain, waited=waited):
+            return (
+                f"timed out after {format_duration(waited)} waiting for {', '.join(plain)} "
+                f"to stop; stopping smart daemons now: {', '.join(smart)}; "
+                "to wait longer, declare the dependency with requires or after in a daemon section"
+            )
         case log_events.ShutdownForced(reason=why):
             return f"{why} again: sending SIGKILL to all stopping daemons"
         case log_events.ReloadStarted(reason=why, brutal=brutal):

@@ -16,7 +16,7 @@ _WARNINGS = (
     *(events.DependencyUnavailable, events.ScheduledRunSkipped, events.ScheduledRunBlocked),
     *(events.PidfileInUse, events.PidfileOverdue, events.PidfileMismatch),
     *(events.DaemonInBackground, events.WatchLoopDetected, events.LeadershipLost),
-    *(events.ActionThrottled, events.RequestIgnored),
+    *(events.ActionThrottled, events.RequestIgnored, events.SmartWaitExpired),
     events.LegionLogLine,  # errors and changes of membership, which the agent does not tell apart
 )
 
