@@ -91,12 +91,17 @@ class NotReady(Record):
     detail: str  # why the probe failed
 
 
+TIMED_OUT = "timed-out"
+RATE_LIMITED = "rate-limited"  # HTTP status 429
+
+
 class HealthCheckResult(Record):
     """The result of a health check."""
 
     run: RunId
     detail: str = ""  # why the check failed; "": it passed
     could_run: bool = True  # if not, the check is being retried
+    cause: str = ""  # TIMED_OUT, RATE_LIMITED, or "" for any other result
 
 
 class PolicyChanged(Record):

@@ -245,12 +245,26 @@ class Supervisor:
                 continue
             elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
-            elif type(event) is HealthCheckResult and is_accompanied(
-                name, self.master.deployment, self.table.specs, self.table.states
-            ):
-                self._postpone_check(name)
+            elif type(event) is HealthCheckResult:
+                self._on_probe(name, state, event)
             else:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
+
+    def _on_probe(self, name: str, state: State, event: HealthCheckResult) -> None:
+        """Pass the result of a health probe to its daemon, unless it says nothing about that."""
+        result: HealthCheckResult | None = event
+        if is_accompanied(name, self.master.deployment, self.table.specs, self.table.states):
+            result = None
+        elif type(state) is machine.Up and state.run == event.run:
+            now = self._effects.now()
+            if state.series or now < self.master.excuse_429_until:
+                self.master, result = trials.review_probe(
+                    self.spec, self.master, name, state.series, event, now=now
+                )
+        if result is None:
+            self._postpone_check(name)
+        else:
+            self._step_daemon(name, result)
 
     def _install_spec(self, spec: MasterSpec) -> None:
         """Install a configuration. Removed daemons are kept until they are down."""
@@ -539,7 +553,7 @@ class Supervisor:
         self._postpone_check(alias)
 
     def _postpone_check(self, name: str) -> None:
-        """Schedule the next health check of an old process, which keeps its latest result."""
+        """Schedule the next health check of a process, which keeps its latest result."""
         spec, run = self.table.specs[name], self.table.states[name].run
         if spec.health is not None:
             at = self._effects.now() + (spec.health_every or DEFAULT_HEALTH_INTERVAL)

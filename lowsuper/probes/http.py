@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from struct import Struct
 
+from lowsuper.core.events import RATE_LIMITED, TIMED_OUT
 from lowsuper.linux.native import lib
 from lowsuper.probes.runner import DAEMON_ERRNOS
 from lowsuper.process.plan import EXEC, SpawnPlan
@@ -24,13 +25,15 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.spawn import Spawner
 
-    ResultCallback = Callable[[str, bool], None]
-    """Receives "" or the reason for a failure, and whether that is evidence about the daemon."""
+    ResultCallback = Callable[[str, bool, str], None]
+    """Receives "" or the reason for a failure, whether that is evidence about the daemon, and the
+    `cause` of a `HealthCheckResult`."""
 
 REQUEST = Struct("=Qq")  # struct lowsuper_http_request
 RESULT = Struct(f"=Qii{lib.LOWSUPER_HTTP_LINE_MAX}s")  # struct lowsuper_http_result
 HEADERS = "Accept-Encoding: identity\r\nUser-Agent: lowsuper\r\nConnection: close\r\n"
 PASSING = range(200, 400)
+TOO_MANY_REQUESTS = 429
 FAILURES = {
     lib.LOWSUPER_HTTP_NO_RESPONSE: "connection closed without a response",
     lib.LOWSUPER_HTTP_INCOMPLETE: "incomplete response headers",
@@ -90,12 +93,14 @@ class HttpWorker:
         for request_id, outcome, code, line in RESULT.iter_unpack(data):
             if on_result := self._pending.pop(request_id, None):
                 is_evidence = outcome != lib.LOWSUPER_HTTP_ERROR or code in DAEMON_ERRNOS
-                on_result(describe_result(outcome, code, line), is_evidence)
+                on_result(
+                    describe_result(outcome, code, line), is_evidence, _find_cause(outcome, code)
+                )
         if not data:
             self._worker = None
             pending, self._pending = self._pending, {}
             for on_result in pending.values():
-                on_result("the HTTP worker exited", False)
+                on_result("the HTTP worker exited", False, "")
 
     def close(self) -> None:
         """Kill the worker and discard all pending requests."""
@@ -103,6 +108,12 @@ class HttpWorker:
         if self._worker is not None:
             self._worker.close(waits=True)
             self._worker = None
+
+
+def _find_cause(outcome: int, code: int) -> str:
+    if outcome == lib.LOWSUPER_HTTP_COMPLETE and code == TOO_MANY_REQUESTS:
+        return RATE_LIMITED
+    return TIMED_OUT if outcome == lib.LOWSUPER_HTTP_TIMED_OUT else ""
 
 
 def describe_result(outcome: int, code: int, line: bytes) -> str:

@@ -115,12 +115,12 @@ class ProbeRunner:
             self.close()
             self._post(self.name, HealthCheckResult(self.run) if self._once else Ready(self.run))
 
-    def fail(self, finding: str) -> None:
+    def fail(self, finding: str, cause: str = "") -> None:
         """Report evidence that the daemon is not ready, or not healthy. Compare `unknown`."""
         self.is_unknown = False
         if self._once and not self.is_closed:
             self.close()
-            self._post(self.name, HealthCheckResult(self.run, finding))
+            self._post(self.name, HealthCheckResult(self.run, finding, cause=cause))
         elif not self.is_closed and finding != self._finding:
             self._finding = finding
             self._post(self.name, NotReady(self.run, finding))

@@ -21,6 +21,7 @@ from struct import pack
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import TIMED_OUT
 from lowsuper.linux import discard, pathpolicy
 from lowsuper.linux.loop import WRITE
 from lowsuper.linux.primitives import _socket
@@ -140,7 +141,9 @@ class TcpProbe:
         self._conflicts, self._target, self._http_worker = conflicts, target, http_worker
         self._title = target if http_worker is None else f"http:{target}"
         self._request = 0
-        self._findings: list[str] = []  # failures at the addresses tried so far
+        self._findings: list[
+            tuple[str, str]
+        ] = []  # reason and cause, for the addresses tried so far
         self._addresses = split_target(target)
         self._next = 0
         self._socket: _socket.socket | None = None
@@ -177,7 +180,7 @@ class TcpProbe:
             self._handle_connect_result(errno)
             return
         self._loop.watch(sock.fileno(), WRITE, self._on_outcome)
-        self._prober.wait(CONNECT_TIMEOUT, lambda: self._fail("connection timed out"))
+        self._prober.wait(CONNECT_TIMEOUT, lambda: self._fail("connection timed out", TIMED_OUT))
 
     def _on_outcome(self) -> None:
         sock = self._socket
@@ -214,25 +217,26 @@ class TcpProbe:
         self._close_socket()
         self._prober.wait(timeout + WORKER_GRACE, http_worker.reset)
 
-    def _on_response(self, finding: str, is_evidence: bool) -> None:
+    def _on_response(self, finding: str, is_evidence: bool, cause: str) -> None:
         self._request = 0
         if not is_evidence:
             self._prober.unknown(finding, self._start)
         elif finding:
-            self._fail(finding)
+            self._fail(finding, cause)
         else:
             self._prober.succeed()
 
-    def _fail(self, reason: str) -> None:
+    def _fail(self, reason: str, cause: str = "") -> None:
         self._close_socket()
-        self._findings.append(reason)
+        self._findings.append((reason, cause))
         self._next = (self._next + 1) % len(self._addresses)
         if self._next:
             self._start()
             return
         failures, self._findings = self._findings, []
-        specific = [each for each in failures if each != REFUSED] or failures
-        self._prober.fail(f"{self._title}: {specific[0]}")
+        specific = [each for each in failures if each[0] != REFUSED] or failures
+        reason, cause = specific[0]
+        self._prober.fail(f"{self._title}: {reason}", cause)
         self._prober.retry(self._start)
 
     def _close_socket(self) -> None:

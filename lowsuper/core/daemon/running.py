@@ -126,7 +126,10 @@ def _on_health_event(
         return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
     if not state.series:
         return _on_check_result(spec, state, event.detail, now)
-    probes, failed = state.probes + 1, state.failed_probes + bool(event.detail)
+    if event.cause:  # each further probe would take as long, or be refused too
+        return _on_check_result(spec, _set_series(state, state.series), event.detail, now)
+    probes = state.probes + 1
+    failed = state.failed_probes + bool(event.detail)
     if failed < SERIES_FAILURES and probes < state.series:
         state = state.replace(probes=probes, failed_probes=failed)
         return state, (ScheduleHealthCheck(state.run, now),)

@@ -112,6 +112,9 @@ def step(
     if state.deployment.is_active and not has_dispatch(actions) and _may_judge(state, event):
         state, more = _advance_deployment(spec, state, event, daemons, now)
         actions = (*actions, *more)
+    deployment = state.deployment
+    if deployment.probe_results and not (deployment.trials or deployment.rollouts):
+        state = state.with_deployment(probe_results=())
     if spec.exit_when_done and outcomes.is_done(spec, state, daemons):
         state = state.replace(code=outcomes.final_exit_code(spec, daemons))
         reason = "all daemons have finished"

@@ -70,7 +70,7 @@ def enqueue(state: MasterState, queue: Names, siblings: Names = ()) -> MasterSta
     ordered = sorted(names, key=lambda n: (n not in failed, n not in unproven))
     rollout = Rollout(tuple(ordered), tuple(name for name in done if name not in names))
     state = trials.set_outcome(trials.end(state, names), names, None)
-    return state.with_deployment(rollouts=(*others, rollout))
+    return trials.forget_probes(state, scope).with_deployment(rollouts=(*others, rollout))
 
 
 def request(spec: MasterSpec, state: MasterState, names: Names) -> MasterState:

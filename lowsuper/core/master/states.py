@@ -119,6 +119,15 @@ class Trial(Record):
     run: RunId = 0  # the run that is ready; 0 in the saved state of 0.6.0
 
 
+class ProbeResults(Record):
+    """The latest results of the series in a daemon's trial; see `trials.review_probe`."""
+
+    wire_name = "ProbeResults"
+
+    name: str
+    details: tuple[str, ...]  # why each probe has failed, or ""; the latest is last
+
+
 class Inquiry(Record):
     """The question of whether a rejected daemon was at fault; see `rejected`."""
 
@@ -169,6 +178,7 @@ class Deployment(Record):
     rejected: NameSet = NONE  # kept down after a failed health check; see `rejected`
     inquiries: tuple[Inquiry, ...] = ()  # about some of those
     spared: NameSet = NONE  # untouched by `apply`, and exempt from the oneshots that it repeats
+    probe_results: tuple[ProbeResults, ...] = ()  # the daemon that was probed last is last
 
     def find(self, *outcomes: Outcome) -> NameSet:
         """Return the daemons that have one of these outcomes."""
@@ -254,6 +264,7 @@ class MasterState(Record):
     reload: Reloading = Reloading()
     deployment: Deployment = Deployment()
     files: FileChanges = FileChanges()
+    excuse_429_until: Ns = 0  # a series of probes may have used up an application's rate limit
     # Rate limits, by action: see `throttle`.
     buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
     delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run

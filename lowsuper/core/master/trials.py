@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up, commands
-from lowsuper.core.events import CheckHealth, Dispatch
+from lowsuper.core.daemon.running import SERIES_FAILURES
+from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, CheckHealth, Dispatch
 from lowsuper.core.master import throttle
 from lowsuper.core.master.conditions import (
     can_share_check,
@@ -18,7 +19,7 @@ from lowsuper.core.master.conditions import (
     is_serving,
 )
 from lowsuper.core.master.pending import has_reversible_trial
-from lowsuper.core.master.states import Trial
+from lowsuper.core.master.states import ProbeResults, Trial
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME, is_connector
 
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
 
     from lowsuper.core.base.units import Ns
-    from lowsuper.core.events import MasterAction
+    from lowsuper.core.events import HealthCheckResult, MasterAction
     from lowsuper.core.master.states import Actions, Daemons, MasterState, NameSet, Outcome, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
@@ -38,6 +39,7 @@ _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
 # keeps errors in 5% of the responses from failing a larger set, whose next trials find the fault.
 _PROBES_PER_PROCESS = 15
 _MAX_PROBES = 100
+_RATE_LIMIT_WINDOW = 60 * SECOND
 
 
 def find_names(state: MasterState) -> NameSet:
@@ -49,7 +51,7 @@ def begin(state: MasterState, names: Collection[str]) -> MasterState:
     """Put the next run of these daemons on trial, and clear their earlier outcomes."""
     if not names:
         return state
-    state = set_outcome(end(state, names), names, None)
+    state = forget_probes(set_outcome(end(state, names), names, None), names)
     return state.with_deployment(trials=(*state.deployment.trials, *map(Trial, sorted(names))))
 
 
@@ -197,6 +199,53 @@ def _measure_series(
     if not (others and are_reliable):
         return 0
     return min(_PROBES_PER_PROCESS * (len(others) + 1), _MAX_PROBES)
+
+
+def review_probe(
+    spec: MasterSpec,
+    state: MasterState,
+    name: str,
+    series: int,
+    event: HealthCheckResult,
+    *,
+    now: Ns,
+) -> tuple[MasterState, HealthCheckResult | None]:
+    """Keep a series of probes from failing a release through the application's rate limit.
+
+    Return the result that the daemon gets, or None if its check has to be repeated. `series` is
+    the length of the series to which the probe belongs, or 0.
+    """
+    excusing = state.replace(excuse_429_until=now + _RATE_LIMIT_WINDOW)
+    if event.cause != RATE_LIMITED:
+        return (_record_probe(excusing, name, series, event) if series else state), event
+    # The trial of the previous replica may have left nothing of the limit.
+    earlier = _list_probes(state, index_of(spec).siblings(name))[-series:] if series else []
+    if not earlier:
+        return state, None if now < state.excuse_429_until else event
+    failures = [detail for detail in earlier if detail]
+    has_failed = len(failures) / len(earlier) >= SERIES_FAILURES / series
+    return excusing, event.replace(detail=failures[-1] if has_failed else "")
+
+
+def _record_probe(
+    state: MasterState, name: str, series: int, event: HealthCheckResult
+) -> MasterState:
+    weight = SERIES_FAILURES if event.cause == TIMED_OUT else 1  # a timeout fails a whole series
+    details = _list_probes(state, (name,)) + [event.detail] * weight
+    others = forget_probes(state, (name,)).deployment.probe_results
+    own = ProbeResults(name, tuple(details[-series:]))
+    return state.with_deployment(probe_results=(*others, own))
+
+
+def _list_probes(state: MasterState, names: Collection[str]) -> list[str]:
+    results = state.deployment.probe_results
+    return [detail for each in results if each.name in names for detail in each.details]
+
+
+def forget_probes(state: MasterState, names: Collection[str]) -> MasterState:
+    """Forget the probes of these daemons, which say nothing about their next release."""
+    others = tuple(each for each in state.deployment.probe_results if each.name not in names)
+    return state.with_deployment(probe_results=others)
 
 
 def _default_uptime(daemon: DaemonSpec) -> Ns:

@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import RATE_LIMITED, TIMED_OUT
 from lowsuper.linux.loop import EventLoop
 from lowsuper.probes.http import HttpWorker
 from tests.support.masters import DEADLINE, children_of, name_of
@@ -33,9 +34,10 @@ class Probes:
         client, server = socket.socketpair(type=kind)
         self._stack.enter_context(server).settimeout(DEADLINE)
 
-        def store(finding, is_evidence):
+        def store(finding, is_evidence, cause):
             self._results[server] = ("fail" if finding else "pass") if is_evidence else "unknown"
             self.finding = finding
+            self.cause = cause
 
         with client:
             self._worker.submit(client.fileno(), "localhost:80", path, timeout, store)
@@ -81,7 +83,11 @@ def test_other_final_status_fails(probes):
     statuses = (b"101 Upgrade", b"2\xb20", b"2000", b"20", b"200\0", b"000", b"400", b"503 Bu\x1by")
     for line in (b"SSH 200", b"", *(b"HTTP/1.1 " + status for status in statuses)):
         assert probes.respond(HINTS + line + b"\r\n\r\n" + OK) == "fail", line
-    assert probes.finding == "503 Bu?y"
+    assert (probes.finding, probes.cause) == ("503 Bu?y", "")
+
+
+def test_rate_limit_is_recognized(probes):
+    assert (probes.respond(b"HTTP/1.1 429\n\n"), probes.cause) == ("fail", RATE_LIMITED)
 
 
 def test_damaged_responses_do_not_crash_the_worker(probes):
@@ -109,6 +115,7 @@ def test_silent_and_endless_responses_time_out(probes):
         while True:
             endless.sendall(100 * HINTS)
     assert probes.result(silent) == probes.result(endless) == "fail"
+    assert probes.cause == TIMED_OUT
 
 
 def test_delay_in_the_worker_is_not_a_timeout(probes):

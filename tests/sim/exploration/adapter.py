@@ -143,6 +143,8 @@ class Master:
         # delayed action matters only to a rate limit.
         deadlines = sorted({("", at) for _, at in supervisor.master.delayed if at > NOW})
         state = supervisor.master.replace(buckets=(), since=0, delayed=tuple(deadlines))
+        # No probe of these systems gets a 429.
+        state = state.replace(excuse_429_until=0).with_deployment(probe_results=())
         previous = share(supervisor._previous) if may_revert(state) else None
         return Snapshot(share(supervisor.spec), state, daemons, previous)
 
