@@ -43,7 +43,7 @@ add_executable(lowsuper-helper
   helper/main.c helper/process.c helper/report.c
   helper/start/descriptors.c helper/start/exec.c helper/start/filter.c helper/start/isolate.c
   helper/start/plan.c helper/start/privileges.c helper/start/rlimits.c helper/start/spare.c
-  helper/start/join.c helper/start/mounts.c helper/start/steps.c
+  helper/start/join.c helper/start/mounts.c helper/start/null_device.c helper/start/steps.c
   helper/domain/guard.c helper/domain/keeper.c helper/domain/nsinit.c helper/domain/shim.c
   helper/domain/reaper.c
   helper/http/response.c helper/http/worker.c

@@ -128,7 +128,7 @@ def _enter_and_run(
     spawner = _open_spawner(jail)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     if jail.has_separate_root:
-        null_device.make_private(null_fd)
+        null_device.make_private(null_fd, 0, 1, 2)
     if jail.net or jail.netns is not None:
         namespace.join_netns(jail)
 

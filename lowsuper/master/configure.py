@@ -28,7 +28,6 @@ class ConfigApplier:
     """Passes a configuration to the master's components."""
 
     _watches: DaemonWatches | None = None  # created on first use
-    _has_private_null = False
 
     def __init__(
         self, context: MasterContext, runs: DaemonRunner, subsystems: OptionalSubsystems
@@ -63,11 +62,6 @@ class ConfigApplier:
     def configure_daemons(self, spec: MasterSpec) -> None:
         """Provide the users, sockets and images of a configuration and of earlier generations."""
         in_effect = self._context.supervisor.table.in_effect(spec)
-        if not self._has_private_null and [each for each in spec.daemons if each.root]:
-            from lowsuper.linux.null_device import make_private
-
-            make_private(self._context.null_fd)
-            self._has_private_null = True
         self._context.users.configure(spec, in_effect)
         if (overlays := self._runs.preparer.overlays) is not None:
             overlays.may_revert = lambda: self._may_revert(spec)

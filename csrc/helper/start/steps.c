@@ -144,6 +144,7 @@ static const struct step first_steps[] = {
 static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_LOG, step_log },
 	{ LOWSUPER_STEP_FDS, step_fds },
+	{ LOWSUPER_STEP_FDS, step_null_device },
 	{ LOWSUPER_STEP_TTY, step_tty },
 	{ LOWSUPER_STEP_COUNT, step_settings },
 	{ LOWSUPER_STEP_JOIN, step_join },

@@ -13,6 +13,9 @@ int step_fds(struct task *task, int32_t *arg);
 int step_tty(struct task *task, int32_t *arg);
 int step_pty(struct task *task, int32_t *arg);
 
+/* null_device.c */
+int step_null_device(struct task *task, int32_t *arg);
+
 /* rlimits.c */
 int step_rlimits(struct task *task, int32_t *arg);
 int step_process_limit(struct task *task, int32_t *arg);

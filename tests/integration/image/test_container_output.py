@@ -120,7 +120,6 @@ def test_input_is_not_the_null_device_of_the_host(masters, layout):
     path, host = f"/proc/{pid}/fd/0", os.stat("/dev/null")
     assert os.stat(path).st_rdev == host.st_rdev
     assert not os.path.samestat(os.stat(path), host)
-    assert os.statvfs(path).f_flag & os.ST_RDONLY
     assert master.stop() == 0
 
 

@@ -44,15 +44,14 @@ def status_of(pid: int) -> dict[str, str]:
 
 def files_of(pid: int) -> dict[int, tuple[int, int]]:
     """Return device and inode number of every descriptor of a process."""
-    found = {}
-    for name in os.listdir(f"/proc/{pid}/fd"):
-        status = os.stat(f"/proc/{pid}/fd/{name}")
-        found[int(name)] = (status.st_dev, status.st_ino)
-    return found
+    directory = f"/proc/{pid}/fd"
+    return {int(name): identity(f"{directory}/{name}") for name in os.listdir(directory)}
 
 
-def identity(file: int | bytes) -> tuple[int, int]:
+def identity(file: int | bytes | str) -> tuple[int, int]:
     status = os.stat(file)
+    if status.st_rdev == os.stat(os.devnull).st_rdev:
+        status = os.stat(os.devnull)  # a child may have its own node
     return status.st_dev, status.st_ino
 
 

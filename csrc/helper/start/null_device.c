@@ -1,0 +1,138 @@
+/*
+ * Give a process its own null device.
+ *
+ * /dev/stdout leads to the inode behind descriptor 1. If that is the host's /dev/null, a program
+ * that hands its log to another user, as nginx does, changes the node for the whole host.
+ */
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <linux/capability.h>
+#include <sched.h>
+#include <sys/prctl.h>
+#include <sys/stat.h>
+#include <sys/sysmacros.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "common/syscalls.h"
+#include "helper/helper.h"
+#include "helper/start/steps.h"
+#include "protocol/plan.h"
+
+/* Constants from linux/mount.h, which older systems lack. */
+#define FSOPEN_CLOEXEC_ 1u
+#define FSCONFIG_CMD_CREATE_ 6
+#define FSMOUNT_CLOEXEC_ 1u
+
+#define NULL_DEVICE makedev(1, 3)
+#define DIRECTORY "dev"
+#define NODE DIRECTORY "/null" /* so that /proc/PID/fd shows the usual name */
+
+static int is_null(int fd)
+{
+	struct stat status;
+
+	return !fstat(fd, &status) && S_ISCHR(status.st_mode) && status.st_rdev == NULL_DEVICE;
+}
+
+/* Return a detached tmpfs, which disappears with its last open file, or -1. See fsopen(2). */
+static int create_tmpfs(void)
+{
+	const int context = (int)syscall(SYS_fsopen, "tmpfs", FSOPEN_CLOEXEC_);
+	int tree = -1;
+
+	if (context < 0)
+		return -1;
+	if (!syscall(SYS_fsconfig, context, FSCONFIG_CMD_CREATE_, NULL, NULL, 0))
+		tree = (int)syscall(SYS_fsmount, context, FSMOUNT_CLOEXEC_, 0);
+	close(context);
+	return tree;
+}
+
+/* Return a descriptor for a new node, or -1. */
+static int open_new_node(void)
+{
+	const int tree = create_tmpfs();
+	int fd = -1;
+
+	if (tree < 0)
+		return -1;
+	if (!mkdirat(tree, DIRECTORY, 0700) && !mknodat(tree, NODE, S_IFCHR, NULL_DEVICE) &&
+	    !fchmodat(tree, NODE, 0666, 0))
+		fd = openat(tree, NODE, O_RDWR | O_CLOEXEC);
+	close(tree);
+	return fd;
+}
+
+static void replace_null_descriptors(const struct task *task)
+{
+	const int fd = open_new_node();
+
+	if (fd < 0)
+		return;
+	for (uint32_t i = 0; i < task->plan->fds; i++)
+		if (is_null(task->fds[i].target))
+			dup2(fd, task->fds[i].target);
+	close(fd);
+}
+
+static int run_child(void *task)
+{
+	prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); /* SIGSYS would leave a core dump */
+	replace_null_descriptors(task);
+	return 0;
+}
+
+/*
+ * An inherited filter, such as that of systemd's SystemCallFilter=, may kill the caller of
+ * fsopen(2). Leave that risk to a child that shares our descriptors.
+ */
+static void replace_in_child(struct task *task)
+{
+	_Alignas(16) char stack[8192];
+	const pid_t pid = clone(run_child, stack + sizeof stack, CLONE_FILES, task);
+
+	if (pid > 0)
+		waitpid(pid, NULL, __WALL);
+}
+
+static int can_create_node(void)
+{
+	const uint32_t needed = 1u << CAP_SYS_ADMIN | 1u << CAP_MKNOD;
+	struct __user_cap_header_struct header = { .version = _LINUX_CAPABILITY_VERSION_3 };
+	struct __user_cap_data_struct sets[2];
+
+	return !syscall(SYS_capget, &header, sets) && (sets[0].effective & needed) == needed;
+}
+
+/* Return whether the program may be able to change the owner or mode of root's files. */
+static int may_change_node(const struct task *task)
+{
+	const struct lowsuper_plan *const plan = task->plan;
+	const int is_root = !(plan->flags & LOWSUPER_HAS_UID) || !plan->uid;
+	/* An image can bring its own set-user-ID programs. */
+	const int is_container = task->root || task_joins(task, CLONE_NEWNS);
+
+	return is_root || is_container || plan->caps[0] & LOWSUPER_FILE_CAPS;
+}
+
+static int has_null_descriptor(const struct task *task)
+{
+	for (uint32_t i = 0; i < task->plan->fds; i++)
+		if (is_null(task->fds[i].target))
+			return 1;
+	return 0;
+}
+
+/* This step follows step_fds(). Where no node can be created, the descriptors stay as they are. */
+int step_null_device(struct task *task, int32_t *arg)
+{
+	(void)arg;
+	if (!may_change_node(task) || !has_null_descriptor(task) || !can_create_node())
+		return 0;
+	if (prctl(PR_GET_SECCOMP, 0, 0, 0, 0) > 0)
+		replace_in_child(task);
+	else
+		replace_null_descriptors(task);
+	return 0;
+}
