@@ -31,7 +31,8 @@ def format_if_blank(action: FormatDisk) -> JobState:
     """Run the command if the device is blank.
 
     Raises:
-        LowsuperError, OSError: The device is unreadable, or is blank but must not be formatted.
+        LowsuperError, OSError: The device is unreadable, is blank but must not be formatted, or is
+            still blank after the command.
     """
     path = action.device
     if not (number := devices.device_number(path)):
@@ -47,7 +48,13 @@ def format_if_blank(action: FormatDisk) -> JobState:
     if _is_claimed(path) or any(_overlaps(number, other) for other in opened):
         raise LowsuperError(f"{path} is in use")
     jobs.report(f"formatting {path}, which is blank")
-    return jobs.run_command(action.command.argv)
+    result = jobs.run_command(action.command.argv)
+    if result.outcome == DONE and is_blank(path):
+        raise LowsuperError(
+            f"{path} is still blank, so the command will run at every boot; "
+            "check that it formats this device and no other"
+        )
+    return result
 
 
 def is_blank(path: str) -> bool:

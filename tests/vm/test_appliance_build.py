@@ -25,7 +25,7 @@ from tests.support.shell import Terminal
 CONFIG = """
 [machine]
 mkfs = /dev/vda mke2fs -t ext4 /dev/vda
-mkfs = /dev/vdb mkfs -t ext3 /dev/vdb
+mkfs = /dev/vdb mkfs -t ext3 /dev/vdc
 fsck = fsck -p /dev/vda
 mount = /dev/vda:/data:ext4
 [lowsuper]
@@ -114,6 +114,7 @@ def test_image_is_complete():
     Path("app/link").symlink_to("/etc/hostname")
     result = build("--add=app:/opt/app", "--add=script:/bin/script", "init.ini")
     assert result.returncode == 0, result.stderr
+    assert "names /dev/vdc instead of /dev/vdb" in result.stderr
 
     tree = unpack_image()
     listing = subprocess.check_output(["busybox", "cpio", "-tvF", "cpio"], text=True).splitlines()

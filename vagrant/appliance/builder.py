@@ -224,7 +224,9 @@ class Image:
             paths = [*re.findall(r"/[^\s:()]*", item["reason"])]
             if origin.key != "command":
                 paths += re.findall(r"^\S*?(/\S*)", origin.value)
-            if origin.key.startswith("cgroup") or any(is_below(p, mount_points) for p in paths):
+            needs_files = any(is_below(path, mount_points) for path in paths)
+            # The warning about mkfs compares only the names of devices.
+            if origin.key.startswith("cgroup") or (needs_files and origin.key != "mkfs"):
                 continue
             is_error = item["severity"] == "error"
             problem = ConfigProblem(

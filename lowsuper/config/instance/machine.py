@@ -9,6 +9,7 @@ from lowsuper.config import values
 from lowsuper.config.daemon.isolation import parse_absolute_path, parse_hostname
 from lowsuper.config.daemon.keys import KeyDefinition, normalize
 from lowsuper.config.instance.hooks import MOUNT_FLAGS, parse_mkdirs
+from lowsuper.config.instance.mkfs import check_target
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
 from lowsuper.config.read.requests import FileContents, ReadFile, ResolvePath
@@ -272,6 +273,7 @@ def read_machine(
                 problems.append(ConfigProblem(option.origin, str(error)))
             else:
                 origins += [option.origin] * (key.field == "links")
+                problems += _find_warnings(key, option)
     machine = MachineSpec().replace(**fields)
     problems += _find_misplaced(each for each in options if each.origin.file in data_files)
     links = _replace_links([*zip(machine.links, origins, strict=True)], data_files)
@@ -282,6 +284,11 @@ def read_machine(
         if each.dhcp or each.replaces_dhcp
     }
     return machine.replace(links=tuple(x for x, _ in links)), tuple(clients.values()), problems
+
+
+def _find_warnings(key: KeyDefinition, option: Option) -> list[ConfigProblem]:
+    """Return the warnings about a valid line."""
+    return check_target(parse_mkfs(option.value)[0], option.origin) if key.field == "mkfs" else []
 
 
 def _find_misplaced(options: Iterable[Option]) -> Iterator[ConfigProblem]:

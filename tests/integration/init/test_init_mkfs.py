@@ -124,3 +124,9 @@ def test_devices_in_use_and_those_of_the_roots_are_not_formatted(attach, start, 
 def test_nothing_is_formatted_if_the_roots_may_have_changed_their_names(attach, start):
     line = f"-- --roots={attach()},{attach()},/dev/absent"
     assert list_formatted(start, [attach()], command_line=line)[1] == []
+
+
+def test_disk_that_stays_blank_is_reported(attach, start):
+    disk = attach()
+    machine, _ = list_formatted(start, [disk])
+    assert f"{disk} is still blank" in machine.text
