@@ -152,6 +152,7 @@ class _Lib(Protocol):
     LOWSUPER_HAS_ROOT: int
     LOWSUPER_HAS_HOSTNAME: int
     LOWSUPER_HAS_NETNS: int
+    LOWSUPER_HAS_SHELL: int
     LOWSUPER_HAS_EXPOSED: int
     LOWSUPER_HAS_TTY: int
     LOWSUPER_HAS_PTY: int

@@ -30,10 +30,11 @@ struct task {
 	const char *hostname;
 	const char *netns;
 	const char *log;
+	char *shell;			/* runs a script without #!; NULL: that is an error */
 	const char *exposed;		/* as in lowsuper_path; only for the paths of the host */
 	int log_fd;			/* -1: none, or not open yet */
 	char **programs;
-	char **argv;			/* NULL-terminated, like envp */
+	char **argv;			/* NULL-terminated, like envp; argv[-1] is free */
 	char **envp;
 	char **paths;			/* one for each entry of `fds` whose `fd` is -1 */
 	char **mount_paths;		/* source and target of each mount */

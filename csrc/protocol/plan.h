@@ -65,6 +65,7 @@ enum lowsuper_flag {
 	LOWSUPER_FOLLOWS_MOUNTS = 4096,	/* the mount namespace receives later mounts */
 	LOWSUPER_PRIVATE_MOUNTS = 8192,	/* mounts may be of any type, not only bind mounts */
 	LOWSUPER_DROPS_DEVICE_CAPS = 16384,
+	LOWSUPER_HAS_SHELL = 32768,	/* the plan names a shell for a script without #! */
 	LOWSUPER_HAS_REAPER = 0x4000000,	/* nsinit hides behind another PID 1; see reaper.c */
 	LOWSUPER_JOINS = 0x1000000,	/* the plan includes a lowsuper_join */
 	LOWSUPER_HAS_PTY = 0x2000000,	/* one of descriptors 0 to 2 is a new pseudoterminal */
@@ -95,9 +96,9 @@ enum lowsuper_mount_flag {
  * With LOWSUPER_JOINS, a lowsuper_join comes next.
  *
  * `string_bytes` bytes of NUL-terminated strings follow. First come the working directory, root,
- * host name, log file and network namespace, each only if its HAS_* flag is set. Then come the
- * programs, argv, envp, the path of each lowsuper_fd whose `fd` is -1, and the source and target of
- * each mount. With LOWSUPER_HAS_EXPOSED, the remaining strings are the exposed directories (see
+ * host name, log file, network namespace and shell, each only if its HAS_* flag is set. Then come
+ * the programs, argv, envp, the path of each lowsuper_fd whose `fd` is -1, and the source and target
+ * of each mount. With LOWSUPER_HAS_EXPOSED, the remaining strings are the exposed directories (see
  * pathpolicy.c), and the last one is empty.
  */
 struct lowsuper_head {

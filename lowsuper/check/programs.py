@@ -33,6 +33,7 @@ class Launcher(Record):
     directory: str  # canonical
     user: UserIdentity | None  # None: that of this process
     environment: Environment | None  # None: unknown
+    script_shell: str | None = None  # as in `SpawnPlan`
 
     def check(self, program: str, *, by_shell: bool = False, depth: int = 0) -> None:
         """Search for a program as csrc/helper/start/exec.c does, and test it.
@@ -98,6 +99,8 @@ class Launcher(Record):
             raise UnusableError(f"the script is not readable by {describe_user(self.user)}")
         elif head.startswith(b"#!"):
             self._check_script(os.fsdecode(head[2:].partition(b"\n")[0]), depth)
+        elif self.script_shell and not (by_shell or depth):
+            self._check_interpreter("shell", self.script_shell, depth)
         elif not by_shell:
             reason = "neither an ELF executable nor a script with a #! line"
             raise NoFormatError(reason, "add #!/bin/sh as the first line")

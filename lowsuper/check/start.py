@@ -35,7 +35,12 @@ from lowsuper.core.spec.lifecycle import (
     STOP_COMMAND,
     parse_lifecycle_command,
 )
-from lowsuper.core.spec.model import has_plain_environment, has_private_mounts, is_connector
+from lowsuper.core.spec.model import (
+    has_plain_environment,
+    has_private_mounts,
+    is_connector,
+    script_shell_of,
+)
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import lib
@@ -466,6 +471,9 @@ class _Start:
         origin, count = self._at("command", daemon.command.text), len(found.problems)
         if daemon.entrypoint:
             origin = self._at("entrypoint", daemon.command.text)
+        launcher = launcher.replace(
+            script_shell=script_shell_of(daemon, self._conditions.spec.binsh)
+        )
         with found.about(origin, self._program_repair):
             self._check_program(launcher, plan, daemon.command, daemon.expand_command)
         program = "".join(static_argv(daemon.command)[:1])

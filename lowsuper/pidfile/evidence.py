@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.spec.identity import is_same_process
+from lowsuper.core.spec.model import script_shell_of
 from lowsuper.linux import procfs
 from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
@@ -114,7 +115,9 @@ class EvidenceCollector:
         in_domain, is_command, other = self._locate(entry, named)
         if not in_domain and isinstance(entry.program, bool):
             directory = os.path.abspath(spec.chdir or ".")
-            entry.program = program.look_up_program(spec.command, self._search_path, directory)
+            entry.program = program.look_up_program(
+                spec.command, self._search_path, directory, script_shell_of(spec)
+            )
         identity = self._identities.get(spec.name)
         # A pidfile owned by the daemon's user may select any process in the kill domain, but not
         # another user's process outside it or in a privileged `reload_command`.

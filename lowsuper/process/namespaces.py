@@ -90,6 +90,7 @@ class NamespaceView:
             programs=environment.locate(argv[0]),
             argv=tuple(map(encode, argv)),
             shown_program="",
+            script_shell=None,
             envp=environment.packed,
             has_tty=False,
             dies_with_master=True,

@@ -117,6 +117,7 @@ class SpawnPlan(Record):
     has_reaper: bool = False  # with NSINIT: the daemon sees an unprivileged PID 1 instead
     drops_device_caps: bool = False  # even if `caps` is None
     exposed: bytes = b""  # a link must not lead out of these; see `pathpolicy.pack_exposed`
+    script_shell: bytes | None = None  # runs the program if it is a script without a #! line
 
 
 class UserIdentity(Record):
@@ -246,6 +247,7 @@ def build_plan(
     settings: tuple[tuple[str, int], ...] = (),
     log: str | None = None,
     env_overrides: Sequence[EnvChange] = (),
+    script_shell: str | None = None,
 ) -> SpawnPlan:
     """Return the spawn plan for a command.
 
@@ -262,6 +264,7 @@ def build_plan(
         settings: See `find_settings`.
         log: The absolute path of the file for LOG_FD.
         env_overrides: Environment changes that are applied last.
+        script_shell: The shell for a script without a #! line, or None to refuse such a script.
 
     Raises:
         KernelError: One of these cannot be expanded.
@@ -284,6 +287,7 @@ def build_plan(
         limits=limits,
         settings=settings,
         log=None if log is None else encode(log),
+        script_shell=None if script_shell is None else encode(script_shell),
     )
 
 

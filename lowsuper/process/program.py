@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def look_up_program(
-    command: Command, path: tuple[str, ...], directory: str
+    command: Command, path: tuple[str, ...], directory: str, script_shell: str | None = None
 ) -> ExpectedProgram | None:
     """Return the executable and script by which a daemon's process can be recognized.
 
@@ -36,6 +36,7 @@ def look_up_program(
         command: The configured command. A shell command must run one identifiable program.
         path: The directories of PATH.
         directory: The daemon's absolute working directory.
+        script_shell: The shell that runs a script without a #! line, if any.
 
     Returns:
         None if the program is missing or cannot be determined statically. The result's `script` is
@@ -51,10 +52,12 @@ def look_up_program(
         command_path = command_path or program
         file = os.path.join(directory, program)
         head = _read_head(file)
-        if not head.startswith(b"#!"):
-            is_binary = head.startswith(ELF)
-            return _describe_binary(command_path, file, argv, directory) if is_binary else None
-        interpreter = _read_interpreter(head)
+        if head.startswith(ELF):
+            return _describe_binary(command_path, file, argv, directory)
+        if head.startswith(b"#!"):
+            interpreter = _read_interpreter(head)
+        else:
+            interpreter = (script_shell,) if head and script_shell else ()
         if not interpreter:
             return None
         argv = (*interpreter, program, *argv[1:])

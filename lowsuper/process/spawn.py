@@ -54,6 +54,7 @@ _OPTIONAL = (
     ("hostname", lib.LOWSUPER_HAS_HOSTNAME),
     ("log", lib.LOWSUPER_HAS_LOG),
     ("netns", lib.LOWSUPER_HAS_NETNS),
+    ("script_shell", lib.LOWSUPER_HAS_SHELL),
 )
 """The optional plan fields and the flags that mark them as present."""
 _SWITCHES = (
@@ -200,7 +201,7 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
     Raises:
         KernelError: EINVAL if a string contains a NUL byte.
     """
-    optional = (plan.chdir, plan.root, plan.hostname, plan.log, plan.netns)
+    optional = (plan.chdir, plan.root, plan.hostname, plan.log, plan.netns, plan.script_shell)
     strings = [text for text in optional if text is not None]
     programs, argv, envp, groups = plan.programs, plan.argv, plan.envp, plan.groups or ()
     paths: list[bytes] = []

@@ -1,7 +1,9 @@
 /* Steps that reset signal dispositions and execute the daemon's program. */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <fcntl.h>
 #include <signal.h>
+#include <string.h>
 #include <unistd.h>
 
 #include "common/syscalls.h"
@@ -68,9 +70,44 @@ static void fill_pid(char **envp, const char *placeholder)
 	}
 }
 
+/* Return whether a file is text without a #! line. Like a shell, examine only its first line. */
+static int is_plain_script(const char *path)
+{
+	const int fd = open(path, O_RDONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
+	char head[128] = { 0 };
+	ssize_t size;
+
+	if (fd < 0)
+		return 0;
+	size = read(fd, head, sizeof head);
+	close(fd);
+	if (size < 0 || !memcmp(head, "#!", 2) || !memcmp(head, "\177ELF", 4))
+		return 0;
+	for (ssize_t i = 0; i < size && head[i] != '\n'; i++)
+		if (!head[i])
+			return 0;
+	return 1;
+}
+
+/* Execute a file, with the plan's shell if it needs one. Sets errno on failure. */
+static void exec_file(struct task *task, char *path)
+{
+	char **const shell_argv = task->argv - 1;
+
+	execve(path, task->argv, task->envp);
+	if (errno != ENOEXEC || !task->shell)
+		return;
+	if (is_plain_script(path)) {
+		shell_argv[0] = task->shell;
+		shell_argv[1] = path;
+		execve(task->shell, shell_argv, task->envp);
+	}
+	errno = ENOEXEC;
+}
+
 /*
  * Try each candidate path as execvp(3) does: skip missing and non-executable files, and report
- * EACCES in preference to ENOENT. Unlike in execvp, ENOEXEC does not fall back to the shell.
+ * EACCES in preference to ENOENT.
  *
  * A record with err 0 is sent first. End of file after that record tells the master that the exec
  * succeeded; end of file without it means that this process was killed earlier.
@@ -90,7 +127,7 @@ int step_execve(struct task *task, int32_t *arg)
 	if (filter_install(task))
 		task_fail(task, LOWSUPER_STEP_SECCOMP, errno, 0);
 	for (uint32_t i = 0; i < task->plan->programs; i++) {
-		execve(task->programs[i], task->argv, task->envp);
+		exec_file(task, task->programs[i]);
 		switch (errno) {
 		case EACCES:
 			*arg = (int32_t)i;

@@ -67,6 +67,7 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 		   (plan->flags & LOWSUPER_HAS_ROOT ? 1u : 0u) +
 		   (plan->flags & LOWSUPER_HAS_HOSTNAME ? 1u : 0u) +
 		   (plan->flags & LOWSUPER_HAS_LOG ? 1u : 0u) +
+		   (plan->flags & LOWSUPER_HAS_SHELL ? 1u : 0u) +
 		   (plan->flags & LOWSUPER_HAS_NETNS ? 1u : 0u) + (uint64_t)plan->programs +
 		   plan->argv + plan->envp + count_paths(task) + (uint64_t)plan->mounts * 2;
 	if (plan->flags & LOWSUPER_HAS_EXPOSED && found > expected + 1 && !bytes[size - 2])
@@ -86,7 +87,10 @@ static void parse_plan(struct task *task, char *bytes, size_t size, char **slots
 		task->log = *parse_strings(&pos, &slots, 1);
 	if (plan->flags & LOWSUPER_HAS_NETNS)
 		task->netns = *parse_strings(&pos, &slots, 1);
+	if (plan->flags & LOWSUPER_HAS_SHELL)
+		task->shell = *parse_strings(&pos, &slots, 1);
 	task->programs = parse_strings(&pos, &slots, plan->programs);
+	slots++; /* room to put the shell before the arguments */
 	task->argv = parse_strings(&pos, &slots, plan->argv);
 	task->envp = parse_strings(&pos, &slots, plan->envp);
 	task->paths = parse_strings(&pos, &slots, count_paths(task));
@@ -109,8 +113,8 @@ void task_read(struct task *task, int fd)
 		_exit(127);
 	*task = (struct task){ .head = head, .log_fd = -1, .reaper_fd = -1 };
 	size = (size_t)status.st_size - sizeof head;
-	/* Reserve pointers for at most `size` strings and for the terminators of 10 arrays. */
-	capacity = size + 8 + (size + 8 + 10) * sizeof(char *);
+	/* Reserve pointers for at most `size` strings, the terminators of 11 arrays and argv[-1]. */
+	capacity = size + 8 + (size + 8 + 12) * sizeof(char *);
 	if (capacity > sizeof small)
 		bytes = mmap(NULL, capacity, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	if (bytes == MAP_FAILED)

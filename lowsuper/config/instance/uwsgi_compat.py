@@ -192,6 +192,7 @@ def _change_shell(spec: MasterSpec, shell: str) -> MasterSpec:
         return command.replace(argv=(shell, *command.argv[1:])) if command.shell else command
 
     return spec.replace(
+        binsh=shell,
         daemons=tuple(each.replace(command=change(each.command)) for each in spec.daemons),
         hooks=tuple(
             hook.replace(action=hook.action.replace(command=change(hook.action.command)))

@@ -30,6 +30,7 @@ _IGNORED_FIELDS = (
     "files",
     "empty",
     "cut_off",
+    "binsh",
     "daemons",
     "notices",
     "origins",

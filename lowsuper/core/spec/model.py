@@ -260,6 +260,7 @@ class MasterSpec(Record):
     procname_prefix: str = ""
     procname_append: str = ""
     daemons_honour_stdin: bool = False
+    binsh: str = "/bin/sh"  # for `script_shell_of`; a shell command already has it in its `argv`
     limits: tuple[ResourceLimit, ...] = ()  # applied to the daemons, never to the master
     nice: int | None = None  # the default for daemons
     vacuum: bool = False  # on exit, remove the pidfiles and FIFOs that the master created
@@ -545,6 +546,15 @@ def has_private_mounts(spec: DaemonSpec) -> bool:
     is_protected = spec.protect_system or spec.protect_home
     has_own_files = spec.private_tmp or spec.private_devices or spec.standard_mounts or spec.network
     return bool(is_protected or has_own_files)
+
+
+def script_shell_of(spec: DaemonSpec, binsh: str = "/bin/sh") -> str | None:
+    """Return the shell that runs a daemon's program if that is a script without a #! line.
+
+    uWSGI passes the commands of its options to a shell. In a section, such a script is an error.
+    """
+    is_section = spec.origin.key.startswith("[")
+    return None if is_section else binsh
 
 
 def uses_notify(spec: DaemonSpec) -> bool:

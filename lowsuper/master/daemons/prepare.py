@@ -17,6 +17,7 @@ from lowsuper.core.spec.model import (
     has_private_mounts,
     master_of,
     needs_monitoring,
+    script_shell_of,
     without_templates,
 )
 from lowsuper.core.spec.values import EnvChange
@@ -249,6 +250,7 @@ class StartPreparer:
             settings=find_settings(spec, SETTINGS),
             log=output.log_path,
             env_overrides=(*self._name_credentials(spec), *self.find_env_changes(spec)),
+            script_shell=script_shell_of(spec, master.binsh),
         )
         if spec.listen:
             names = [each.name or spec.name for each in spec.listen]

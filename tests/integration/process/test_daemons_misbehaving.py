@@ -44,10 +44,10 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
         ("/nonexistent/program", r"execve /nonexistent/program: No such file or directory \("),
         ("no-such-program-anywhere", r"execve no-such-program-anywhere: No such file"),
         ("{T}/plain", r"execve .*/plain: Permission denied \(the user lacks execute permission"),
-        ("{T}/no_hash_bang", r"execve .*/no_hash_bang: Exec format error \("),
+        ("{T}/foreign", r"execve .*/foreign: Exec format error \("),
         ("{T}/lost_interpreter", r"execve .*/lost_interpreter: No such file .*interpreter"),
         ("{T}", r"execve .*: Permission denied"),
-        ("{T}/empty", r"execve .*/empty: Exec format error"),
+        ("{T}/data", r"execve .*/data: Exec format error"),
     ],
 )
 @pytest.mark.parametrize("domain_type", ["cgroup", "shim", "pidns"])
@@ -58,9 +58,9 @@ def test_program_that_cannot_be_executed_is_reported_and_retried(
         need(IS_ROOT, "root")
     for name, text, mode in (
         ("plain", "#!/bin/sh\n", 0o644),
-        ("no_hash_bang", "echo hello\n", 0o755),
+        ("foreign", "\x7fELF\n", 0o755),
         ("lost_interpreter", "#!/no/such/interpreter\n", 0o755),
-        ("empty", "", 0o755),
+        ("data", "MZ\0\n", 0o755),
     ):
         path = masters.directory / name
         path.write_text(text)
