@@ -95,7 +95,7 @@ if TYPE_CHECKING:
         def has_pending_reload(self) -> bool:
             """Whether a reload has been requested and has not yet removed the current jail."""
 
-        def preview(self) -> MasterSpec:
+        def preview(self, running: MasterSpec) -> MasterSpec:
             """Load the configuration without applying it; raise an error if it is invalid."""
 
         @property
@@ -143,7 +143,9 @@ def _compare(outer: OuterProcessView) -> tuple[MasterSpec, changes.ConfigDiff]:
     """Load the configuration and return it with its differences from the running jail."""
     before, read = outer.spec, outer.preview
     running = {daemon.name: daemon for daemon in before.daemons}
-    new = keep_names(before, running, preview(lambda: changes.reject_emptied_files(before, read())))
+    new = keep_names(
+        before, running, preview(lambda: changes.reject_emptied_files(before, read(before)))
+    )
     diff, switched = changes.compare(before, running, new), _find_switched_links(outer)
     fields = dict.fromkeys(each.field for each in switched)
     values = (*_find_new_image(before, new, diff.values), *switched)

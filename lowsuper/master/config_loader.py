@@ -149,13 +149,13 @@ class ConfigLoader:
         """
         self._is_jailed, self._log, self._log_path = spec.jail is not None, log, path
 
-    def preview(self) -> MasterSpec:
+    def preview(self, running: MasterSpec) -> MasterSpec:
         """Return the configuration that a reload would load. For a short-lived worker.
 
         Raises:
             LowsuperError: The configuration is invalid or unreadable.
         """
-        return self._adapt(self.read(fetch=False))
+        return self._adapt(self.read(running, fetch=False))
 
     def accept(self, spec: MasterSpec) -> MasterSpec:
         """Return a reloaded configuration with overrides.
@@ -181,10 +181,13 @@ class ConfigLoader:
     def _adapt(self, spec: MasterSpec) -> MasterSpec:
         return spec if self._controller is None else self._controller.adapt(spec)
 
-    def read(self, *, is_reload: bool = True, fetch: bool = True) -> MasterSpec:
+    def read(
+        self, running: MasterSpec | None = None, *, is_reload: bool = True, fetch: bool = True
+    ) -> MasterSpec:
         """Read and validate the configuration without applying it.
 
-        With `fetch`, images that are not cached are fetched.
+        `running` is the configuration in effect, if any. With `fetch`, images that are not cached
+        are fetched.
 
         Raises:
             LowsuperError: The configuration is invalid or unreadable.
@@ -196,18 +199,23 @@ class ConfigLoader:
         try:
             if cwd_fd >= 0:
                 _chdir_or_root(self.start_directory)
-            return self._read(is_reload=is_reload, fetch=fetch)
+            return self._read(running, is_reload=is_reload, fetch=fetch)
         finally:
             if cwd_fd >= 0:
                 os.fchdir(cwd_fd)
                 os.close(cwd_fd)
 
-    def _read(self, *, is_reload: bool, fetch: bool) -> MasterSpec:
+    def _read(self, running: MasterSpec | None, *, is_reload: bool, fetch: bool) -> MasterSpec:
         inputs: list[InputFile] = []
         directory = self.start_directory
         arguments = [*self.arguments, *(self._controller.extra_files if self._controller else ())]
         spec = load_config(
-            arguments, self.environ, is_reload=is_reload, inputs=inputs, directory=directory
+            arguments,
+            self.environ,
+            is_reload=is_reload,
+            inputs=inputs,
+            directory=directory,
+            running=running,
         )
         # A jailed master never learns of later versions of the files.
         spec = spec.replace(checksums=() if spec.jail else tuple(map(find_checksum, spec.files)))
@@ -317,9 +325,10 @@ class ConfigReloader:
 
         In a jail, the result is None unless the outer process has sent one.
         """
-        if isinstance(self._source, ConfigLoader):
-            return self._source.preview
-        return self._source.take_preview(current)
+        source = self._source
+        if isinstance(source, ConfigLoader):
+            return lambda: source.preview(current)
+        return source.take_preview(current)
 
     def start(
         self,
@@ -358,7 +367,7 @@ class ConfigReloader:
             source.active_daemons = current.daemons
 
             def read() -> MasterSpec:
-                return reread(source.read, current, started, applies=applies)
+                return reread(lambda: source.read(current), current, started, applies=applies)
         else:
             from lowsuper.jail.handover import decode_daemons
 

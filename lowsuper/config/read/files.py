@@ -39,8 +39,9 @@ from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
+    from lowsuper.config.read.globs import NeededDirectory
     from lowsuper.config.read.requests import Request, Response
     from lowsuper.core.spec.model import MasterSpec
 
@@ -71,11 +72,15 @@ class RequestExecutor:
         reads_streams: bool = True,
         is_reload: bool = False,
         directory: str = "",
+        running: MasterSpec | None = None,
     ) -> None:
         self._environ, self._directory = dict(environ), directory
         self._runs_commands, self._reads_streams = runs_commands, reads_streams
         self._is_reload = is_reload
         self.inputs: list[InputFile] = []  # see `load_config`
+        self.glob_matches: list[str] = []
+        # The state of an earlier release has no `glob_matches`, but names the included files.
+        self._running_paths = (*running.glob_matches, *running.files) if running else ()
 
     def execute(self, request: Request) -> Response:  # noqa: C901  # dispatch table
         """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
@@ -90,7 +95,7 @@ class RequestExecutor:
                 if self._runs_commands:
                     response = _try_read(lambda: FileContents(_run(request, self._environ)))
             case ListGlob():
-                response = _list_glob(request, self.inputs)
+                response = _list_glob(request, self.inputs, self.glob_matches, self._running_paths)
             case CheckPath(path, kind):
                 response = _test_path(path, kind)
             case ResolvePath(path):
@@ -115,6 +120,7 @@ def load_config(
     is_reload: bool = False,
     inputs: list[InputFile] | None = None,
     directory: str = "",
+    running: MasterSpec | None = None,
 ) -> MasterSpec:
     """Load the configuration specified by command-line arguments and the environment.
 
@@ -122,6 +128,7 @@ def load_config(
     `reads_streams` is false, standard input, FIFOs and devices count as unreadable. `is_reload`
     is the value of the `if-reload` condition. `inputs` receives the files and directories that
     are read under the path policy. `directory` names the working directory, with its links.
+    `running` is the configuration that this one will replace.
 
     Raises:
         ConfigError: The configuration is invalid; the exception lists all problems.
@@ -132,6 +139,7 @@ def load_config(
         reads_streams=reads_streams,
         is_reload=is_reload,
         directory=directory,
+        running=running,
     )
     reader = load(arguments, environ)
     try:
@@ -142,6 +150,8 @@ def load_config(
         spec: MasterSpec = stop.value
     if inputs is not None:
         inputs += source.inputs
+    if source.glob_matches:
+        spec = spec.replace(glob_matches=tuple(dict.fromkeys(source.glob_matches)))
     if spec.limits or (spec.nice or 0) < 0:
         spec = _clamp_limits(spec)
     return _follow_links(spec)
@@ -371,9 +381,13 @@ def _test_path(path: str, kind: str) -> bool:
     return os.path.isdir(path) if kind == "dir" else os.path.isfile(path)
 
 
-def _list_glob(request: ListGlob, inputs: list[InputFile]) -> tuple[str, ...] | RequestFailure:
-    """Expand a glob, adding a slash to directories."""
+def _list_glob(
+    request: ListGlob, inputs: list[InputFile], matches: list[str], running_paths: Sequence[str]
+) -> tuple[str, ...] | RequestFailure:
+    """Expand a glob, adding a slash to directories. `matches` receives the paths that are found."""
     import glob
+
+    from lowsuper.config.read import globs
 
     written, base = request.pattern, request.directory
     prefix = "" if written.startswith("/") else os.path.join(base, "")
@@ -392,26 +406,28 @@ def _list_glob(request: ListGlob, inputs: list[InputFile]) -> tuple[str, ...] | 
     except OSError:
         pass  # the directory has just been removed
     is_literal = not glob.has_magic(written) or os.path.lexists(prefix + written)
+    if not is_literal:
+        matches += paths
+        lost = {*running_paths} - {*paths}
+        if failure := _find_unreadable(globs.list_above_matches(prefix, written, lost)):
+            return failure
     if not paths and request.may_be_empty and not is_literal:
-        return _find_unreadable(pattern) or ()
+        return _find_unreadable(globs.list_before_wildcard(prefix, written)) or ()
     marked = (path + "/" if os.path.isdir(path) and path[-1:] != "/" else path for path in paths)
     return tuple(path.removeprefix(prefix) for path in marked) or (written,)
 
 
-def _find_unreadable(pattern: str) -> RequestFailure | None:
-    """Return the error that `glob` ignores if it cannot search a directory for a pattern."""
-    import glob
-
-    while pattern not in ("", "/"):
-        pattern, name = os.path.split(pattern.rstrip("/"))
-        for directory in glob.iglob(pattern):
-            try:
-                os.stat(f"{directory}/.")
-                if glob.has_magic(name):
-                    os.scandir(directory).close()
-            except OSError as error:
-                if error.errno not in (errno.ENOENT, errno.ENOTDIR):
-                    return RequestFailure(f"cannot read {directory}: {_describe_error(error)}")
+def _find_unreadable(directories: Iterable[NeededDirectory]) -> RequestFailure | None:
+    """Return the first error that `glob` has ignored in these directories."""
+    for directory in directories:
+        try:
+            os.stat(f"{directory.path}/.")
+            if directory.is_listed:
+                os.scandir(directory.path).close()
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENOTDIR):
+                reason = f"cannot read {directory.path}: {_describe_error(error)}"
+                return RequestFailure(reason, directory.advice)
     return None
 
 

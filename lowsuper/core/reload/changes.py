@@ -35,6 +35,7 @@ _IGNORED_FIELDS = (
     "notices",
     "origins",
     "checksums",
+    "glob_matches",
     "run_dir",
 )
 

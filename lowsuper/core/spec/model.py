@@ -298,6 +298,7 @@ class MasterSpec(Record):
     checksums: tuple[int, ...] = ()  # of `files`, when the master read them
     run_dir: str = ""  # the value of %(run-dir), if the configuration uses it
     only: tuple[str, ...] = ()  # the daemons, groups and patterns of `--only`; empty: all
+    glob_matches: tuple[str, ...] = ()  # the paths that the wildcards of `for-glob` have matched
 
 
 def generation_of(spec: MasterSpec) -> Generation:

@@ -10,6 +10,7 @@ from lowsuper.config.read import files
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.requests import ListGlob, RequestFailure
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.model import MasterSpec
 from lowsuper.process.plan import UserIdentity
 
 
@@ -186,17 +187,30 @@ def test_glob_of_edition_2_may_match_nothing(write, pattern):
     assert len(load_config([write(text)], {}).files) == 1
 
 
-@pytest.mark.parametrize("pattern", ["conf.d/*.ini", "conf.d/a/*.ini", "*.d/a.ini"])
-def test_glob_in_an_unreadable_directory_is_an_error(tmp_path, pattern, monkeypatch):
+@pytest.mark.parametrize(
+    ("pattern", "former_match", "is_error"),
+    [
+        ("conf.d/*.ini", "", True),
+        ("conf.d/a/*.ini", "", True),
+        ("*.d/b.ini", "", False),
+        ("*.d/a.ini", "conf.d/a.ini", True),
+        ("*/*/", "conf.d/a/", True),
+        ("*.d/a.ini", "removed.d/a.ini", False),
+        ("*.d/a.ini", "conf.d/of-another-pattern", False),
+    ],
+)
+def test_glob_with_an_unreadable_directory(tmp_path, monkeypatch, pattern, former_match, is_error):
     (tmp_path / "conf.d").mkdir(mode=0)
+    (tmp_path / "open.d").mkdir()
+    (tmp_path / "open.d/a.ini").touch()
     tmp_path.chmod(0o755)
     monkeypatch.chdir(tmp_path)
-    executor = files.RequestExecutor({})
+    executor = files.RequestExecutor({}, running=MasterSpec("test", glob_matches=(former_match,)))
     executor.execute(ListGlob("*"))  # imports glob
     with acting_as(None if os.geteuid() else UserIdentity(65534, 65534, ())):
         response = executor.execute(ListGlob(pattern, may_be_empty=True))
     (tmp_path / "conf.d").rmdir()
-    assert isinstance(response, RequestFailure)
+    assert isinstance(response, RequestFailure) == is_error
 
 
 def test_check_facts(write):
