@@ -23,7 +23,7 @@ from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from lowsuper.convert.model import ConvertedConfig
 
@@ -88,16 +88,21 @@ def main(args: Sequence[str]) -> int:
     if requested_format and requested_format not in FORMATS:
         _print_error(f"--from {requested_format}: must be one of {', '.join(FORMATS)}")
         return 2
+    notes: list[str] = []
     try:
         text, losses = convert_with_losses(
-            rest[0], requested_format, images=images, destination=_find_destination(rest[0])
+            rest[0],
+            requested_format,
+            images=images,
+            destination=_find_destination(rest[0]),
+            on_note=notes.append,
         )
     except ConvertError as error:
         _print_error(f"{rest[0]}: {error}")
         return 1
     stdio.write(text)
-    for loss in losses:
-        _print_error(loss)
+    for message in (*losses, *notes):
+        _print_error(message)
     if "\n;[daemon:" in text and "\n[daemon:" not in text:
         _print_error(f"{rest[0]}: every daemon needs manual editing; see the comments")
         return 1
@@ -126,7 +131,12 @@ def convert(path: str, requested_format: str = "") -> str:
 
 
 def convert_with_losses(
-    path: str, requested_format: str = "", *, images: bool = False, destination: str = ""
+    path: str,
+    requested_format: str = "",
+    *,
+    images: bool = False,
+    destination: str = "",
+    on_note: Callable[[str], None] = lambda _: None,
 ) -> tuple[str, list[str]]:
     """Convert a file; return the configuration and a message for each kind of loss.
 
@@ -135,6 +145,7 @@ def convert_with_losses(
         requested_format: The input format, or "" to detect it.
         images: Whether Compose services run in their images.
         destination: The directory in which the result is saved, or "" for absolute paths.
+        on_note: Receives a message for each difference that the user should see but is no loss.
 
     Raises:
         ConvertError: The file is unreadable, is invalid or defines no daemons.
@@ -153,7 +164,7 @@ def convert_with_losses(
         raise ConvertError("nesting is too deep") from None
     if not config.daemons and kind != "uwsgi":
         raise ConvertError(f"no daemons found (parsed as {kind})")
-    return write(config, absolute_path, kind, refusals.find, destination)
+    return write(config, absolute_path, kind, refusals.find, destination, on_note=on_note)
 
 
 def detect_format(path: str, text: str) -> str:

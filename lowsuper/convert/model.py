@@ -42,6 +42,7 @@ class Setting(Record):
     value: str
     raw: bool = False  # already in lowsuper syntax, so not escaped
     location: str = ""  # FILE:LINE in the input
+    is_disabled: bool = False  # written as a line to uncomment
 
 
 class Comment(Record):
@@ -51,6 +52,8 @@ class Comment(Record):
     is_loss: bool = False  # the result behaves differently from the input
     location: str = ""  # FILE:LINE in the input; an empty FILE means the main file
     subject: str = ""  # the setting that the text is about
+    is_announced: bool = False  # also printed on standard error, although it is no loss
+    owner: str = ""  # comments with different owners are not merged
 
 
 class Section:
@@ -64,14 +67,19 @@ class Section:
         """Append a `key = value` line to the section."""
         self.lines.append(Setting(key, value, raw, self.config.location))
 
+    def set_disabled(self, key: str, value: str) -> None:
+        """Append a line that the user can uncomment."""
+        self.lines.append(Setting(key, value, location=self.config.location, is_disabled=True))
+
     def get(self, key: str) -> str:
         """Return the last value of a key, or ""."""
         settings = self.find(key)
         return settings[-1].value if settings else ""
 
-    def find(self, *keys: str) -> list[Setting]:
+    def find(self, *keys: str, with_disabled: bool = False) -> list[Setting]:
         """Return all settings that have one of the keys."""
-        return [line for line in self.lines if isinstance(line, Setting) and line.key in keys]
+        found = (line for line in self.lines if isinstance(line, Setting) and line.key in keys)
+        return [line for line in found if with_disabled or not line.is_disabled]
 
     def comment_on(self, key: str, value: str | None, reason: str) -> None:
         """Report a loss: explain why a setting was dropped or changed."""
@@ -80,6 +88,11 @@ class Section:
     def note(self, text: str, subject: str = "") -> None:
         """Append a comment that does not count as a loss."""
         self.lines.append(Comment(text, subject=subject))
+
+    def announce(self, text: str, subject: str) -> None:
+        """Append a note that is also printed on standard error."""
+        location = self.config.location
+        self.lines.append(Comment(text, location=location, subject=subject, is_announced=True))
 
     def require_user(self, key: str, value: str | None, reason: str) -> None:
         """Report that the user is unknown, and prevent a start until someone chooses one."""
@@ -99,6 +112,11 @@ class DaemonSection(Section):
     def disable(self, key: str, reason: str) -> None:
         """Report why the daemon cannot be started, and comment out its section."""
         self.disabled_by = setting_comment(key, None, reason, self.config.location)
+
+    def comment_separately(self, key: str, names: str, reason: str) -> None:
+        """Report a loss for this daemon alone. `names` is always shown, so it must be no secret."""
+        comment = setting_comment(key, None, reason, self.config.location)
+        self.lines.append(comment.replace(subject=f"{key} = {names}", owner=self.name))
 
     @property
     def is_scheduled(self) -> bool:

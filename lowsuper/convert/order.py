@@ -14,8 +14,19 @@ def add_indirect(config: ConvertedConfig) -> None:
 
     A migration that has completed no longer keeps its database from stopping before its dependents.
     """
+    _add_indirect(config, with_disabled=False)
+    if any(each.disabled_by for each in config.daemons):
+        _add_indirect(config, with_disabled=True)
+
+
+def _add_indirect(config: ConvertedConfig, *, with_disabled: bool) -> None:
+    """Add the missing lines. Those that follow from disabled lines are disabled too."""
     direct = {
-        each.name: [name for line in each.find(*_KEYS) for name in line.value.split()]
+        each.name: [
+            name
+            for line in each.find(*_KEYS, with_disabled=with_disabled)
+            for name in line.value.split()
+        ]
         for each in config.daemons
     }
     may_exit = {each.name for each in config.daemons if each.find("restart", "start")}
@@ -32,4 +43,5 @@ def add_indirect(config: ConvertedConfig) -> None:
                 added += new
         if added:
             config.count_size(len(text := " ".join(added)))
-            daemon.set("after", text)
+            add_line = daemon.set_disabled if with_disabled else daemon.set
+            add_line("after", text)

@@ -38,11 +38,14 @@ def write(
     kind: str,
     find_refusals: Callable[[str], Mapping[int, ConfigProblem]] = lambda _: {},
     destination: str = "",
+    *,
+    on_note: Callable[[str], None] = lambda _: None,
 ) -> tuple[str, list[str]]:
     """Return the ini text and the losses of a configuration that was read from `path`.
 
     `find_refusals` receives the text, and returns its problems by line index. If the text will be
     saved in `destination`, and that directory contains `path`, relative paths stay relative.
+    `on_note` receives the message of each announced note.
     """
     writer = _Writer(path, config.directory)
     writer.add_text("", "[lowsuper]")
@@ -62,7 +65,7 @@ def write(
         daemon.lines[:0] = defaults
         writer.add_daemon(daemon)
     writer.add_text(*config.verbatim_lines)
-    lines, losses = writer.finish(find_refusals(writer.format_settings()))
+    lines, losses = writer.finish(find_refusals(writer.format_settings()), on_note)
     header = f"; Generated from {os.path.basename(path)} ({kind}) by lowsuper convert."
     text, directory = "\n".join(lines) + "\n", escape_value(config.directory)
     parent = escape_value(destination.rstrip("/")) + "/"
@@ -105,6 +108,8 @@ class _Writer:
         for line in (each for each in daemon.lines if each not in redundant):
             if isinstance(line, Comment) or line.raw:
                 self.add(line)
+            elif line.is_disabled and not daemon.disabled_by:
+                self.add_text(f";{line.key} = {escape_value(line.value)}")
             elif _needs_template(line):
                 self.add(line.replace(key="env_expand", value=template(line.value)))
             elif line.key in _COMMAND_KEYS:
@@ -133,25 +138,31 @@ class _Writer:
         text = "".join(f"{line}\n" for line, _, _ in self._lines)
         return _resolve_marks(text, escape_value(self._directory))
 
-    def finish(self, problems: Mapping[int, ConfigProblem]) -> tuple[list[str], list[str]]:
+    def finish(
+        self, problems: Mapping[int, ConfigProblem], on_note: Callable[[str], None]
+    ) -> tuple[list[str], list[str]]:
         """Return the lines, with each comment where it first applies, and the losses."""
         for index, problem in problems.items():
             _, location, daemon = self._lines[index]
             self._comments.append((index, _describe_refusal(problem, location), daemon))
-        groups: dict[str, list[tuple[int, Comment, str]]] = {}
+        groups: dict[tuple[str, str], list[tuple[int, Comment, str]]] = {}
         for entry in sorted(self._comments, key=lambda entry: entry[0]):
-            groups.setdefault(entry[1].text, []).append(entry)
-        lines = [[line] for line, _, _ in self._lines] + [[]]
+            groups.setdefault((entry[1].text, entry[1].owner), []).append(entry)
+        lines: list[list[str]] = [[] for _ in range(len(self._lines) + 1)]
         losses = []
-        for group in reversed(groups.values()):
+        for group in groups.values():
             index, first, _ = group[0]
             text = _resolve_marks(display_text(_merge(group)), self._directory, "")
+            location = self._path * (first.location[:1] in ("", ":")) + first.location
+            if first.is_announced:
+                on_note(f"{location}: note: {text}")
             if first.is_loss:
-                location = self._path * (first.location[:1] in ("", ":")) + first.location
                 losses.append(escape_unprintable(f"{location}: {text}"))
                 text += f" ({location.removeprefix(os.path.dirname(self._path) + '/')})"
-            lines[index].insert(0, f"; {escape_unprintable(text)}")
-        return [line for each in lines for line in each], losses[::-1]
+            lines[index].append(f"; {escape_unprintable(text)}")
+        for index, (line, _, _) in enumerate(self._lines):
+            lines[index].append(line)
+        return [line for each in lines for line in each], losses
 
 
 def _merge(group: list[tuple[int, Comment, str]]) -> str:

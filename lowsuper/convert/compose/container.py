@@ -8,7 +8,7 @@ import zlib
 
 from lowsuper.config.daemon.keys import find_key, sanitize_name
 from lowsuper.convert.compose.project import as_list, as_mapping
-from lowsuper.convert.compose.values import as_text, locate
+from lowsuper.convert.compose.values import as_text, format_value, locate
 from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
@@ -109,12 +109,12 @@ def convert_capabilities(values: ServiceValues, service: Mapping, *, is_root: bo
     caps = set(CAPABILITIES) - dropped if "all" in added else base - dropped | added
     if caps & _NETWORK_CAPS and service.get("network_mode") not in ("host", "none"):
         reason = "not granted, because the service would control more than its own network"
-        values.report("cap_add", ",".join(sorted(caps & _NETWORK_CAPS)), reason)
+        values.daemon.comment_separately("cap_add", ",".join(sorted(caps & _NETWORK_CAPS)), reason)
         caps -= _NETWORK_CAPS
     names = ",".join(sorted(caps))
     if names and not is_root:
         reason = "not granted, because the user is unknown or not root; for root, set these caps"
-        values.daemon.comment_on("caps", names, reason)
+        values.daemon.comment_separately("caps", names, reason)
     if is_root or dropped:
         values.daemon.set("caps", names if names and is_root else "none")
 
@@ -163,7 +163,16 @@ def convert_files(values: ServiceValues, key: str, entries: Value, definitions: 
             directory = "/run/secrets" if key == "secrets" else "/"
             _add_mount(values, values.path(key, file), os.path.join(directory, target), "ro")
         else:
-            values.report(key, name, "only files are converted; write one and add it to mounts")
+            reason = "only files are converted; write one and add it to mounts"
+            values.daemon.comment_separately(key, name, reason)
+
+
+def report_secrets(values: ServiceValues, entries: Value) -> None:
+    """Name the `secrets` of a service that runs on the host."""
+    for entry in as_list(entries):
+        name = format_value(entry.get("source") if isinstance(entry, dict) else entry)
+        reason = "use credential = NAME:FILE, or convert with --images"
+        values.daemon.comment_separately("secrets", name, reason)
 
 
 def _add_mount(values: ServiceValues, source: str, target: str, options: str) -> None:

@@ -38,6 +38,7 @@ _CONVERTERS = {
     "env_file": compose_command.convert_env_files,
     "stdin_open": compose_command.convert_stdin,
     "ports": compose_network.report_ports,
+    "secrets": compose_container.report_secrets,
     "ulimits": compose_container.convert_ulimits,
     "security_opt": compose_container.convert_security_options,
 }
@@ -46,6 +47,7 @@ _IMAGE_CONVERTERS = {
     "extra_hosts": compose_network.convert_extra_hosts,
 }
 _UNMERGED = "cannot read the referenced file; merge the files with docker compose config"
+_UNCOMMENT = "the service is commented out; uncomment the dependency together with its section"
 _UNPUBLISHED = "unpublished ports become open on the host's network; listen on 127.0.0.1 only"
 _PRIVATE_NETWORK = (
     "The services share one private network, which needs pasta from the package passt. To use the "
@@ -63,7 +65,6 @@ _REASONS = {
     "include": _UNMERGED,
     "volumes": "not mounted without an image; use mounts = SOURCE:TARGET",
     "network_mode": "the daemon uses the host's network",
-    "secrets": "use credential = NAME:FILE, or convert with --images",
 }
 _HANDLED_KEYS = (
     *("command", "entrypoint", "depends_on", "restart", "scale", "user", "working_dir", "profiles"),
@@ -136,6 +137,7 @@ class _Project:
         self.published: set[tuple[str, str]] = set()  # host port and protocol
         self.volume_owners: dict[str, str] = {}  # directory name -> volume
         self.oneshots: set[str] = set()
+        self.disabled: set[str] = set()  # services whose sections are commented out
         self.probed: set[str] = set()  # services with a readiness probe
         self.profile_names: dict[str, list[str]] = {}  # service -> daemons that have a profile
         self.daemon_names: dict[str, list[str]] = {}  # service -> automatically started daemons
@@ -170,6 +172,7 @@ class _Project:
             key: as_mapping(each) for key, each in as_mapping(document.get("services")).items()
         }
         self._collect_names(services, variables)
+        compose_network.announce_merge(config, services.values())
         converters = [_Service(self, name, each) for name, each in services.items()]
         for step in (_Service.read_dependencies, _Service.convert, _Service.add_daemons):
             for service in converters:
@@ -193,7 +196,11 @@ class _Project:
             if key in _DEFAULT_OPTIONS:
                 for name, options in as_mapping(value).items():
                     defaults = {**_DEFAULT_OPTIONS[key], "name": as_mapping(options).get("name")}
-                    if any(
+                    is_external = as_mapping(options).get("external") not in (None, "false")
+                    if key == "networks" and is_external:
+                        reason = compose_network.explain_external(is_private=self.uses_images)
+                        self.config.comment_on(key, name, reason)
+                    elif any(
                         x not in (None, defaults.get(k)) for k, x in as_mapping(options).items()
                     ):
                         self.config.comment_on(key, name, "the options are ignored")
@@ -346,6 +353,8 @@ class _Service:
         names = " ".join(x for x in self._project.host_names.split() if x not in overridden)
         if names and self._get("network_mode") != "none":
             daemon.set("hosts", f"{compose_network.LOOPBACK} {names}")
+        for variable in compose_network.list_name_variables(self._service):
+            values.note_fixed(variable)
 
     def _convert_files(self) -> None:
         for key, definitions in self._project.files.items() if self._has_image else ():
@@ -515,6 +524,8 @@ class _Service:
             self._values.report("ports", None, _UNPUBLISHED)
         if self._daemon.get("ready"):
             self._project.probed.add(self.name)
+        if self._daemon.disabled_by:
+            self._project.disabled.add(self.name)
         size = len(str(self._service)) + sum(len(str(line)) for line in self._daemon.lines)
         for name in self._list_names():
             daemon = self._project.config.add_daemon(name, size + 50 * len(self.ports))
@@ -522,9 +533,9 @@ class _Service:
             daemon.lines += dict.fromkeys(x for x in self._daemon.lines if x not in omitted)
             daemon.disabled_by = self._daemon.disabled_by
             self.replicas.append(daemon)
-            if daemon.starts_automatically:
+            if not daemon.get("start"):
                 self._project.daemon_names.setdefault(self.name, []).append(daemon.name)
-            elif self._get("profiles") and not daemon.disabled_by:
+            elif self._get("profiles"):
                 self._project.profile_names.setdefault(self.name, []).append(daemon.name)
 
     def add_dependencies(self) -> None:
@@ -547,6 +558,13 @@ class _Service:
             for daemon in self.replicas:
                 daemon.config.count_size(len(names) or 100)
                 if names:
-                    daemon.set(key, names)
+                    self._add_dependency(daemon, key, names, other)
                 if reason:
                     daemon.comment_on("depends_on", other, reason)
+
+    def _add_dependency(self, daemon: DaemonSection, key: str, names: str, service: str) -> None:
+        if service in self._project.disabled:
+            daemon.comment_on("depends_on", service, _UNCOMMENT)
+            daemon.set_disabled(key, names)
+        else:
+            daemon.set(key, names)

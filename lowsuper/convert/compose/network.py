@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from lowsuper.config.daemon.hosts import parse_hosts
 from lowsuper.convert.compose.project import as_list, as_mapping
-from lowsuper.convert.compose.values import as_text, locate
+from lowsuper.convert.compose.values import as_text, find_variables, format_value, locate
 from lowsuper.core.spec.template import expand
 
 TYPE_CHECKING = False
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from lowsuper.convert.compose.project import Mapping
     from lowsuper.convert.compose.values import ServiceValues
     from lowsuper.convert.compose.yaml_loader import Value
+    from lowsuper.convert.model import ConvertedConfig
 
 LOOPBACK = "127.0.0.1"
 _PORTS = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(\w+))?", re.ASCII)
@@ -48,6 +49,37 @@ def list_names(name: str, service: Mapping, variables: dict[str, str]) -> list[s
         with suppress(ValueError):
             names += parse_hosts(f"{LOOPBACK} {text.split(':')[-1]}")[0].split()[1:]
     return names
+
+
+def list_name_variables(service: Mapping) -> list[str]:
+    """Return the variables that `list_names` replaces."""
+    return [name for each in _list_aliases(service) for name in find_variables(format_value(each))]
+
+
+def announce_merge(config: ConvertedConfig, services: Iterable[Mapping]) -> None:
+    """Note that the services lose the separation that several networks gave them."""
+    names: list[str] = []
+    for service in services:
+        if not service.get("network_mode"):
+            networks = service.get("networks") or "default"
+            entries = networks if isinstance(networks, dict) else as_list(networks)
+            names += (each for each in entries if isinstance(each, str))
+    if len(set(names)) > 1:
+        locate(config, names[-1])
+        reason = "these separate networks become one, so every service can reach all the others"
+        config.announce(reason, f"networks = {', '.join(dict.fromkeys(names))}")
+
+
+def explain_external(*, is_private: bool) -> str:
+    """Return how a proxy on an external network can reach the converted services."""
+    problem = "the external network is not joined, so a proxy there cannot reach a service by name"
+    if not is_private:
+        return f"{problem}; point the proxy at an address of the host and the service's port"
+    return (
+        f"{problem}; add publish = ADDRESS:HOSTPORT:PORT and point the proxy there (ADDRESS is "
+        "127.0.0.1 for a proxy on the host, or the gateway of its bridge for one in a container), "
+        "or run the proxy in this file with the same network"
+    )
 
 
 def find_members(services: dict[str, Mapping], variables: dict[str, str]) -> set[str]:

@@ -56,6 +56,7 @@ def _as_build(value: Value) -> Value:
 _NORMALIZERS: dict[str, Callable[[Value], Value]] = {
     "environment": as_mapping,
     "depends_on": as_mapping,
+    "networks": as_mapping,
     "env_file": as_list,
     "extra_hosts": _list_hosts,
     "build": _as_build,

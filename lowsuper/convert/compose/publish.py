@@ -15,33 +15,50 @@ if TYPE_CHECKING:
     from lowsuper.convert.compose.yaml_loader import Value
 
 MAX_RANGE = 256  # each port takes a line, and a socket in pasta
+_IPV4_ONLY = "published on IPv4 only; for IPv6, add a second line, publish = [::]:HOSTPORT:PORT"
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
 
 def convert_ports(values: ServiceValues, ports: Value, published: set[tuple[str, str]]) -> None:
     """Convert `ports`. `published` collects the host ports and protocols of the project."""
+    own: set[str] = set()  # the values of `publish`
     for entry in as_list(ports):
         locate(values.daemon.config, next(iter(entry), None) if isinstance(entry, dict) else entry)
-        address, host, target, protocol = _split_entry(values, entry)
+        given_address, host, target, protocol = _split_entry(values, entry)
+        address = given_address or "0.0.0.0"  # Compose's default, unlike that of `publish`
         text = display_text(f"{host}:{target}".lstrip(":"))
-        try:
-            pairs = _pair_ports(host, target)
-            known = "0.0.0.0" if "\0" in address else address  # a variable is checked at startup
-            for host_port, port in pairs:
-                parse_port(REFERENCE.sub("1", f"{known}:{host_port}:{port}/{protocol}"))
-        except ValueError as error:
-            values.report("ports", text, f"not published: {error}")
-            continue
-        if len(pairs) < len(_expand_range(host)):
-            values.report("ports", text, "published on the first port of the range")
-        for host_port, port in pairs:
-            if (host_port, protocol) in published:
+        for host_port, port in _list_pairs(values, address, host, target, protocol):
+            mapping = f"{address}:{host_port}:{port}/{protocol}".removesuffix("/tcp")
+            key = host_port, protocol
+            if mapping in own:
+                continue  # Compose merges equal entries, such as those that an override repeats
+            if key in published:
                 values.report("ports", text, "a host port is published only once, for all services")
                 continue
             if not values.daemon.disabled_by:
-                published.add((host_port, protocol))
-            mapping = f"{address}:{host_port}:{port}/{protocol}"
-            values.daemon.set("publish", mapping.removesuffix("/tcp"))
+                published.add(key)
+            if not given_address:  # Docker then publishes the port on IPv6 too
+                values.daemon.announce(_IPV4_ONLY, "ports")
+            own.add(mapping)
+            values.daemon.set("publish", mapping)
+
+
+def _list_pairs(
+    values: ServiceValues, address: str, host: str, target: str, protocol: str
+) -> list[tuple[str, str]]:
+    """Return the host and container ports of an entry, and report those that are left out."""
+    text = display_text(f"{host}:{target}".lstrip(":"))
+    try:
+        pairs = _pair_ports(host, target)
+        known = "0.0.0.0" if "\0" in address else address  # a variable is checked at startup
+        for host_port, port in pairs:
+            parse_port(REFERENCE.sub("1", f"{known}:{host_port}:{port}/{protocol}"))
+    except ValueError as error:
+        values.report("ports", text, f"not published: {error}")
+        return []
+    if len(pairs) < len(_expand_range(host)):
+        values.report("ports", text, "published on the first port of the range")
+    return pairs
 
 
 def _split_entry(values: ServiceValues, entry: Value) -> tuple[str, str, str, str]:
@@ -52,7 +69,7 @@ def _split_entry(values: ServiceValues, entry: Value) -> tuple[str, str, str, st
     else:
         mapping, _, protocol = values.resolve("ports", entry).partition("/")
         address, host, target = ["", "", *mapping.rsplit(":", 2)][-3:]
-    address = address.strip("[]") or "0.0.0.0"  # Compose's default, unlike that of `publish`
+    address = address.strip("[]")
     return f"[{address}]" if ":" in address else address, host, target, protocol.lower() or "tcp"
 
 

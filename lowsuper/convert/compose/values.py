@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from lowsuper.convert.model import ConvertedConfig, DaemonSection
 
 _MAX_DISPLAY_LENGTH = 200
+_FIXED = (
+    "the value from .env is fixed in the result; after a change in .env, edit the result or "
+    "convert again"
+)
 _VARIABLE = re.compile(r"\$\$|\$\{?([A-Za-z_]\w*)", re.ASCII)
 _CONSTANT = re.compile(
     r"[-\d.:,]+([kmg]b?|b)?|(\d+(h|ms|m|s))+|true|false|yes|no|on|off|always|unless-stopped|any"
@@ -116,8 +120,15 @@ class ServiceValues:
                 if current != self._dotenv.get(name):
                     self.report(key, text, FROM_ENVIRONMENT)
                 else:
-                    self.daemon.note("taken from .env or a default during the conversion", name)
+                    self.note_fixed(name)
         return expand(text, values)
+
+    def note_fixed(self, name: str) -> None:
+        """Note that the result has the present value of a variable, or its default."""
+        if name in self._dotenv:
+            self.daemon.announce(_FIXED, name)
+        else:
+            self.daemon.note("replaced by its value or default during the conversion", name)
 
     def constant(self, key: str, value: Value) -> str:
         """Return a value that must be known during the conversion, or raise ValueError."""

@@ -302,7 +302,7 @@ def test_services_of_a_compose_file():
     kept = daemons["kept"]
     assert kept.health.target == kept.ready.target == "curl 'a b'"
     assert (kept.health_every, kept.health_fails, kept.health_grace) == (30 * 10**9, 5, 60 * 10**9)
-    assert "; depends_on = db: ignored because the service does not start" in text
+    assert "; depends_on = db: the service is commented out" in text
 
     values = {each.name: expand(each.value, {"X": "x y"}) for each in web.env_expand if each.value}
     assert values == {"B": "%(b)s, $5", "C": "x y-it's \"", "E": ""}
