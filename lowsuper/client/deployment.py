@@ -78,6 +78,8 @@ def await_deployment(
             aftermath = _Aftermath(plan, runs, answer.get("failed", ""), oneshots)
             result, running = aftermath.wait(master, end, on_progress)
             outlook = _describe_outlook(changes, result, running)
+            if names := _list_revertible(master, changes, result["down"]):
+                outlook += f"; auto_revert = true would have restored {abridge(names)}"
             answer = {"lines": [], **answer, "result": result, "outlook": outlook}
             answer["running_oneshots"] = running
         raise type(error)(error.code, message, answer) from None
@@ -92,6 +94,14 @@ def _describe_outlook(changes: dict[str, Any], result: Groups, running: list[str
     if running:
         texts.append(f"still running, and another apply may interrupt: {abridge(running)}")
     return "; ".join(texts)
+
+
+def _list_revertible(master: MasterClient, changes: dict[str, Any], down: list[str]) -> list[str]:
+    """Return the daemons that are down, and that `auto_revert` would have restored."""
+    revertible = set(changes.get("plan", {}).get("revertible", ())).intersection(down)
+    daemons = master.status() if revertible else {}
+    # A daemon that waits for a failed dependency would be down in its old version too.
+    return [name for name, each in daemons.items() if name in revertible and not each.blocked_by]
 
 
 class _Aftermath:

@@ -72,6 +72,7 @@ def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, ob
         "daemons": {name: {k: v for k, v in each.items() if v} for name, each in daemons.items()},
         "order": [{"exit": list(each.exits), "start": list(each.starts)} for each in waits],
         "untouched": list(changes.untouched),
+        **({"revertible": list(changes.revertible)} if changes.revertible else {}),
     }
 
 

@@ -79,12 +79,18 @@ def make_plan(  # noqa: PLR0917
         untouched=tuple(each.name for each in after.daemons if each.name not in replacements),
         due=tuple(each.name for each in due),
         surviving=tuple(filter(planner.survives, planner.removals)),
+        revertible=tuple(planner.revertible),
     )
 
 
 def can_revert(daemon: DaemonSpec, spec: MasterSpec) -> bool:
     """Return whether `auto_revert` is in effect for a daemon (10)."""
-    return trials.has_auto_revert(daemon, spec) and not daemon.stop_first and _is_reversible(daemon)
+    return trials.has_auto_revert(daemon, spec) and _allows_revert(daemon)
+
+
+def _allows_revert(daemon: DaemonSpec) -> bool:
+    """Return whether `auto_revert`, if set, applies to the new version of a daemon."""
+    return not daemon.stop_first and _is_reversible(daemon)
 
 
 def _is_reversible(daemon: DaemonSpec) -> bool:
@@ -127,6 +133,7 @@ class _Planner:
         self._substitutes: set[str] = set()  # those of them that fall under rule 8
         self.removals: dict[str, Removal] = {}
         self.waits: list[Wait] = []
+        self.revertible: list[str] = []
 
     def _is_serving(self, name: str) -> bool:
         """Return whether a daemon serves, and is not about to be stopped."""
@@ -341,6 +348,8 @@ class _Planner:
         has_worked = self._is_serving(name) or daemon.replica or old is not self._started[name]
         if reverts and has_worked:
             new = new.replace(previous=old.replace(generation=old.generation or self._generation))
+        elif has_worked and _allows_revert(daemon) and _is_reversible(old):
+            self.revertible.append(name)
         return new.replace(has_trial=new.has_trial or reverts or is_rolled)
 
     def _add_awaited(self, plan: dict[str, Replacement], leaving: set[str]) -> None:

@@ -126,6 +126,7 @@ class ConfigDiff(Record):
     untouched: tuple[str, ...] = ()
     due: tuple[str, ...] = ()  # new `every` jobs, which their schedule starts immediately
     surviving: tuple[str, ...] = ()  # removed smart daemons whose processes keep running
+    revertible: tuple[str, ...] = ()  # `auto_revert` is off for these, but could restore them
 
     @property
     def started(self) -> set[str]:
