@@ -7,7 +7,7 @@ from os.path import join, normpath
 from lowsuper.core.base.units import format_duration
 from lowsuper.core.base.wildcards import has_pattern
 from lowsuper.core.reload.succession import find_exclusive_mounts
-from lowsuper.core.spec.command import ends_with_exec
+from lowsuper.core.spec.command import ends_with_exec, stays_under_shell
 from lowsuper.core.spec.lifecycle import RELOAD_COMMAND, STOP_COMMAND
 from lowsuper.core.spec.patterns import select, split_lists, split_pattern
 from lowsuper.core.spec.replicas import replica_set_of
@@ -27,6 +27,7 @@ def effect_warnings(conditions: StartConditions, daemon: DaemonSpec) -> Iterator
     """Yield a warning for each setting of a daemon that can have no effect."""
     findings = (
         *_check_compound(daemon),
+        *_check_listen(daemon),
         *_check_oneshot(daemon),
         *_check_restart_policy(daemon),
         *_check_zone(daemon, conditions),
@@ -43,6 +44,8 @@ def _check_compound(daemon: DaemonSpec) -> Iterator[Finding]:
     # A template is split without a shell.
     if not daemon.command.compound or daemon.kind == "oneshot" or daemon.expand_command:
         return
+    if daemon.listen and not daemon.daemonize:
+        return  # `_check_listen` has more to say
     if not ends_with_exec(daemon.command):
         reason, advice = "compound command: the daemon's main process will be a shell", ""
         if daemon.daemonize:
@@ -50,6 +53,16 @@ def _check_compound(daemon: DaemonSpec) -> Iterator[Finding]:
             advice = "use a single command"
         elif " ;" in daemon.command.text:
             advice = "a semicolon starts another command; put a comment on a separate line"
+        yield "command", daemon.command.text, reason, advice
+
+
+def _check_listen(daemon: DaemonSpec) -> Iterator[Finding]:
+    if daemon.listen and not daemon.expand_command and stays_under_shell(daemon.command):
+        reason = (
+            "compound command: LISTEN_PID will name the shell, so the server may ignore the "
+            "listen socket"
+        )
+        advice = "end the command with exec PROGRAM, outside any pipeline"
         yield "command", daemon.command.text, reason, advice
 
 

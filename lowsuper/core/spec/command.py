@@ -346,6 +346,21 @@ def ends_with_exec(command: Command) -> bool:
     return len(names) > 1 and names[0] == "exec"
 
 
+def stays_under_shell(command: Command) -> bool:
+    """Return whether a shell remains the main process, also one that is written as `sh -c`."""
+    if command.compound:
+        return not ends_with_exec(command)
+    match static_argv(command):
+        # bash is left out, because it often executes the last command of a list by itself.
+        case ("sh" | "/bin/sh", "-c", script, *_) if not calls_builtin(script, "exec"):
+            try:
+                return stays_under_shell(parse_command(script))
+            except ValueError:
+                return False
+        case _:
+            return False
+
+
 def calls_builtin(text: str, name: str) -> bool:
     """Return whether a valid shell script has a command that starts with `name`."""
     try:
