@@ -52,6 +52,8 @@ class Client:
         self._connection, self._deadline = ControlConnection(path, self.name, end), end
         self.restart_warnings: list[str] = []
         """The warnings in the response to the latest restart."""
+        self.used_variables: dict[str, int | None] = {}
+        """The `variables` in the response to the latest diff or apply."""
         self.pauses: list[Pause] = []
         """The pauses of this client that have not ended."""
         self.pid = self._connection.pid
@@ -270,8 +272,12 @@ class Client:
         An earlier request may have passed this connection to the master inside the jail, which
         cannot read the files.
         """
+        if do in ("apply", "diff"):
+            fields["variables"] = True
         with self.open_another() as connection:
-            return connection.request(do, patience=timeout, meanwhile=meanwhile, **fields)
+            response = connection.request(do, patience=timeout, meanwhile=meanwhile, **fields)
+        self.used_variables = response.pop("variables", {})  # not for output that may be logged
+        return response
 
     def _reconnect_to_jail(self) -> None:
         """Replace the connection to a jailed master, since it closes when the jail is recreated.

@@ -15,6 +15,7 @@ from lowsuper.commands.output import print_json
 from lowsuper.commands.plan import count_changes, format_plan
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import exit_code, print_error
+from lowsuper.commands.variables import reporting_variables
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.images import DIGEST_PREFIX, SHORT_DIGEST_SIZE
@@ -56,7 +57,8 @@ def reload(call: Invocation) -> int:
         changes: dict[str, Any] = {}
         is_valid, restarts = True, ""
         try:
-            changes = master.diff()
+            with reporting_variables(master):
+                changes = master.diff()
         except ClientError as error:
             if error.code not in ("unknown-verb", "not-possible", "failed"):
                 raise  # configuration errors are reported by the reload below
@@ -102,7 +104,7 @@ def _report_warnings(call: Invocation, response: dict[str, Any]) -> dict[str, ob
 
 def diff(call: Invocation) -> int:
     """Print what has changed in the configuration, and what `apply` would do."""
-    with call.connect() as master:
+    with call.connect() as master, reporting_variables(master):
         changes = master.diff()
     if call.has("json"):
         print_json({"changes": changes})
@@ -128,7 +130,7 @@ def apply(call: Invocation) -> int:
 
 def _deploy(call: Invocation, master: Client) -> int:
     deadline, is_verbose = call.deadline, not (call.has("json") or call.has("quiet"))
-    with ProgressLine(call) as progress:
+    with reporting_variables(master), ProgressLine(call) as progress:
         response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
     _report_warnings(call, response)
     changes = response.get("changes", {})

@@ -10,7 +10,7 @@ from lowsuper.config.build import build_spec
 from lowsuper.config.read.arguments import parse_arguments, parse_command_line, parse_environment
 from lowsuper.config.read.ini import MACHINE
 from lowsuper.config.read.reader import ConfigReader
-from lowsuper.config.read.requests import CheckPath, ReadDirectory, RequestFailure
+from lowsuper.config.read.requests import CheckPath, GetHostInfo, ReadDirectory, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem, EnvChange
 
@@ -35,18 +35,28 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> RequestGenerat
         ConfigError: The configuration is invalid; the exception lists all problems.
     """
     command_line = parse_command_line(arguments)
-    spec = yield from _load((*parse_environment(environ), *command_line.options), environ)
+    initial_options = (*parse_environment(environ), *command_line.options)
+    config = yield from ConfigReader(environ).read(initial_options)
+    spec = yield from _complete(config)
+    is_reload = (yield GetHostInfo("reload")) == "1"
+    if is_reload and _may_use_variables(config):
+        from lowsuper.config.used_variables import add_used_variables  # lazy for fast startup
+
+        spec = add_used_variables(spec, config, environ)
     if command_line.only:
         from lowsuper.config.only import add_only  # lazy for fast startup
 
-        spec = yield from add_only(spec, command_line.only)
+        spec = add_only(spec, command_line.only, is_reload=is_reload)
     return spec
 
 
-def _load(
-    initial_options: Sequence[Option], environ: Mapping[str, str]
-) -> RequestGenerator[MasterSpec]:
-    config = yield from ConfigReader(environ).read(initial_options)
+def _may_use_variables(config: RawConfig) -> bool:
+    has_templates = any("$" in each.value or "env" in each.name for each in config.options)
+    return has_templates or bool(config.variables)
+
+
+def _complete(config: RawConfig) -> RequestGenerator[MasterSpec]:
+    """Read what the options refer to, and build the specification."""
     directories: dict[str, tuple[EnvChange, ...]] = {}
     problems = list(config.problems)
     if any(option.name == "binsh" for option in config.options):

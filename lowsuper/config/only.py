@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import suggest
-from lowsuper.config.read.requests import GetHostInfo
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.wildcards import has_pattern
 from lowsuper.core.spec.index import index_of
@@ -12,20 +11,18 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.config.read.requests import RequestGenerator
     from lowsuper.core.spec.model import MasterSpec
 
 _MAX_LISTED = 10
 
 
-def add_only(spec: MasterSpec, names: tuple[str, ...]) -> RequestGenerator[MasterSpec]:
+def add_only(spec: MasterSpec, names: tuple[str, ...], *, is_reload: bool) -> MasterSpec:
     """Return the configuration with the names of `--only`.
 
     Raises:
         ConfigError: A name matches no daemon. For a running master that is only a warning, because
             its command line cannot be corrected.
     """
-    is_reload = (yield GetHostInfo("reload")) == "1"
     unknown = [name for name in names if not index_of(spec).find_matching(name)]
     problems = [_describe_unknown(spec, name, is_reload=is_reload) for name in unknown]
     if problems and not is_reload:

@@ -5,6 +5,8 @@ Values of environment variables are omitted, because they may be secrets and out
 
 from __future__ import annotations
 
+import os
+
 from lowsuper.config import secrets, values
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
@@ -30,7 +32,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterator
 
+    from lowsuper.control.permissions import ClientIdentity
+    from lowsuper.control.protocol import ControlRequest
     from lowsuper.core.reload.changes import ConfigDiff, FieldChange
+    from lowsuper.core.spec.model import MasterSpec
 
 KEYS = {
     "user": "uid",
@@ -46,6 +51,19 @@ _MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
 # Version 1 of the protocol sends this duration in nanoseconds; the client formats it for display.
 _DAEMON_TYPES["idle_stop"] = values.INTEGER
 _DAEMON_TYPES["default_uptime"] = values.TIME  # it has no key
+
+
+def describe_variables(
+    spec: MasterSpec, request: ControlRequest, peer: ClientIdentity
+) -> dict[str, object]:
+    """Return the `variables` field of a response, if the client has requested it."""
+    if not (request.variables and spec.variables):
+        return {}
+    has_started_master = peer.uid == os.geteuid() and spec.user is None
+    if peer.uid == 0 or has_started_master:  # they can read its environment anyway
+        return {"variables": dict(spec.variables)}
+    # A name that is not uppercase may be the part of a password after a stray dollar sign.
+    return {"variables": {name: None for name, _ in spec.variables if name.isupper()}}
 
 
 def describe_changes(changes: ConfigDiff, started: Collection[str] = ()) -> dict[str, object]:

@@ -97,6 +97,7 @@ class ControlRequest(Record):
     raw: bool = False  # send output as it arrives, instead of as whole lines
     input: str = ""  # for a daemon's standard input
     stored: bool = False  # the process outside the jail has updated the disabled daemons
+    variables: bool = False  # report the variables that the configuration uses
     argv: tuple[str, ...] = ()  # this and the following fields: see `process.exec_session`
     streams: tuple[str, ...] = ()
     user: str = ""  # USER[:GROUP]
@@ -145,6 +146,7 @@ def parse_request(line: bytes) -> ControlRequest:
         raw=_parse_bool(fields, "raw"),
         input=_parse_string(fields, "input"),
         stored=_parse_bool(fields, "stored"),
+        variables=_parse_bool(fields, "variables"),
     )
     if command in ("exec", "exec-as"):
         request = _parse_exec(request, fields)

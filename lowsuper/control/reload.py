@@ -5,7 +5,7 @@ from __future__ import annotations
 from os import getpid
 
 from lowsuper.control import describe
-from lowsuper.control.describe_changes import describe_changes
+from lowsuper.control.describe_changes import describe_changes, describe_variables
 from lowsuper.control.protocol import (
     NOT_POSSIBLE,
     ControlRequest,
@@ -97,7 +97,8 @@ class ReloadHandler:
             for key, found in (yield from self._workers.inspect(connection, check_files)).items():
                 if remaining := {name: x for name, x in found.items() if name not in moved}:
                     description[key] = remaining
-        fields = {**self._describe_needed(runs), **result.warnings}
+        variables = describe_variables(self._supervisor.spec, request, connection.peer)
+        fields = {**self._describe_needed(runs), **result.warnings, **variables}
         yield success_response(changes=description, names=names, runs=runs, **fields)
 
     def _describe_needed(self, runs: dict[str, RunId]) -> dict[str, list[str]]:
@@ -137,7 +138,10 @@ class ReloadHandler:
             differences = previews.name_images(differences, (active, new))
             description = describe_changes(differences, dict(self._list_runs(new, differences)))
             found = {**check_files(), "problems": check_change(new)}
-            return success_response(changes=description | {k: v for k, v in found.items() if v})
+            return success_response(
+                changes=description | {k: v for k, v in found.items() if v},
+                **describe_variables(new, request, connection.peer),
+            )
 
         yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 

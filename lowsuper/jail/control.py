@@ -15,7 +15,7 @@ from time import monotonic_ns
 
 import lowsuper
 from lowsuper.control import spec_transfer
-from lowsuper.control.describe_changes import describe_changes
+from lowsuper.control.describe_changes import describe_changes, describe_variables
 from lowsuper.control.disable import RecordWriter, change_names
 from lowsuper.control.protocol import (
     FAILED,
@@ -372,7 +372,7 @@ class OuterRequestHandler:
         _amend_request(connection, stored=True)
         yield from self._forward()
 
-    def diff(self, _request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+    def diff(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with the changes that `apply` would make.
 
         Only the jailed master knows which configuration each daemon runs, and can read its files.
@@ -382,7 +382,8 @@ class OuterRequestHandler:
             new, diff = _compare(self._outer)
             reason = _explain_refusal(self._outer.spec, new, diff)
             description = describe_changes(diff) | ({"problems": [reason]} if reason else {})
-            return spec_transfer.dump((description, encode_daemons(new)))
+            variables = describe_variables(new, request, connection.peer)
+            return spec_transfer.dump((description, variables, encode_daemons(new)))
 
         data = yield from self._workers.gather(connection, lambda _: iter((compare(),)))
         if not data:
@@ -390,11 +391,13 @@ class OuterRequestHandler:
         if data.startswith(b"{"):  # a JSON error response
             yield data
             return
-        description, daemons = spec_transfer.load(BytesIO(data))
+        description, variables, daemons = spec_transfer.load(BytesIO(data))
         inner = (yield from self._ask_for_diff(connection, daemons)) if self._outer.is_open else {}
         keys = ["envfiles", "directories"]
         keys += () if description["master"] else ("changed", "values", "plan", "problems")
-        yield success_response(changes=description | {x: inner[x] for x in keys if x in inner})
+        yield success_response(
+            changes=description | {x: inner[x] for x in keys if x in inner}, **variables
+        )
 
     def _ask_for_diff(
         self, connection: ClientConnection, daemons: bytes

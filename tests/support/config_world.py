@@ -48,7 +48,7 @@ class FakeEnvironment:
                 found = self.files.get(full)
                 if isinstance(found, str):
                     return FileContents(found, full, 7)
-                return RequestFailure("No such file or directory")
+                return RequestFailure("No such file or directory", is_missing=True)
             case RunCommand(text):
                 return FileContents(self.commands.get(text, UNKNOWN))
             case ListGlob(pattern, _, may_be_empty):

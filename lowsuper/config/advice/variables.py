@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from lowsuper.config.read.option import Option
 
 _COMMON = ("PATH", "HOME", "PWD", "USER")
+_HOME_DIRECTORY = r"^~$|(?:^|:)~(?:[a-z_][\w-]*)?/"  # also in a list such as PATH
 _DIRECTORY = r"""(?x)
     (?:^|^-|[\s=:;,'"]) %d [\w-]* [./]+ [A-Za-z]  # the start of a path, unlike %d.%m or %dms
     | ^-?%d [^%]*$ | ^(?!printf) [^%'"]* [\s=] %d /? (?:\s[^%]*)?$"""
@@ -40,8 +41,16 @@ def find_literal(option: Option) -> list[ConfigProblem]:
         reason = "only one variable is set; the text after the comma is part of its value"
         advice = "use one env line for each variable"
     else:
-        return []
+        return find_tilde(option.origin, value, "$(HOME)")
     return [ConfigProblem(option.origin, reason, option.daemon, advice, is_error=False)]
+
+
+def find_tilde(origin: ConfigOrigin, value: str, home: str) -> list[ConfigProblem]:
+    """Warn about a path in an `env` value that starts with a tilde; `home` is its replacement."""
+    if not re.search(_HOME_DIRECTORY, value):
+        return []
+    advice = f"write {home} or the full path"
+    return [ConfigProblem(origin, "~ is not expanded", "", advice, is_error=False)]
 
 
 def _find_reference(variable: str, value: str) -> str:

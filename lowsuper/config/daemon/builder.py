@@ -429,7 +429,7 @@ def split_user(fields: dict[str, Any]) -> str:
 
 def check_env(option: Option) -> list[ConfigProblem]:
     """Warn about an `env` line that is taken more literally than it looks."""
-    if option.base or set(option.value).isdisjoint("$,'\""):  # edition 2 has quotes and variables
+    if option.base or set(option.value).isdisjoint("$,'\"~"):  # edition 2 has its own checks
         return []
     return variables.find_literal(option)
 

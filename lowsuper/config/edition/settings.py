@@ -10,7 +10,7 @@ from lowsuper.config.edition.syntax import remove_comments, unquote
 from lowsuper.config.instance import options
 from lowsuper.config.read import keyval
 from lowsuper.config.read.ini import MACHINE, MACHINE_SECTION, is_daemon_or_machine
-from lowsuper.config.read.requests import PERCENT, join_path
+from lowsuper.config.read.requests import BREAK, PERCENT, join_path, restore_literal
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.config.read.ini import ConfigLine
     from lowsuper.config.read.option import ConfigFile, Option
 
-_MARKS = str.maketrans({PERCENT: "%", env.VARIABLE: "$", env.DOLLAR: "$"})
+_MARKS = str.maketrans({PERCENT: "%", BREAK: "", env.VARIABLE: "$", env.DOLLAR: "$"})
 _DESTINATIONS = ("", "stdout", "stderr", "null", "ring", "syslog", "journal")
 _NOT_FILES = ("none", "auto", "inherit", "true", "false", "yes", "no", "on", "off")
 _POLICIES = ("", "off", "default", "strict")
@@ -38,6 +38,7 @@ def prepare(
     def rewrite(name: str, value: str) -> str:
         if name == "env" and env.looks_like_several(env.hide_files(value)):
             report("more than one variable", "use one env line for each, or quote the value")
+        problems.extend(_check_tilde(line, file.path, value) if name == "env" else ())
         return env.mark(value) if name == "env" else value
 
     if not line.section:
@@ -69,6 +70,15 @@ def _check_magic(line: ConfigLine, path: str) -> list[ConfigProblem]:
     return variables.find_magic(line.locate(path), is_path=is_path)
 
 
+def _check_tilde(line: ConfigLine, path: str, assignment: str) -> list[ConfigProblem]:
+    _, value, quote = env.split(env.hide_files(assignment))
+    if "~" not in value or quote == "'":
+        return []
+    # The master's own env lines cannot use $HOME if a daemon has another user.
+    is_option = line.key == "env" and not is_daemon_or_machine(line.section)
+    return variables.find_tilde(line.locate(path), value, "$(HOME)" if is_option else "$HOME")
+
+
 def _has_shell_syntax(value: str) -> bool:
     """Return whether a shell would expand a tilde or a variable in a name or a list of paths."""
     if "~" not in value and "$" not in value:
@@ -88,6 +98,8 @@ def _takes_text(line: ConfigLine) -> bool:
         if key is None or line.section == MACHINE_SECTION or key.value_type == "PROBE":
             return False
         return keys.takes_text(key) or bool(key.path) or key.value_type == "PATTERN"
+    if options.normalize(line.key) == options.INCLUDE_ENV:
+        return True
     row = options.find_row(line.key)
     if row is None or row.target in (options.HOOK, options.DAEMON):
         return False
@@ -149,7 +161,7 @@ def translate(option: Option, problems: list[ConfigProblem]) -> Option:
         is_policy = name in ("seccomp", "namespace-seccomp") and value not in _POLICIES
         return join_path(option.base, value) if is_policy or name == "envdir" else value
 
-    value = option.value.replace(PERCENT, "%")
+    value = restore_literal(option.value)
     if option.base and not option.placeholder and option.daemon != MACHINE:
         value = _rewrite_settings(option.name, value, rewrite)
     origin = unmark(option.origin)

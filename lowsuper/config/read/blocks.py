@@ -17,7 +17,7 @@ from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection
 
     from lowsuper.config.read.ini import ConfigLine, ParsedFile
     from lowsuper.config.read.option import Option
@@ -175,7 +175,10 @@ def close_before_sections(
 
 
 def open_block(
-    name: str, option: Option, environ: Mapping[str, str], find_option: Callable[[str], str | None]
+    name: str,
+    option: Option,
+    find_variable: Callable[[str], str | None],
+    find_option: Callable[[str], str | None],
 ) -> RequestGenerator[ControlBlock | RequestFailure]:
     """Evaluate the opening line of a loop or conditional block.
 
@@ -191,7 +194,7 @@ def open_block(
     positive = word.removeprefix("not-")
     wanted = positive == word
     if positive in ("env", "opt"):
-        return _compare(value, environ.get if positive == "env" else find_option, wanted=wanted)
+        return _compare(value, find_variable if positive == "env" else find_option, wanted=wanted)
     response = yield from _evaluate(positive, value)
     if isinstance(response, RequestFailure):
         return response

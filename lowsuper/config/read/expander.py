@@ -31,12 +31,14 @@ class Expander:
         self,
         all_options: OptionList,
         report: ReadReport,
-        environ: Mapping[str, str],
+        find_variable: expand.LookUp,
         edition: EditionReader | None,
         doubled: Collection[tuple[str, int]],
     ) -> None:
         """`doubled` has the file and number of each line with `%%(` in edition 1."""
-        self._options, self._report, self._environ = all_options, report, environ
+        self._options = all_options
+        self._report = report
+        self._find_variable = find_variable
         self._budget, self._edition, self._doubled = all_options.budget, edition, doubled
         self._ports: dict[str, str] = {}  # see `ports.look_up`
         self._unset: set[str] = set()  # unset environment variables already reported
@@ -44,7 +46,7 @@ class Expander:
     def expand_all(self) -> RequestGenerator[None]:
         """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""
         for index, option in enumerate(self._options.items):
-            self._replace(index, self._expand_references(option, "$", self._environ.get))
+            self._replace(index, self._expand_references(option, "$", self._find_variable))
         for index, option in enumerate(self._options.items):
             if not option.fixed and "@(" in option.value:
                 self._budget.position = option.origin
@@ -74,9 +76,11 @@ class Expander:
 
         def look_up(name: str) -> str | None:
             value = self._look_up(name, declared)
-            return value and expand.replace_references(value, "$", self._environ.get, self._budget)
+            return value and expand.replace_references(
+                value, "$", self._find_variable, self._budget
+            )
 
-        option = option.replace(value=self._expand_references(option, "$", self._environ.get))
+        option = option.replace(value=self._expand_references(option, "$", self._find_variable))
         value = self._expand_references(option, "%", lambda key: edition.compute(key, look_up))
         spans = [x for symbol in "%$@" for x in expand.find_references(value, symbol)]
         if spans:
@@ -186,8 +190,8 @@ class Expander:
                     name = secrets.quote(option.origin, name)
                 reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
                 advice = (
-                    f"set it before starting lowsuper, or use ${name} in a command for a "
-                    "variable set by the env key"
+                    "only the master's environment counts, so set it before starting lowsuper, "
+                    f"or use ${name} in a command for a variable set by the env key"
                 )
                 self._report.warn(option.origin, reason, advice)
 

@@ -230,7 +230,7 @@ def _try_read(read: Callable[[], FileContents]) -> FileContents | RequestFailure
     except _UnreadableError as error:
         return RequestFailure(str(error))
     except OSError as error:
-        return RequestFailure(_describe_error(error))
+        return RequestFailure(_describe_error(error), is_missing=error.errno == errno.ENOENT)
 
 
 def _describe_error(error: OSError) -> str:

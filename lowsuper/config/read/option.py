@@ -50,6 +50,7 @@ class RawConfig(Record):
     mentioned: frozenset[str]  # also those in skipped blocks and unread sections
     unread_sections: tuple[str, ...] = ()  # unselected FILE:SECTIONs that define daemons
     foreign_format: str = ""  # description of another tool's file format, if detected
+    variables: tuple[tuple[str, str | None], ...] = ()  # those that were looked up, with values
     data_files: frozenset[str] = frozenset()  # see `instance.machine.find_data_files`
     complete: Callable[[MasterSpec, list[ConfigProblem]], MasterSpec] | None = None
     """Adds the defaults of an edition to the specification."""

@@ -43,6 +43,7 @@ from lowsuper.config.read.requests import (
     ReadDirectory,
     RequestFailure,
     join_path,
+    make_literal,
     within,
 )
 from lowsuper.core.base.units import parse_bool, strip_comment
@@ -80,6 +81,8 @@ class ConfigReader:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = dict(environ)
+        self._included: dict[str, str] = {}  # the variables of `include-env`
+        self._used_variables: set[str] = set()
         self._budget = expand.SizeBudget()
         self._report = ReadReport()
         self._options = OptionList(self._budget)
@@ -113,6 +116,7 @@ class ConfigReader:
             del self._report.problems[_PROBLEMS_AT_LIMIT:]
             advice = "use fewer loops, included files and nested references"
             self._report.error(self._budget.position.replace(value=""), str(error), advice)
+        variables = self._included | self._environ
         config = RawConfig(
             tuple(self._options.items),
             tuple(self._report.problems),
@@ -122,6 +126,7 @@ class ConfigReader:
             frozenset(self._mentioned),
             tuple(dict.fromkeys(self._report.unread_sections)),
             self._report.foreign_format,
+            tuple((name, variables.get(name)) for name in self._used_variables),
         )
         return config if self._edition is None else self._edition.finish(config, self._environ)
 
@@ -168,6 +173,9 @@ class ConfigReader:
             yield from self._repeat(option, block)
             return
         if self._is_full:
+            return
+        if _is_include_env(option) and option.name not in (self._custom or ()):
+            yield from self._include_env(option)
             return
         if keyword:
             option = option.replace(fixed=True)
@@ -243,7 +251,7 @@ class ConfigReader:
         if option.base and "(" in option.value and blocks.takes_path(keyword, option.value):
             option = option.replace(value=self._create_expander().expand_path(option))
         block = yield from blocks.open_block(
-            keyword, option, self._environ, self._options.find_first
+            keyword, option, self._find_variable, self._options.find_first
         )
         if isinstance(block, RequestFailure):
             if keyword == "for-readline":
@@ -296,6 +304,29 @@ class ConfigReader:
                 self._environ[name] = text
             else:
                 self._environ.pop(name, None)
+
+    def _include_env(self, option: Option) -> RequestGenerator[None]:
+        from lowsuper.config.edition.include_env import read_env_file  # lazy for fast startup
+
+        if not self._may_read(option):
+            return
+        if "(" in option.value:
+            option = option.replace(value=self._create_expander().expand_path(option))
+        file = yield from read_env_file(option, self._environ, self._included, self._report)
+        if file is None:
+            return
+        self._budget.charge(sum(map(len, file.values.values())), len(file.values))
+        self._included.update(file.values)
+        self._used_variables.update(file.references)
+        if self._files:  # the first file names the instance, and a pipe is not listed
+            self._files[file.path] = True
+
+    def _find_variable(self, name: str) -> str | None:
+        """Return the value for `$(NAME)` and `if-env`. The environment overrides `include-env`."""
+        self._used_variables.add(name)
+        if name in self._included and name not in self._environ:
+            return make_literal(self._included[name])
+        return self._environ.get(name)
 
     # Files.
 
@@ -498,7 +529,9 @@ class ConfigReader:
     def _create_expander(self) -> Expander:
         from lowsuper.config.read.expander import Expander  # lazy for fast startup
 
-        return Expander(self._options, self._report, self._environ, self._edition, self._doubled)
+        return Expander(
+            self._options, self._report, self._find_variable, self._edition, self._doubled
+        )
 
     def _inherit_all(self) -> RequestGenerator[None]:
         """Load the `inherit` files last, without expanding their values."""
@@ -515,6 +548,11 @@ class ConfigReader:
                 chains += [chain] * (len(self._options.items) - len(chains))
             index += 1
         self._chain = []
+
+
+def _is_include_env(option: Option) -> bool:
+    is_option_of_edition_2 = bool(option.base) and not (option.daemon or option.placeholder)
+    return is_option_of_edition_2 and options.normalize(option.name) == options.INCLUDE_ENV
 
 
 def _may_refer(argument: Option) -> bool:

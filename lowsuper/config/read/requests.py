@@ -17,6 +17,8 @@ UNKNOWN = "\ufdd0"
 """A Unicode noncharacter that marks the output of a command that was not run."""
 PERCENT = "\ufdd1"
 """Another one, for a percent sign that must not start a placeholder."""
+BREAK = "\ufdd4"
+"""Another one, which keeps `$`, `@` or `%` and a parenthesis from forming a reference."""
 
 
 class ReadFile(Record):
@@ -105,6 +107,7 @@ class RequestFailure(Record):
 
     reason: str
     advice: str = ""
+    is_missing: bool = False  # the file of a `ReadFile` does not exist
 
 
 if TYPE_CHECKING:
@@ -116,6 +119,18 @@ if TYPE_CHECKING:
     T = TypeVar("T")
     RequestGenerator: TypeAlias = Generator[Request, Response, T]
     """A generator that yields I/O requests, receives responses and returns a T."""
+
+
+def make_literal(text: str) -> str:
+    """Protect inserted text from further expansion, until `restore_literal`."""
+    for sign in "$@%":
+        text = text.replace(f"{sign}(", f"{sign}{BREAK}(")
+    return text
+
+
+def restore_literal(text: str) -> str:
+    """Remove the marks that have protected parts of a text from expansion."""
+    return text.replace(PERCENT, "%").replace(BREAK, "")
 
 
 def join_path(directory: str, path: str) -> str:
@@ -134,9 +149,9 @@ def within(directory: str, requests: RequestGenerator[T]) -> RequestGenerator[T]
         while True:
             match request:
                 case ReadFile(path) | CheckPath(path) | ReadDirectory(path) if path != "-":
-                    request = request.replace(path=join_path(directory, path))
+                    request = request.replace(path=join_path(directory, restore_literal(path)))
                 case RunCommand(text):
-                    request = RunCommand(text.replace(PERCENT, "%"), directory)
+                    request = RunCommand(restore_literal(text), directory)
                 case ListGlob():
                     request = request.replace(directory=directory)
             request = requests.send((yield request))

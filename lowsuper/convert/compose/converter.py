@@ -17,8 +17,8 @@ from lowsuper.convert.compose.values import ServiceValues, format_value, locate
 from lowsuper.convert.compose.yaml_loader import Scalar
 from lowsuper.convert.model import UNSUPPORTED, ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.dotenv import parse_dotenv
 from lowsuper.core.spec.model import connector_name
-from lowsuper.process.variables import parse_dotenv
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

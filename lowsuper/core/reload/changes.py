@@ -37,6 +37,7 @@ _IGNORED_FIELDS = (
     "checksums",
     "glob_matches",
     "run_dir",
+    "variables",
 )
 
 _IMAGE_FIELDS = (

@@ -299,6 +299,7 @@ class MasterSpec(Record):
     run_dir: str = ""  # the value of %(run-dir), if the configuration uses it
     only: tuple[str, ...] = ()  # the daemons, groups and patterns of `--only`; empty: all
     glob_matches: tuple[str, ...] = ()  # the paths that the wildcards of `for-glob` have matched
+    variables: tuple[tuple[str, int], ...] = ()  # only after a reload; see `fingerprints`
 
 
 def generation_of(spec: MasterSpec) -> Generation:

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
 MAX_LENGTH = 1 << 17  # the per-argument limit of execve(2)
 MAX_DEPTH = 32
+_UNSET_ADVICE = "set it with env or in the master's environment, or write $$ for a dollar sign"
 _TOKEN = re.compile(
     r"\$(?:\$|\{#(?P<code>[1-9]\d{0,4})\}|(?P<bare>[A-Za-z_]\w*)"
     r"|\{(?P<name>[A-Za-z_]\w*)(?:\}|(?P<operator>:?[-+?]))|\{)|\}",
@@ -30,7 +31,7 @@ def expand(text: str, variables: Mapping[str, str] | None, *, strict: bool = Fal
     unset: list[re.Match[str]] = []
     result, _ = _expand(text, 0, variables, 0, unset)
     if strict and unset:
-        raise ValueError(f"{_describe(unset[0])} is not set; set it, or write $$ for a dollar sign")
+        raise ValueError(f"{_describe(unset[0])} is not set; {_UNSET_ADVICE}")
     return result
 
 

@@ -301,3 +301,31 @@ def test_refused_link_in_a_watched_path_is_reported(check, tmp_path, key):
 def test_missing_program_does_not_reveal_the_daemons_path(check):
     status, output = check("[daemon:a]\ncommand = sleep 1\nenv = PATH=/hunter2\n")
     assert (status, "not found" in output, "hunter2" in output) == (78, True, False)
+
+
+@pytest.mark.parametrize("edition", [1, 2])
+@pytest.mark.parametrize("section", ["", "[daemon:a]"])
+@pytest.mark.parametrize(
+    ("value", "warns"),
+    [("~/bin", True), ("/bin:~me/bin", True), ("~", True), ("'~/x'", False), ("~1.2/~/", False)],
+)
+def test_tilde_in_env_is_named(check, edition, section, value, warns):
+    head = f"[lowsuper]\nedition = {edition}\n{section}"
+    status, text = check(f"{head}\nenv = X={value}\n[daemon:a]\ncommand = sleep 1\n")
+    assert (status, text.count("HOME")) == (0, warns)
+
+
+@pytest.mark.parametrize(
+    ("command", "warns"),
+    [
+        ("cd / && sleep 1", True),
+        ("sleep 1 | cat", True),
+        ("sh -c 'cd / && sleep 1'", True),
+        ("cd / && exec sleep 1", False),
+        ("sh -c 'cd / && exec sleep 1'", False),
+        ("A=1 sleep $A", False),
+    ],
+)
+def test_listen_under_a_shell_needs_exec(check, command, warns):
+    status, text = check(f"[lowsuper]\n[daemon:a]\ncommand = {command}\nlisten = @a\n")
+    assert (status, text.count("warning:"), "exec" in text) == (0, warns, warns)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.read.files import load_config
 from lowsuper.control.default_file import add_default_file
 from lowsuper.core.base.errors import ConfigError, LowsuperError
@@ -35,7 +36,8 @@ def test_missing_or_unknown_name_is_one_error(rest):
 
 def test_running_master_may_lose_a_chosen_daemon():
     spec = load_config([FILE, "--only", "web"], {}, is_reload=True)
-    assert [each.origin.key for each in spec.notices] == ["--only"]
+    (warning,) = spec.notices
+    assert "--only=web" in format_problem(warning)
 
 
 @pytest.mark.parametrize(

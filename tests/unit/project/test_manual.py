@@ -106,7 +106,10 @@ def test_every_test_named_in_the_security_page_exists():
 
 
 def test_every_setting_is_described_exactly_once():
-    tables = {**GENERATOR.TABLES, "directive": (*options.READER_OPTIONS, "edition")}
+    tables = {
+        **GENERATOR.TABLES,
+        "directive": (*options.READER_OPTIONS, "edition", options.INCLUDE_ENV),
+    }
     declared = [(scope, name) for scope, table in tables.items() for name in table]
     described = [(entry.scope, name) for entry in ENTRIES for name in entry.names]
     assert sorted(described) == sorted(declared)

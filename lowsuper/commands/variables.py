@@ -1,0 +1,41 @@
+"""Tell the caller of `apply`, `diff` or `reload` that its variables do not reach the master."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+
+from lowsuper.client import ClientError
+from lowsuper.commands.subcommands import print_error
+from lowsuper.core.spec.fingerprints import find_ignored
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from lowsuper.client import Client
+
+
+@contextmanager
+def reporting_variables(master: Client) -> Iterator[None]:
+    """Warn about the caller's variables after a request for which the master reads its files."""
+    try:
+        yield
+    except ClientError as error:
+        # An invalid configuration has no list of variables, but its errors quote the unset ones.
+        _warn({name: None for name in os.environ if _is_quoted(name, error.message)})
+        raise
+    _warn(master.used_variables)
+
+
+def _is_quoted(name: str, message: str) -> bool:
+    return f"$({name})" in message or f"variable {name} " in message
+
+
+def _warn(used: Mapping[str, int | None]) -> None:
+    if names := find_ignored(used, os.environ):
+        print_error(
+            f"warning: ignoring your {', '.join(names)}: the configuration uses the environment "
+            "of the master, not that of this command; restart the master, or move the value from "
+            "its environment to a file (see lowsuper help include-env)"
+        )
