@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.support.guides import Shell
-from tests.support.masters import needs_root
+from tests.support.masters import find_program, needs_root
 
 
 @pytest.mark.slow
 @needs_root
-def test_development_guide(tmp_path):
-    with Shell(tmp_path) as shell:
+def test_development_guide(open_masters):
+    find_program("pg_isready")
+    with Shell(open_masters.directory) as shell:
         shell.run_guide("workstation.rst")
