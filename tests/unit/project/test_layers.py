@@ -58,6 +58,8 @@ PURE = {
 STDLIB_OF_PURE = {"_signal", "collections", "contextlib", "functools", "operator"}
 STDLIB_OF_PURE_BY_MODULE = {
     "core.base.bpf": {"struct"},
+    "core.spec.dotenv": {"errno", "re"},
+    "core.spec.fingerprints": {"zlib"},
     "core.spec.template": {"re"},
     "config.read.formats": {"sys", "xml", "yaml"},
     "config.read.blocks": {"re"},
