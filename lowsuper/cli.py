@@ -35,7 +35,17 @@ _LOCAL_SUBCOMMANDS = ("check", "doctor", "enter", "convert", "image", "example")
 _GC_THRESHOLD = 50_000  # more objects than the start of a client or a master allocates
 _NEED_NORMAL_EXIT = ("atexit", "cProfile", "pdb", "profiling", "pstats")  # they act afterwards
 # See `_is_shadowed_by_file`.
-_NEWER_SUBCOMMANDS = ("convert", "image", "example", "exec", "plot", "disable", "enable", "attach")
+_NEWER_SUBCOMMANDS = (
+    "convert",
+    "image",
+    "example",
+    "exec",
+    "plot",
+    "disable",
+    "enable",
+    "attach",
+    "is-healthy",
+)
 
 
 def _undo_locale_coercion() -> None:

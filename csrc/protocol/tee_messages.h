@@ -46,6 +46,11 @@ struct lowsuper_tee_loss {
 	uint64_t err;			/* errno of the last write, or 0 */
 };
 
+/* Follows the lowsuper_tee_loss. The tee of an earlier release leaves it zero. */
+struct lowsuper_tee_blockage {
+	int64_t since;			/* CLOCK_BOOTTIME; 0: the output accepts data */
+};
+
 struct lowsuper_tee_msg {
 	int32_t op;
 	int32_t place;

@@ -21,7 +21,7 @@ from lowsuper.client.connection import (
     UnknownNameError,
     WaitTimeoutError,
 )
-from lowsuper.client.daemon import Daemon, Exit, Reasons
+from lowsuper.client.daemon import Daemon, Exit, Problem, Reasons
 from lowsuper.client.discovery import connect, list_instances
 from lowsuper.client.master import Client
 
@@ -32,6 +32,7 @@ __all__ = [
     "Exit",
     "NoMasterError",
     "NotPermittedError",
+    "Problem",
     "Reasons",
     "UnknownNameError",
     "WaitTimeoutError",

@@ -43,6 +43,15 @@ class Exit(_JsonObject):
     monotonic: float | None = None  # time of the exit
 
 
+class Problem(_JsonObject):
+    """Something that the configuration asks for is not happening; see PROBLEMS in lowsuper(8)."""
+
+    subject: str = ""  # a daemon, a device, "legion:NAME" or "(master)"
+    reason: str = ""  # a stable word, such as "restarting"
+    since: float = 0.0
+    text: str = ""  # what is wrong, and what to do
+
+
 class Daemon(_JsonObject):
     """A snapshot of a daemon's status. `vars()` returns the fields that the master sent."""
 

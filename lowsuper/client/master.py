@@ -7,7 +7,7 @@ from select import POLLIN, poll
 from time import monotonic, sleep
 
 from lowsuper.client.connection import ClientError, ControlConnection, WaitTimeoutError
-from lowsuper.client.daemon import Daemon, Reasons
+from lowsuper.client.daemon import Daemon, Problem, Reasons
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -215,6 +215,17 @@ class Client:
             UnknownNameError: A name or pattern matches no daemon.
         """
         return _by_name(self.request("status", names=_list(names) or None))
+
+    def problems(self, names: Names = ()) -> list[Problem]:
+        """Return the current problems. An empty list means that everything is fine.
+
+        Args:
+            names: Report only these daemons, with their devices and legions. Default: everything.
+
+        Raises:
+            ClientError: The master is too old to tell (code `not-possible`).
+        """
+        return list_problems(self.request("status", names=_list(names) or None))
 
     def why(self, name: str) -> Reasons:
         """Return a daemon's status with its history, last output and restart decision."""
@@ -757,6 +768,14 @@ def _wait_for_exit(pidfd: int) -> None:
     poller = poll()
     poller.register(pidfd, POLLIN)
     poller.poll(TIMEOUT * 1000)
+
+
+def list_problems(status: Fields) -> list[Problem]:
+    """Return the problems in a status response; see `Client.problems`."""
+    if "problems" not in status:
+        text = "the master is too old to report problems; run lowsuper reexec, or restart it"
+        raise ClientError("not-possible", text)
+    return [Problem(each) for each in status["problems"]]
 
 
 def _by_name(answer: Fields) -> dict[str, Daemon]:

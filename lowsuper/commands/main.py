@@ -56,6 +56,7 @@ HANDLERS: dict[str, Callable[[Invocation], int]] = {
     "is-active": lambda call: show.is_active(call),
     "is-ready": lambda call: show.is_ready(call),
     "is-failed": lambda call: show.is_failed(call),
+    "is-healthy": lambda call: show.is_healthy(call),
     "start": lambda call: act.change_state(call),
     "stop": lambda call: act.change_state(call),
     "restart": lambda call: act.change_state(call),

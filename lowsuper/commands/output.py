@@ -52,7 +52,18 @@ def render_status(
         text += "".join(
             f"legion {table.format_legion_state(legion)}" for legion in response["legions"]
         )
-    return text + ("" if call.names else format_notices(response)), daemons
+    text += "" if call.names else format_notices(response)
+    if response.get("problems") and screen.is_terminal():
+        line = _summarize_problems(response["problems"])
+        text += f"{screen.colorize(line, screen.RED) if color else line}\n"
+    return text, daemons
+
+
+def _summarize_problems(problems: list[dict[str, Any]]) -> str:
+    first, *others = dict.fromkeys(each["subject"] for each in problems)
+    count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
+    more = f" and {len(others)} more" if others else ""
+    return f"{count} with {screen.escape(first)}{more}; see lowsuper why"
 
 
 def format_notices(response: dict[str, Any]) -> str:

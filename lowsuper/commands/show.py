@@ -5,6 +5,7 @@ from __future__ import annotations
 from time import CLOCK_MONOTONIC, clock_gettime
 
 from lowsuper.client import Client, ClientError, Daemon, list_instances
+from lowsuper.client.master import list_problems
 from lowsuper.commands import screen
 from lowsuper.commands.devices import (
     format_devices,
@@ -27,21 +28,19 @@ from lowsuper.commands.stable import time_left, wait_available, wait_stable
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError
 from lowsuper.commands.table import (
     COLORS,
-    UNREADY,
-    display_state,
     format_legion_state,
     format_seconds,
     format_table,
     format_uptime,
     has_watch_loop,
-    is_flapping,
 )
+from lowsuper.commands.verdict import Verdict
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
-    from lowsuper.client import Reasons
+    from lowsuper.client import Problem, Reasons
     from lowsuper.client.master import TargetState
     from lowsuper.commands.subcommands import Invocation
 
@@ -90,55 +89,83 @@ def _test_states(
     return 0 if combine(map(predicate, daemons.values())) else STATUS_NOT_RUNNING
 
 
+# is-healthy
+
+
+def is_healthy(call: Invocation) -> int:
+    """Print `healthy` and return 0, or print one line for each problem."""
+    with call.connect() as master:
+        problems = _request_problems(master, call.names)
+    if call.has("json"):
+        print_json({"healthy": not problems, "problems": [vars(each) for each in problems]})
+    elif not call.has("quiet"):
+        lines = [f"{each.subject}: {each.reason}: {each.text}" for each in problems]
+        screen.write("".join(f"{screen.escape(line)}\n" for line in lines or ["healthy"]))
+    return STATUS_NOT_RUNNING if problems else 0
+
+
+def _request_problems(master: Client, names: Sequence[str]) -> list[Problem]:
+    """Return the problems of the named daemons and devices, or all if there are no names."""
+    daemons, devices = split_names(master, names)
+    problems = master.problems(daemons) if daemons or not devices else []
+    if devices:
+        status = master.request("status")
+        subjects = {each["name"] for each in select_devices(status, devices)}
+        subjects.difference_update(each.subject for each in problems)
+        problems += [each for each in list_problems(status) if each.subject in subjects]
+    return problems
+
+
 # why
 
 
 def why(call: Invocation) -> int:
-    """Report faulty devices, and each named daemon or by default each unhealthy daemon."""
+    """Report the named daemons and devices, or by default the verdict and what it is based on."""
     with call.connect() as master:
         status = request_status(master, call.names)
+        verdict = Verdict(status)
         named = select_devices(status, call.names)
         devices = [x for x in status.get("devices", ()) if x in named or is_faulty(x)]
-        daemons = list(map(Daemon, status["daemons"]))
-        # On the lord, a daemon is on standby only while the legion's hooks run.
-        led = {x["name"] for x in status.get("legions", ()) if x["state"] == "lord"}
         recent = find_recent(status)
-        notable = recent.keys() | {x.name for x in daemons if x.standby in led}
-        names = [x.name for x in daemons if call.names or x.name in notable or not _is_healthy(x)]
+        daemons = [each["name"] for each in status["daemons"]]
+        names = [x for x in daemons if call.names or x in verdict.notable]
         if call.has("json"):
             others = {"devices": devices, "notices": status.get("instance", {}).get("notices")}
-            if any(others.values()) and not names:
-                print_json({key: value for key, value in others.items() if value})
-            for name in names:
-                line = master.request_line("why", name=name)
-                master.parse(line)
-                screen.write(line + "\n")
+            _print_why_json(master, names, verdict, others)
             return 0
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)
     color = screen.wants_color(call.options.get("color", "auto"))
-    sections = [text for text in (format_notices(status), format_devices(devices)) if text]
-    for each in reports:
-        losses = recent.get(each.name, ())
-        sections.append(format_why(each, now, color=color, width=screen.width(), losses=losses))
-    screen.write("\n".join(sections))
-    if not sections:
-        count = len(daemons)
-        screen.write(f"no problems found in {count} daemon{'' if count == 1 else 's'}\n")
-    if not call.names:
-        for legion in status.get("legions", ()):
-            screen.write(f"legion {format_legion_state(legion)}")
+    width = screen.width()
+    details = {
+        x.name: format_why(x, now, color=color, width=width, losses=recent.get(x.name, ()))
+        for x in reports
+    }
+    context = [text for text in (format_notices(status), format_devices(devices)) if text]
+    if call.names:
+        entries = [text + verdict.format_problems(name, "\n") for name, text in details.items()]
+        screen.write("\n".join([*context, *entries]) or verdict.format_report({}, []))
+        return 0
+    screen.write(verdict.format_report(details, context))
+    for legion in status.get("legions", ()):
+        screen.write(f"legion {format_legion_state(legion)}")
     return 0
 
 
-def _is_healthy(daemon: Daemon) -> bool:
-    """Return whether a daemon is intentionally inactive, or ready and not in a restart loop."""
-    is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
-    is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
-    now = clock_gettime(CLOCK_MONOTONIC)
-    if daemon.rollout or has_watch_loop(daemon, now):
-        return False
-    return is_inactive or (is_up and not is_flapping(daemon, now))
+def _print_why_json(
+    master: Client, names: list[str], verdict: Verdict, others: dict[str, object]
+) -> None:
+    """Print an object for each daemon, or if there is none, one for the other subjects."""
+    unlisted = verdict.list_other_problems(names)
+    if not names and (unlisted or any(others.values())):
+        fields = others | {"problems": unlisted}
+        print_json({key: value for key, value in fields.items() if value})
+    for name in names:
+        # Like `devices` and `notices`, the problems of other subjects are part of each object.
+        response = master.request("why", name=name)
+        if verdict.is_from_master:
+            response["problems"] = [*verdict.problems.get(name, ()), *unlisted]
+        print_json(response)
 
 
 def format_why(

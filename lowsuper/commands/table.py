@@ -195,7 +195,7 @@ def format_table(
     sizes, has_notes_below = _measure(rows, headers), False
     if width:
         has_notes_below = _drop_columns(sizes, width, wrap=wrap)
-        rows = _shorten_names(rows, sizes, width)
+        rows = _shorten_names(rows, sizes, width) if len(sizes) > 1 else rows
     parts = [
         f"{{{headers.index(header)}:{'>' if header in RIGHT_ALIGNED else '<'}{size}}}"
         for header, size in sizes.items()

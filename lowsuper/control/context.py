@@ -22,7 +22,7 @@ from lowsuper.linux.procfs import ancestors_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
     from typing import Protocol
 
     from lowsuper.control import follow
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from lowsuper.core.reload.changes import ConfigDiff
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.report.problem_types import Findings
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
@@ -154,6 +155,9 @@ if TYPE_CHECKING:
         @property
         def notices(self) -> list[str]:
             """The recoveries from failures during this boot, and losses of output, as text."""
+
+        def find_problems(self, names: Collection[str] | None = None) -> Findings:
+            """Return the problems and notes of these daemons, or by default all."""
 
         def forget_losses(self, names: set[str] | None) -> None:
             """Clear the notices of past kills and dropped output. None selects all of them."""

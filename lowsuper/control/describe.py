@@ -26,7 +26,6 @@ from lowsuper.core.report.log_events import (
     DaemonDied,
     DaemonStarted,
     DaemonStopped,
-    WatchLoopDetected,
     without_retry,
 )
 from lowsuper.core.spec.model import is_alias, outlives_master, starts_with_master
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from lowsuper.core.master import MasterState
     from lowsuper.core.report.history import DaemonHistory, LastExit
     from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.report.problem_types import Note, Problem
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.legion.messages import LegionStatus
@@ -265,11 +265,8 @@ def _describe_optional(spec: DaemonSpec, history: DaemonHistory | None) -> dict[
         fields["release"] = (spec.original or spec).chdir
     if spec.log_stderr not in (None, spec.log):
         fields["has_stderr_log"] = True
-    for at, event in history.events if spec.watch and history is not None else ():
-        if isinstance(event, WatchLoopDetected):
-            # The loop is over once the next change is clearly overdue.
-            until = at + 2 * event.period + 2 * SECOND
-            fields |= {"watch_loop": event.path, "watch_loop_until": seconds(until)}
+    if spec.watch and history is not None and (loop := history.find_watch_loop()):
+        fields |= {"watch_loop": loop.path, "watch_loop_until": seconds(loop.until)}
     return fields
 
 
@@ -514,6 +511,16 @@ def describe_device(
 def describe_loss(name: str, cause: str, at: Ns, event: LogEvent) -> dict[str, object]:
     """Return an OOM kill, or a stop that needed SIGKILL, as a JSON object."""
     return {"name": name, "cause": cause, "monotonic": seconds(at), "line": failure_text(event)}
+
+
+def describe_finding(finding: Problem | Note) -> dict[str, object]:
+    """Return a problem or a note as a JSON object."""
+    return {
+        "subject": finding.subject,
+        "reason": finding.reason,
+        "since": seconds(finding.since),
+        "text": finding.text,
+    }
 
 
 def failure_text(event: LogEvent | None) -> str | None:

@@ -114,6 +114,10 @@ class QueryHandler:
         head |= self._describe_devices()
         if losses := self._master.losses:
             head["losses"] = [describe.describe_loss(*key, *losses[key]) for key in losses]
+        findings = self._master.find_problems(names if request.names else None)
+        head["problems"] = [describe.describe_finding(each) for each in findings.problems]
+        if findings.notes:
+            head["notes"] = [describe.describe_finding(each) for each in findings.notes]
         yield f'{encode(head)[:-1]},"daemons":['.encode()
         yield from self._render_daemons(names)
         yield b"]}\n"

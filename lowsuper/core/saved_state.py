@@ -211,6 +211,18 @@ if TYPE_CHECKING:
         failure: Plain
         notes: list[tuple[Ns, Plain]]
 
+    class SavedEvidence(TypedDict):
+        """The facts behind the list of problems: see `core.report.evidence`."""
+
+        stages: dict[str, Ns]
+        symptoms: dict[str, Plain]
+        devices: dict[str, tuple[bool, Ns]]
+        lords: dict[str, tuple[str, Ns]]
+        alerts: Plain
+        deployment_failed: Ns | None
+        rejection: Plain
+        boot_acknowledged: bool
+
     class SavedTimetable(TypedDict):
         """The next runs of scheduled daemons."""
 
@@ -303,4 +315,7 @@ if TYPE_CHECKING:
         fifos: NotRequired[dict[str, Fd]]  # a read end for each stream of the logger
         runs: SavedRuns
         chronicles: dict[str, SavedHistory]
+        evidence: NotRequired[SavedEvidence]
+        stopped_processes: NotRequired[list[tuple[int, Ns]]]  # see `master.problems`
+        output_losses: NotRequired[dict[str, dict[str, tuple[Ns, str]]]]  # see `log.losses`
         partner: SavedInit | None

@@ -92,6 +92,7 @@ from lowsuper.core.master.pending import (
 )
 from lowsuper.core.master.states import STOP
 from lowsuper.core.reload import changes
+from lowsuper.core.report.evidence import Evidence
 from lowsuper.core.report.log_events import ScheduledRunBlocked, without_retry
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 from lowsuper.core.spec.replicas import is_surplus
@@ -154,6 +155,7 @@ class Supervisor:
         self.handled = 0  # total number of events taken from the queue, without their consequences
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
+        self.evidence = Evidence()
         if not all(map(_is_basic_daemon, spec.daemons)):
             effects.load_state_machines()
 
@@ -299,7 +301,8 @@ class Supervisor:
             spec, before = table.specs[name], table.states[name]
         has_trials = self.master.deployment.trials  # otherwise that module need not be loaded
         limited = trials.limit_start(self.spec, self.master, spec) if has_trials else spec
-        state, actions = machine.step(limited, before, event, self._effects.now())
+        now = self._effects.now()
+        state, actions = machine.step(limited, before, event, now)
         if state is not before:
             table.states[name] = state
             if spec.kind == ONESHOT:
@@ -310,6 +313,10 @@ class Supervisor:
                 self._report_failed_run(spec, before, event, state)
         for action in actions:
             self._attempt(name, spec, action)
+        # An old instance counts for its daemon only if it is a run of a job.
+        owner = find_owner(self.master, name) if is_scheduled(spec) else None
+        self.evidence.observe_actions(owner or name, spec, before, actions, now)
+        self.evidence.observe_step(name, before, event, state, now)
         if spec.on_failure or self.spec.on_failure:
             self._check_failure(spec, actions)
         self._update_spec(spec, before, event, state)
@@ -378,6 +385,7 @@ class Supervisor:
     def _log_master_event(self, event: LogEvent) -> None:
         """Log an event of the master's state machine. A missed run also calls for an alert."""
         self._effects.log_event(event)
+        self.evidence.observe_log(event, self._effects.now())
         if type(event) is ScheduledRunBlocked:
             spec = self.table.specs[event.name]
             if spec.on_failure or self.spec.on_failure:
@@ -461,7 +469,9 @@ class Supervisor:
         if not _is_basic_event(self.spec, event):
             self._effects.load_state_machines()
         now, pinned = self._effects.now(), self.master.deployment.pinned
+        before = self.master
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
+        self.evidence.observe_master(before, event, self.master, self.table.states, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
             is_applied = isinstance(event, ConfigApplied)
             names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
@@ -515,6 +525,7 @@ class Supervisor:
                 self.table.remove(name)
                 self._mark_oneshot(name, has_failed=False)
                 effects.on_daemon_removed(name)
+                self.evidence.forget(name)
             case RunHook(hook=hook):
                 effects.run_hook(hook)
             case KillHook():

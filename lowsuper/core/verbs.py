@@ -77,6 +77,7 @@ QUERY_VERBS = (
     Verb("is-active", "exit 0 if all named daemons are running", ONE_OR_MORE),
     Verb("is-ready", "exit 0 if all named daemons are ready", ONE_OR_MORE),
     Verb("is-failed", "exit 0 if any named daemon has failed", ONE_OR_MORE),
+    Verb("is-healthy", "exit 0 if there are no problems, or else list them", ANY),
 )  # fmt: skip
 
 DAEMON_VERBS = (

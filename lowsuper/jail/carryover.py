@@ -6,6 +6,7 @@ from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedEnvironment
     from lowsuper.core.spec.hook import HookAction
     from lowsuper.core.spec.model import MasterSpec
@@ -81,6 +82,7 @@ class InheritedState:
         self.selected: set[str] = set()  # see `core.master.selection`
         self.disabled: tuple[str, ...] = ()  # outlasts damage to the record
         self.reload_failed = False  # the next jail that comes up must raise an alert
+        self.rejected_at: Ns | None = None  # the jail runs an earlier version of the files
 
     def update(self, message: str, name: str, flag: str) -> None:
         """Apply the message `stopped`, `started` or `selected` from the jail."""
@@ -94,6 +96,7 @@ class InheritedState:
     def pass_to(self, inner: InnerChannel, spec: MasterSpec) -> None:
         """Hand the state to a new master with this configuration."""
         inner.disabled, inner.reload_failed = self.disabled, self.reload_failed
+        inner.rejected_at = self.rejected_at
         inner.stopped = tuple(each.name for each in spec.daemons if each.name in self.stopped)
         inner.started = tuple(x for x in index_of(spec).manual_services if x in self.started)
         inner.selected = frozenset(self.selected)

@@ -12,7 +12,8 @@ keep open until the jail exits), `resolver` (the descriptor of its resolv.conf),
 The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
 `jail.control`), `daemons NUMBER` (daemon specifications from a new configuration), `diff` (a socket
 for the response, and daemon specifications to compare with), `reason TEXT` (for the next stop
-signal) and `fate FATE REASON` (see `SmartFateChanged`).
+signal), `rejected TIME` (a change was refused outside) and `fate FATE REASON` (see
+`SmartFateChanged`).
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.control.server import ControlServer
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent, SignalReceived
     from lowsuper.core.report.log_events import HookFailed
     from lowsuper.core.spec.model import MasterSpec
@@ -95,8 +97,10 @@ class InnerChannel:
         "fd",
         "name",
         "on_redirect",
+        "on_rejection",
         "pid",
         "post",
+        "rejected_at",
         "reload_failed",
         "selected",
         "server",
@@ -116,6 +120,8 @@ class InnerChannel:
         self.started: tuple[str, ...] = ()  # the active manual daemons, likewise
         self.selected = frozenset[str]()  # the daemons that `--only` does not leave out, likewise
         self.reload_failed = False  # this jail replaces one whose configuration failed
+        self.rejected_at: Ns | None = None  # when the outer process refused or undid a change
+        self.on_rejection: Callable[[Ns], None] = lambda _: None
         self._is_deploying = False
         self._previews: list[bytes] = []
         self._reasons: list[str] = []
@@ -191,6 +197,9 @@ class InnerChannel:
                 self.post(SmartFateChanged(fate, reason))
             case ["reason", reason]:
                 self._reasons.append(reason)
+            case ["rejected", at]:
+                self.rejected_at = int(at)
+                self.on_rejection(self.rejected_at)
             case ["log"]:
                 os.dup2(fds[0], 1)
                 os.dup2(fds[0], 2)

@@ -105,6 +105,9 @@ if TYPE_CHECKING:
         def find_disabled_record(self) -> DisabledRecord:
             """Return the record of disabled daemons; raise an error if there is none."""
 
+        def record_verdict(self, kept: MasterSpec | None) -> None:
+            """Record that a change was refused, so that the configuration `kept` remains."""
+
         def post_master(self, event: ControlCommand) -> None:
             """Queue an event for the jail's state machine."""
 
@@ -441,6 +444,8 @@ class OuterRequestHandler:
         data = yield from self._workers.gather(
             connection, lambda _: _prepare_apply(outer), spec_transfer.TIMEOUT
         )
+        if not data or data.startswith(b"{"):
+            outer.record_verdict(outer.spec)
         if not data:
             raise RequestError(
                 FAILED, f"cannot load the configuration: {timeout_message(spec_transfer.TIMEOUT)}"

@@ -51,6 +51,9 @@ if TYPE_CHECKING:
         def fence(self, legion: str, until: Ns) -> None:
             """Have a legion's daemons and commands killed at `until` (CLOCK_BOOTTIME)."""
 
+        def record_lords(self, lords: Mapping[str, str]) -> None:
+            """Record the UUID of each legion's lord, or "" if none is known."""
+
         def is_busy(self, legion: str) -> bool:
             """Return whether any process of a legion's daemons may still be running."""
 
@@ -153,6 +156,7 @@ class LegionManager:
         self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in legions}
         self._cancel_removed_hooks()
         self._statuses = {name: view for name, view in self._statuses.items() if name in legions}
+        self._report_lords()
         self._restart_agent("the legion configuration changed")
 
     def set_resigned(self, legions: frozenset[str]) -> None:
@@ -229,6 +233,7 @@ class LegionManager:
         self._lord, self._hook_failed = {*snapshot.lord}, {*snapshot.refused}
         self._received_expiry, self._busy = dict(snapshot.read), dict(snapshot.busy)
         self._statuses = {view.legion: view for view in snapshot.views}
+        self._report_lords()
         self._lord_nodes = dict(snapshot.titles)
         self._unlord_pending = self._joined.keys() & snapshot.owed
         self._started, self._restart_delay = snapshot.started, snapshot.pause
@@ -401,7 +406,13 @@ class LegionManager:
         note = "the legion agent is not running"
         for name, view in self._statuses.items():
             self._statuses[name] = view.replace(state="follower", note=note, nodes=())
+        self._report_lords()
         self._loop.set_timer(_RETRY_TIMER, Ns(now + delay), self._start)
+
+    def _report_lords(self) -> None:
+        # A status without nodes is left over from an agent that has failed.
+        lords = {name: view.lord for name, view in self._statuses.items() if view.nodes}
+        self._owner.record_lords({name: lords.get(name, "") for name in self._legions})
 
     def _quit(self, reason: str) -> None:
         if not self._quitting:
@@ -422,6 +433,7 @@ class LegionManager:
                 self._context.log_event(LegionLogLine(legion, printable(text)))
             case messages.LegionStatus(legion=legion) if legion in self._legions:
                 self._statuses[legion] = message
+                self._report_lords()
             case _:
                 pass  # AgentExiting needs no action; the pidfd reports the exit
 

@@ -10,6 +10,7 @@ import os
 import stat
 from select import POLLIN, poll
 from struct import Struct
+from time import CLOCK_BOOTTIME, clock_gettime_ns
 
 from lowsuper.linux.native import lib
 from lowsuper.log.drain import count_unread
@@ -18,11 +19,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from lowsuper.core.base.units import Ns
+
 OUTPUTS = (0, 1)  # their rings hold the lines that are staged for writing
 RING_BYTES = lib.LOWSUPER_TEE_BYTES
 SLOT_BYTES = lib.LOWSUPER_RING_HEAD + RING_BYTES
 _RING = Struct("4Q")  # struct lowsuper_ring: size, reserved, total, sent
 _LOSS = Struct("2Q")  # struct lowsuper_tee_loss: lines, err
+_BLOCKAGE = Struct("q")  # struct lowsuper_tee_blockage: since
 
 
 class OutputBacklog:
@@ -101,6 +105,13 @@ def take_loss(memory_fd: int, output: int) -> tuple[int, int]:
     lines, err = _LOSS.unpack(os.pread(memory_fd, _LOSS.size, offset))
     os.pwrite(memory_fd, bytes(_LOSS.size), offset)
     return max(lines, 1) if err else 0, err  # part of a line counts as one
+
+
+def measure_blockage(memory_fd: int, output: int) -> Ns:
+    """Return for how long the tee has been waiting to write to an output, or 0."""
+    offset = output * SLOT_BYTES + _RING.size + _LOSS.size
+    since: Ns = _BLOCKAGE.unpack(os.pread(memory_fd, _BLOCKAGE.size, offset))[0]
+    return since and clock_gettime_ns(CLOCK_BOOTTIME) - since
 
 
 def _read_available(fd: int) -> bytes:

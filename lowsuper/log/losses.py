@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from time import monotonic
+from time import monotonic, monotonic_ns
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from lowsuper.core.base.units import Ns
 
 KEPT_SECONDS = 3600
 
@@ -16,26 +18,29 @@ class OutputLosses:
 
     def __init__(self, log_line: Callable[[str], None]) -> None:
         self._log_line = log_line
-        self._reports: dict[str, tuple[str, float | None]] = {}  # with the time of expiry
+        self.ongoing: dict[str, tuple[Ns, str]] = {}  # when the loss began, and the message
+        self._past: dict[str, tuple[str, float]] = {}  # the message, and when it expires
 
     def report(self, destination: str, text: str, *, is_ongoing: bool = False) -> None:
         """Log a loss, and keep the message while the loss continues and for some time after."""
         self._log_line(text)
-        self._reports[destination] = text, None if is_ongoing else monotonic() + KEPT_SECONDS
+        since, _ = self.ongoing.get(destination, (monotonic_ns(), ""))
+        self.forget(destination)
+        if is_ongoing:
+            self.ongoing[destination] = since, text
+        else:
+            self._past[destination] = text, monotonic() + KEPT_SECONDS
 
     def forget(self, destination: str) -> None:
         """Withdraw the report of a failure that has cost no output."""
-        self._reports.pop(destination, None)
+        self.ongoing.pop(destination, None)
+        self._past.pop(destination, None)
 
     def forget_past(self, is_selected: Callable[[str], bool]) -> None:
         """Withdraw the reports about the selected destinations, unless the loss continues."""
-        for destination in filter(is_selected, self._reports.keys() - self.list_ongoing()):
-            self.forget(destination)
-
-    def list_ongoing(self) -> list[str]:
-        """Return the destinations that are still dropping output."""
-        return [destination for destination, (_, end) in self._reports.items() if end is None]
+        self._past = {key: each for key, each in self._past.items() if not is_selected(key)}
 
     def describe(self) -> list[str]:
         """Return the messages that have not expired."""
-        return [text for text, end in self._reports.values() if end is None or monotonic() < end]
+        past = (text for text, end in self._past.values() if monotonic() < end)
+        return [*(text for _, text in self.ongoing.values()), *past]

@@ -71,7 +71,7 @@ class MasterLogRecovery:
         """Watch the file that is now standard error. Its removal changes its link count."""
         self.close()
         self._deleted_at = None
-        for path in self.losses.list_ongoing():
+        for path in list(self.losses.ongoing):
             self.losses.report(path, f"log file {path}: writing resumed; lines were dropped")
         if S_ISREG(os.fstat(2).st_mode):
             with suppress(OSError):  # a reload also recovers

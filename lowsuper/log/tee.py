@@ -28,7 +28,7 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
-from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
+from lowsuper.log.backlog import OUTPUTS, OutputBacklog, measure_blockage, take_loss
 from lowsuper.log.losses import OutputLosses
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
@@ -418,6 +418,12 @@ class TeeClient:
         self._loop.cancel_timer(SYNC_TIMER)
         if write is not None:
             write()
+
+    def measure_blockage(self) -> Ns:
+        """Return for how long one of the master's outputs has refused to take more, or 0."""
+        if self._channel is None:
+            return 0
+        return max(measure_blockage(self._memory, output) for output in OUTPUTS)
 
     def update_outputs(self) -> None:
         """Send the master's standard output and error to the tee after a redirection."""

@@ -300,6 +300,7 @@ class ConfigReloader:
         validate: Callable[[MasterSpec], None] | None = None,
         prepare: Callable[[MasterSpec], None],
         on_loaded: Callable[[MasterSpec | None, bool], None],
+        on_verdict: Callable[[MasterSpec | None], None],
     ) -> None:
         """Set the configuration source and the callbacks.
 
@@ -311,11 +312,14 @@ class ConfigReloader:
                 then called with the current configuration again.
             on_loaded: Receives the new configuration (None on failure) and whether the request was
                 `apply` rather than `reload`.
+            on_verdict: Receives the configuration that remains when a change is refused or undone,
+                and None when a change is accepted.
         """
         self._loop, self._log = runtime.loop, runtime.log
         self._interfaces, self._source = interfaces, source
         self._validate, self._prepare, self._on_loaded = validate, prepare, on_loaded
         self._attempt, self._exec_context = runtime.attempt, runtime.exec_context
+        self._on_verdict = on_verdict
         self.applies = False  # the pending request is `apply` rather than `reload`
         self.messages: list[str] = []
         """The lines logged while the configuration was last loaded."""
@@ -428,6 +432,7 @@ class ConfigReloader:
         if spec is None:
             self._log.put("invalid configuration; keeping the current one", ERROR)
         self._log.tap = None
+        self._attempt(lambda: self._on_verdict(self._current if spec is None else None))
         if spec is None and self._interfaces.request_handler is not None:
             self._interfaces.request_handler.on_loaded(None, None, self.messages)
         self._on_loaded(spec, self.applies)
@@ -458,6 +463,6 @@ class ConfigReloader:
         source, self._replaced = self._source, None
         if isinstance(source, ConfigLoader):
             source.guard_paths(spec)
-        self._attempt(lambda: self._prepare(spec))
+        self._attempt(lambda: self._prepare(spec), lambda: self._on_verdict(spec))
         if isinstance(source, ConfigLoader):
             self._attempt(lambda: source.configure_log(spec))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from time import monotonic_ns
+
 from lowsuper.core.events import LordChanged
 from lowsuper.core.master import is_inactive
 from lowsuper.core.master.states import START
@@ -9,6 +11,8 @@ from lowsuper.legion.master import LegionManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
     from lowsuper.core.spec.model import DaemonSpec
@@ -33,6 +37,10 @@ class LegionCallbacks:
             # The environment in the cached spawn plans names the previous leader.
             self._runs.invalidate_plans(event.legion)
         self._supervisor.post(event)
+
+    def record_lords(self, lords: Mapping[str, str]) -> None:
+        """Record the UUID of each legion's lord, or "" if none is known."""
+        self._supervisor.evidence.observe_lords(lords, monotonic_ns())
 
     def is_busy(self, legion: str) -> bool:
         """Return whether any process of a legion's daemons may still be running."""

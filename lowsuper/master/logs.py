@@ -153,7 +153,7 @@ class LogManager:
         """Apply `log-mkdir` to the logs that drop lines. One that has only moved keeps its file."""
         if self._spec is None or self.logger is None:
             return
-        dropping = set(map(streams.daemon_of, self.logger.losses.list_ongoing()))
+        dropping = set(map(streams.daemon_of, self.logger.losses.ongoing))
         for daemon in self._spec.daemons:
             if daemon.name in dropping:
                 with suppress(OSError):  # the logger reports the missing directory
@@ -174,6 +174,11 @@ class LogManager:
         """Return the reports of dropped output of each process that writes logs."""
         writers = (self.tee, self.logger, self._runtime.log_recovery, *self._list_relays())
         return [each.losses for each in writers if each is not None]
+
+    def find_inherited_losses(self) -> dict[str, OutputLosses]:
+        """Return the reports that a re-exec must pass on. Only the logger repeats its own."""
+        writers = {"tee": self.tee, "relays": self.relays, "probes": self._find_probe_relays()}
+        return {key: each.losses for key, each in writers.items() if each is not None}
 
     def describe_losses(self) -> list[str]:
         """Return a message for each destination that drops output or has done so recently."""

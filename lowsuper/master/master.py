@@ -22,7 +22,7 @@ from lowsuper.master.subsystems import OptionalSubsystems
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.handlers import RequestHandler
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.report.history import DaemonHistory
+    from lowsuper.core.report.problem_types import Findings
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.log.master import MasterLog
     from lowsuper.master.daemons.early import EarlyBootDaemons
     from lowsuper.master.previews import Previews
+    from lowsuper.master.problems import ProblemFinder
     from lowsuper.master.reexec.execute import ReexecCoordinator
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
@@ -49,6 +51,7 @@ class MasterProcess:
     # Created on first use.
     request_handler: RequestHandler | None = None
     reexec: ReexecCoordinator | None = None
+    _problem_finder: ProblemFinder | None = None
 
     def __init__(
         self,
@@ -108,6 +111,7 @@ class MasterProcess:
             validate=self._validate_change,
             prepare=self._prepare_reload,
             on_loaded=lambda spec, applies: supervisor.post_config(spec, incremental=applies),
+            on_verdict=self._record_verdict,
         )
         self.runs.starter.on_address_lost = self._undo_change
         self.losses = context.report.losses
@@ -115,6 +119,9 @@ class MasterProcess:
         self.tail, self.follow = self.logs.tail, self.logs.follow
         if not isinstance(config_source, ConfigLoader):
             config_source.post = supervisor.post
+            config_source.on_rejection = supervisor.evidence.observe_rejection
+            if config_source.rejected_at is not None:
+                config_source.on_rejection(config_source.rejected_at)
             context.signals.post_stop = config_source.post_stop
         elif not config_source.has_controller:  # which stops the smart daemons itself
             watch_for_power_off(context, lambda: self.spec.daemons, supervisor.post)
@@ -263,7 +270,7 @@ class MasterProcess:
         return [*(() if init is None else init.notices), *self.logs.describe_losses()]
 
     def forget_losses(self, names: set[str] | None) -> None:
-        """Clear the notices of past kills and dropped output. None selects all of them."""
+        """Forget past kills, dropped output and failed alerts. None selects all of them."""
 
         def is_selected(name: str) -> bool:
             return names is None or name.partition("~")[0] in names
@@ -271,6 +278,26 @@ class MasterProcess:
         self.context.report.forget_losses(is_selected, self.context.loop.now())
         for each in self.logs.list_losses():
             each.forget_past(is_selected)
+        self.supervisor.evidence.acknowledge(names)
+
+    # Problems.
+
+    def find_problems(self, names: Collection[str] | None = None) -> Findings:
+        """Return the problems and notes of these daemons, or by default all."""
+        return self._get_problem_finder().find(names, self.devices)
+
+    def _record_verdict(self, kept: MasterSpec | None) -> None:
+        if kept is None:
+            self.supervisor.evidence.rejection = None
+        else:
+            self._get_problem_finder().record_rejection(kept)
+
+    def _get_problem_finder(self) -> ProblemFinder:
+        if self._problem_finder is None:
+            from lowsuper.master.problems import ProblemFinder
+
+            self._problem_finder = ProblemFinder(self.context, self.runs.signaller.is_suspended)
+        return self._problem_finder
 
     # The configuration.
 

@@ -87,6 +87,7 @@ class ProcessRuntime(ProcessContext):
         Raises:
             KernelError: A required kernel feature or resource is unavailable.
         """
+        self.stopped_processes: dict[int, Ns] = {}  # by pid; `master.problems` verifies them
         self.log, self.instance_lock, self.post_master = log, instance_lock, post_master
         reserve_descriptor()
         loop = EventLoop(log.put)
@@ -129,9 +130,14 @@ class ProcessRuntime(ProcessContext):
             return
         from lowsuper.process.auxiliary import continue_stopped
 
-        if continue_stopped(self.log.put, self.wake_guard):
+        if continue_stopped(self.log.put, self.wake_guard, self._note_stop):
             at = self.loop.now() + CONTINUE_INTERVAL
             self.loop.set_timer(CONTINUE_TIMER, at, self._continue_stopped)
+
+    def _note_stop(self, pid: int) -> None:
+        """Record when a signal has stopped a child, and forget the children that have exited."""
+        known = self.stopped_processes | {pid: self.loop.now()}
+        self.stopped_processes = {each: at for each, at in known.items() if each in self.children}
 
     def reap(self, deadline: Ns | None = None) -> bool:
         """Reap exited children and orphans; return False if the deadline interrupted the work.

@@ -24,12 +24,17 @@ _NAMES = frozenset(f"lowsuper-{role}" for role in (*_HELPERS, *_WORKERS))
 _MODULES = ("lowsuper.legion.agent", "lowsuper.network.link_helper")
 
 
-def continue_stopped(log: Callable[[str], None], wake_guard: Callable[[], None] | None) -> bool:
+def continue_stopped(
+    log: Callable[[str], None],
+    wake_guard: Callable[[], None] | None,
+    on_other: Callable[[int], None],
+) -> bool:
     """Handle the pending stop reports; return whether the caller should call again later.
 
     Args:
         log: receives one line per auxiliary process.
         wake_guard: continues a guard that this process has no permission to signal.
+        on_other: receives the pid of each child that stays stopped.
     """
     continued: set[int] = set()
     while (pid := stopped_child()) and pid not in continued:
@@ -37,7 +42,10 @@ def continue_stopped(log: Callable[[str], None], wake_guard: Callable[[], None] 
             name = _auxiliary_name(pid)
         except OSError:  # out of descriptors or memory; the report is still pending
             return True
-        if not stopped_child(pid, consume=True) or not name:
+        if not stopped_child(pid, consume=True):
+            continue
+        if not name:
+            on_other(pid)
             continue
         continued.add(pid)
         outcome = "continuing it"

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.report.history import DaemonHistory
+    from lowsuper.core.report.problem_types import Problem
     from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.legion import messages
@@ -75,6 +76,7 @@ class MasterSnapshot(Record):
     now: Ns  # CLOCK_MONOTONIC
     time: Ns  # CLOCK_REALTIME
     legions: tuple[dict[str, object], ...] = ()  # see `describe_legion`
+    problems: tuple[Problem, ...] = ()
 
 
 def describe_legion(
@@ -293,6 +295,7 @@ class MetricsPage:
         ]
         if instance.legions:
             out += render_legions(instance.legions)
+        out += render_problems(instance.problems)
         out.append("# EOF\n")
         return "".join(out).encode("utf-8", "replace")
 
@@ -307,6 +310,19 @@ def render_legions(legions: Iterable[dict[str, object]]) -> list[str]:
             for each in legions
         ]
     return out
+
+
+def render_problems(problems: tuple[Problem, ...]) -> list[str]:
+    """Render the number of problems, and one sample for each, as OpenMetrics lines."""
+    return [
+        "# TYPE lowsuper_problems gauge\n# HELP lowsuper_problems Number of current problems.\n",
+        f"lowsuper_problems {len(problems)}\n",
+        "# TYPE lowsuper_problem gauge\n# HELP lowsuper_problem Present while a problem lasts.\n",
+        *(
+            f'lowsuper_problem{{subject="{escape_label(each.subject)}",reason="{each.reason}"}} 1\n'
+            for each in problems
+        ),
+    ]
 
 
 def restarts_done(view: DaemonSnapshot) -> int:

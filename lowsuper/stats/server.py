@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.core.report.history import DaemonHistory
+    from lowsuper.core.report.problem_types import Findings
     from lowsuper.core.saved_state import SavedPort
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
@@ -57,6 +58,9 @@ if TYPE_CHECKING:
         @property
         def runs(self) -> DaemonStatusSource:
             """The daemon runner."""
+
+        def find_problems(self) -> Findings:
+            """Return the current problems and notes."""
 
         def next_run(self, name: str) -> Ns | None:
             """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
@@ -407,6 +411,7 @@ class StatsServer:
                     describe_legion(legion, master.legions.get(legion.name), boot, Ns(time_ns()))
                     for legion in master_spec.legions
                 ),
+                problems=master.find_problems().problems if isinstance(page, MetricsPage) else (),
             )
         )
 

@@ -37,9 +37,14 @@ from lowsuper.core.master.legion import find_resigned
 from lowsuper.core.master.pending import find_active_manual, find_stand_in, is_set_aside
 from lowsuper.core.master.summary import summarize
 from lowsuper.core.reload.changes import compare
+from lowsuper.core.report.evidence import Fault
+from lowsuper.core.report.problem_types import MASTER, Facts
+from lowsuper.core.report.problems import find_problems
+from lowsuper.core.spec.devices import DeviceStatus
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import apply_defaults, is_connector
 from lowsuper.core.supervisor import Supervisor
+from lowsuper.master.reexec.saved_evidence import load_evidence, save_evidence
 from tests.sim.exploration import adapter
 from tests.sim.host import Program, SimulatedHost
 from tests.sim.world import SIGKILL, Behaviour, SimulatedMaster
@@ -222,6 +227,8 @@ class Operator:
     def __init__(self):
         self.host, self.master = SimulatedHost(), None
         self.host.random = IN_ORDER
+        self.devices = {}
+        self.faults = {}  # see `fault`
         self.chosen = ()
         self.keys, self.arguments, self.installed, self.seen = {"master": {}}, {}, {}, []
 
@@ -306,6 +313,8 @@ class Operator:
         saved = json.loads(json.dumps(serialize.to_plain(state)))
         spec, master, daemons = serialize.from_plain(saved, adapter.CLASSES)
         self.master.supervisor = Supervisor(spec, self.master)
+        evidence = json.loads(json.dumps(save_evidence(old.evidence)))
+        self.master.supervisor.evidence = load_evidence(evidence)
         return self.master.supervisor.resume(master, daemons)
 
     # Queries.
@@ -320,6 +329,15 @@ class Operator:
             needs = (f"needs {each}" for each in row.blocked_by)
             rows.append((name, row.state, stage, aside, other != name and f"for {other}", *needs))
         return ", ".join(" ".join(filter(None, row)) for row in rows)
+
+    def problems(self, names):
+        """Return the subject and reason of each problem, and in parentheses of each note."""
+        supervisor = self.master.supervisor
+        known = supervisor.spec, supervisor.master, supervisor.table, supervisor.evidence
+        facts = Facts(*known, histories={}, devices=self.devices, frozen={}, extensions={})
+        found = find_problems(facts.replace(**self.faults), self.host.time, names.split() or None)
+        problems = (f"{each.subject} {each.reason}" for each in found.problems)
+        return ", ".join((*problems, *(f"({x.subject} {x.reason})" for x in found.notes)))
 
     def summary(self, _):
         """Return the STATUS for systemd."""
@@ -400,7 +418,35 @@ class Operator:
 
     def device(self, text):
         name, state = text.split()
+        self.devices[name] = DeviceStatus(state)
         self.master.ask(events.DeviceChanged(name, state == "up", state == "pending"))
+
+    def fault(self, text):
+        """Let the master see a fault outside its state machines, or `none`."""
+        kind, _, name = text.partition(" ")
+        now = self.host.time
+        self.faults = {
+            "none": {},
+            "frozen": {"frozen": {name: now}},
+            "output": {"outputs": ((name or MASTER, Fault(now)),)},
+            "boot": {"boot": Fault(now)},
+            "rejected": {"rejected_at": now},
+        }[kind]
+
+    def lord(self, node):
+        """Let the legion report another node as its lord, or no lord."""
+        self.master.supervisor.evidence.observe_lords({"l": node}, self.host.time)
+
+    def alerted(self, text):
+        """End an `on_failure` command of a daemon, with an error if one follows."""
+        name, command, *error = text.split()
+        evidence = self.master.supervisor.evidence
+        evidence.observe_alert(name, command, " ".join(error), self.host.time, is_global=False)
+
+    def unprobed(self, name):
+        """Report that a health check could not be run."""
+        run = self.master.supervisor.states[name].run
+        self.master.post(name, events.HealthCheckResult(run, "no memory", could_run=False))
 
     def launch(self, pidfile):
         """Start a smart daemon by hand."""

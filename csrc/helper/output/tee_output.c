@@ -74,6 +74,8 @@ void set_output(int index, int fd)
 	output->may_block = !output->writer.is_file && output->writer.fd == fd;
 	output->staged = ring_at(index);
 	output->loss = (void *)(output->staged + 1);
+	output->blockage = (void *)(output->loss + 1);
+	output->blockage->since = 0;
 	refresh_window_size(index);
 }
 
@@ -156,9 +158,12 @@ int flush(int index)
 			if (epoll_ctl(self.epoll_fd, EPOLL_CTL_MOD, output->writer.fd, &event))
 				epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, output->writer.fd, &event);
 			output->is_blocked = 1;
+			if (!output->blockage->since)
+				output->blockage->since = boot_ns();
 			return 0;
 		}
 		staged->sent += consumed;
+		output->blockage->since = 0;
 		self.has_written |= !output->writer.err;
 		record_loss(index);
 	}

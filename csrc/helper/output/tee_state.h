@@ -34,6 +34,7 @@ struct output {
 	int partial_slot;		/* slot whose labelled line is unterminated, or 0 */
 	struct lowsuper_ring *staged;	/* linear buffer; bytes `sent` to `total` are unwritten */
 	struct lowsuper_tee_loss *loss;
+	struct lowsuper_tee_blockage *blockage;
 	struct screen_filter filter;	/* for labelled lines on a terminal */
 	int empty_lines;		/* consecutive ones among those */
 };

@@ -17,7 +17,7 @@ from lowsuper.core.report.log_events import (
     StartTimedOut,
     WatchdogExpired,
 )
-from lowsuper.core.spec.backoff import is_completed_batch
+from lowsuper.core.spec.backoff import CRASH_LOOP_FAILURES, CRASH_LOOP_WINDOW, is_completed_batch
 from lowsuper.core.spec.lifecycle import (
     ON_FAILURE,
     POST_STOP,
@@ -41,8 +41,6 @@ FAILED, CRASH_LOOP, UNHEALTHY, JOB_FAILED = "failed", "crash-loop", "unhealthy",
 JOB_MISSED = "job-missed"
 """The values of FAILED_REASON."""
 
-CRASH_LOOP_FAILURES = 5
-CRASH_LOOP_WINDOW = 60 * SECOND
 CRASH_LOOP_STREAK = 3  # consecutive failed starts, or runs that fail within CRASH_LOOP_WINDOW
 ALERT_INTERVAL = 60 * SECOND  # between a daemon's alerts with the same recurring reason
 ALERT_SPACING = SECOND  # between any of a daemon's alerts

@@ -6,6 +6,7 @@ The history is derived only from log events, so it always agrees with the log.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.report.log_events import (
     DaemonAdopted,
     DaemonCompleted,
@@ -20,6 +21,7 @@ from lowsuper.core.report.log_events import (
     StartFailed,
     StartTimedOut,
     WatchdogExpired,
+    WatchLoopDetected,
 )
 
 TYPE_CHECKING = False
@@ -42,6 +44,14 @@ class LastExit(Record):
     age: Ns | None  # the duration of the run; None: the daemon was asked to stop
     at: Ns  # CLOCK_MONOTONIC
     oom: str = ""  # the memory limit that caused an OOM kill, or ""
+
+
+class WatchLoop(Record):
+    """A watched file that has changed during each recent run of a daemon."""
+
+    path: str
+    at: Ns  # the latest change
+    until: Ns  # the loop is over once the next change is clearly overdue
 
 
 class DaemonHistory:
@@ -147,6 +157,13 @@ class DaemonHistory:
                 self.failures += 1
             case _:
                 pass
+
+    def find_watch_loop(self) -> WatchLoop | None:
+        """Return the latest watch loop among the recent events, even if it is over."""
+        for at, event in reversed(self.events):
+            if isinstance(event, WatchLoopDetected):
+                return WatchLoop(event.path, at, at + 2 * event.period + 2 * SECOND)
+        return None
 
     def _record_startup(self, event: LogEvent, now: Ns) -> None:
         """Record when the daemon first started and when it first became ready."""

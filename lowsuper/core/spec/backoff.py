@@ -22,6 +22,9 @@ DEFAULT_MAX_DELAY = 300 * SECOND
 EXPONENTIAL_DELAYS = SECOND // 2, 30 * SECOND
 MAX_DOUBLINGS = 40  # a daemon may have failed millions of times
 
+CRASH_LOOP_FAILURES = 5  # exits within CRASH_LOOP_WINDOW
+CRASH_LOOP_WINDOW = 60 * SECOND
+
 BURST = 10  # repetitions of a triggered action that are allowed without delay
 INTERVAL = SECOND  # between further repetitions
 

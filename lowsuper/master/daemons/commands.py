@@ -67,6 +67,7 @@ class CommandJob:
 
     def __init__(self, batch: CommandBatch) -> None:
         self.batch = batch
+        self.commands = batch.commands  # including those that have finished
         self.timer = JOB_TIMER, id(self)  # set while there is no process
         self.process: CommandRun | None = None  # None: an alert yet to start, or volumes to fill
         self.cancel_fill: Callable[[], None] | None = None  # set while volumes are being filled
@@ -414,6 +415,13 @@ class LifecycleCommands:
             self._context.post_daemon(batch.spec.name, PidfileChanged())
         if batch.key == ON_FAILURE:
             del self._alerts[job]
+            self._context.supervisor.evidence.observe_alert(
+                batch.spec.name,
+                job.commands[0],
+                job.error,
+                self._loop.now(),
+                is_global=batch.is_global,
+            )
         else:
             del self._jobs[batch.spec.name]
             self._context.post_daemon(

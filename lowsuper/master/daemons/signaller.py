@@ -150,6 +150,10 @@ class RunSignaller:
             self._context.monitor.set_suspended(name, is_suspended=True)
         return self._suspensions.setdefault(name, Suspension()).extend(list_members)
 
+    def is_suspended(self, name: str) -> bool:
+        """Return whether `suspend` has stopped a daemon."""
+        return name in self._suspensions
+
     def resume(self, name: str, last_error: str = "") -> None:
         """Undo `suspend`, retrying after transient errors."""
         if self._context.monitor is not None:

@@ -123,6 +123,7 @@ class JailSupervisor:
             validate=self._validate_reload,
             prepare=self._prepare_reload,
             on_loaded=self._on_config_loaded,
+            on_verdict=self.record_verdict,
         )
         self._configure(spec)
         self._interfaces.open(spec)
@@ -245,6 +246,7 @@ class JailSupervisor:
                 self._queue.append(lifecycle.JailReloadRequested())
             case ["applied", number]:
                 self.configs.confirm(number)
+                self.record_verdict(None)
             case ["deployed"]:
                 self.configs.complete_apply()
             case ["failed", code, text]:
@@ -267,6 +269,7 @@ class JailSupervisor:
         """Queue the jail's exit event, and undo the environment changes made by hooks."""
         if self._state.goal == lifecycle.RUN and self.configs.undo_unfinished_apply():
             self._log.put("apply had not reached every daemon; using the previous configuration")
+            self.record_verdict(self.spec)
         self._runtime.exec_context.restore(self.spec.env)
         self._queue.append(exit_event)
         if self._state.goal == lifecycle.RUN:
@@ -378,6 +381,18 @@ class JailSupervisor:
             self.configs.save_before_reload(self._runtime.exec_context.save_state())
         self._reconfigure(spec)
         self._queue.append(ConfigReloaded())
+
+    def record_verdict(self, kept: MasterSpec | None) -> None:
+        """Tell this jail and the next ones of a failed change; see `ConfigReloader`."""
+        if kept is None:
+            self.inherited.rejected_at = (
+                None  # the jail has applied the change, or is being replaced
+            )
+            return
+        self.inherited.rejected_at = self.inherited.rejected_at or self._loop.now()
+        if self._runner.process is not None:
+            with suppress(OSError):  # the jail is exiting
+                self.send(["rejected", str(self.inherited.rejected_at)])
 
     def _restore_config(self) -> None:
         """Return to the last configuration that a jail has accepted."""

@@ -30,6 +30,7 @@ from lowsuper.linux.pidfd import send_signal
 from lowsuper.master.background import StartupNotifier
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.reexec import state_file
+from lowsuper.master.reexec.saved_evidence import save_evidence
 from lowsuper.master.reexec.saved_history import save_histories
 from lowsuper.process.spawn import wait_readable
 
@@ -246,6 +247,11 @@ class ReexecCoordinator:
             "fifos": context.logs.logger.save_state() if context.logs.logger else {},
             "runs": runs,
             "chronicles": save_histories(context.report.histories),
+            "evidence": save_evidence(supervisor.evidence),
+            "stopped_processes": list(context.stopped_processes.items()),
+            "output_losses": {
+                key: each.ongoing for key, each in context.logs.find_inherited_losses().items()
+            },
             "partner": None if context.init_channel is None else context.init_channel.save_state(),
             **self._subsystems.save_state(),
         }

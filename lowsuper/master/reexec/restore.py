@@ -33,6 +33,7 @@ from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.effects import MasterEffects
 from lowsuper.master.master import MasterProcess
 from lowsuper.master.output import OutputPlanner
+from lowsuper.master.reexec.saved_evidence import load_evidence
 from lowsuper.master.reexec.saved_history import load_histories
 from lowsuper.master.runtime import finish_startup
 from lowsuper.process.daemon_run import DaemonRun
@@ -112,11 +113,23 @@ class MasterRestorer:
             master.logs.resume(saved["tee"], saved.get("fifos", {}))
         with self._step("the history"):
             master.context.report.resume(load_histories(saved["chronicles"]))
+        with self._step("the problems"):
+            self._restore_evidence()
         with self._step("the configuration"):
             master.config.configure(spec)
         with self._step("the connection to init"):
             if self._init_channel is not None:
                 self._init_channel.attach(master, self.supervisor)
+
+    def _restore_evidence(self) -> None:
+        saved = self._snapshot.saved
+        self.master.context.stopped_processes = dict(saved.get("stopped_processes", ()))
+        if "evidence" in saved:
+            self.supervisor.evidence = load_evidence(saved["evidence"])
+            return
+        now = self.master.loop.now()
+        for spec, state in self._snapshot.daemons:  # 1.0.0 kept no evidence
+            self.supervisor.evidence.stage_since[spec.name] = getattr(state, "since", now)
 
     def _restore_daemons(self) -> None:
         runs, saved = self.master.runs, self._snapshot.saved
@@ -139,6 +152,9 @@ class MasterRestorer:
 
     def _restore_services(self) -> None:
         master, saved, spec = self.master, self._snapshot.saved, self._snapshot.spec
+        with self._step("the losses of output"):
+            for key, losses in master.logs.find_inherited_losses().items():
+                losses.ongoing.update(saved.get("output_losses", {}).get(key, {}))
         with self._step("the legions"):
             master.subsystems.resume_legions(spec, saved)
         with self._step("the schedule"):

@@ -154,7 +154,7 @@ def test_start_waits_for_daemon_launched_by_another_service(masters):
 
 
 @pytest.mark.slow
-def test_why_without_names_shows_unhealthy_daemons(masters, shell):
+def test_why_without_names_shows_starting_daemons(masters, shell):
     master = masters.begin(
         "attach-daemon2 = name=good,cmd=sleep 1000\n"
         "attach-daemon2 = name=late,cmd=sleep 1001,ready=exec:false\n"
@@ -162,10 +162,9 @@ def test_why_without_names_shows_unhealthy_daemons(masters, shell):
     master.wait_started("late")
     assert "not ready" in shell.pipe("status", "late").stdout
     done = shell.pipe("why")
-    assert [line for line in done.stdout.splitlines() if line.startswith(("late:", "good:"))] == [
-        done.stdout.splitlines()[0]
-    ]
-    assert done.stdout.startswith("late: running (up, not ready")
+    assert done.stdout.startswith("no problem so far")
+    assert "late: running (up, not ready" in done.stdout
+    assert "good:" not in done.stdout
     both = shell.pipe("why", "good", "late").stdout
     assert both.index("good: ") < both.index("late: ")
     masters.write("attach-daemon2 = name=good,cmd=sleep 1000\n")

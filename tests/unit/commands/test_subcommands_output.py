@@ -23,6 +23,7 @@ from lowsuper.commands import (
 )
 from lowsuper.commands.main import find_subcommand, format_help, parse
 from lowsuper.commands.subcommands import UsageError
+from lowsuper.commands.verdict import Verdict
 from lowsuper.core.verbs import SUBCOMMANDS
 
 
@@ -514,4 +515,5 @@ def test_shutdown_names_the_remaining_daemons():
 )
 def test_why_detects_restart_loops_regardless_of_status_text(restarts, status_text, healthy):
     fields = {"state": "ready", "restarts": restarts, "status_text": status_text}
-    assert show._is_healthy(Reasons(fields)) is healthy
+    older_status = {"monotonic": 100.0, "daemons": [{"name": "web", **fields}]}
+    assert (not Verdict(older_status).notable) is healthy

@@ -14,7 +14,7 @@ import pytest
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names, find_classes, from_plain, to_plain
 from lowsuper.core.daemon import commands
-from lowsuper.core.report import history, log_events
+from lowsuper.core.report import evidence, history, log_events
 from lowsuper.legion import messages, reexec_state
 from lowsuper.master.reexec import resume
 
@@ -23,6 +23,7 @@ REQUIRED = "(required)"
 FORMATS = {
     "state": resume.MODULES,
     "events": (history, log_events),
+    "evidence": (evidence,),
     "commands": (commands,),
     "legion": (messages, reexec_state),
 }

@@ -1,0 +1,91 @@
+"""The verdict of a bare `lowsuper why`, from the problems and notes of a status response."""
+
+from __future__ import annotations
+
+from lowsuper.client import Daemon
+from lowsuper.commands import screen
+from lowsuper.commands.losses import find_recent
+from lowsuper.commands.table import UNREADY, display_state, has_watch_loop, is_flapping
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.client.daemon import Fields
+
+
+class Verdict:
+    """The findings of a master, by subject."""
+
+    def __init__(self, status: Fields) -> None:
+        self.is_from_master = "problems" in status  # not up to 1.0.0
+        self.problems = _group(status.get("problems", ()))
+        self._notes = _group(status.get("notes", ()))
+        self._count = len(status["daemons"])
+        self._pending = {x["subject"] for x in status.get("notes", ()) if x["reason"] != "crashed"}
+        self._killed = find_recent(status).keys() & (each["name"] for each in status["daemons"])
+        self.notable = {*self.problems, *self._pending, *self._killed}
+        """The subjects that need a full report."""
+        if not self.is_from_master:
+            self.notable |= _guess_notable(status)
+
+    def list_other_problems(self, names: Iterable[str]) -> list[Fields]:
+        """Return the problems of all subjects but these."""
+        excluded = set(names)
+        return [x for name, group in self.problems.items() if name not in excluded for x in group]
+
+    def format_problems(self, subject: str, prefix: str = "") -> str:
+        """Return `prefix` and a line for each problem of a subject, or "" if it has none."""
+        text = _format_findings("problem", self.problems.get(subject, ()))
+        return text and prefix + text
+
+    def format_report(self, details: dict[str, str], context: list[str]) -> str:
+        """Return the problems or the line that denies them, and then everything else.
+
+        Args:
+            details: The full reports of daemons, by name.
+            context: The sections about devices and notices.
+        """
+        sections = [self.format_problems(name) + details.get(name, "") for name in self.problems]
+        for name in sorted(self._killed - self.problems.keys()):
+            line = f"{name}: problem (killed): it is over; lowsuper reset-failed {name} clears it"
+            sections.append(f"{screen.escape(line)}\n{details[name]}")
+        is_fine = not sections if self.is_from_master else not (details or context)
+        if is_fine:
+            # A script may be waiting for the words "no problems".
+            words = "no problem so far" if self._pending else "no problems found"
+            sections.append(f"{words} in {self._count} daemon{'' if self._count == 1 else 's'}\n")
+        sections += context
+        for name in dict.fromkeys((*self._notes, *details)):
+            if name not in self.problems and name not in self._killed:
+                notes = _format_findings("note", self._notes.get(name, ()))
+                sections.append(notes + details.get(name, ""))
+        return "\n".join(sections)
+
+
+def _group(findings: Iterable[Fields]) -> dict[str, list[Fields]]:
+    groups: dict[str, list[Fields]] = {}
+    for each in findings:
+        groups.setdefault(each["subject"], []).append(each)
+    return groups
+
+
+def _format_findings(kind: str, findings: Iterable[Fields]) -> str:
+    lines = (f"{x['subject']}: {kind} ({x['reason']}): {x['text']}" for x in findings)
+    return "".join(f"{screen.escape(line)}\n" for line in lines)
+
+
+def _guess_notable(status: Fields) -> set[str]:
+    """Return the daemons of an older master that are neither idle nor steadily ready."""
+    now = status["monotonic"]
+    # On the lord, a daemon is on standby only while the legion's hooks run.
+    led = {each["name"] for each in status.get("legions", ()) if each["state"] == "lord"}
+
+    def is_fine(daemon: Daemon) -> bool:
+        if daemon.rollout or daemon.standby in led or has_watch_loop(daemon, now):
+            return False
+        is_up = daemon.is_active and display_state(daemon) != UNREADY and not daemon.failed_checks
+        is_inactive = daemon.state in ("stopped", "done", "scheduled", "listening")
+        return is_inactive or (is_up and not is_flapping(daemon, now))
+
+    return {each.name for each in map(Daemon, status["daemons"]) if not is_fine(each)}

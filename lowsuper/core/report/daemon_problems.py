@@ -1,0 +1,331 @@
+"""The part of `problems.find_problems` that concerns daemons and jobs."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT, start_timeout
+from lowsuper.core.daemon.states import (
+    AwaitingPidfile,
+    Backoff,
+    CheckingPidfile,
+    Down,
+    Starting,
+    Stopping,
+    Up,
+)
+from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.master.conditions import awaits_dependencies, has_failed, is_inactive, is_ready
+from lowsuper.core.master.dependencies import find_unmet
+from lowsuper.core.master.pending import (
+    find_pending,
+    find_serving_old_instances,
+    is_set_aside,
+)
+from lowsuper.core.master.states import SKIPPED, START
+from lowsuper.core.report import log_events
+from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS
+from lowsuper.core.report.messages import describe_failed_checks, format_log_event, format_status
+from lowsuper.core.report.problem_types import Note, Problem
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import starts_with_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
+    from lowsuper.core.master.dependencies import Unmet
+    from lowsuper.core.report.evidence import Symptoms
+    from lowsuper.core.report.problem_types import Facts
+    from lowsuper.core.spec.model import DaemonSpec
+
+
+class DaemonExaminer:
+    """Examines daemons at one moment."""
+
+    def __init__(self, facts: Facts, now: Ns) -> None:
+        self._facts = facts
+        self._now = now
+        self._master = facts.master
+        self._specs = facts.table.specs
+        self._states = facts.table.states
+        self._symptoms = facts.evidence.symptoms
+        self._stopped = frozenset(facts.master.manually_stopped)
+        self._is_deploying = facts.master.deployment.is_unfinished
+
+    def examine(self, names: Iterable[str]) -> Iterator[Problem | Note]:
+        """Yield the findings about these daemons. Old instances and removed daemons have none."""
+        configured = self._facts.table.configured
+        for name in names:
+            if name in configured and not self._is_plainly_fine(name):
+                yield from self._examine(self._specs[name], self._states[name])
+
+    def _is_plainly_fine(self, name: str) -> bool:
+        """Recognize the usual case quickly, because there may be thousands of daemons."""
+        state = self._states[name]
+        if type(state) is not Up or not state.ready or state.failed_checks or self._is_deploying:
+            return False
+        return not (name in self._symptoms or name in self._facts.frozen or self._specs[name].watch)
+
+    def _examine(self, spec: DaemonSpec, state: State) -> Iterator[Problem | Note]:
+        name = spec.name
+        symptoms = self._symptoms.get(name, NO_SYMPTOMS)
+        if isinstance(state, Stopping) and state.stuck_logged:
+            text = "its processes have survived SIGKILL; check its disks and network file systems"
+            yield Problem(name, "stuck", state.since, text)
+        elif name in self._stopped:
+            if isinstance(state, Stopping):
+                yield Note(name, "stopping", state.since, "an operator has stopped it")
+        elif spec.legion not in (None, *self._master.lord_of):
+            yield from self._examine_standby(spec, symptoms)
+        else:
+            causes = [*self._find_failure(spec, state, symptoms), *_find_late_run(name, symptoms)]
+            yield from causes
+            if spec.kind != ONESHOT and not is_inactive(state):
+                yield from self._examine_health(spec, state, symptoms)
+                yield from self._examine_restarts(spec, state, symptoms)
+            if self._is_deploying:
+                yield from self._examine_deployment(spec, state)
+            if not causes:  # which already say why it is not ready
+                yield from self._examine_progress(spec, state, symptoms)
+
+    def _since(self, name: str) -> Ns:
+        return self._facts.evidence.stage_since.get(name, self._master.since)
+
+    # Failures.
+
+    def _examine_standby(self, spec: DaemonSpec, symptoms: Symptoms) -> Iterator[Problem | Note]:
+        name = spec.name
+        is_elected = any(x.name == spec.legion and x.is_lord for x in self._facts.legions)
+        if (spec.legion, name) in self._master.resigned:
+            text = (
+                f"{_describe_failure(symptoms)}, and this node has resigned from legion "
+                f"{spec.legion}; fix it, then run lowsuper reset-failed {name}"
+            )
+            yield Problem(name, "failed", symptoms.failing_since or self._since(name), text)
+        elif is_elected and spec.legion is not None:
+            _, since = self._facts.evidence.lords.get(spec.legion, ("", self._now))
+            text = f"waiting for the hooks of legion {spec.legion}"
+            if self._now - since < start_timeout(spec):
+                yield Note(name, "starting", since, text)
+            else:
+                yield Problem(name, "stuck", since, f"{text}; check the legion-lord commands")
+
+    def _find_failure(
+        self, spec: DaemonSpec, state: State, symptoms: Symptoms
+    ) -> Iterator[Problem]:
+        name = spec.name
+        has_failed_attempt = spec.kind == ONESHOT and name in self._master.failed_oneshots
+        is_rejected = name in self._master.deployment.rejected
+        if has_failed(state) or is_rejected or (has_failed_attempt and not symptoms.is_reset):
+            advice = f"see lowsuper logs {name}, then run lowsuper start {name}"
+            since = symptoms.failing_since or self._since(name)
+            yield Problem(name, "failed", since, f"{_describe_failure(symptoms)}; {advice}")
+
+    def _examine_health(
+        self, spec: DaemonSpec, state: State, symptoms: Symptoms
+    ) -> Iterator[Problem | Note]:
+        if spec.health is None:
+            return
+        name = spec.name
+        if (fault := symptoms.unhealthy) is not None:
+            text = f"its health check fails: {fault.detail}; see lowsuper logs {name}"
+            yield Problem(name, "unhealthy", fault.since, text)
+        elif isinstance(state, Up) and state.failed_checks:
+            text = f"{describe_failed_checks(state.failed_checks)}: {state.detail}"
+            yield Note(name, "checking", self._since(name), text)
+        if (fault := symptoms.unchecked) is not None:
+            text = f"its health check cannot be run: {fault.detail}"
+            if self._now - fault.since < start_timeout(spec):
+                yield Note(name, "checking", fault.since, text)
+            else:
+                yield Problem(name, "unchecked", fault.since, f"{text}; check the health key")
+
+    def _examine_restarts(
+        self, spec: DaemonSpec, state: State, symptoms: Symptoms
+    ) -> Iterator[Problem | Note]:
+        name = spec.name
+        history = self._facts.histories.get(name) if spec.watch else None
+        loop = None if history is None else history.find_watch_loop()
+        if loop is not None and symptoms.attended_at < loop.at and self._now < loop.until:
+            text = f"{loop.path} keeps changing; if the daemon writes it, add it to watch_ignore"
+            yield Problem(name, "restarting", loop.at, text)
+            return
+        if not symptoms.failed_runs:
+            return
+        last = symptoms.failed_runs[-1]
+        uptime = self._now - self._since(name) if is_ready(state) else 0
+        if symptoms.looping_since is not None and uptime < symptoms.recovery_time:
+            text = f"in a restart loop: {_describe_failure(symptoms)}; see lowsuper logs {name}"
+            yield Problem(name, "restarting", symptoms.looping_since, text)
+        elif not last.is_clean and self._now - last.at < LOOP_WINDOW:
+            text = f"{_describe_failure(symptoms)}, {_format_age(self._now - last.at)} ago"
+            yield Note(name, "crashed", last.at, text)
+
+    # Deployments.
+
+    @cached_property
+    def _old_instances(self) -> dict[str, str]:
+        return find_serving_old_instances(self._master, self._states)
+
+    def _examine_deployment(self, spec: DaemonSpec, state: State) -> Iterator[Problem | Note]:
+        name = spec.name
+        stage = find_pending(self._master, name).rollout
+        if stage is None:
+            return
+        if stage in ("active", "queued"):
+            text = "on trial" if stage == "active" else "waiting for its turn"
+            yield Note(name, "deploying", self._since(name), text)
+            return
+        is_pinned = name in self._master.deployment.pinned
+        is_outdated = is_pinned and spec != self._facts.table.configured[name]
+        is_replaced = name in self._old_instances or is_set_aside(self._master, name, self._states)
+        is_retrying = stage != SKIPPED and not (is_ready(state) or is_inactive(state))
+        if is_outdated or is_replaced or is_retrying:
+            text = "the deployment has failed"
+            text += ", and it has its previous settings" if is_outdated else ""
+            text += "; fix or revert the release, then run lowsuper "
+            text += "apply" if self._master.deployment.pinned else f"apply or restart {name}"
+            since = self._facts.evidence.deployment_failed_at or self._since(name)
+            yield Problem(name, "not-deployed", since, text)
+
+    # Starts and stops.
+
+    def _examine_progress(
+        self, spec: DaemonSpec, state: State, symptoms: Symptoms
+    ) -> Iterator[Problem | Note]:
+        name = spec.name
+        since = self._since(name)
+        if name in self._facts.frozen:
+            text = f"stopped by a signal; run lowsuper signal CONT {name}"
+            yield Problem(name, "stuck", self._facts.frozen[name], text)
+        elif self._is_waiting(spec, state):
+            yield self._examine_wait(spec)
+        elif _is_in_transit(spec, state, symptoms):
+            text = _describe_transit(spec, state, symptoms)
+            if self._has_time(spec):
+                yield Note(name, "stopping" if type(state) is Stopping else "starting", since, text)
+            else:
+                advice = f"see lowsuper logs {name}, or raise start_timeout if it is only slow"
+                text = f"not ready for {_format_age(self._now - since)}: {text}; {advice}"
+                yield Problem(name, "stuck", since, text)
+        elif symptoms.is_reset and type(state) is Down and _is_permanent(spec):
+            text = f"still down after reset-failed; run lowsuper start {name} or stop {name}"
+            if self._now - since >= DEFAULT_START_TIMEOUT:
+                yield Problem(name, "stuck", since, text)
+
+    def _has_time(self, spec: DaemonSpec) -> bool:
+        deadline = self._since(spec.name) + start_timeout(spec)
+        return self._now < max(deadline, self._facts.extensions.get(spec.name, 0))
+
+    def _is_waiting(self, spec: DaemonSpec, state: State) -> bool:
+        if not is_inactive(state):
+            return awaits_dependencies(state)
+        awaits_master = START in self._master.tasks and starts_with_master(spec)
+        return awaits_master or spec.name in self._master.order.waiting
+
+    def _examine_wait(self, spec: DaemonSpec) -> Problem | Note:
+        name = spec.name
+        since = self._since(name)
+        unmet = self._unmet.get(name)
+        if unmet is not None:
+            obstacle = ", ".join(unmet.names or spec.after) or "another daemon"
+        elif self._master.hook is not None:
+            obstacle = f"the hook {self._master.hook.origin.key}"
+        else:
+            obstacle = "other daemons to stop"
+        lost = () if unmet is None else unmet.lost
+        is_hopeless = any(has_failed(self._states.get(each)) for each in lost)
+        if not is_hopeless and (self._has_time(spec) or (not lost and name in self._excused)):
+            return Note(name, "starting", since, f"waiting for {obstacle}")
+        advice = "see the log" if unmet is None else f"restore that, or run lowsuper stop {name}"
+        return Problem(name, "stuck", since, f"waiting for {obstacle}; {advice}")
+
+    @cached_property
+    def _unmet(self) -> dict[str, Unmet]:
+        """The obstacles of each daemon that waits for its dependencies."""
+        waiting = self._master.order.waiting | self._master.order.restart_waiting
+        return find_unmet(self._facts.spec, self._master, waiting, self._states)
+
+    @cached_property
+    def _excused(self) -> set[str]:
+        """The daemons that wait, even indirectly, for a start that is still within its time."""
+        index = index_of(self._facts.spec)
+        todo = [
+            name
+            for name, state in self._states.items()
+            if not (name in self._unmet or is_ready(state) or is_inactive(state))
+            if self._has_time(self._specs[name])
+        ]
+        excused = set[str]()
+        seen = set[str]()
+        for name in todo:
+            for node in {*index.nodes_of(name)} - seen:
+                seen.add(node)
+                for cohort in index.dependents(node):
+                    waiting = {each for each in cohort.names - excused if each in self._unmet}
+                    excused |= waiting
+                    todo += waiting
+        return excused
+
+
+def _find_late_run(name: str, symptoms: Symptoms) -> Iterator[Problem]:
+    if (fault := symptoms.late) is None:
+        return
+    if fault.detail:
+        text = f"its run is blocked by {fault.detail}; restore that, or run lowsuper stop {name}"
+    else:
+        text = (
+            f"{symptoms.skipped_runs} runs were skipped because an earlier one was still active; "
+            f"run lowsuper restart {name}, and limit its runs with start_timeout"
+        )
+    yield Problem(name, "job-late", fault.since, text)
+
+
+def _is_permanent(spec: DaemonSpec) -> bool:
+    """Return whether the configuration asks for a daemon to run at all times."""
+    return starts_with_master(spec) and spec.kind != ONESHOT
+
+
+def _is_in_transit(spec: DaemonSpec, state: State, symptoms: Symptoms) -> bool:
+    """Return whether a daemon is in a state that it is expected to leave soon."""
+    is_job = spec.kind == ONESHOT and not starts_with_master(spec)
+    is_between_batches = type(state) is Backoff and state.is_recycled and not symptoms.is_retrying
+    is_handing_over = isinstance(state, AwaitingPidfile) and state.was_ready
+    is_settled = is_ready(state) or is_inactive(state)
+    return not (is_settled or is_job or is_between_batches or is_handing_over)
+
+
+def _describe_transit(spec: DaemonSpec, state: State, symptoms: Symptoms) -> str:
+    match state:
+        case Up(detail=detail) | AwaitingPidfile(detail=detail) if detail:
+            return detail
+        case Starting(command=key) | Stopping(command=key) if key:
+            return f"running {key}"
+        case Stopping():
+            return "waiting for its processes to exit"
+        case Backoff():
+            return _describe_failure(symptoms)
+        case CheckingPidfile(locked=True):
+            return "another master manages its pidfile"
+        case _:
+            return "still running" if spec.kind == ONESHOT else "readiness was not reported yet"
+
+
+def _describe_failure(symptoms: Symptoms) -> str:
+    """Describe the last failure, without the next step that its log line has announced."""
+    match event := symptoms.last_failure:
+        case None:  # before an upgrade from a release that kept no evidence
+            return "the last run has failed"
+        case log_events.DaemonDied():
+            text = f"the last run {format_status(event.status)} after {format_duration(event.age)}"
+            return f"{text} (out of memory)" if event.oom else text
+        case _:
+            return format_log_event(event).partition(": ")[2].rpartition("; ")[0]
+
+
+def _format_age(age: Ns) -> str:
+    return format_duration(max(SECOND, age - age % SECOND))

@@ -1,0 +1,310 @@
+"""What the master remembers so that `problems` can tell a lasting fault from a passing one.
+
+The supervisor shows each transition to `Evidence`. No state machine reads the result, so it cannot
+change what happens to a daemon. Times are CLOCK_MONOTONIC.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon.states import AwaitingPidfile, Backoff, Starting, Up
+from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.events import ControlCommand, DeviceChanged, HealthCheckResult, Log, Restart
+from lowsuper.core.master.conditions import has_failed, is_inactive, is_ready
+from lowsuper.core.report import log_events
+from lowsuper.core.spec.backoff import (
+    CRASH_LOOP_FAILURES,
+    CRASH_LOOP_WINDOW,
+    is_completed_batch,
+)
+from lowsuper.core.spec.model import has_succeeded
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
+    from lowsuper.core.events import DaemonAction, DaemonEvent, MasterEvent
+    from lowsuper.core.master.states import Daemons, MasterState
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.model import DaemonSpec
+
+LOOP_FAILURES = 3  # within LOOP_WINDOW
+LOOP_WINDOW = 600 * SECOND
+MIN_RECOVERY = 60 * SECOND
+LATE_SKIPS = 2  # in a row
+
+_UNWANTED_ENDS = (
+    log_events.DaemonDied,
+    log_events.StartFailed,
+    log_events.StartTimedOut,
+    log_events.WatchdogExpired,
+    log_events.HealthCheckFailed,
+    log_events.PidfileWaitFailed,
+)
+_OPERATOR_RESETS = ("start", "restart", "try-restart", "rolling-restart", "reset-failed")
+
+
+class Fault(Record):
+    """The beginning of a condition, and what is known about its cause."""
+
+    wire_name = "Fault"
+
+    since: Ns
+    detail: str = ""
+
+
+class FailedRun(Record):
+    """A run or a start that has ended although the daemon was wanted."""
+
+    wire_name = "FailedRun"
+
+    at: Ns
+    uptime: Ns  # for how long it was ready
+    is_clean: bool = False  # it exited successfully, but too soon to have done any work
+
+
+class Symptoms(Record):
+    """What has recently gone wrong with one daemon."""
+
+    wire_name = "Symptoms"
+
+    last_failure: LogEvent | None = None
+    failing_since: Ns | None = None  # the first failure after it was last ready or done
+    is_retrying: bool = False  # a start has failed, so the next one gets no time of its own
+    is_reset: bool = False  # `reset-failed` has acknowledged that it has failed
+    attended_at: Ns = 0  # the last requested start or `reset-failed`
+    failed_runs: tuple[FailedRun, ...] = ()  # the latest ones within LOOP_WINDOW
+    looping_since: Ns | None = None  # see `recovery_time` for the end
+    unhealthy: Fault | None = None
+    unchecked: Fault | None = None  # its health check cannot be run
+    skipped_runs: int = 0
+    late: Fault | None = None  # the detail names the dependencies that block the job, if any
+
+    @property
+    def recovery_time(self) -> Ns:
+        """How long the daemon must be ready before its restart loop is over."""
+        # A longer run preceded the loop, and may have lasted for months.
+        uptimes = (each.uptime for each in self.failed_runs if each.uptime < LOOP_WINDOW)
+        return max(MIN_RECOVERY, 2 * max(uptimes, default=0))
+
+
+NO_SYMPTOMS = Symptoms()
+
+
+class FailedAlert(Record):
+    """An `on_failure` command whose last run has failed."""
+
+    wire_name = "FailedAlert"
+
+    name: str  # the daemon about which nobody was told
+    command: str
+    is_global: bool
+    fault: Fault
+
+
+class Rejection(Record):
+    """A change of the configuration that was refused or undone."""
+
+    wire_name = "Rejection"
+
+    since: Ns
+    is_edit: bool = False  # the files had changed, so restoring them withdraws the change
+
+
+class Evidence:
+    """The symptoms of each daemon, and the times at which the current conditions began."""
+
+    def __init__(self) -> None:
+        self.stage_since: dict[str, Ns] = {}  # by daemon; see `_stage_of`
+        self.symptoms: dict[str, Symptoms] = {}  # most daemons have no entry
+        self.devices: dict[str, tuple[bool, Ns]] = {}  # whether it is available, and since when
+        self.lords: dict[str, tuple[str, Ns]] = {}  # by legion: its lord or "", and since when
+        self.failed_alerts: tuple[FailedAlert, ...] = ()
+        self.deployment_failed_at: Ns | None = None
+        self.rejection: Rejection | None = None
+        self.is_boot_acknowledged = False
+
+    def observe_step(
+        self, name: str, before: State, event: DaemonEvent, after: State, now: Ns
+    ) -> None:
+        """Record a daemon's transition. Call `observe_actions` first."""
+        old = symptoms = self.symptoms.get(name, NO_SYMPTOMS)
+        if type(event) is HealthCheckResult and type(after) is Up and event.run == after.run:
+            symptoms = _after_check(symptoms, event, after, now)
+        if symptoms is not NO_SYMPTOMS:
+            symptoms = _after_step(symptoms, event, after)
+        if symptoms is not old:
+            self.symptoms[name] = symptoms
+        if not symptoms.is_retrying and _stage_of(before) != _stage_of(after):
+            self.stage_since[name] = now
+
+    def observe_actions(
+        self, name: str, spec: DaemonSpec, before: State, actions: Iterable[DaemonAction], now: Ns
+    ) -> None:
+        """Record the failures that a transition reports."""
+        for action in actions:
+            if type(action) is Log and _is_unwanted_end(action.event):
+                was_ready = is_ready(before) or (
+                    isinstance(before, AwaitingPidfile) and before.was_ready
+                )
+                uptime = now - self.stage_since.get(name, now) if was_ready else None
+                symptoms = self.symptoms.get(name, NO_SYMPTOMS)
+                self.symptoms[name] = _after_end(symptoms, spec, action.event, uptime, now)
+
+    def observe_log(self, event: LogEvent, now: Ns) -> None:
+        """Record a log event of the master's state machine."""
+        if not isinstance(event, log_events.ScheduledRunSkipped | log_events.ScheduledRunBlocked):
+            return
+        symptoms = self.symptoms.get(event.name, NO_SYMPTOMS)
+        obstacles = event.dependencies if isinstance(event, log_events.ScheduledRunBlocked) else ""
+        symptoms = symptoms.replace(skipped_runs=symptoms.skipped_runs + 1)
+        if obstacles or symptoms.skipped_runs >= LATE_SKIPS:
+            symptoms = symptoms.replace(late=_prolong(symptoms.late, obstacles, now))
+        self.symptoms[event.name] = symptoms
+
+    def observe_master(
+        self, before: MasterState, event: MasterEvent, after: MasterState, daemons: Daemons, now: Ns
+    ) -> None:
+        """Record a transition of the master, before its actions reach the daemons."""
+        if after.order.waiting is not before.order.waiting:
+            self.stage_since.update(dict.fromkeys(after.order.waiting - before.order.waiting, now))
+        if not after.deployment.outcomes:
+            self.deployment_failed_at = None
+        elif self.deployment_failed_at is None:
+            self.deployment_failed_at = now
+        if type(event) is DeviceChanged:
+            known = self.devices.get(event.device)
+            if known is None or known[0] != event.is_available:
+                self.devices[event.device] = event.is_available, now
+        elif type(event) is ControlCommand and event.command in _OPERATOR_RESETS:
+            for name in daemons.keys() & event.names:
+                symptoms = _end_loop(self.symptoms.get(name, NO_SYMPTOMS)).replace(attended_at=now)
+                if event.command == "reset-failed":
+                    symptoms = _after_reset(symptoms, daemons[name], name in after.failed_oneshots)
+                self.symptoms[name] = symptoms
+
+    def observe_lords(self, lords: Mapping[str, str], now: Ns) -> None:
+        """Record the lord of every legion; "" stands for none."""
+        unchanged = {name: each for name, each in self.lords.items() if lords.get(name) == each[0]}
+        self.lords = {name: (lord, now) for name, lord in lords.items()} | unchanged
+
+    def observe_alert(
+        self, name: str, command: str, error: str, now: Ns, *, is_global: bool
+    ) -> None:
+        """Record the result of an `on_failure` command. That of another command proves nothing."""
+
+        def is_same(other: FailedAlert) -> bool:
+            has_same_source = other.is_global == is_global and (is_global or other.name == name)
+            return has_same_source and other.command == command
+
+        earlier = next((each.fault for each in self.failed_alerts if is_same(each)), None)
+        self.failed_alerts = tuple(each for each in self.failed_alerts if not is_same(each))
+        if error:
+            fault = _prolong(earlier, error, now)
+            self.failed_alerts += (FailedAlert(name, command, is_global, fault),)
+
+    def observe_rejection(self, now: Ns, *, is_edit: bool = False) -> None:
+        """Record that the master keeps, or returns to, an earlier configuration."""
+        self.rejection = Rejection(now if self.rejection is None else self.rejection.since, is_edit)
+
+    def acknowledge(self, names: Collection[str] | None) -> None:
+        """Forget the failed alerts of these daemons. None also covers the master and the boot."""
+        self.failed_alerts = tuple(
+            each for each in self.failed_alerts if names is not None and each.name not in names
+        )
+        self.is_boot_acknowledged |= names is None
+
+    def forget(self, name: str) -> None:
+        """Discard what is known about a removed daemon."""
+        self.stage_since.pop(name, None)
+        self.symptoms.pop(name, None)
+
+
+def _stage_of(state: State) -> object:
+    """Return a value that changes with each stage that has its own time, such as `pre_start`."""
+    if type(state) is Up:
+        return Up, state.ready
+    if type(state) is AwaitingPidfile and state.was_ready:
+        return Up, True  # the master does not know yet whether there is a successor
+    if type(state) is Backoff:
+        return Backoff, state.awaits_dependencies
+    return type(state)
+
+
+def _prolong(fault: Fault | None, detail: str, now: Ns) -> Fault:
+    return Fault(now if fault is None else fault.since, detail)
+
+
+def _is_unwanted_end(event: LogEvent) -> bool:
+    if isinstance(event, log_events.PidfileProblem):
+        return event.retry_delay > 0
+    return isinstance(event, _UNWANTED_ENDS)
+
+
+def _end_loop(symptoms: Symptoms) -> Symptoms:
+    return symptoms.replace(failed_runs=(), looping_since=None)
+
+
+def _after_check(symptoms: Symptoms, event: HealthCheckResult, after: Up, now: Ns) -> Symptoms:
+    if not event.could_run:
+        return symptoms.replace(unchecked=_prolong(symptoms.unchecked, event.detail, now))
+    if symptoms.unchecked is not None:
+        symptoms = symptoms.replace(unchecked=None)
+    has_passed = not (event.detail or after.series)  # one probe of a series is no result yet
+    return symptoms.replace(unhealthy=None) if has_passed and symptoms.unhealthy else symptoms
+
+
+def _after_step(symptoms: Symptoms, event: DaemonEvent, after: State) -> Symptoms:
+    if is_inactive(after) or type(event) is Restart:  # the next start is a requested one
+        symptoms = _end_loop(symptoms).replace(is_retrying=False)
+    if is_ready(after):
+        symptoms = symptoms.replace(failing_since=None, is_retrying=False, is_reset=False)
+    if type(after) is Starting:
+        symptoms = symptoms.replace(skipped_runs=0, late=None)
+    return symptoms
+
+
+def _after_reset(symptoms: Symptoms, state: State, has_failed_attempt: bool) -> Symptoms:
+    if has_failed_attempt or has_failed(state):
+        symptoms = symptoms.replace(is_reset=True, failing_since=None)
+    is_overrun = symptoms.late is not None and not symptoms.late.detail
+    if is_overrun and is_inactive(state):  # the run that took too long is over
+        symptoms = symptoms.replace(skipped_runs=0, late=None)
+    return symptoms
+
+
+def _after_end(
+    symptoms: Symptoms, spec: DaemonSpec, event: LogEvent, uptime: Ns | None, now: Ns
+) -> Symptoms:
+    """Record the end of a run that nobody has requested. `uptime` is None if it was never ready."""
+    is_clean = False
+    if isinstance(event, log_events.DaemonDied) and has_succeeded(spec, event.status):
+        is_clean = uptime is not None
+        is_batch = is_clean and is_completed_batch(spec, event.status, event.age)
+        if is_batch or spec.kind == ONESHOT:
+            return symptoms.replace(looping_since=None)
+    if isinstance(event, log_events.HealthCheckFailed):
+        symptoms = symptoms.replace(unhealthy=_prolong(symptoms.unhealthy, event.detail, now))
+    symptoms = symptoms.replace(
+        last_failure=event,
+        failing_since=now if symptoms.failing_since is None else symptoms.failing_since,
+        is_retrying=uptime is None,
+        is_reset=False,
+    )
+    return _count_failure(symptoms, FailedRun(now, uptime or 0, is_clean))
+
+
+def _count_failure(symptoms: Symptoms, run: FailedRun) -> Symptoms:
+    """Add a failed run, and decide whether the daemon is in a restart loop."""
+    since = None if run.uptime >= symptoms.recovery_time else symptoms.looping_since
+    recent = [each for each in symptoms.failed_runs if run.at - each.at < LOOP_WINDOW]
+    runs = (*recent, run)[-CRASH_LOOP_FAILURES:]
+    keeps_failing = sum(not each.is_clean for each in runs) >= LOOP_FAILURES
+    # Successful exits count as they do for the alert `crash-loop`.
+    keeps_exiting = len(runs) == CRASH_LOOP_FAILURES and run.at - runs[0].at < CRASH_LOOP_WINDOW
+    if since is None and (keeps_failing or keeps_exiting):
+        since = run.at
+    return symptoms.replace(failed_runs=runs, looping_since=since)

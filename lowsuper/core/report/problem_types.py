@@ -1,0 +1,89 @@
+"""The input and the output of `problems.find_problems`. Times are CLOCK_MONOTONIC."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from typing import Literal
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon_table import DaemonTable
+    from lowsuper.core.master.states import MasterState
+    from lowsuper.core.report.evidence import Evidence, Fault
+    from lowsuper.core.report.history import DaemonHistory
+    from lowsuper.core.spec.devices import DeviceStatus
+    from lowsuper.core.spec.model import MasterSpec
+
+    # These words are stable. PROBLEMS in lowsuper(8) defines them.
+    ProblemReason = Literal[
+        "failed",
+        "restarting",
+        "unhealthy",
+        "unchecked",
+        "stuck",
+        "job-late",
+        "not-deployed",
+        "no-lord",
+        "device",
+        "output",
+        "boot",
+        "alert-failed",
+        "shutdown",
+    ]
+    NoteReason = Literal["starting", "stopping", "deploying", "checking", "crashed"]
+
+MASTER = "(master)"
+"""The subject of what concerns no single daemon."""
+
+
+class Problem(Record):
+    """Something that the configuration asks for is not happening, although it has had its time."""
+
+    subject: str  # a daemon, a device, legion:NAME or MASTER
+    reason: ProblemReason
+    since: Ns
+    text: str  # what is wrong, and what to do
+
+
+class Note(Record):
+    """Something that is still within its time, or over."""
+
+    subject: str
+    reason: NoteReason
+    since: Ns
+    text: str
+
+
+class Findings(Record):
+    """The problems, at most one for each subject and reason, and notes about other subjects."""
+
+    problems: tuple[Problem, ...]
+    notes: tuple[Note, ...]
+
+
+class LegionFacts(Record):
+    """This node's view of an election."""
+
+    name: str
+    is_lord: bool
+    note: str  # why there is no lord
+
+
+class Facts(Record):
+    """The state of the supervisor, and what `master.problems` has observed outside it."""
+
+    spec: MasterSpec
+    master: MasterState
+    table: DaemonTable
+    evidence: Evidence
+    histories: Mapping[str, DaemonHistory]
+    devices: Mapping[str, DeviceStatus]
+    frozen: Mapping[str, Ns]  # the daemons that a signal has stopped, and since when
+    extensions: Mapping[str, Ns]  # the start deadlines of EXTEND_TIMEOUT_USEC=
+    legions: tuple[LegionFacts, ...] = ()
+    outputs: tuple[tuple[str, Fault], ...] = ()  # that drop lines or block, by subject
+    boot: Fault | None = None
+    rejected_at: Ns | None = None  # the master runs an earlier version of the files

@@ -1,0 +1,128 @@
+"""The one definition of a problem, for `is-healthy`, `why`, `status` and the metrics.
+
+A problem is something that the configuration asks for and that is not happening, although it has
+had its time and no operator has suspended it. The list is computed on request, without a timer.
+
+To add a reason, name it in `problem_types`, keep its facts in `evidence`, and yield it here or in
+`daemon_problems`. It also needs a row under PROBLEMS in lowsuper(8), and a scenario in
+tests/sim/rules/problems.txt.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
+from lowsuper.core.master.conditions import is_inactive
+from lowsuper.core.master.states import ENDED, STOPPING
+from lowsuper.core.report.daemon_problems import DaemonExaminer
+from lowsuper.core.report.problem_types import MASTER, Findings, Note, Problem
+from lowsuper.core.spec.devices import PENDING, list_devices
+from lowsuper.core.spec.model import MANUAL
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.report.problem_types import Facts
+
+
+def find_problems(facts: Facts, now: Ns, names: Collection[str] | None = None) -> Findings:
+    """Return all problems and notes, or those of some daemons, their devices and their legions."""
+    if facts.master.phase in (STOPPING, ENDED):
+        text = "the master is shutting down; start it again when it has exited"
+        return Findings((Problem(MASTER, "shutdown", facts.master.since, text),), ())
+    found = [
+        *_examine_master(facts),
+        *_examine_devices(facts, now),
+        *_examine_legions(facts, now),
+        *DaemonExaminer(facts, now).examine(facts.table.configured if names is None else names),
+        *_examine_outputs(facts),
+        *_examine_alerts(facts),
+    ]
+    if names is not None and found:
+        subjects = _list_subjects(facts, names)
+        found = [each for each in found if each.subject in subjects]
+    # A metric must not have two samples with the same labels.
+    problems = {(x.subject, x.reason): x for x in found if isinstance(x, Problem)}
+    affected = {subject for subject, _ in problems}
+    notes = (x for x in found if isinstance(x, Note) and x.subject not in affected)
+    return Findings(tuple(problems.values()), tuple(notes))
+
+
+def _list_subjects(facts: Facts, names: Collection[str]) -> set[str]:
+    daemons = [facts.table.specs[name] for name in names if name in facts.table.specs]
+    legions = (f"legion:{each.legion}" for each in daemons if each.legion is not None)
+    return {*names, *list_devices(daemons), *legions}
+
+
+def _examine_master(facts: Facts) -> Iterator[Problem]:
+    if facts.boot is not None:
+        yield Problem(MASTER, "boot", facts.boot.since, facts.boot.detail)
+    if facts.rejected_at is not None:
+        text = (
+            "the last change of the configuration was refused or undone; "
+            "correct it (see lowsuper check and the log), then run lowsuper apply or reload"
+        )
+        yield Problem(MASTER, "not-deployed", facts.rejected_at, text)
+
+
+def _examine_devices(facts: Facts, now: Ns) -> Iterator[Problem | Note]:
+    for name, status in facts.devices.items():
+        if status.state in ("mounted", "up") or not _is_device_needed(facts, name):
+            continue
+        _, since = facts.evidence.devices.get(name, (False, now))
+        if status.state == PENDING and now - since < DEFAULT_START_TIMEOUT:
+            yield Note(name, "starting", since, status.text)
+        else:
+            yield Problem(name, "device", since, f"{status.text}; check the device")
+
+
+def _is_device_needed(facts: Facts, device: str) -> bool:
+    """Return whether [machine] sets a device up, or a daemon that may have to run depends on it."""
+    master = facts.master
+    users = [each for each in facts.spec.daemons if device in each.devices]
+    stopped = frozenset(master.manually_stopped)
+    for each in users:
+        is_idle = is_inactive(facts.table.states[each.name])
+        is_unrequested = each.start == MANUAL and is_idle and each.name not in master.order.waiting
+        is_on_standby = each.legion not in (None, *master.lord_of)
+        if not (each.name in stopped or is_unrequested or is_on_standby):
+            return True
+    return not users
+
+
+def _examine_legions(facts: Facts, now: Ns) -> Iterator[Problem | Note]:
+    views = {each.name: each for each in facts.legions}
+    for legion in facts.spec.legions:
+        subject = f"legion:{legion.name}"
+        view = views.get(legion.name)
+        lord, since = facts.evidence.lords.get(legion.name, ("", now))
+        if not lord:
+            # A node waits for one lease to expire before it votes.
+            election = 2 * (legion.tolerance if legion.etcd is None else legion.etcd.ttl)
+            text = f"no lord: {view.note}" if view is not None and view.note else "no lord"
+            if now - since < election:
+                yield Note(subject, "starting", since, text)
+            else:
+                text += "; check the other nodes and the network with lowsuper legion"
+                yield Problem(subject, "no-lord", since, text)
+
+
+def _examine_outputs(facts: Facts) -> Iterator[Problem]:
+    for name, fault in facts.outputs:
+        # Only a successful write ends a loss, and these daemons do not write any more.
+        is_removed = name != MASTER and name not in facts.table.specs
+        if not (is_removed or name in facts.master.manually_stopped):
+            text = f"{fault.detail}; check the disk or the receiver"
+            yield Problem(name, "output", fault.since, text)
+
+
+def _examine_alerts(facts: Facts) -> Iterator[Problem]:
+    for alert in facts.evidence.failed_alerts:
+        daemon = facts.table.configured.get(alert.name)
+        source = facts.spec if alert.is_global else daemon
+        if source is not None and alert.command in source.on_failure:
+            key = "on-failure" if alert.is_global else "on_failure"
+            text = f"{key}: {alert.fault.detail}; repair it, then run lowsuper reset-failed"
+            subject = MASTER if daemon is None else alert.name
+            yield Problem(subject, "alert-failed", alert.fault.since, text)

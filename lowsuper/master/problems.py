@@ -1,0 +1,151 @@
+"""Collects the facts for `core.report.problems` when a client asks, and never in between."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Up
+from lowsuper.core.report.evidence import Fault
+from lowsuper.core.report.problem_types import MASTER, Facts, LegionFacts
+from lowsuper.core.report.problems import find_problems
+from lowsuper.linux import proc
+from lowsuper.linux.local_files import LocalFiles
+from lowsuper.log import streams
+from lowsuper.master.config_loader import find_checksum
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.report.problem_types import Findings
+    from lowsuper.core.spec.devices import DeviceStatus
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.master.context import MasterContext
+
+MAX_BLOCKED_TIME = 10 * SECOND
+SCAN_SIZE = 200  # processes whose state one request reads without a particular reason
+
+
+class ProblemFinder:
+    """Answers the question whether everything is fine."""
+
+    def __init__(self, context: MasterContext, is_paused: Callable[[str], bool]) -> None:
+        self._context = context
+        self._supervisor = context.supervisor
+        self._is_paused = is_paused
+        self._scanned = 0  # the position of the scan in `_find_frozen`
+
+    def find(self, names: Collection[str] | None, devices: Mapping[str, DeviceStatus]) -> Findings:
+        """Return the findings about these daemons, or with None about everything."""
+        context = self._context
+        supervisor = self._supervisor
+        now = context.loop.now()
+        views = () if context.legions is None else context.legions.views.values()
+        facts = Facts(
+            supervisor.spec,
+            supervisor.master,
+            supervisor.table,
+            supervisor.evidence,
+            context.report.histories,
+            devices,
+            frozen=self._find_frozen(supervisor.states if names is None else names, now),
+            extensions=self._find_extensions(),
+            legions=tuple(LegionFacts(x.legion, x.state == "lord", x.note) for x in views),
+            outputs=tuple(self._find_output_faults(now)),
+            boot=self._find_boot_fault(),
+            rejected_at=self._find_rejection(),
+        )
+        return find_problems(facts, now, names)
+
+    def record_rejection(self, kept: MasterSpec) -> None:
+        """Record that a change has failed, and that the master runs the configuration `kept`."""
+        is_edit = not _has_same_files(kept)
+        self._supervisor.evidence.observe_rejection(self._context.loop.now(), is_edit=is_edit)
+
+    def _find_frozen(self, names: Collection[str], now: Ns) -> dict[str, Ns]:
+        """Return the daemons whose main process a signal has stopped, other than by `pause`.
+
+        The kernel reports only the stops of children. The other processes have to be read from
+        /proc, which for thousands of daemons is spread over several requests.
+        """
+        states = self._supervisor.states
+        stops = self._context.stopped_processes
+        sample = list(names)
+        if len(sample) > SCAN_SIZE:
+            self._scanned = (self._scanned + SCAN_SIZE) % len(sample)
+            sample = (sample[self._scanned :] + sample)[:SCAN_SIZE]
+        pids = {x.pid for x in map(states.get, sample) if type(x) is Up and not x.background}
+        for pid in pids | stops.keys():
+            if _is_stopped(pid):
+                stops.setdefault(pid, now)
+            else:
+                stops.pop(pid, None)
+        return {
+            name: stops[state.pid]
+            for name, state in (states.items() if stops else ())
+            if type(state) is Up and state.pid in stops and not self._is_paused(name)
+        }
+
+    def _find_extensions(self) -> dict[str, Ns]:
+        if (monitor := self._context.monitor) is None:
+            return {}
+        return {
+            name: monitor.notifications.extended_deadline(name, state.run)
+            for name, state in self._supervisor.states.items()
+            if type(state) is Up and not state.ready
+        }
+
+    def _find_output_faults(self, now: Ns) -> Iterator[tuple[str, Fault]]:
+        logs = self._context.logs
+        if text := self._context.log.describe_loss():
+            yield MASTER, Fault(self._supervisor.master.since, text)
+        shared = [x.losses for x in (logs.tee, self._context.log_recovery) if x is not None]
+        for losses in logs.list_losses():
+            for destination, (since, text) in losses.ongoing.items():
+                is_shared = losses in shared or destination == streams.MASTER.lstrip(".")
+                name = MASTER if is_shared else streams.daemon_of(destination)
+                yield name, Fault(since, text.removeprefix(f"{name}: "))
+        blocked = 0 if logs.tee is None else logs.tee.measure_blockage()
+        if blocked >= MAX_BLOCKED_TIME:
+            text = "nothing reads the master's output, so daemons block when they write"
+            yield MASTER, Fault(now - blocked, text)
+
+    def _find_rejection(self) -> Ns | None:
+        rejection = self._supervisor.evidence.rejection
+        if rejection is None or (rejection.is_edit and _has_same_files(self._supervisor.spec)):
+            return None
+        return rejection.since
+
+    def _find_boot_fault(self) -> Fault | None:
+        if (init := self._context.init_channel) is None:
+            return None
+        from lowsuper.core.spec.machine import DEGRADED, FALLBACK
+
+        # CLOCK_MONOTONIC begins with the boot.
+        if self._supervisor.spec.files[:1] == (FALLBACK,):
+            return Fault(0, f"degraded boot: using {FALLBACK}; see {DEGRADED} for the reason")
+        if init.notices and not self._supervisor.evidence.is_boot_acknowledged:
+            advice = "see the log, then run lowsuper reset-failed"
+            return Fault(0, "; ".join((*init.notices, advice)))
+        return None
+
+
+def _has_same_files(spec: MasterSpec) -> bool:
+    """Return whether the files are known to be those from which a configuration was read."""
+    if not spec.checksums:  # as in a jail
+        return False
+    try:
+        with closing(LocalFiles()) as files:  # the master must not wait for a file server
+            are_local = all(files.stat(path) for path in spec.files)
+    except OSError:
+        return False
+    return are_local and tuple(map(find_checksum, spec.files)) == spec.checksums
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        return proc.stat(pid).state == "T"
+    except OSError:  # the process has exited, or a jail has no /proc
+        return False
