@@ -16,20 +16,9 @@ from errno import ENOENT
 from pathlib import Path, PurePosixPath
 from typing import IO
 
+from lowsuper.client import pack
 from lowsuper.client.connection import ClientError
 from lowsuper.linux.safepath import canonical_path
-
-EXIT_MISSING = 66  # EX_NOINPUT of sysexits.h
-PACK = f"""\
-import os, sys, tarfile
-if not os.path.exists(sys.argv[1]):
-    sys.exit({EXIT_MISSING})
-try:
-    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|") as archive:
-        archive.add(os.path.realpath(sys.argv[1]), "top")
-except OSError as error:
-    sys.exit(str(error))
-"""
 
 
 class MissingFileError(ClientError, FileNotFoundError):
@@ -46,15 +35,16 @@ def fetch(python: list[str], source: str, name: str) -> Path:
     Raises:
         ClientError: The path cannot be read.
     """
+    program = Path(pack.__file__).read_text("utf-8")
     with tempfile.TemporaryFile() as archive:
         done = subprocess.run(
-            [*python, "-I", "-S", "-c", PACK, source],
+            [*python, "-I", "-S", "-c", program, source],
             stdin=subprocess.DEVNULL,
             stdout=archive,
             stderr=subprocess.PIPE,
             check=False,
         )
-        if done.returncode == EXIT_MISSING:
+        if done.returncode == os.EX_NOINPUT:
             raise MissingFileError("failed", f"cannot fetch {name}: {os.strerror(ENOENT)}")
         if done.returncode:
             reason = done.stderr.decode("utf-8", "replace").strip()
@@ -99,7 +89,7 @@ def unpack(file: IO[bytes], target: Path) -> None:
             elif member.islnk():
                 path.hardlink_to(_locate(member.linkname, target))
             elif member.isfile() and (source := archive.extractfile(member)):
-                with path.open("wb") as copy:
+                with path.open("ab") as copy:  # a large file has several members
                     shutil.copyfileobj(source, copy)
                 path.chmod(member.mode & 0o755 | 0o600)
     for path, text in links.items():
@@ -111,6 +101,6 @@ def unpack(file: IO[bytes], target: Path) -> None:
 
 def _locate(name: str, target: Path) -> Path:
     parts = PurePosixPath(name).parts
-    if parts[:1] != ("top",) or ".." in parts:
+    if parts[:1] != (pack.TOP,) or ".." in parts:
         raise tarfile.TarError(f"the archive has the invalid member {name!r}")
     return target.joinpath(*parts[1:])

@@ -1,14 +1,17 @@
-"""Nothing in a fetched archive can land outside its directory."""
+"""A fetched copy is complete, and nothing in its archive can land outside its directory."""
 
 from __future__ import annotations
 
 import io
 import os
+import sys
 import tarfile
+from pathlib import Path
 
 import pytest
 
-from lowsuper.client.fetch import unpack
+from lowsuper.client import pack
+from lowsuper.client.fetch import fetch, unpack
 
 FILE, LINK, HARD = tarfile.REGTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE
 
@@ -58,3 +61,49 @@ def test_only_plain_files_and_inner_links_are_kept(tmp_path):
     unpack(archive, tmp_path / "copy")
     assert sorted(os.listdir(tmp_path / "copy")) == ["a", "hard", "here"]
     assert (tmp_path / "copy/a").stat().st_mode & 0o7777 == 0o755
+
+
+def copy_tree(source, target):
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w") as archive:
+        pack.Packer(archive, str(source)).add(str(source), pack.TOP)
+    file.seek(0)
+    unpack(file, target)
+    return target
+
+
+def test_files_may_vanish_or_shrink_during_the_copy(tmp_path, monkeypatch):
+    source = tmp_path / "data"
+    (source / "gone-directory").mkdir(parents=True)
+    (source / "gone").touch()
+    (source / "kept").touch()
+    data = os.urandom(pack.BLOCK_SIZE + 100_000)
+    (source / "a.log").write_bytes(data * 2)
+    add_member = tarfile.TarFile.addfile
+
+    def add_and_change(archive, member, *rest):
+        add_member(archive, member, *rest)
+        if member.size == pack.BLOCK_SIZE:
+            os.truncate(source / "a.log", len(data))
+            (source / "gone").unlink()
+            (source / "gone-directory").rmdir()
+
+    monkeypatch.setattr(tarfile.TarFile, "addfile", add_and_change)
+    copy = copy_tree(source, tmp_path / "copy")
+    assert {x.name: x.read_bytes() for x in copy.iterdir()} == {"a.log": data, "kept": b""}
+
+
+def test_absolute_link_into_the_tree_leads_into_the_copy(tmp_path):
+    (tmp_path / "logs/links").mkdir(parents=True)
+    (tmp_path / "logs/1.log").touch()
+    (tmp_path / "alias").symlink_to("logs")
+    for name in ("logs", "alias", "logs-outside"):
+        (tmp_path / "logs/links" / name).symlink_to(tmp_path / name / "1.log")
+    copy = copy_tree(tmp_path / "alias", tmp_path / "copy")
+    targets = {each.name: each.resolve() for each in (copy / "links").iterdir()}
+    assert targets == {"logs": copy / "1.log", "alias": copy / "1.log"}
+
+
+def test_file_that_reports_no_size_is_read_to_its_end():
+    path = f"/proc/{os.getpid()}/cmdline"
+    assert fetch([sys.executable], path, path).read_bytes() == Path(path).read_bytes()
