@@ -164,12 +164,18 @@ class IsolationPlugin:
             if master not in self._baselines:  # launched during the test
                 self.record(master)
             if not monitor.has_master_exited():
-                try:
-                    self._baselines[master].restore(_read_timeout(self._config))
-                except lowsuper.ClientError as error:
-                    text = f"cannot restore the daemons: {error}"
-                    raise pytest.fail.Exception(text, pytrace=False) from None
-                self._restored[master] = self._baselines[master]
+                self.restore(master)
+
+    def restore(self, master: Launched) -> None:
+        """Return a master's daemons to the state that was last recorded, if there is one."""
+        if master not in self._baselines:
+            return
+        try:
+            self._baselines[master].restore(_read_timeout(self._config))
+        except lowsuper.ClientError as error:
+            text = f"cannot restore the daemons: {error}"
+            raise pytest.fail.Exception(text, pytrace=False) from None
+        self._restored[master] = self._baselines[master]
 
     def _restart_exited(self) -> dict[Launched, dict[str, str]]:
         """Return the previous states of the restarted daemons."""
@@ -239,9 +245,30 @@ def _report_startup_warnings(master: Launched) -> None:
     with master.open_another() as connection:
         if not connection.status():
             pytest.fail(f"no daemons defined:\n{text}", pytrace=False)
+    _show_notice(text)
+
+
+def _show_notice(text: str) -> None:
+    """Add a text to the summary of warnings. It fails no test, even with `-W error`."""
     with warnings.catch_warnings():
-        warnings.simplefilter("always")  # the file is valid, even with `-W error`
+        warnings.simplefilter("always")
         warnings.warn(text, stacklevel=1)
+
+
+def _recover(master: Launched, config: pytest.Config) -> None:
+    """Start the daemons that the failed reboot of an earlier test has left stopped."""
+    directory = master.directory
+    try:
+        master.recover(_read_timeout(config))
+    except lowsuper.ClientError as error:
+        _show_notice(f"cannot start the daemons again after a failed reboot(): {error}")
+        return
+    text = "the daemons were started again after a failed reboot() in an earlier test"
+    if master.directory != directory:
+        text += f"; they have the new run directory {master.directory}, without the earlier data"
+    _show_notice(text)
+    if isolation := config.pluginmanager.get_plugin(ISOLATE):
+        isolation.restore(master)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -255,6 +282,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Validate the crash marker, and detect a master that did not survive an earlier test."""
     _excused.clear()
     for master in _list_masters():
+        if master.needs_recovery:
+            _recover(master, item.config)
         master.mark_output()
     if _crash_action(item) not in CRASH_ACTIONS:
         choices = ", ".join(CRASH_ACTIONS)

@@ -39,18 +39,19 @@ if TYPE_CHECKING:
     from lowsuper.client.daemon import Daemon, Fields
     from lowsuper.client.master import Names
 
-    Value: TypeAlias = str | int | float | Sequence[str] | Mapping[str, str]
+    Text: TypeAlias = str | os.PathLike[str]
+    Value: TypeAlias = Text | int | float | Sequence[Text] | Mapping[str, Text]
     """The value of a configuration key.
 
     A sequence is the argument list for `command`, and repeats any other key. A mapping repeats the
     key with NAME=value entries.
     """
-    Sections: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Value]]
+    Sections: TypeAlias = Mapping[str, Text | Sequence[Text] | Mapping[str, Value]]
     """Maps each daemon name to its settings or just its command.
 
     The `lowsuper` entry holds the master's options.
     """
-    Configuration: TypeAlias = str | os.PathLike[str] | Sections
+    Configuration: TypeAlias = Text | Sections
 
     class RunState(TypedDict, total=False):
         """What a launch takes over from the one before a reboot."""
@@ -113,6 +114,8 @@ class Launched(Client):
     """Set by the pytest plugin, so that requested exits do not count as crashes."""
     launcher: LauncherProcess
     """The owner of a local master. Only for use within lowsuper."""
+    needs_recovery = False
+    """A reboot has failed, and `recover` has not been tried. Only for use within lowsuper."""
     _overrides: Overrides
     _marks: Mapping[str, list[str]] = {}  # each daemon's last lines at the time of `mark_output`
     _marked_at = 0.0  # on the master's monotonic clock
@@ -135,7 +138,8 @@ class Launched(Client):
         """Return a context manager that runs a daemon with further keys at the end of its section.
 
         The values are those of a dictionary for `launch`. Entering and leaving the block both
-        `apply` the configuration and wait until the daemon is ready.
+        `apply` the configuration and wait until the daemon is ready. If that interrupts the daemon,
+        those that require it are stopped first, and started again afterwards.
 
         Raises:
             ClientError: The daemon cannot start with these keys. It runs without them again.
@@ -186,13 +190,44 @@ class Launched(Client):
             LaunchError: The machine may not be rebooted (code `not-possible`), it has not come
                 back, or a daemon failed to start.
         """
+        __tracebackhide__ = True
+        try:
+            with self._replacing_master():
+                self._reboot(crash, timeout)
+        except BaseException as error:  # pytest-timeout, for one, raises no Exception
+            is_refused = isinstance(error, ClientError) and error.code == "not-possible"
+            if not is_refused:
+                self.needs_recovery = True
+                self._overrides.has_master = False
+            raise
+
+    def recover(self, timeout: float) -> None:
+        """Start the daemons after a failed reboot. Only for use within lowsuper.
+
+        Raises:
+            LaunchError: They do not start in a new run directory either.
+        """
+        self.needs_recovery = False
+        with self._replacing_master():
+            try:
+                self._relaunch(timeout, is_fresh=False)
+            except LaunchError:
+                self._relaunch(timeout, is_fresh=True)
+
+    @contextmanager
+    def _replacing_master(self) -> Iterator[None]:
         with nullcontext() if self.monitor is None else self.monitor.replacing_master():
-            self._reboot(crash, timeout)
+            yield
         self.close()  # the next request connects to the new master
         self._marked_at = 0.0  # the machine's clock has started again
+        self.needs_recovery = False
+        self._overrides.has_master = True
 
     def _reboot(self, crash: bool, timeout: float | None) -> None:
         self.launcher.restart(crash, timeout)
+
+    def _relaunch(self, timeout: float, *, is_fresh: bool) -> None:
+        self.launcher.restart(False, timeout, is_fresh=is_fresh)
 
     def mark_output(self) -> None:
         """Make `describe` show where the output from now on begins."""
@@ -279,7 +314,7 @@ def launch(
     configuration: Configuration,
     *,
     timeout: float | None = 60.0,
-    options: Sequence[str] = (),
+    options: Sequence[Text] = (),
     keep_failed: bool = False,
     _state: RunState | None = None,
 ) -> Iterator[Launched]:
@@ -302,7 +337,9 @@ def launch(
         ValueError: The dictionary cannot be represented as a configuration file.
     """
     __tracebackhide__ = True  # omit this frame from pytest tracebacks
-    launcher = LauncherProcess(configuration, [*options, *[KEEP_FAILED] * keep_failed])
+    launcher = LauncherProcess(
+        configuration, [*map(_to_text, options), *[KEEP_FAILED] * keep_failed]
+    )
     launcher.start(_state or {}, timeout)
     _launchers.append(launcher)
     try:
@@ -449,18 +486,26 @@ class LauncherProcess:
             while self._receive(socket.MSG_DONTWAIT):  # `apply` may have selected more ports
                 pass
         with suppress(FileNotFoundError):
-            self._state["owner"] = os.lstat(self._state["directory"]).st_uid
+            self._state["owner"] = os.lstat(self._state.get("directory", "")).st_uid
         return self._state.copy()
 
-    def restart(self, crash: bool, timeout: float | None) -> None:
-        """Replace the subprocess; see `Launched.reboot`."""
+    def restart(self, crash: bool, timeout: float | None, *, is_fresh: bool = False) -> None:
+        """Replace the subprocess and, with `is_fresh`, the run directory; see `Launched.reboot`."""
         assert self.master is not None
         began, state = monotonic(), self.save_state()
         self._is_between_runs = True
         self._finish(b"crash" if crash else b"keep")  # what is left behind fails the next start
+        if is_fresh:
+            state.pop("owner", None)
+            directory = state.pop("directory", "")
+            if not self.master.keep_directory:
+                rmtree(directory, ignore_errors=True)
         self.start(state, timeout and timeout - (monotonic() - began))
         with Client(self.wait_ready()) as client:
-            self.master.pid, self._is_between_runs = client.pid, False
+            self.master.pid = client.pid
+            self.master.path = client.path
+            self.master.name = client.name
+        self._is_between_runs = False
         self.describe_run()
 
     def _read_warnings(self) -> list[str]:
@@ -486,7 +531,7 @@ class LauncherProcess:
         # After a reboot, the subprocess leaves the directory whenever it fails.
         is_left = self._is_between_runs or (problem and KEEP_FAILED not in self._options)
         if is_left and self.master is not None and not is_kept:
-            rmtree(self._state["directory"], ignore_errors=True)
+            rmtree(self._state.get("directory", ""), ignore_errors=True)
         return "" if self._is_between_runs else problem  # `restart` has reported its failure
 
     def _finish(self, message: bytes) -> str:
@@ -548,18 +593,24 @@ def _write_values(name: str, key: str, value: Value) -> Iterator[str]:
     """Yield the escaped INI value for each occurrence of a key."""
     if "=" in key or key[:1] in ("", "[", ";", "#") or not key.isprintable():
         raise ValueError(f"{name}: invalid key {key!r}")
+    if isinstance(value, os.PathLike):
+        value = [value]  # as a command, it is one argument
     if isinstance(value, bool):
         texts = ["true" if value else "false"]
     elif isinstance(value, str | int | float):
         texts = [str(value)]
     elif hasattr(value, "items"):
-        texts = [f"{inner}={each}" for inner, each in value.items()]
+        texts = [f"{inner}={_to_text(each)}" for inner, each in value.items()]
     elif key in COMMAND_KEYS:
-        texts = [join(value)]
+        texts = [join(map(_to_text, value))]
     else:
-        texts = list(value)
+        texts = [_to_text(each) for each in value]
     for text in texts:
         if "\n" in text or "\0" in text:
             raise ValueError(f"{name}: {key}: value must not contain a newline or NUL character")
         # Percent signs are literal, except in %(name) placeholders.
         yield text.replace("%", "%%").replace("%%(", "%(")
+
+
+def _to_text(value: Text) -> str:
+    return os.fsdecode(value) if isinstance(value, os.PathLike) else f"{value}"

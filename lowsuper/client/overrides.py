@@ -5,9 +5,12 @@ The master reads the overrides as a last configuration file, whose sections cont
 
 from __future__ import annotations
 
+import re
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
+from lowsuper.client.connection import ClientError
+from lowsuper.client.dependents import DependentRestarts
 from lowsuper.client.startup import EventWaiter
 
 if TYPE_CHECKING:
@@ -19,6 +22,10 @@ if TYPE_CHECKING:
 TRIAL = "250ms"
 TRIAL_WITHOUT_PROBE = "1s"  # only an early exit reveals a failed start
 _DECIDE_TRIAL = frozenset(("min_uptime", "type", "at", "every"))
+_LITERAL_HINT = (
+    "override reads $NAME in env, and %(daemon), literally even in edition 2; "
+    'use env_expand="PATH=/opt/bin:$PATH" for a variable, and write out the daemon\'s name'
+)
 
 
 class Overrides:
@@ -28,6 +35,8 @@ class Overrides:
         """`write` replaces the text of the file, and `timeout` limits each deployment."""
         self._write, self._timeout = write, timeout
         self._sections: dict[object, str] = {}
+        self.has_master = True
+        """False after a failed reboot. The next master starts with the remaining sections."""
 
     @contextmanager
     def hold(
@@ -46,16 +55,27 @@ class Overrides:
         trial = TRIAL if has_probe else TRIAL_WITHOUT_PROBE
         is_shortened = has_trial and _DECIDE_TRIAL.isdisjoint(keys)
         token = object()
+        dependents = DependentRestarts(master, name, self._timeout)
 
         def undo() -> None:
             del self._sections[token]
-            self._deploy(master, name, TRIAL if has_trial else "")
+            if not self.has_master:
+                self._write("".join(self._sections.values()))
+                return
+            try:
+                self._deploy(master, name, TRIAL if has_trial else "", dependents)
+            finally:
+                dependents.start()
 
         self._sections[token] = section
         with nullcontext() if monitor is None else monitor.excusing_error():
             try:
-                self._deploy(master, name, trial if is_shortened else "")
-            except BaseException:
+                self._deploy(master, name, trial if is_shortened else "", dependents)
+                dependents.start()
+            except BaseException as error:
+                if isinstance(error, ClientError) and _has_unexpanded_text(section):
+                    error.message += f"\n{_LITERAL_HINT}"
+                    error.args = (error.message,)
                 undo()
                 raise
         try:
@@ -63,17 +83,24 @@ class Overrides:
         finally:
             undo()
 
-    def _deploy(self, master: Client, name: str, trial: str) -> None:
+    def _deploy(self, master: Client, name: str, trial: str, dependents: DependentRestarts) -> None:
         """Apply the sections. A shortened trial needs a second `apply`, which restarts nothing."""
         text = "".join(self._sections.values())
-        try:
-            if trial:
+        self._write(text)
+        dependents.stop_before_gap()
+        if trial:
+            try:
                 self._write(f"{text}[daemon:{name}]\nmin_uptime = {trial}\n")
                 master.apply(wait=True, timeout=self._timeout)
-        finally:
-            self._write(text)
+            finally:
+                self._write(text)
         master.apply(wait=True, timeout=self._timeout)
         # With `overlap`, the old process could still answer a request.
         with EventWaiter(master, None, None, "") as waiter:
             while any("~" in x.name and x.state == "stopping" for x in master.status().values()):
                 waiter.wait([])
+
+
+def _has_unexpanded_text(section: str) -> bool:
+    """Return whether a section has something that only edition 2 would expand."""
+    return "%(daemon)" in section or bool(re.search(r"(?m)^env = .*\$[{A-Za-z_]", section))

@@ -9,6 +9,7 @@ from contextlib import suppress
 from time import monotonic
 
 from lowsuper.client import ClientError
+from lowsuper.client.dependents import find_dependents, is_coming_up, with_requirements
 from lowsuper.client.startup import EventWaiter
 from lowsuper.commands import screen
 from lowsuper.commands.output import format_daemon
@@ -17,8 +18,6 @@ from lowsuper.commands.subcommands import print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
     from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
 
@@ -40,8 +39,7 @@ class Dependents:
             if error.code not in ("not-permitted", "not-possible", "unknown-name"):
                 raise
             return
-        edges = ((needed, x.name) for x in daemons.values() for needed in x.requires)
-        found = _follow(edges, named).difference(named)
+        found = find_dependents(daemons.values(), named)
         self._before = {n: x for n, x in daemons.items() if n in found and (x.pid or x.is_active)}
 
     def report_stopped(self) -> None:
@@ -58,8 +56,9 @@ class Dependents:
             }
             gone = [n for n, old in self._before.items() if (n, old.pid or old.run) not in running]
             # With --no-block, a daemon may still be waiting for its own dependents to stop.
-            edges = ((x.name, needed) for x in self._before.values() for needed in x.requires)
-            found = _follow(edges, gone) if self._call.has("no-block") else {*gone}
+            found = {*gone}
+            if self._call.has("no-block"):
+                found = with_requirements(self._before.values(), gone)
             self._stopped = [name for name in self._before if name in found]
         if self._stopped:
             print_error(f"dependents stopped too: {', '.join(self._stopped)}")
@@ -82,27 +81,9 @@ class Dependents:
             ProgressLine(self._call) as progress,
             EventWaiter(self._master, end, progress.show_daemons, "") as waiter,
         ):
-            while pending := [each.name for each in self._query() if _is_coming_up(each)]:
+            while pending := [each.name for each in self._query() if is_coming_up(each)]:
                 waiter.wait(pending)
 
     def _query(self) -> list[Daemon]:
         daemons = self._master.status()
         return [daemons[name] for name in self._stopped if name in daemons]
-
-
-def _is_coming_up(daemon: Daemon) -> bool:
-    is_down = daemon.state in ("backoff", "failed", "stopped", "scheduled", "listening")
-    return not (daemon.ready or is_down or daemon.blocked_by)
-
-
-def _follow(edges: Iterable[tuple[str, str]], names: Collection[str]) -> set[str]:
-    """Return `names` and all the names that the directed edges lead to from there."""
-    targets: dict[str, list[str]] = {}
-    for source, target in edges:
-        targets.setdefault(source, []).append(target)
-    found, todo = set(names), list(names)
-    while todo:
-        added = set(targets.get(todo.pop(), ())) - found
-        found |= added
-        todo += added
-    return found

@@ -47,14 +47,18 @@ class RemoteRun(NamedTuple):
     overrides: Overrides
     is_shared: bool  # other pytest-xdist workers use the machine
 
+    @property
+    def name(self) -> str:
+        """The master's instance name."""
+        return Path(self.attributes["path"]).stem
+
 
 class RemoteClient(Launched):
     """Updates the guest's files before a request, and the forwardings before returning a result."""
 
     def __init__(self, run: RemoteRun) -> None:
         """Connect through the forwarded control socket."""
-        name = run.attributes["path"].rpartition("/")[2].removesuffix(".sock")
-        super().__init__(run.attributes["socket"], name)
+        super().__init__(run.attributes["socket"], run.name)
         self._run, self._overrides = run, run.overrides
         self._describe_run()
 
@@ -120,7 +124,18 @@ class RemoteClient(Launched):
         if self._run.is_shared:
             text = "cannot reboot the machine: other pytest-xdist workers use it; run without -n"
             raise LaunchError("not-possible", text)
-        self._run.attributes.update(self._run.call("reboot", crash=crash, timeout=timeout))
+        self._adopt_master(self._run.call("reboot", crash=crash, timeout=timeout))
+
+    def _relaunch(self, timeout: float, *, is_fresh: bool) -> None:
+        keep = self.keep_directory
+        self._adopt_master(
+            self._run.call("relaunch", timeout=timeout, is_fresh=is_fresh, keep=keep)
+        )
+
+    def _adopt_master(self, attributes: Fields) -> None:
+        self._run.attributes.update(attributes)
+        self.path = attributes["socket"]
+        self.name = self._run.name
         self._run.guard.pids.clear()
         self._describe_run()
 

@@ -49,7 +49,8 @@ class Machine:
         self._exposed: Counter[int] = Counter()
         self._arguments: dict[str, Any] = {}  # of `Agent.start`
         self._run_directory = ""  # until the launch has been stopped
-        self._saved_state: object = None  # until the daemons are back after a reboot
+        self._saved_state: dict[str, Any] | None = None  # until the daemons are back after a reboot
+        self._ending_boot = ""  # the boot ID at the time of the last request to reboot
         self._has_given_up = False  # waiting for the machine has failed
         self._disconnected = Event()
 
@@ -216,15 +217,41 @@ class Machine:
                 self._call("reboot", crash=crash)
         except MachineError:
             pass  # the connection has ended, as it should
-        self._reconnect(end, self._guest["boot"])
-        options = {"timeout": _find_remaining(end), "_state": self._saved_state}
+        self._ending_boot = self._guest["boot"]
+        self._reconnect(end, self._ending_boot)
+        return self._resume(_find_remaining(end))
+
+    def relaunch(self, *, timeout: float, is_fresh: bool, keep: bool) -> dict[str, Any]:
+        """Launch the daemons after a failed reboot; return the same as `start`.
+
+        With `is_fresh`, they get a new run directory. `keep` preserves the previous one.
+        """
+        try:
+            self._call("hello")
+        except MachineError:  # the machine may still be booting
+            self._reconnect(monotonic() + timeout, self._ending_boot)
+        self._stop(keep=True)
+        state = self._saved_state or {}
+        if is_fresh or "directory" not in state:
+            if not keep:
+                self._call("discard", directory=self._run_directory)
+            state = {key: state[key] for key in state.keys() - {"directory", "owner"}}
+            self._saved_state = self._arguments["options"].get("_state", {}) | state
+        return self._resume(timeout)
+
+    def _resume(self, timeout: float | None) -> dict[str, Any]:
+        """Launch the daemons with the saved state."""
+        options = {"timeout": timeout, "_state": self._saved_state}
         attributes = self._start(self._arguments["options"] | options)
         self._saved_state = None
         return attributes
 
     def write_overrides(self, text: str) -> None:
         """Replace the sections of `Launched.override`."""
-        self._call("write_overrides", text=text)
+        if self._saved_state is None:
+            self._call("write_overrides", text=text)
+        else:
+            self._saved_state["overrides"] = text
 
     def expose(self, port: int) -> None:
         """Forward a port of the guest's 127.0.0.1 to the host's, until a call of `conceal`."""

@@ -148,3 +148,94 @@ def test_reboot_spares_a_smart_daemon_from_before_the_launch(tmp_path):
             assert old.poll() is None
         finally:
             old.kill()
+
+
+STACK = """\
+[lowsuper]
+edition = 2
+[daemon:db, app, proxy, cache, idle]
+command = sleep 1000
+ready = exec:true
+post_stop = echo %(daemon) >>%(run-dir)/stops
+[daemon:app]
+requires = db
+wants = cache
+[daemon:proxy]
+requires = app
+[daemon:idle]
+requires = app
+[daemon:cache]
+[daemon:db]
+"""
+
+
+def list_ready(master):
+    return {name for name, each in master.status().items() if each.ready}
+
+
+def test_override_restarts_the_running_dependents_in_order():
+    with lowsuper.launch(STACK) as master:
+        master.stop(["idle", "cache"])
+        stops = Path(master.directory, "stops")
+        stops.write_text("")
+        with master.override("db", env="MODE=b"):
+            assert list_ready(master) == {"db", "app", "proxy"}
+        assert list_ready(master) == {"db", "app", "proxy"}
+        assert stops.read_text().replace("cache", "").split() == ["proxy", "app", "db"] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setting", "keys", "runs"),
+    [
+        ("", {"stop_timeout": 3}, 1),
+        ("overlap = true", {"env": "A=b"}, 1),
+        ("replicas = 2", {"env": "A=b"}, 1),
+        ("replicas = 1", {"env": "A=b"}, 3),
+    ],
+)
+def test_only_a_gap_restarts_the_dependents(setting, keys, runs):
+    with lowsuper.launch(f"{STACK}{setting}\n") as master:
+        with master.override("db", **keys):
+            pass
+        assert master.status()["app"].run == runs
+
+
+@pytest.mark.slow
+def test_dependents_are_back_after_an_override_that_breaks_something():
+    fragile = "[daemon:app]\nrestart = never\npre_start = test ! -e %(run-dir)/bad\n"
+    with lowsuper.launch(STACK + fragile) as master:
+        everything = list_ready(master)
+        for keys in ({"no_such_key": 1}, {"command": "false"}):
+            with pytest.raises(lowsuper.ClientError), master.override("db", **keys):
+                pytest.fail("the block was entered")
+            assert list_ready(master) == everything
+        with master.override("db", pre_start="touch %(run-dir)/bad"):
+            assert master.status()["app"].state == "failed"
+            os.unlink(f"{master.directory}/bad")
+        assert list_ready(master) == everything
+
+
+def test_path_objects_are_values(tmp_path):
+    program = tmp_path / "my program"
+    program.write_text("#!/bin/sh\nexec sleep 1000\n")
+    program.chmod(0o755)
+    (tmp_path / "env").write_text("A=1\n")
+    web = {"command": [program, tmp_path], "ready": "exec:true", "chdir": tmp_path}
+    with (
+        lowsuper.launch({"web": web, "other": program}) as master,
+        master.override("web", envfile=[tmp_path / "env"], env={"B": tmp_path}),
+    ):
+        assert master.exec("web", "echo $A $B; pwd").stdout == f"1 {tmp_path}\n{tmp_path}\n"
+        assert master.status()["other"].is_active
+
+
+@pytest.mark.slow
+def test_failed_override_says_how_to_use_a_variable():
+    with lowsuper.launch(WEB + READY) as master:
+        for keys in ({"env": "PATH=/opt/bin:$PATH"}, {"chdir": "/%(daemon)"}):
+            error = pytest.raises(lowsuper.ClientError, match="env_expand")
+            with error, master.override("web", **keys):
+                pytest.fail("the block was entered")
+        with master.override("web", env_expand="PATH=/opt/bin:$PATH"):
+            assert read_env(master)["PATH"] == f"/opt/bin:{os.environ['PATH']}"

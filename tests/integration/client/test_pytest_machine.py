@@ -598,3 +598,16 @@ def test_machine_that_shares_the_network_and_files(project):
     project.write("pytest.ini", "[pytest]\n")
     shutil.copytree(project.path, directory, dirs_exist_ok=True)
     project.guest.run("cd /tmp/project; python -m pytest --lowsuper-ssh-config ssh >&2")
+
+
+@pytest.mark.slow
+def test_recovery_forwards_the_daemons_of_a_new_run_directory(project):
+    tests = """
+        def test_recover(services):
+            before = services.directory
+            services.recover(60)
+            assert services.directory != before
+            assert fetch(services.address) == b"current"
+            assert services.exec("web", ["test", "-e", before]).returncode == 1
+        """
+    project.run(tests)

@@ -570,3 +570,46 @@ def test_summary_names_the_crash_that_failed_the_start(project, edition):
     output = project(files, code=1)
     assert "exited with 9" in output.rpartition("\nERROR ")[2].partition("\n")[0]
     assert "REASON" in output
+
+
+LOCKING = """
+[lowsuper]
+run-env = DIRECTORY=%(run-dir)
+[daemon:lock]
+type = oneshot
+command = mkdir %(run-dir)/lock
+[daemon:web]
+command = sleep 1000
+ready = exec:true
+"""
+FAILED_REBOOTS = """
+import os, lowsuper, pytest
+
+seen = []
+
+def test_repaired(services):
+    seen.append(services.directory)
+    with pytest.raises(lowsuper.LaunchError, match="mkdir"), services.override("web", env="A=b"):
+        services.reboot(crash=True)
+    os.rmdir(f"{services.directory}/lock")
+
+def test_same_directory(services):
+    assert services.directory == seen[0]
+    assert services.exec("web", "echo $A").stdout == "\\n"
+    with pytest.raises(lowsuper.LaunchError):
+        services.reboot()
+
+def test_new_directory(services):
+    assert services.environ["DIRECTORY"] == services.directory
+    assert not os.path.exists(seen[0])
+    with services.override("web", env="A=c"):
+        assert services.exec("web", "echo $A").stdout == "c\\n"
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolate", ["true", "false"])
+def test_next_test_has_daemons_after_a_failed_reboot(project, isolate):
+    files = {"services.ini": LOCKING, "test_a.py": FAILED_REBOOTS}
+    output = project(files, "-Werror", f"-olowsuper_isolate={isolate}")
+    assert "3 passed, 2 warnings" in output
