@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from datetime import UTC, datetime, time, timedelta
-from select import POLLIN, poll
 from time import monotonic
 
-from lowsuper.client import ClientError, NoMasterError, WaitTimeoutError
+from lowsuper.client import ClientError, NoMasterError
 from lowsuper.commands import screen
+from lowsuper.commands.reader import WatchPoller, poll_timeout, read_stream, until_reader_leaves
 from lowsuper.commands.subcommands import UsageError, print_error
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.errors import LowsuperError
@@ -43,7 +43,7 @@ def show(call: Invocation) -> int:
     fields = {"lines": int(count) if count is not None else MAX_LINES if printer.since else None}
     if printer.notes_omission:
         fields["lines"] = DEFAULT_LINES + 1  # the extra line reveals that there are more
-    with _connect(call) as master:
+    with _connect(call) as master, until_reader_leaves() if call.has("follow") else nullcontext():
         daemons = master.status(call.names).values()
         logs = _select_logs(call, daemons)
         if len(call.names) == len(logs) == 1 and "*" not in call.names[0]:
@@ -241,7 +241,8 @@ def _show_one(
     fields = {**fields, **log.request}
     responses: Iterable[str]
     if call.has("follow"):
-        responses = master.stream_lines("logs", end=call.deadline, follow=True, **fields)
+        master.stream_lines("logs", follow=True, **fields)
+        responses = read_stream(master, call.deadline)
     else:
         responses = [master.request_line("logs", **fields)]
     for line in responses:
@@ -292,22 +293,9 @@ def _follow_many(
                 printer.print_merged(shown)
             if not streams.connections:
                 break
-            streams.receive(wait_ms if is_gathering else _poll_timeout(deadline))
+            streams.receive(wait_ms if is_gathering else poll_timeout(deadline))
     if logs and all(log.has_failed for log in logs):
         printer.status = 1
-
-
-def _poll_timeout(deadline: float | None) -> float | None:
-    """Return the milliseconds left until the deadline, or None if there is no deadline.
-
-    Raises:
-        WaitTimeoutError: The deadline has passed.
-    """
-    if deadline is None:
-        return None
-    if monotonic() >= deadline:
-        raise WaitTimeoutError("timeout", "timed out")
-    return (deadline - monotonic()) * 1000 + 1
 
 
 class LogStreams:
@@ -315,14 +303,14 @@ class LogStreams:
 
     def __init__(self, master: Client, printer: LogPrinter, fields: dict[str, Any]) -> None:
         self._master, self._printer, self._fields = master, printer, fields
-        self._poller = poll()
+        self._poller = WatchPoller()
         self.connections: dict[int, tuple[Client, dict[str, Log]]] = {}
 
     def open(self, logs: list[Log]) -> None:
         """Follow the same stream of several daemons."""
         stream, named = self._master.open_another(), {log.request["name"]: log for log in logs}
         self.connections[stream.fileno()] = stream, named
-        self._poller.register(stream, POLLIN)
+        self._poller.register(stream.fileno())
         names = [*named] if len(logs) > 1 else None
         lines = stream.stream_lines(
             "logs", follow=True, names=names, **logs[0].request, **self._fields
@@ -336,7 +324,7 @@ class LogStreams:
 
     def receive(self, timeout_ms: float | None) -> None:
         """Wait for responses, and pass them to the printer."""
-        for fd, _ in self._poller.poll(timeout_ms):
+        for fd in self._poller.wait(timeout_ms):
             self._read(fd)
 
     def _read(self, fd: int) -> None:

@@ -24,6 +24,7 @@ from lowsuper.commands.output import (
     print_json,
 )
 from lowsuper.commands.progress import ProgressLine
+from lowsuper.commands.reader import read_stream, until_reader_leaves
 from lowsuper.commands.stable import time_left, wait_available, wait_stable
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError
 from lowsuper.commands.table import (
@@ -263,9 +264,10 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
 
 
 def events(call: Invocation) -> int:
-    """Print events as JSON lines until the master exits."""
-    with call.connect() as master:
-        for line in master.listen(call.names, end=call.deadline):
+    """Print events as JSON lines until the master or the reader exits."""
+    with call.connect() as master, until_reader_leaves():
+        master.listen(call.names)
+        for line in read_stream(master, call.deadline):
             screen.write(line + "\n")
     return 0
 

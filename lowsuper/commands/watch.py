@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import termios
+from contextlib import suppress
 from select import POLLIN, poll
 from time import CLOCK_MONOTONIC, clock_gettime, monotonic
 
@@ -18,6 +19,7 @@ from lowsuper.commands.dashboard import DashboardState, split_keys
 from lowsuper.commands.devices import may_name_device, request_status
 from lowsuper.commands.output import render_status, status_exit_code
 from lowsuper.commands.procs import MemoryUsageReader
+from lowsuper.commands.reader import WatchPoller, until_reader_leaves
 from lowsuper.commands.show import format_why
 from lowsuper.commands.subcommands import print_error
 from lowsuper.commands.table import summarize
@@ -60,11 +62,13 @@ def watch(call: Invocation) -> int:
                 problem = error
         if not sources and problem is not None:
             raise problem
-        with _FullScreenTerminal(has_keys=not call.has("json")) as terminal:
-            try:
-                return _WatchLoop(call, sources, terminal).run()
-            except (KeyboardInterrupt, _TerminatedError):
-                return 0
+        with (
+            _FullScreenTerminal(has_keys=not call.has("json")) as terminal,
+            suppress(KeyboardInterrupt, _TerminatedError),
+            until_reader_leaves(),
+        ):
+            return _WatchLoop(call, sources, terminal).run()
+        return 0
     finally:
         for source in sources:
             source.close()
@@ -119,18 +123,16 @@ class _WatchLoop:
 
     def run(self) -> int:
         """Run until the user quits or all masters exit; return the exit code."""
-        poller = poll()
+        poller = WatchPoller()
         for source in self._sources:
-            poller.register(source.events, POLLIN)
-        poller.register(self._terminal.wake_fd, POLLIN)
+            poller.register(source.events.fileno())
+        poller.register(self._terminal.wake_fd)
         if self._terminal.has_keys:
-            poller.register(0, POLLIN)
+            poller.register(0)
         while not self._board.should_quit:
             drawn_at = monotonic()
             code = self._draw()
-            ready = {
-                fd for fd, _ in poller.poll(REDRAW_INTERVAL * 1000 if self._full_screen else None)
-            }
+            ready = poller.wait(REDRAW_INTERVAL * 1000 if self._full_screen else None)
             if self._terminal.wake_fd in ready:
                 os.read(self._terminal.wake_fd, 64)
             if 0 in ready:
@@ -141,7 +143,7 @@ class _WatchLoop:
                 poll().poll(max(0.0, drawn_at + MIN_REFRESH_INTERVAL - monotonic()) * 1000)
             for source in changed:
                 if not self._refresh(source):
-                    poller.unregister(source.events)
+                    poller.unregister(source.events.fileno())
                     self._sources.remove(source)
                     source.close()
                     if not self._sources:
