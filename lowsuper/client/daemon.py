@@ -61,6 +61,8 @@ class Daemon(_JsonObject):
     pid: int | None = None
     uid: int | None = None
     gid: int | None = None
+    current_uid: int | None = None  # effective now, whereas `uid` is that of the start
+    current_gid: int | None = None
     kill_domain: str | None = None  # pidns, cgroup or shim
     run: int = 0  # incremented at each start
     since: float | None = None  # start time of the current state or run

@@ -236,6 +236,8 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
     if reasons.next_try is not None:
         next_try = f"in {format_seconds(reasons.next_try - now)}"
     ids = {"pid": reasons.pid, "uid": reasons.uid, "gid": reasons.gid} if reasons.pid else {}
+    if reasons.current_uid is not None:
+        ids |= {"uid": reasons.current_uid, "gid": reasons.current_gid}
     process = ", ".join(f"{key} {number}" for key, number in ids.items() if number is not None)
     loop = (
         f"restart loop: {reasons.watch_loop} keeps changing; "

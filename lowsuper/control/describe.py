@@ -59,6 +59,7 @@ class DaemonRuntimeInfo(Record):
 
     waiting: bool = False  # waiting for its dependencies
     leaf: str | None = None  # path of the daemon's cgroup
+    current_ids: tuple[int, int] | None = None  # effective UID and GID of the main process
     status_text: str | None = None
     missing: tuple[str, ...] = ()  # dependencies that are not ready
     blocked_by: tuple[str, ...] = ()  # required daemons that are not being started either
@@ -199,7 +200,7 @@ def describe_daemon(
         "state": state_name(spec, state, waiting=info.waiting, idle_state=info.idle_state),
         "ready": (isinstance(state, Up) and state.ready)
         or (isinstance(state, Finished) and state.outcome == "done"),
-        **_describe_process(state, history),
+        **_describe_process(state, history, info),
         "run": run_of(state),
         "since": None if since is None else seconds(since),
         "restarts": 0 if history is None else history.restarts,
@@ -225,15 +226,20 @@ def describe_daemon(
     }
 
 
-def _describe_process(state: State, history: DaemonHistory | None) -> dict[str, object]:
+def _describe_process(
+    state: State, history: DaemonHistory | None, info: DaemonRuntimeInfo
+) -> dict[str, object]:
     """Return the fields that identify a daemon's main process."""
     pid = pid_of(state)
     is_running = pid or (isinstance(state, Up) and state.background)
     uid, gid = (history.uid, history.gid) if is_running and history is not None else (-1, -1)
+    current_uid, current_gid = info.current_ids or (None, None)
     return {
         "pid": pid or None,
         "uid": uid if uid >= 0 else None,
         "gid": gid if gid >= 0 else None,
+        "current_uid": current_uid,
+        "current_gid": current_gid,
         "kill_domain": None if history is None else history.domain_type or None,
     }
 

@@ -36,6 +36,7 @@ from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import RecoveryStarted, StartFailed
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, has_succeeded, starts_with_master
+from lowsuper.linux import proc
 from lowsuper.log.master import format_rfc3339
 
 TYPE_CHECKING = False
@@ -333,7 +334,8 @@ class QueryHandler:
         stage = None
         if self._supervisor.master.deployment.is_unfinished:
             stage = self._find_rollout_stage(name), self._describe_deployed(name)
-        key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec), stage
+        ids = self._read_current_ids(name)
+        key = waiting, trigger, self._find_standby(spec), self._is_disabled(spec), stage, ids
         cached = self._status_cache.get(name)
         if cached is not None and cached[0] == key:
             return cached[1], True
@@ -346,6 +348,7 @@ class QueryHandler:
         info = self._trigger_info(name, spec).replace(
             waiting=waiting is not None,
             leaf=runs.leaf_of(name),
+            current_ids=self._read_current_ids(name),
             status_text=runs.status_of(name),
             missing=() if waiting is None else waiting.names,
             blocked_by=self._find_awaited(name) if waiting is None else waiting.lost,
@@ -358,6 +361,11 @@ class QueryHandler:
             self._expand(spec), state, self._master.histories.get(name), info
         )
         return fields | self._describe_deployed(name)
+
+    def _read_current_ids(self, name: str) -> tuple[int, int] | None:
+        """Return the present user and group of a daemon, which may have dropped root by itself."""
+        pid = describe.pid_of(self._supervisor.states[name])
+        return proc.effective_ids(pid) if pid else None
 
     def _describe_deployed(self, name: str) -> dict[str, object]:
         """Return the fields that say which version of a daemon runs during a deployment."""

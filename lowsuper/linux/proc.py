@@ -90,6 +90,19 @@ def status(pid: int | str = "self", *, dir_fd: int | None = None) -> dict[str, s
     return {key: value.strip() for key, _, value in lines}
 
 
+def effective_ids(pid: int) -> tuple[int, int] | None:
+    """Return the effective UID and GID of a process, or None if it has exited or is hidden.
+
+    This is much cheaper than `status`. Unlike the files in it, the directory of a process has that
+    owner even if the process is not dumpable.
+    """
+    try:
+        directory = os.stat(f"/proc/{pid}")
+    except OSError:
+        return None
+    return directory.st_uid, directory.st_gid
+
+
 def list_children(pid: int) -> list[int]:
     """Return a process's children, including zombies; [] if it has exited or is hidden.
 

@@ -69,6 +69,8 @@ def test_schema_lists_the_goals_errors_and_fields():
     assert [*made, *only_if_set, *deployment] == list(schema["daemon"]["properties"])
     # Older masters do not send these fields.
     assert set(made) ^ set(schema["daemon"]["required"]) == {
+        "current_uid",
+        "current_gid",
         "min_uptime_until",
         "failed_checks",
         "blocked_by",
