@@ -13,7 +13,9 @@ from lowsuper.config.instance import options
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.signals import signal_name
 from lowsuper.core.base.units import NO_LIMIT, format_duration
+from lowsuper.core.daemon import Up
 from lowsuper.core.reload.changes import ADD, START
+from lowsuper.core.spec.model import is_scheduled
 from lowsuper.core.spec.publish import PublishedPort
 from lowsuper.core.spec.values import (
     BindMount,
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.permissions import ClientIdentity
     from lowsuper.control.protocol import ControlRequest
+    from lowsuper.core.daemon_table import DaemonTable
     from lowsuper.core.reload.changes import ConfigDiff, FieldChange
     from lowsuper.core.spec.model import MasterSpec
 
@@ -81,6 +84,22 @@ def describe_changes(changes: ConfigDiff, started: Collection[str] = ()) -> dict
         **({"uncached": list(changes.uncached)} if changes.uncached else {}),
         **({"plan": _describe_plan(changes, {*started, *changes.due})} if has_plan else {}),
     }
+
+
+def describe_running_jobs(changes: ConfigDiff, table: DaemonTable) -> list[str]:
+    """Return a notice for each job whose current run is not bound by its new `start_timeout`."""
+    notices = []
+    for name, fields in changes.changed:
+        job = table.configured.get(name)
+        if job is None or "start_timeout" not in fields or not is_scheduled(job):
+            continue
+        # Only the removal of the key takes effect at once.
+        if job.start_timeout is not None and isinstance(table.states.get(name), Up):
+            notices.append(
+                f"{name}: the new start_timeout applies from the next run; to end the current run, "
+                f"use lowsuper restart {name} --no-block, which also begins a new one"
+            )
+    return notices
 
 
 def _describe_plan(changes: ConfigDiff, started: Container[str]) -> dict[str, object]:

@@ -5,7 +5,11 @@ from __future__ import annotations
 from os import getpid
 
 from lowsuper.control import describe
-from lowsuper.control.describe_changes import describe_changes, describe_variables
+from lowsuper.control.describe_changes import (
+    describe_changes,
+    describe_running_jobs,
+    describe_variables,
+)
 from lowsuper.control.protocol import (
     NOT_POSSIBLE,
     ControlRequest,
@@ -99,6 +103,8 @@ class ReloadHandler:
                     description[key] = remaining
         variables = describe_variables(self._supervisor.spec, request, connection.peer)
         fields = {**self._describe_needed(runs), **result.warnings, **variables}
+        if notices := describe_running_jobs(differences, self._supervisor.table):
+            fields["warnings"] = [*result.lines, *notices]
         yield success_response(changes=description, names=names, runs=runs, **fields)
 
     def _describe_needed(self, runs: dict[str, RunId]) -> dict[str, list[str]]:
