@@ -121,6 +121,32 @@ def parse_since(text: str, now: datetime) -> str:
     raise UsageError(f"--since {text}: expected a duration such as 10m, or [YYYY-MM-DD] HH:MM[:SS]")
 
 
+def describe_missing(label: str, response: dict[str, Any], since: str, count: int | None) -> str:
+    """Return a notice if a response may lack lines that were explicitly requested, or else ""."""
+    if not since and count is None:
+        return ""
+    lines = response.get("lines", ())
+    older = response.get("older", {})
+    first_stamp = next((stamp for stamp, _ in map(split_stamp, lines) if stamp), "")
+    if any(stamp and stamp < since for stamp in (first_stamp, older.get("until"))):
+        return ""  # whatever is missing is too old
+    is_capped = len(lines) == MAX_LINES and (count != MAX_LINES or bool(since))
+    path = older.get("file") or response.get("file")
+    advice = f"; see {path}" if path else ""
+    if is_capped:
+        return f"{label}: showing only the last {MAX_LINES} lines{advice}"
+    return _describe_older(label, older["reason"], advice) if older else ""
+
+
+def _describe_older(label: str, reason: str, advice: str) -> str:
+    if reason == "earlier-master":  # the same for all daemons
+        return f"older output, from an earlier master, is not shown{advice or '; see the journal'}"
+    if reason == "overwritten":
+        advice = advice or "; set log = PATH to keep more"
+        return f"{label}: older output is no longer in the buffer{advice}"
+    return f"{label}: older output is not shown{advice}"
+
+
 class Log:
     """The output of one daemon, or a file that several daemons share."""
 
@@ -148,10 +174,14 @@ class LogPrinter:
         is_explicit = any(map(call.has, ("lines", "since", "json", "quiet")))
         self.notes_omission = not (is_explicit or self._is_terminal)  # as in `logs | grep`
         self._has_omitted = False
+        self._count = int(call.options["lines"]) if call.has("lines") else None
+        self._notices: set[str] = set()
 
     def add(self, log: Log, response: dict[str, Any]) -> bool:
         """Store a response; return False if it is from a file that another log shows already."""
         is_first, log.has_responded = not log.has_responded, True
+        if is_first and response.get("file") not in self._files:
+            self._report_missing(log, response)
         if "ok" in response and not self._is_json:
             self._begin(log, response)
         if log.is_repeated:
@@ -163,7 +193,7 @@ class LogPrinter:
             log.stamp = split_stamp(text)[0] or log.stamp
             lines.append((log.stamp, text))
         if self.since and lines:
-            self._check_since(log, lines, is_first=is_first)
+            self._check_since(log, is_first=is_first)
             lines = [each for each in lines if each[0] >= self.since]
         if not self._is_json:
             log.lines += lines
@@ -196,12 +226,19 @@ class LogPrinter:
                 f"{response['master_file']}, where log-prefix = true names each line's daemon"
             )
 
-    def _check_since(self, log: Log, lines: list[Line], *, is_first: bool) -> None:
+    def _check_since(self, log: Log, *, is_first: bool) -> None:
         if is_first and not log.stamp:
             print_error(f"{log.label}: the output has no timestamps; set log_timestamps = true")
             self.status = 1
-        elif len(lines) == MAX_LINES and lines[0][0] >= self.since:
-            print_error(f"{log.label}: showing only the last {MAX_LINES} lines")
+
+    def _report_missing(self, log: Log, response: dict[str, Any]) -> None:
+        """Say so if a log's first response has less than --since or --lines asks for."""
+        text = describe_missing(log.label, response, self.since, self._count)
+        if text and text not in self._notices:
+            self._notices.add(text)
+            self._wants_hint = False
+            with suppress(OSError):  # the lines matter more
+                print_error(text)
 
     def print_heading(self, names: Iterable[str]) -> None:
         """Print the names of the daemons whose output follows."""

@@ -63,6 +63,9 @@ if TYPE_CHECKING:
         def tail(self, spec: DaemonSpec, lines: int) -> bytes:
             """Return a daemon's last output lines; raise LowsuperError if they are unavailable."""
 
+        def describe_older(self, spec: DaemonSpec) -> dict[str, str]:
+            """Say why output from before all that `tail` can read may exist."""
+
         def follow(
             self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None
         ) -> LogFollower:
@@ -389,6 +392,23 @@ class OutputReader:
         path = self._master.log.path or target
         return path if path.startswith("/") and not path.startswith("/dev/") else ""
 
+    def _describe_older(self, spec: DaemonSpec, data: bytes, count: int) -> dict[str, str]:
+        """Return the field `older` if the tail `data` lacks some of the `count` requested lines."""
+        from lowsuper.log.tail import MAX_TAIL_BYTES
+
+        line_count = data.count(b"\n", 0, -1) + bool(data)  # the last one may be unterminated
+        if line_count >= count:
+            return {}
+        if len(data) >= MAX_TAIL_BYTES:
+            return {"reason": "size-limit"}
+        try:
+            older = self._master.describe_older(spec)
+        except LowsuperError as error:
+            raise self._explain(spec, error) from None
+        if older and (path := self._find_master_file(spec)):
+            older["file"] = path
+        return older
+
     def _yield_tail(self, spec: DaemonSpec, count: int) -> ResponseJob:
         data = self._read_tail(spec, count)
         fields = f'"name":{encode(spec.name.removesuffix(STDERR_SUFFIX))}'
@@ -396,6 +416,8 @@ class OutputReader:
             fields += f',"file":{encode(canonical_path(spec.log.path))}'
         elif count and not data and (path := self._find_master_file(spec)):
             fields += f',"master_file":{encode(path)}'
+        if older := self._describe_older(spec, data, count):
+            fields += f',"older":{encode(older)}'
         yield f'{{"schema":1,"ok":true,{fields},"lines":['.encode()
         start, comma = 0, ""
         while start < len(data):

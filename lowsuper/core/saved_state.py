@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         path: str | None
         left: str  # unwritten bytes, as Latin-1
         lost: NotRequired[tuple[int, str]]  # lines not yet reported, and the last error
+        earlier: NotRequired[int]  # see `MasterLog.earlier_until`
 
     class SavedInstance(TypedDict):
         """The instance locks."""

@@ -268,6 +268,8 @@ class MasterLog:
         self.on_redirect: Callable[[], None] | None = None  # called after stderr is replaced
         self._is_journal = _writes_to_journal()
         self._writer = NonBlockingWriter(2, self._format)
+        self.earlier_until = time.time_ns() if self._is_journal else _last_write(os.fstat(2))
+        """The time up to which the log may have an earlier master's output, or 0 if it has none."""
 
     def save_state(self) -> SavedLog:
         """Return the state that `resume` needs after a re-exec."""
@@ -276,12 +278,15 @@ class MasterLog:
             self._writer.unwritten.decode("latin-1"),
             (self._writer.dropped, self._writer.error),
         )
-        return {"path": self.path, "left": unwritten, "lost": lost}
+        return {"path": self.path, "left": unwritten, "lost": lost, "earlier": self.earlier_until}
 
     def resume(self, saved: SavedLog) -> None:
         """Restore the log path and the buffered output after a re-exec."""
         self.path, self._writer.unwritten = saved["path"], saved["left"].encode("latin-1")
         self._writer.dropped, self._writer.error = saved.get("lost", (0, ""))
+        # After a release that did not record it, any of the log may be from an earlier master.
+        assumed = time.time_ns() if self.path else self.earlier_until
+        self.earlier_until = saved.get("earlier", assumed)
 
     def attach(self, loop: EventLoop) -> None:
         """Use `loop` to resume writing when a slow reader becomes ready."""
@@ -402,6 +407,8 @@ class MasterLog:
             raise pathpolicy.wrap("logto", path, error) from error
         status = os.fstat(fd)
         self._was_empty = stat.S_ISREG(status.st_mode) and not status.st_size
+        if self.path is None:
+            self.earlier_until = _last_write(status) or find_backup(path)[1]
         self._apply_access(fd)
         if lines:
             with suppress(OSError):  # the disk is full
@@ -466,6 +473,19 @@ class MasterLog:
             self.open(self.path)
         except OSError as error:
             self.put(f"cannot reopen the log file: {error}")
+
+
+def find_backup(path: str) -> tuple[str, int]:
+    """Return the newest numbered backup of a log and the time of its last write, or ("", 0)."""
+    for backup in (f"{path}.1", f"{path}.1.gz"):
+        with suppress(OSError):
+            return backup, _last_write(os.lstat(backup))
+    return "", 0
+
+
+def _last_write(status: os.stat_result) -> int:
+    """Return the modification time of a regular file that has contents, or else 0."""
+    return status.st_mtime_ns if stat.S_ISREG(status.st_mode) and status.st_size else 0
 
 
 def _writes_to_journal() -> bool:

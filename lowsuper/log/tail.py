@@ -101,6 +101,16 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
     return _last_lines(b"".join(reversed(parts)), lines)
 
 
+def has_overflowed(spec: DaemonSpec, rings: RingBufferSource | None) -> bool:
+    """Return whether a daemon has a ring buffer in which output was overwritten; see `tail`."""
+    if _find_destination(spec, rings)[0] != "ring":
+        return False
+    fd, offset = _open_ring(spec.name, rings)
+    with closing_fd(fd):
+        data, total = read_ring(fd, offset=offset)
+    return len(data) < total
+
+
 def _find_destination(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[str, str]:
     output = spec.log
     if (output is None or output.is_syslog) and rings is not None and rings.has(spec.name):

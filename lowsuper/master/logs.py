@@ -8,8 +8,10 @@ from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import inotify
+from lowsuper.linux.safepath import locate_file
 from lowsuper.log import streams
 from lowsuper.log.drain import DrainTimeout
+from lowsuper.log.master import find_backup, format_rfc3339
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 
 TYPE_CHECKING = False
@@ -221,6 +223,24 @@ class LogManager:
         from lowsuper.log.tail import tail
 
         return tail(spec, lines, self.find_rings(spec), self._users.uid_of(spec))
+
+    def describe_older(self, spec: DaemonSpec) -> dict[str, str]:
+        """Say why output from before all that `tail` can read may exist; {} if there is none.
+
+        The result has the fields of `older` in lowsuper-control(7). The errors are those of `tail`.
+        """
+        from lowsuper.log.tail import has_overflowed
+
+        if has_overflowed(spec, self.find_rings(spec)):
+            return {"reason": "overwritten"}
+        if spec.log is None and self._log.earlier_until:
+            return {"reason": "earlier-master", "until": format_rfc3339(self._log.earlier_until)}
+        # `tail` reads only the backups that lowsuper itself has made.
+        if spec.log is not None and spec.log.kind == "file" and not streams.uses_logger(spec):
+            backup, written_at = find_backup(locate_file(spec.log.path))
+            if written_at:
+                return {"reason": "rotated", "until": format_rfc3339(written_at), "file": backup}
+        return {}
 
     def follow(
         self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None

@@ -117,6 +117,7 @@ class MasterProcess:
         self.losses = context.report.losses
         self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
+        self.describe_older = self.logs.describe_older
         if not isinstance(config_source, ConfigLoader):
             config_source.post = supervisor.post
             config_source.on_rejection = supervisor.evidence.observe_rejection

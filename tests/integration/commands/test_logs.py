@@ -1,9 +1,12 @@
 """`logs` with many daemons, and with output that only the master's file has."""
 
 import json
+import os
+import time
 
 import pytest
 
+from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
 COUNT = 40  # more than the connections of a user, and than the workers that follow files
@@ -43,3 +46,36 @@ def test_why_shows_the_end_of_a_progress_bar_that_overflowed_the_buffer(masters)
     masters.begin("[daemon:a]\ncommand = cat {T}/bar; exec sleep 1000\n").wait_output("^end")
     why = Shell(masters.directory / ".run").pipe("why", "--json", "a")
     assert json.loads(why.stdout)["lines"] == ["row 19999", "end"]
+
+
+def start_counting(masters, count, keys=""):
+    """Start a master with a log file, and return a shell once its daemon has printed its lines."""
+    daemon = f"[daemon:a]\ncommand = seq {count}; exec sleep 1000\n{keys}\n"
+    masters.begin("edition = 2\nlogto = {T}/master.log\n" + daemon)
+    shell = Shell(masters.directory / ".run")
+    assert shell.pipe("wait", "a").returncode == 0
+    assert wait_until(lambda: shell.pipe("logs", "a").stdout.endswith(f" {count}\n"))
+    return shell
+
+
+@pytest.mark.parametrize(("count", "is_complete"), [(20, True), (5000, False)])
+def test_overwritten_output_is_reported(masters, count, is_complete):
+    shell = start_counting(masters, count)
+    for option in ("--since=1h", "--lines=6000"):
+        done = shell.pipe("logs", option, "a")
+        assert done.returncode == 0
+        assert (done.stdout.count("\n") == count) == is_complete
+        assert not done.stderr if is_complete else f"{masters.directory}/master.log" in done.stderr
+    assert not shell.pipe("logs", "--since=1h", "--lines=20", "a").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "keys"), [("master.log", ""), ("a.log.1", "log = {T}/a.log")])
+def test_output_from_before_the_master_is_reported_if_it_is_recent_enough(masters, name, keys):
+    file = masters.directory / name
+    file.write_text("earlier\n")
+    os.utime(file, (time.time() - 1800,) * 2)
+    shell = start_counting(masters, 3, keys)
+    assert shell.pipe("reexec").returncode == 0
+    assert str(file) in shell.pipe("logs", "--since=1h").stderr
+    assert not shell.pipe("logs", "--since=20m").stderr

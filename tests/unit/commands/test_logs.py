@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from lowsuper.commands.logs import parse_since
+from lowsuper.commands.logs import MAX_LINES, describe_missing, parse_since
 from lowsuper.commands.screen import escape_line
 from lowsuper.commands.subcommands import UsageError
 
@@ -31,3 +31,26 @@ def test_only_colors_reach_the_terminal():
     rest = "a\\x1b[2J\\x1b]0;b\\x07\\x1b[>4;2m\t"
     assert escape_line(line, color=True) == f"\x1b[1;32m{rest}\x1b[m"
     assert escape_line(line) == rest
+
+
+ONE, TWO, THREE = (f"2026-01-31T0{hour}:00:00.000Z" for hour in (1, 2, 3))
+
+
+@pytest.mark.parametrize(
+    ("length", "older", "since", "count", "is_reported"),
+    [
+        (1, {}, ONE, 50, False),
+        (1, {"reason": "overwritten"}, "", None, False),
+        (1, {"reason": "overwritten"}, ONE, None, True),
+        (1, {"reason": "overwritten"}, THREE, None, False),
+        (1, {"reason": "size-limit"}, "", 50, True),
+        (0, {"reason": "earlier-master", "until": TWO}, ONE, None, True),
+        (0, {"reason": "earlier-master", "until": TWO}, THREE, None, False),
+        (MAX_LINES, {}, ONE, None, True),
+        (MAX_LINES, {}, "", MAX_LINES, False),
+        (MAX_LINES, {}, "", MAX_LINES + 1, True),
+    ],
+)
+def test_only_requested_lines_count_as_missing(length, older, since, count, is_reported):
+    response = {"lines": [f"{TWO} text"] * length, "older": older}
+    assert bool(describe_missing("web", response, since, count)) == is_reported
