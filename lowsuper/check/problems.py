@@ -25,6 +25,7 @@ from lowsuper.check.ineffective import effect_warnings, shared_mount_warnings
 from lowsuper.check.jail_root import require_ids
 from lowsuper.check.privileges import find_unmountable, read_privileges
 from lowsuper.check.programs import Launcher
+from lowsuper.check.socket_names import socket_name_warnings
 from lowsuper.check.start import check_command, check_start, find_identity
 from lowsuper.check.timing import timing_warnings
 from lowsuper.config.advice.diagnostics import merge_shared
@@ -268,6 +269,7 @@ def check_settings(conditions: StartConditions, daemon: DaemonSpec) -> list[Conf
         *found.problems,
         *effect_warnings(conditions, daemon),
         *device_warnings(conditions.spec, daemon),
+        *socket_name_warnings(conditions, daemon),
     ]
 
 

@@ -69,6 +69,7 @@ class Listener:
         *,
         backlog: int = BACKLOG,
         guarded: bool = False,
+        needs_name: bool = False,
     ) -> None:
         """Bind and listen, or take over an inherited socket with the same address.
 
@@ -79,6 +80,7 @@ class Listener:
             owner: UID and GID of the socket file; -1 keeps the default.
             backlog: See listen(2).
             guarded: Require a directory in which other users cannot replace the file.
+            needs_name: A daemon may identify the socket by the path that getsockname(2) returns.
 
         Raises:
             KernelError: The address cannot be bound.
@@ -99,7 +101,7 @@ class Listener:
             self.socket = _socket.socket(family, _socket.SOCK_STREAM, 0, fileno=self.fd)
         try:
             if self.path:
-                self._bind_file(mode, owner, guarded=guarded)
+                self._bind_file(mode, owner, guarded=guarded, needs_name=needs_name)
             elif endpoint.kind == "abstract":
                 self.socket.bind(b"\0" + os.fsencode(endpoint.host))
             else:
@@ -133,24 +135,36 @@ class Listener:
         self._file_id = file_id[0], file_id[1]
         _open[self._key] = self
 
-    def _bind_file(self, mode: int | None, owner: tuple[int, int], *, guarded: bool) -> None:
+    def _bind_file(
+        self, mode: int | None, owner: tuple[int, int], *, guarded: bool, needs_name: bool
+    ) -> None:
         name = self.path.rpartition("/")[2]
         self._dir_fd, is_trusted = open_directory_of(self.path, guarded=guarded)
         remove_stale_socket(name, self._dir_fd, None if guarded else owner[0])
-        # Binding through /proc avoids the path length limit and uses the verified directory.
-        bind_path = f"/proc/self/fd/{self._dir_fd}/{name}"
+        fits = len(os.fsencode(self.path)) <= MAX_SOCKET_PATH
         exposed = pathpolicy.find_exposed(self.path)
         is_fixed = is_trusted and not pathpolicy.is_exposed(os.path.dirname(self.path), exposed)
-        if is_fixed and len(os.fsencode(self.path)) <= MAX_SOCKET_PATH:
-            bind_path = self.path  # so that ss(8) shows the real path
+
+        def bind() -> None:
+            if fits and is_fixed:
+                self.socket.bind(self.path)  # so that ss(8) shows the real path
+                return
+            if fits and needs_name and not os.geteuid():
+                from lowsuper.linux.socket_name import bind_by_name
+
+                if bind_by_name(self.socket, self.path, self._dir_fd):
+                    return
+            # Binding through /proc avoids the path length limit and uses the verified directory.
+            self.socket.bind(f"/proc/self/fd/{self._dir_fd}/{name}")
+
         if mode is None:
-            self.socket.bind(bind_path)
+            bind()
         else:
             # The file gets the mode of the socket, less the umask: see unix_bind() in the kernel.
             os.fchmod(self.fd, mode)
             umask = os.umask(0)
             try:
-                self.socket.bind(bind_path)
+                bind()
             finally:
                 os.umask(umask)
         self._name = name

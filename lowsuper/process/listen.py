@@ -189,7 +189,7 @@ class ListenSockets:
     def _open(self, endpoint: Endpoint, owner: tuple[int, int]) -> Listener:
         """Open a socket. The error for a busy port names the process that holds it."""
         try:
-            return Listener(OPTION, endpoint, self._mode, owner, backlog=BACKLOG)
+            return Listener(OPTION, endpoint, self._mode, owner, backlog=BACKLOG, needs_name=True)
         except KernelError as error:
             is_busy = error.errno == EADDRINUSE and endpoint.port
             if is_busy and (holder := describe_tcp_holder(endpoint.host, endpoint.port)):
