@@ -6,6 +6,8 @@ lost+found, but not where it would silently drop a part of the configuration.
 
 from __future__ import annotations
 
+from fnmatch import fnmatchcase
+
 from lowsuper.config.read.requests import join_path
 from lowsuper.core.base.record import Record
 
@@ -39,8 +41,6 @@ def list_above_matches(prefix: str, pattern: str, lost: Iterable[str]) -> Iterat
 
     `lost` holds the paths that the running configuration has, and that were not found again.
     """
-    from fnmatch import fnmatchcase
-
     parts = _split(pattern)
     for path in sorted(each for each in lost if each.startswith(prefix)):
         names = _split(path.removeprefix(prefix))

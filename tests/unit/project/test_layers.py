@@ -57,6 +57,7 @@ PURE = {
 }
 STDLIB_OF_PURE = {"_signal", "collections", "contextlib", "functools", "operator"}
 STDLIB_OF_PURE_BY_MODULE = {
+    "config.read.globs": {"fnmatch"},
     "core.base.bpf": {"struct"},
     "core.spec.dotenv": {"errno", "re"},
     "core.spec.fingerprints": {"zlib"},
