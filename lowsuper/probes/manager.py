@@ -189,7 +189,12 @@ class ProbeManager:
         """Start the readiness probe of a run. `pid` is its main process, or 0 if unknown."""
         self.cancel(spec.name)
         prober = ProbeRunner(
-            self._loop, spec.name, run, self._post_result, report=self._report_unknown
+            self._loop,
+            spec.name,
+            run,
+            self._post_result,
+            report=self._report_unknown,
+            starting=self._probers,
         )
         self._probers[spec.name] = prober
         assert spec.ready is not None, "no readiness probe is configured"

@@ -2,7 +2,8 @@
 
 Probes are event-driven where possible: inotify for files and socket files, epoll for pipes. TCP
 ports, commands and sockets that are not listening yet are polled with a backoff from 20 ms to 1 s.
-Once a daemon is ready, only its health checks wake the master.
+An HTTP probe is polled faster while its connection is refused. Once a daemon is ready, only its
+health checks wake the master.
 
 Probes use the daemon's root directory and network namespace. A probed path on a hung file system
 blocks the master.
@@ -33,7 +34,7 @@ from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sized
     from typing import Protocol
 
     from lowsuper.core.base.units import Ns, RunId
@@ -59,6 +60,9 @@ if TYPE_CHECKING:
 TIMEOUT: Ns = 10 * SECOND  # for a probe command or an HTTP request
 MIN_RETRY_DELAY: Ns = SECOND // 50
 MAX_RETRY_DELAY: Ns = SECOND
+MIN_POLL_DELAY: Ns = SECOND // 100
+POLL_SPACING: Ns = SECOND // 500  # between the polls of all daemons that are starting
+POLL_DIVISOR = 60  # polls add at most this fraction to a start, and reach 1 s after a minute
 READY_TIMER = "ready"
 CHECK_TIMER = "health"
 MISSING_ERRNOS = (ENOENT, ENOTDIR)
@@ -92,11 +96,12 @@ class ProbeRunner:
         once: bool = False,
         timeout: Ns = TIMEOUT,
         report: Callable[[str, str], None] | None = None,
+        starting: Sized = (),
     ) -> None:
         """Create a runner. The caller sets `probe` next.
 
         `timeout` limits a probe command or HTTP request. `report` is called with the daemon name
-        and a reason when the probe cannot be run.
+        and a reason when the probe cannot be run. `starting` holds all active readiness probes.
         """
         self._report = report
         self.unknown_at: Ns = 0  # when the probe last could not be run
@@ -105,7 +110,8 @@ class ProbeRunner:
         self._once, self.timeout = once, timeout
         self._key = (CHECK_TIMER if once else READY_TIMER, name)
         self._finding = ""
-        self._retry_delay = MIN_RETRY_DELAY
+        self._starting = starting
+        self._waited: Ns = 0  # the sum of the retry delays so far
         self.probe: Probe | None = None
         self.is_closed = False
 
@@ -127,13 +133,29 @@ class ProbeRunner:
 
     def retry(self, call: Callable[[], None]) -> None:
         """Schedule `call` with exponential backoff."""
-        self.wait(self._retry_delay, call)
+        self._retry_after(self._backoff(), call)
+
+    def poll(self, call: Callable[[], None]) -> None:
+        """Like `retry`, but sooner, after an attempt that the daemon cannot have noticed.
+
+        With hundreds of starting daemons this is `retry`, so that the polls do not delay them.
+        """
+        affordable = POLL_SPACING * len(self._starting)
+        delay = max(MIN_POLL_DELAY, affordable, self._waited // POLL_DIVISOR)
+        self._retry_after(min(delay, self._backoff()), call)
+
+    def _backoff(self) -> Ns:
+        """Return a delay that exceeds the sum of all earlier ones, and therefore doubles."""
         limit = self.timeout if self._once else MAX_RETRY_DELAY
-        self._retry_delay = min(2 * self._retry_delay, limit)
+        return min(self._waited + MIN_RETRY_DELAY, limit)
+
+    def _retry_after(self, delay: Ns, call: Callable[[], None]) -> None:
+        self._waited += delay
+        self.wait(delay, call)
 
     def reset_backoff(self) -> None:
         """Reset the retry delay to its minimum."""
-        self._retry_delay = MIN_RETRY_DELAY
+        self._waited = 0
 
     def wait(self, delay: Ns, call: Callable[[], None]) -> None:
         """Schedule `call` after `delay`, replacing any pending timer."""

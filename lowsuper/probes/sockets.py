@@ -237,7 +237,12 @@ class TcpProbe:
         specific = [each for each in failures if each[0] != REFUSED] or failures
         reason, cause = specific[0]
         self._prober.fail(f"{self._title}: {reason}", cause)
-        self._prober.retry(self._start)
+        # Only a response proves that a server works. PostgreSQL, for one, listens shortly before it
+        # accepts logins, and a faster `tcp:` probe would usually start its dependents in that gap.
+        if reason == REFUSED and self._http_worker is not None:
+            self._prober.poll(self._start)
+        else:
+            self._prober.retry(self._start)
 
     def _close_socket(self) -> None:
         if self._socket is not None:

@@ -1,0 +1,74 @@
+"""How often a readiness probe of a port is repeated."""
+
+from __future__ import annotations
+
+from errno import ECONNREFUSED, EHOSTUNREACH
+from itertools import pairwise
+
+import pytest
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.probes.runner import ProbeRunner
+from lowsuper.probes.sockets import TcpProbe
+
+MS = SECOND // 1000
+BACKOFF = [each * MS for each in (20, 40, 80, 160, 320, 640, 1000, 1000)]
+
+
+class ClosedPort:
+    """Stands in for the event loop, the network namespace and the socket of a probe."""
+
+    def __init__(self, kind, *, starting=1, errno=ECONNREFUSED):
+        self.time = 0
+        self.errno = errno
+        runner = ProbeRunner(self, "web", 1, lambda *_: None, starting=range(starting))
+        target = "//127.0.0.1:80/" if kind == "http" else "127.0.0.1:80"
+        worker = object() if kind == "http" else None
+        TcpProbe(runner, self, self, target, conflicts=None, http_worker=worker)
+
+    def intervals_until(self, seconds):
+        times = [self.time]
+        while self.time < seconds * SECOND:
+            self.time, call = self.timer
+            times.append(self.time)
+            call()
+        return [later - earlier for earlier, later in pairwise(times)]
+
+    def now(self):
+        return self.time
+
+    def set_timer(self, _key, at, call):
+        self.timer = at, call
+
+    def open_socket(self, *_):
+        return self
+
+    def connect_ex(self, _address):
+        return self.errno
+
+    def close(self, *_):
+        pass
+
+    fileno = unwatch = close
+
+
+def test_refused_http_probe_is_quick_at_first_and_once_a_second_after_a_minute():
+    port = ClosedPort("http")
+    assert max(port.intervals_until(3)) <= 50 * MS
+    port.intervals_until(61)
+    assert set(port.intervals_until(300)) == {SECOND}
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [("tcp", {}), ("http", {"starting": 1000}), ("http", {"errno": EHOSTUNREACH})],
+)
+def test_other_attempts_back_off(kind, options):
+    assert ClosedPort(kind, **options).intervals_until(3) == BACKOFF
+
+
+def test_refusals_do_not_postpone_the_backoff_of_other_failures():
+    port = ClosedPort("http")
+    port.intervals_until(2)
+    port.errno = EHOSTUNREACH
+    assert set(port.intervals_until(5)[1:]) == {SECOND}
