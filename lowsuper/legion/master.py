@@ -17,14 +17,13 @@ from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import to_plain
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.events import HookFinished, LordChanged
+from lowsuper.core.events import LordChanged
 from lowsuper.core.reload.changes import changes_legions
 from lowsuper.core.report.log_events import LegionLogLine
 from lowsuper.core.report.messages import format_status
-from lowsuper.core.spec.hook import Exec, Hook
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.hooks.runner import HookRunner
 from lowsuper.legion import messages
+from lowsuper.legion.hooks import LegionHooks
 from lowsuper.legion.process import NAME, AgentProcess
 from lowsuper.legion.reexec_state import LegionSnapshot, load_snapshot
 from lowsuper.process.command_fences import CommandFences
@@ -73,7 +72,6 @@ if TYPE_CHECKING:
 MIN_RESTART_DELAY, MAX_RESTART_DELAY = Ns(SECOND), Ns(30 * SECOND)
 STABLE_UPTIME = Ns(30 * SECOND)
 SHUTDOWN_TIMEOUT = Ns(3 * SECOND)  # time for the agent to exit and the final hooks to run
-MAX_QUEUED_HOOKS = 256
 SLACK = Ns(SECOND // 10)  # makes the agent resign shortly before the master's own timer fires
 _LEASE_TIMER, _RETRY_TIMER = "legion lease", "legion agent"
 _SHUTDOWN_TIMER = "legion shutdown"
@@ -82,29 +80,6 @@ _SHUTDOWN_TIMER = "legion shutdown"
 def now_boot() -> Ns:
     """Return CLOCK_BOOTTIME in nanoseconds."""
     return clock_gettime_ns(CLOCK_BOOTTIME)
-
-
-class QueuedHook(Record):
-    """A legion hook that is queued or running."""
-
-    legion: str
-    event: str
-    hook: Hook
-    changes: tuple[EnvChange, ...]  # applied to the hook's environment
-
-    @property
-    def is_lord(self) -> bool:
-        """Whether this is a lord hook, which must finish before the daemons start."""
-        return self.event == "lord"
-
-    def waits_for(self, earlier: QueuedHook) -> bool:
-        """Return whether this hook must not start until an earlier one has finished.
-
-        The next lord does not wait for an unlord hook, so only what it may undo can delay it.
-        """
-        if self.event != "unlord":
-            return True
-        return earlier.legion == self.legion and earlier.event in ("setup", "lord", "unlord")
 
 
 class LegionManager:
@@ -138,8 +113,7 @@ class LegionManager:
         # The legions whose lord hooks have run, and whose unlord hooks have not.
         self._lord_nodes: dict[str, messages.NodeInfo] = {}
         self._unlord_pending: set[str] = set()  # the agent exited without the unlord event
-        self._queue: list[QueuedHook] = []
-        self._running: dict[HookRunner, QueuedHook] = {}
+        self._hooks = LegionHooks(context, self._on_lord_hook_exit)
         self._commands = CommandFences(context.children, self.on_daemon_changed)
         context.command_fences = self._commands
 
@@ -154,7 +128,7 @@ class LegionManager:
                 self._update_stop_timeout(name)
             return
         self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in legions}
-        self._cancel_removed_hooks()
+        self._hooks.cancel_removed(spec.legions)
         self._statuses = {name: view for name, view in self._statuses.items() if name in legions}
         self._report_lords()
         self._restart_agent("the legion configuration changed")
@@ -188,7 +162,7 @@ class LegionManager:
 
     def pending_operation(self) -> str:
         """Describe the operation that must finish before a re-exec; empty if there is none."""
-        if self._list_hooks():
+        if self._hooks.is_busy:
             return "a legion hook is running"
         is_starting = self._awaits_join or not self._agent.has_started
         if self._agent.is_running and (self._quitting or is_starting):
@@ -319,7 +293,7 @@ class LegionManager:
             run_once: Runs one event loop iteration.
         """
         self.on_master_phase("ended")
-        if not self._agent.is_running and not self._list_hooks():
+        if not self._agent.is_running and not self._hooks.is_busy:
             return
         timed_out = False
 
@@ -330,20 +304,13 @@ class LegionManager:
         self._loop.set_timer(_SHUTDOWN_TIMER, Ns(monotonic_ns() + SHUTDOWN_TIMEOUT), give_up)
         for name in self._joined:
             self.on_daemon_changed(name)
-        while not timed_out and (self._agent.is_running or self._list_hooks()):
+        while not timed_out and (self._agent.is_running or self._hooks.is_busy):
             run_once()
         self._loop.cancel_timer(_SHUTDOWN_TIMER)
         if self._agent.is_running:
             self._context.log_line(f"{NAME}: stop timed out; sending SIGKILL")
             self._agent.kill()
-        for entry in self._queue:
-            origin = entry.hook.origin
-            self._context.log_line(f"{origin.key}: {origin.value}: skipped: shutdown timed out")
-        self._queue = []
-        for runner, entry in tuple(self._running.items()):
-            origin = entry.hook.origin
-            self._context.log_line(f"{origin.key}: {origin.value}: timed out; sending SIGKILL")
-            runner.kill()
+        self._hooks.abort()
         self._agent.close_channel()
 
     # The agent.
@@ -500,7 +467,7 @@ class LegionManager:
 
     def _try_become_lord(self, name: str) -> None:
         """Let the daemons start once the lord hooks are done."""
-        if name in self._lord or name not in self._leases or self._has_lord_hook(name):
+        if name in self._lord or name not in self._leases or self._hooks.has_lord_hook(name):
             return
         if name in self._hook_failed:
             return  # the agent will resign when it receives HookFailed
@@ -519,14 +486,14 @@ class LegionManager:
         self._commands.revoke(name)
         self._hook_failed.discard(name)
         self._loop.cancel_timer((_LEASE_TIMER, name))
-        self._drop_lord_hooks(name)
+        self._hooks.drop_lord_hooks(name)
         if name in self._lord:
             self._lord.discard(name)
             self._owner.post_master(LordChanged(name, lord=False, reason=reason))
 
     def _is_busy(self, name: str) -> bool:
         # A queued event may still start daemons, and a lord hook's effects must be undone.
-        is_acting = name in self._lord or self._has_lord_hook(name)
+        is_acting = name in self._lord or self._hooks.has_lord_hook(name)
         return is_acting or self._commands.is_busy(name) or self._owner.is_busy(name)
 
     def _report_busy(self, name: str, busy: bool) -> None:
@@ -551,84 +518,19 @@ class LegionManager:
         elif event == "unlord":
             self._unlord_pending.discard(name)
             self._lord_nodes.pop(name, None)
-        for entry in legion.hooks:
-            if entry.event != event:
-                continue
-            if entry.command is None:
-                self._context.log_event(LegionLogLine(name, entry.text))
-            elif len(self._queue) < MAX_QUEUED_HOOKS:
-                hook = Hook("legion", Exec(entry.command, safe=True), entry.origin)
-                changes = hook_variables(event, legion, node)
-                self._queue.append(QueuedHook(name, event, hook, changes))
-            else:
-                self._context.log_line(
-                    f"{entry.origin.key}: hook skipped: too many hooks are queued"
-                )
-        self._run_next()
+        self._hooks.trigger(legion, event, node)
 
-    def _list_hooks(self) -> list[QueuedHook]:
-        """Return the running hooks, then the queued ones."""
-        return [*self._running.values(), *self._queue]
-
-    def _has_lord_hook(self, name: str) -> bool:
-        return any(entry.legion == name and entry.is_lord for entry in self._list_hooks())
-
-    def _drop_lord_hooks(self, name: str) -> None:
-        self._queue = [entry for entry in self._queue if entry.legion != name or not entry.is_lord]
-
-    def _cancel_removed_hooks(self) -> None:
-        """End the hooks that are no longer configured, except those that release resources."""
-        configured = {(x.name, y.event, y.command) for x in self._legions.values() for y in x.hooks}
-
-        def is_kept(entry: QueuedHook) -> bool:
-            assert isinstance(entry.hook.action, Exec)
-            key = entry.legion, entry.event, entry.hook.action.command
-            return key in configured or entry.event in ("unlord", "death")
-
-        self._queue = [entry for entry in self._queue if is_kept(entry)]
-        for runner, entry in tuple(self._running.items()):
-            if not is_kept(entry):
-                runner.kill()
-
-    def _run_next(self) -> None:
-        """Start the queued hooks that wait for no other."""
-        earlier = [*self._running.values()]
-        for position, entry in enumerate(self._queue):
-            if not any(map(entry.waits_for, earlier)):
-                self._run_hook(self._queue.pop(position))
-                self._run_next()  # the hook may have failed already, and changed the queue
-                return
-            earlier.append(entry)
-
-    def _run_hook(self, entry: QueuedHook) -> None:
-        runner: HookRunner = HookRunner(
-            self._context, lambda event: self._on_hook_result(self._running.pop(runner), event)
-        )
-        self._running[runner] = entry
-        environment = change_environment(self._context.exec_context.environment, entry.changes)
-        runner.run(entry.hook, environment)
-
-    def _on_hook_result(self, ended: QueuedHook, event: HookFinished) -> None:
-        """Handle a hook's exit and start the next queued hook."""
-        name = ended.legion
-        if event.status:
-            outcome = event.problem or (
-                "could not be started" if event.status < 0 else format_status(event.status)
-            )
-            origin = ended.hook.origin
-            self._context.log_line(f"{origin.key}: {origin.value}: {outcome}")
-            is_current = name in self._lord_nodes.keys() - self._unlord_pending
-            if ended.is_lord and is_current and name in self._legions and not self._quitting:
-                self._on_lord_hook_failed(name)
-        if ended.is_lord:
-            self._try_become_lord(name)
-            self.on_daemon_changed(name)
-        self._run_next()
+    def _on_lord_hook_exit(self, name: str, status: int) -> None:
+        is_current = name in self._lord_nodes.keys() - self._unlord_pending
+        if status and is_current and name in self._legions and not self._quitting:
+            self._on_lord_hook_failed(name)
+        self._try_become_lord(name)
+        self.on_daemon_changed(name)
 
     def _on_lord_hook_failed(self, name: str) -> None:
         """Resign after a failed lord hook if `death_on_lord_error` is set."""
         if self._legions[name].death_on_lord_error:
-            self._drop_lord_hooks(name)
+            self._hooks.drop_lord_hooks(name)
             self._hook_failed.add(name)
             self._agent.send(messages.HookFailed(name))
 
@@ -642,24 +544,6 @@ def max_stop_timeout(daemons: Iterable[DaemonSpec], legion: str) -> Ns:
     """Return the longest stop timeout among a legion's daemons."""
     timeouts = (daemon.stop_timeout for daemon in daemons if daemon.legion == legion)
     return max((each for each in timeouts if each is not None), default=0)
-
-
-def hook_variables(
-    event: str, legion: LegionSpec, node: messages.NodeInfo
-) -> tuple[EnvChange, ...]:
-    """Return the LOWSUPER_LEGION* environment variables for a hook."""
-    variables = {
-        "": legion.name,
-        "_EVENT": event,
-        "_NODE": node.name,
-        "_UUID": node.uuid,
-        "_VALOR": str(node.valor),
-        "_SCROLL": node.scroll,
-    }
-    return tuple(
-        EnvChange(f"LOWSUPER_LEGION{key}", value.replace("\0", ""))
-        for key, value in variables.items()
-    )
 
 
 def printable(text: str) -> str:
