@@ -30,6 +30,7 @@ def effect_warnings(conditions: StartConditions, daemon: DaemonSpec) -> Iterator
         *_check_listen(daemon),
         *_check_oneshot(daemon),
         *_check_restart_policy(daemon),
+        *_check_auto_revert(daemon),
         *_check_zone(daemon, conditions),
         *_check_prefix(daemon, conditions.spec),
         *_check_touch(daemon, conditions),
@@ -89,6 +90,12 @@ def _check_restart_policy(daemon: DaemonSpec) -> Iterator[Finding]:
     if daemon.on_give_up != "stop" and daemon.max_restarts is None and not daemon.control:
         reason = "has no effect, because the daemon is restarted without limit"
         yield "on_give_up", daemon.on_give_up, reason, "add max_restarts or restart = never"
+
+
+def _check_auto_revert(daemon: DaemonSpec) -> Iterator[Finding]:
+    if daemon.auto_revert and daemon.legion is not None:
+        advice = "remove it; after a failed apply, restore the previous file and apply that"
+        yield "auto_revert", "true", "has no effect on a legion's daemon", advice
 
 
 def _check_zone(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Finding]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
-from lowsuper.check.ineffective import shared_mount_warnings
+from lowsuper.check.ineffective import effect_warnings, shared_mount_warnings
 from lowsuper.check.libraries import etcd3gw_warnings
 from lowsuper.check.timing import timing_warnings
 from lowsuper.core.spec.values import ConfigOrigin
@@ -23,6 +25,19 @@ def test_tight_legion_timings(freq, tolerance, count):
         f"legion-tolerance = {tolerance}",
     )
     assert [each.is_error for each in timing_warnings(spec)] == [False] * count
+
+
+@pytest.mark.parametrize(
+    ("keys", "lines"),
+    [("auto_revert = true\nlegion = l", [6]), ("legion = l", []), ("auto_revert = true", [])],
+)
+def test_explicit_auto_revert_in_a_legion(keys, lines):
+    spec = load_text(
+        "[lowsuper]\nedition = 2\nlegion = l 127.0.0.1:9191 5 aes-256-gcm:a-secret-of-some-length\n"
+        f"[daemon:a]\ncommand = sleep 1\n{keys}\n"
+    )
+    found = effect_warnings(SimpleNamespace(spec=spec, base="/"), spec.daemons[0])
+    assert [each.origin.line for each in found] == lines
 
 
 @pytest.mark.parametrize(("jitter", "count"), [("1m", 0), ("61s", 1)])
