@@ -126,6 +126,9 @@ if TYPE_CHECKING:
         def cancel_load(self) -> None:
             """Cancel the pending `load_config`; no result is posted."""
 
+        def time_to_next_run(self, name: str) -> Ns | None:
+            """Return the time until a job's next scheduled run, or None if it has none."""
+
         def resolve_path(self, path: str) -> str:
             """Return an absolute path without symbolic links. It need not exist."""
 

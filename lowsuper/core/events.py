@@ -550,6 +550,19 @@ class LordChanged(Record):
     started: tuple[str, ...] = ()  # the daemons that were last started as members of the legion
 
 
+class RunLost(Record):
+    """A change of the lord has cost a legion's job a run, or may have.
+
+    The master also returns this as an action, and gets it back with `next_in`.
+    """
+
+    name: str
+    cause: str  # see `ScheduledRunLost`, also for the next two fields
+    due: str = ""
+    node: str = ""
+    next_in: Ns | None = None  # time until the job's next run; the supervisor adds it
+
+
 class DeviceChanged(Record):
     """The availability of a mount or network link has changed."""
 
@@ -575,6 +588,7 @@ MasterEvent = (
     | RunFailed
     | DaemonNotification
     | LordChanged
+    | RunLost
     | DeviceChanged
     | StartTriggered
     | DisabledChanged
@@ -697,5 +711,6 @@ MasterAction = (
     | LogStats
     | AnnounceReady
     | ExitMaster
+    | RunLost
     | Log
 )

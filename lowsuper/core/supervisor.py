@@ -60,6 +60,7 @@ from lowsuper.core.events import (
     RunCommands,
     RunFailed,
     RunHook,
+    RunLost,
     ScheduleHealthCheck,
     SelectFifo,
     SendSignal,
@@ -93,7 +94,7 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import STOP
 from lowsuper.core.reload import changes
 from lowsuper.core.report.evidence import Evidence
-from lowsuper.core.report.log_events import ScheduledRunBlocked, without_retry
+from lowsuper.core.report.log_events import ScheduledRunBlocked, ScheduledRunLost, without_retry
 from lowsuper.core.spec.model import has_volumes, is_scheduled, master_of
 from lowsuper.core.spec.replicas import is_surplus
 
@@ -386,7 +387,7 @@ class Supervisor:
         """Log an event of the master's state machine. A missed run also calls for an alert."""
         self._effects.log_event(event)
         self.evidence.observe_log(event, self._effects.now())
-        if type(event) is ScheduledRunBlocked:
+        if isinstance(event, ScheduledRunBlocked | ScheduledRunLost):
             spec = self.table.specs[event.name]
             if spec.on_failure or self.spec.on_failure:
                 self._check_failure(spec, (Log(event),))
@@ -466,6 +467,8 @@ class Supervisor:
         elif type(event) is LordChanged:
             started = (x.name for x in self.table.specs.values() if x.legion == event.legion)
             event = event.replace(started=tuple(started))
+        elif type(event) is RunLost:
+            event = event.replace(next_in=self._effects.time_to_next_run(event.name))
         if not _is_basic_event(self.spec, event):
             self._effects.load_state_machines()
         now, pinned = self._effects.now(), self.master.deployment.pinned
@@ -532,6 +535,8 @@ class Supervisor:
                 effects.kill_hook()
             case Log(event=log_event):
                 self._log_master_event(log_event)
+            case RunLost():
+                self._followups.append((None, action))
             case LogStats():
                 effects.log_stats(self.table.states)
             case SetTimer(run=run, at=at):

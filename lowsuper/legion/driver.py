@@ -165,6 +165,8 @@ class ElectionDriver(ABC):
             case states.ReportStatus():
                 earliest = Ns(self._status_sent + MIN_STATUS_INTERVAL)
                 self._status_due = min(self._status_due, earliest)
+            case states.ReportVacancy(lord=lord, since=since, until=until):
+                self._send_to_master(messages.Vacancy(self.name, lord, since, until))
             case states.StopDriver():
                 self._send_status(now_boot())
                 self._on_left()

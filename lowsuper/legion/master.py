@@ -22,7 +22,7 @@ from lowsuper.core.reload.changes import changes_legions
 from lowsuper.core.report.log_events import LegionLogLine
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.legion import messages
+from lowsuper.legion import messages, terms
 from lowsuper.legion.hooks import LegionHooks
 from lowsuper.legion.process import NAME, AgentProcess
 from lowsuper.legion.reexec_state import LegionSnapshot, load_snapshot
@@ -65,6 +65,9 @@ if TYPE_CHECKING:
         def stop_listening(self, legion: str) -> None:
             """Refuse connections to a legion's daemons, none of which is running."""
 
+        def report_vacancy(self, vacancy: messages.Vacancy) -> None:
+            """Report the scheduled runs that were due while a legion may have had no lord."""
+
         def open_promise_file(self) -> int:
             """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
 
@@ -104,6 +107,7 @@ class LegionManager:
         self._hook_failed: set[str] = set()  # legions whose lord hooks have failed
         self._busy: dict[str, bool] = {}  # last value sent to the agent
         self._statuses: dict[str, messages.LegionStatus] = {}
+        self._terms: dict[str, terms.Terms] = {}
         self._agent = AgentProcess(
             context, owner.open_promise_file, self._on_message, self._on_agent_exit
         )
@@ -128,6 +132,7 @@ class LegionManager:
                 self._update_stop_timeout(name)
             return
         self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in legions}
+        self._keep_terms()
         self._hooks.cancel_removed(spec.legions)
         self._statuses = {name: view for name, view in self._statuses.items() if name in legions}
         self._report_lords()
@@ -187,6 +192,7 @@ class LegionManager:
             deadlines=tuple(self._deadlines.items()),
             resigned=tuple(self._resigned),
             can_rejoin=self._can_rejoin,
+            legion_terms=tuple(self._terms.items()),
         )
         return {
             "agent": self._agent.save_state(),
@@ -213,7 +219,11 @@ class LegionManager:
         self._started, self._restart_delay = snapshot.started, snapshot.pause
         self._resigned, self._can_rejoin = frozenset(snapshot.resigned), snapshot.can_rejoin
         self._deadlines = dict(snapshot.deadlines)
+        self._terms = dict(snapshot.legion_terms)
+        self._keep_terms()
         for name, lease in self._leases.items():
+            # Up to version 1.0.0, the term was not saved.
+            self._terms[name] = self._terms[name].replace(ends=lease.until, is_lord=True)
             self._deadlines[name] = lease.until
             self._set_lease_timer(name)
             self._commands.renew(name, lease.until)
@@ -258,7 +268,7 @@ class LegionManager:
         if legion in self._joined and self._busy.get(legion) != busy:
             self._report_busy(legion, busy)
         if legion in self._unlord_pending and not busy:
-            self._on_legion_event(legion, "unlord", self._lord_nodes[legion])
+            self._make_up_unlord(legion)
 
     def lease_expiry(self, legion: str) -> Ns:
         """Return a legion's lease expiry (CLOCK_BOOTTIME), or 1 (expired) if it has no lease."""
@@ -272,6 +282,10 @@ class LegionManager:
         """
         until = self._deadlines.get(legion, 0)
         return until if until > now_boot() else None
+
+    def was_lord(self, legion: str, time: Ns) -> bool:
+        """Return whether a time (CLOCK_BOOTTIME) is in this node's latest term as the lord."""
+        return legion in self._terms and self._terms[legion].includes(time)
 
     def daemon_environment(self, spec: DaemonSpec, environment: Environment) -> Environment:
         """Return a daemon's environment with the legion name and fencing token added."""
@@ -389,6 +403,7 @@ class LegionManager:
     def _on_message(self, message: Record) -> None:
         if getattr(message, "legion", None) not in (None, *self._joined):
             return
+        self._update_terms(message)
         match message:
             case messages.Lease():
                 self._renew(message)
@@ -402,7 +417,23 @@ class LegionManager:
                 self._statuses[legion] = message
                 self._report_lords()
             case _:
-                pass  # AgentExiting needs no action; the pidfd reports the exit
+                pass  # such as AgentExiting; the pidfd reports the exit
+
+    # Terms.
+
+    def _keep_terms(self) -> None:
+        """Track exactly the configured legions. Nothing is known about the past of a new one."""
+        unknown = terms.Terms(vacant_since=now_boot())
+        self._terms = {name: self._terms.get(name, unknown) for name in self._legions}
+
+    def _update_terms(self, message: Record) -> None:
+        name = getattr(message, "legion", "")
+        if name not in self._terms:
+            return
+        lag = terms.longest_lag(self._legions[name], self._stop_timeouts[name])
+        self._terms[name], vacancy = terms.step(self._terms[name], message, lag, now_boot())
+        if vacancy is not None:
+            self._owner.report_vacancy(vacancy.replace(lord=printable(vacancy.lord)))
 
     # Leases.
 
@@ -505,10 +536,14 @@ class LegionManager:
 
     # Hooks.
 
+    def _make_up_unlord(self, name: str) -> None:
+        """Handle the unlord event that an agent could not send before it exited."""
+        self._on_message(messages.LegionEvent(name, "unlord", self._lord_nodes[name]))
+
     def _on_legion_event(self, name: str, event: str, node: messages.NodeInfo) -> None:
         legion = self._joined[name]
         if event == "lord" and name in self._unlord_pending and name not in self._lord:
-            self._on_legion_event(name, "unlord", self._lord_nodes[name])  # the two alternate
+            self._make_up_unlord(name)  # the two alternate
         if event == "lord":
             self._unlord_pending.discard(name)
         if event in ("setup", "lord") and name in self._lord:

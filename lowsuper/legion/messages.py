@@ -97,6 +97,20 @@ class LegionStatus(Record):
     note: str = ""  # reason why there is no lord
 
 
+class Vacancy(Record):
+    """Message: the legion may have had no lord for a time, which this node must report.
+
+    Agents up to version 1.0.0 do not send this message, and their masters ignore it.
+    """
+
+    wire_name = "Vacancy"
+
+    legion: str
+    lord: str  # name of the previous lord, or ""
+    since: Ns  # its last sign, or 0 if the agent has seen none
+    until: Ns  # 0: until the lease that follows
+
+
 class AgentExiting(Record):
     """Message: the agent has left all legions and is about to exit."""
 
@@ -174,6 +188,7 @@ FROM_AGENT: tuple[type[Record], ...] = (
     LegionEvent,
     LogMessage,
     LegionStatus,
+    Vacancy,
     AgentExiting,
 )
 FROM_MASTER: tuple[type[Record], ...] = (BusyReport, HookFailed, Rejoin, Join, StopTimeout, Quit)
@@ -194,6 +209,7 @@ _TYPES: dict[type[Record], dict[str, type]] = {
         **dict.fromkeys(("votes", "quorum", "until", "left_out"), int),
         "nodes": tuple,
     },
+    Vacancy: {"legion": str, "lord": str, "since": int, "until": int},
     AgentExiting: {},
     BusyReport: {"legion": str, "busy": bool, "until": int},
     HookFailed: {"legion": str},

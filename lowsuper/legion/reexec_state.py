@@ -7,7 +7,7 @@ import sys
 from lowsuper.core.base import serialize
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.record import Record
-from lowsuper.legion import messages
+from lowsuper.legion import messages, terms
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ class LegionSnapshot(Record):
     deadlines: tuple[tuple[str, Ns], ...] = ()
     resigned: tuple[str, ...] = ()
     can_rejoin: bool = False  # the agent accepts `messages.Rejoin`
+    legion_terms: tuple[tuple[str, terms.Terms], ...] = ()
 
 
 def load_snapshot(plain: serialize.Plain) -> LegionSnapshot:
@@ -42,7 +43,7 @@ def load_snapshot(plain: serialize.Plain) -> LegionSnapshot:
     Raises:
         LowsuperError: The saved state is incompatible with this release.
     """
-    classes = serialize.find_classes((messages, sys.modules[__name__]))
+    classes = serialize.find_classes((messages, terms, sys.modules[__name__]))
     try:
         snapshot: LegionSnapshot = serialize.from_plain(plain, classes)
     except serialize.IncompatibleStateError as error:

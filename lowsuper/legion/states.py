@@ -13,6 +13,16 @@ FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED = (
     "ended",
 )
 
+
+class LordSign(Record):
+    """The last evidence that another node was the lord; see `legion.terms`."""
+
+    uuid: str
+    name: str
+    until: Ns  # it has started or reported the jobs that were due before this time
+    witnesses: frozenset[str]  # the UUIDs of the members at that time
+
+
 # Events.
 
 
@@ -61,6 +71,14 @@ class ReportStatus(Record):
     """Action: send the updated legion status to the master."""
 
 
+class ReportVacancy(Record):
+    """Action: send `messages.Vacancy`, which has the same fields, to the master."""
+
+    lord: str
+    since: Ns
+    until: Ns
+
+
 class SetTimer(Record):
     """Action: set the election's only timer to fire no later than `at`."""
 
@@ -72,4 +90,4 @@ class StopDriver(Record):
 
 
 CommonEvent = TimerExpired | BusyReported | HookFailed | QuitRequested
-CommonAction = Resign | LogLine | ReportStatus | SetTimer | StopDriver
+CommonAction = Resign | LogLine | ReportStatus | ReportVacancy | SetTimer | StopDriver

@@ -15,13 +15,16 @@ from lowsuper.legion.states import (
     BusyReported,
     HookFailed,
     LogLine,
+    LordSign,
     QuitRequested,
     ReportStatus,
+    ReportVacancy,
     Resign,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from typing import Any, Protocol, Self
 
     from lowsuper.core.base.record import Record
@@ -37,6 +40,17 @@ if TYPE_CHECKING:
         @property
         def suspension(self) -> Ns:
             """How long the node is suspended after a lord hook fails; 0 ignores failures."""
+
+    class CommonMember(Protocol):
+        """What both elections know about another node."""
+
+        @property
+        def uuid(self) -> str:
+            """The node's identity, which changes when it restarts."""
+
+        @property
+        def since(self) -> Ns:
+            """When this node first saw it."""
 
     class CommonNodeState(Protocol):
         """The node state that both elections have in common."""
@@ -73,6 +87,14 @@ if TYPE_CHECKING:
         def out(self) -> str:
             """The cause of a pending suspension: "hook", "master" or empty."""
 
+        @property
+        def members(self) -> Sequence[CommonMember]:
+            """The other nodes."""
+
+        @property
+        def last_lord(self) -> LordSign | None:
+            """The last sign of a lord since this node started, or was the lord itself."""
+
         def replace(
             self,
             *,
@@ -84,6 +106,7 @@ if TYPE_CHECKING:
             suspended: Ns = ...,
             quits: bool = ...,
             out: str = ...,
+            last_lord: LordSign | None = ...,
         ) -> Self:
             """Return a copy with some fields changed."""
 
@@ -106,6 +129,29 @@ class ElectionStep:
     def leave(self) -> None:
         """Ensure that the other nodes do not wait for this node during its suspension."""
         raise NotImplementedError
+
+    def record_lord(self, uuid: str, name: str, until: Ns) -> None:
+        """Record that another node has acted as the lord until some time."""
+        witnesses = frozenset(member.uuid for member in self.node.members)
+        self.node = self.node.replace(last_lord=LordSign(uuid, name, until, witnesses))
+
+    def take_over(self) -> None:
+        """Report the last sign of the previous lord. Call this before the first lease."""
+        self._report_vacancy(until=0)
+        self.node = self.node.replace(last_lord=None)
+
+    def on_member_elected(self, member: CommonMember) -> None:
+        """Report the time without a lord that the new one cannot know of, as after its restart."""
+        sign = self.node.last_lord
+        if sign is None or member.uuid not in sign.witnesses:
+            self._report_vacancy(until=member.since)
+
+    def _report_vacancy(self, until: Ns) -> None:
+        sign = self.node.last_lord
+        if sign is None:
+            self.emit(ReportVacancy("", 0, until))
+        else:
+            self.emit(ReportVacancy(sign.name, sign.until, until))
 
     def is_master_overdue(self) -> bool:
         """Return whether the lease must not be extended until the master acknowledges it.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from time import monotonic_ns
+from time import monotonic_ns, time_ns
 
 from lowsuper.core.base.errors import exit_on_debugger_quit
 from lowsuper.core.events import (
@@ -125,6 +125,11 @@ class MasterEffects:
         self._master.reloader.start(
             supervisor.spec, supervisor.specs, supervisor.states, applies=incremental
         )
+
+    def time_to_next_run(self, name: str) -> Ns | None:
+        """Return the time until a job's next scheduled run, or None if it has none."""
+        at = self._master.next_run(name)
+        return None if at is None else at - time_ns()
 
     def resolve_path(self, path: str) -> str:
         """Return an absolute path without symbolic links. It need not exist."""

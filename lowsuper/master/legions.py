@@ -11,11 +11,12 @@ from lowsuper.legion.master import LegionManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.legion.messages import Vacancy
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.manager import DaemonRunner
 
@@ -23,7 +24,10 @@ if TYPE_CHECKING:
 class LegionCallbacks:
     """Implements the master's callbacks for `legion.master`."""
 
-    def __init__(self, context: MasterContext, runs: DaemonRunner) -> None:
+    def __init__(
+        self, context: MasterContext, runs: DaemonRunner, on_vacancy: Callable[[Vacancy], None]
+    ) -> None:
+        self._on_vacancy = on_vacancy
         self._runs, self._supervisor = runs, context.supervisor
         self._instance_lock = context.instance_lock
 
@@ -41,6 +45,10 @@ class LegionCallbacks:
     def record_lords(self, lords: Mapping[str, str]) -> None:
         """Record the UUID of each legion's lord, or "" if none is known."""
         self._supervisor.evidence.observe_lords(lords, monotonic_ns())
+
+    def report_vacancy(self, vacancy: Vacancy) -> None:
+        """Report the scheduled runs that were due while a legion may have had no lord."""
+        self._on_vacancy(vacancy)
 
     def is_busy(self, legion: str) -> bool:
         """Return whether any process of a legion's daemons may still be running."""
@@ -70,6 +78,8 @@ class LegionCallbacks:
         self._runs.signaller.fence(lambda name: self._supervisor.legion_of(name) == legion, until)
 
 
-def create_legions(context: MasterContext, runs: DaemonRunner) -> LegionManager:
+def create_legions(
+    context: MasterContext, runs: DaemonRunner, on_vacancy: Callable[[Vacancy], None]
+) -> LegionManager:
     """Create the manager of the master's legions."""
-    return LegionManager(context, LegionCallbacks(context, runs))
+    return LegionManager(context, LegionCallbacks(context, runs, on_vacancy))

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.saved_state import SavedLegions, SavedSubsystems
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.legion.messages import Vacancy
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.manager import DaemonRunner
     from lowsuper.master.devices import DeviceMonitor, DeviceSetup
@@ -114,7 +115,7 @@ class OptionalSubsystems:
                 return
             from lowsuper.master.legions import create_legions
 
-            self._context.legions = create_legions(self._context, self._runs)
+            self._context.legions = create_legions(self._context, self._runs, self._report_vacancy)
             if saved is not None:
                 self._context.legions.resume(spec, saved)
                 return
@@ -126,8 +127,22 @@ class OptionalSubsystems:
                 return
             from lowsuper.timers.scheduler import DaemonScheduler
 
-            self._schedule = DaemonScheduler(self._context.loop, self._context)
+            self._schedule = DaemonScheduler(self._context.loop, self._context, self._was_lord)
         self._schedule.configure(spec)
+
+    # Scheduled jobs in a legion: see `legion.terms`.
+
+    def _was_lord(self, name: str, time: Ns) -> bool:
+        legions = self._context.legions
+        return legions is not None and legions.was_lord(name, time)
+
+    def _report_vacancy(self, vacancy: Vacancy) -> None:
+        if (schedule := self._schedule) is not None:
+            self._context.attempt(  # an error must not keep the new lord from using its lease
+                lambda: schedule.report_vacancy(
+                    vacancy.legion, vacancy.lord, vacancy.since, vacancy.until
+                )
+            )
 
     # Updates and queries.
 

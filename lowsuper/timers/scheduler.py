@@ -1,6 +1,7 @@
 """Track the next run of each scheduled daemon and report when it is due.
 
-The master state machine receives the report and decides whether the daemon may start.
+The master state machine receives the report and decides whether the daemon may start. All nodes of
+a legion compute the same times for its calendar jobs; see `legion.terms`.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from heapq import heappop, heappush
 from time import localtime, strftime
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-from lowsuper.core.events import StartTriggered
-from lowsuper.core.spec.crontab import find_next, has_fixed_time
+from lowsuper.core.events import RunLost, StartTriggered
+from lowsuper.core.spec.crontab import find_next, format_time, has_fixed_time
 from lowsuper.core.spec.model import is_scheduled
 from lowsuper.timers import decide
 from lowsuper.timers.clock import AlarmClock
@@ -19,6 +20,7 @@ from lowsuper.timers.decide import MINUTE, NextRun, due_time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Protocol
     from zoneinfo import ZoneInfo
 
@@ -29,17 +31,27 @@ if TYPE_CHECKING:
     class SchedulerOwner(Protocol):
         """The methods of the master that the scheduler uses."""
 
-        def post_master(self, event: StartTriggered) -> None:
+        def post_master(self, event: StartTriggered | RunLost) -> None:
             """Queue an event for the master state machine."""
 
         def log_line(self, line: str) -> None:
             """Write a message to the master's log."""
 
 
+MAX_LISTED_RUNS = 10  # in the report of a vacancy
+
+
 class DaemonScheduler:
     """Tracks the next run of each scheduled daemon and sets an alarm for the earliest."""
 
-    def __init__(self, loop: EventLoop, owner: SchedulerOwner) -> None:
+    def __init__(
+        self,
+        loop: EventLoop,
+        owner: SchedulerOwner,
+        was_lord: Callable[[str, Ns], bool] = lambda _legion, _time: False,
+    ) -> None:
+        """Create an empty schedule. `was_lord` takes a legion and a CLOCK_BOOTTIME time."""
+        self._was_lord = was_lord
         self._owner = owner
         self._clock = AlarmClock(loop, self._on_alarm)
         self._now = self._clock.now()  # the latest clock reading
@@ -65,6 +77,7 @@ class DaemonScheduler:
         self._next_runs = {
             name: NextRun(*run) for name, run in saved["turns"].items() if name in self._specs
         }
+        self._share_delays()
         self._rebuild_queues()
         self._arm()
 
@@ -83,6 +96,7 @@ class DaemonScheduler:
                 self._schedule_first(daemon, is_new=previous is None)
             elif name in runs:
                 self._next_runs[name] = runs[name]
+        self._share_delays()
         self._rebuild_queues()
         self._arm()
 
@@ -91,6 +105,32 @@ class DaemonScheduler:
         run = self._next_runs.get(name)
         return None if run is None else due_time(run, self._now)
 
+    def report_vacancy(self, legion: str, lord: str, since: Ns, until: Ns) -> None:
+        """Report a legion's calendar runs between two CLOCK_BOOTTIME times.
+
+        `lord` is the node that may have started them, or "" if that is unknown.
+        """
+        self._on_alarm()  # none of these runs must count as the next one
+        offset = self._now.wall - self._now.boot
+        for name in self._next_runs:
+            daemon = self._specs[name]
+            if daemon.legion != legion or not daemon.at:
+                continue
+            if due := self._list_runs(daemon, since + offset, until + offset):
+                self._owner.post_master(RunLost(name, "uncertain", due, lord))
+
+    def _list_runs(self, daemon: DaemonSpec, since: Ns, until: Ns) -> str:
+        """Return the due times of the runs that were to start in a period, as text."""
+        zone = self._load_zone(daemon.timezone)
+        times: list[str] = []
+        run = self._find_run(daemon, since)
+        while run is not None and due_time(run, self._now) <= until:
+            if len(times) == MAX_LISTED_RUNS:
+                return f"{times[0]} and all later times until {format_time(until, zone)}"
+            times.append(format_time(run.planned, zone))
+            run = self._plan_run(daemon, run.planned)
+        return ", ".join(times)
+
     def close(self) -> None:
         """Close the alarm timer."""
         self._clock.close()
@@ -98,16 +138,14 @@ class DaemonScheduler:
     def _on_alarm(self) -> None:
         """Report the daemons that are due and schedule their next runs."""
         self._update_clock()
-        due = self._pop_due()
-        for name in due:
+        due = []
+        for name in self._pop_due():
             run = self._next_runs[name]
-            overdue = self._now.wall - due_time(run, self._now)
-            if overdue >= MINUTE:
-                self._owner.log_line(
-                    f"{name}: scheduled run is {format_duration(overdue)} "
-                    "overdue; starting a single run now"
-                )
             daemon = self._specs[name]
+            overdue = self._now.wall - due_time(run, self._now)
+            if self._is_own_run(daemon, self._now.boot - overdue):
+                due.append(name)
+                self._log_if_overdue(name, overdue)
             if run.every:
                 delay = _random_delay(daemon, run.every)
                 self._next_runs[name] = decide.next_interval_run(run, self._now, delay)
@@ -117,6 +155,17 @@ class DaemonScheduler:
         if due:
             self._owner.post_master(StartTriggered(tuple(due)))
         self._arm()
+
+    def _is_own_run(self, daemon: DaemonSpec, time: Ns) -> bool:
+        """Return whether this node answers for a run. A late alarm does not change the answer."""
+        return daemon.legion is None or not daemon.at or self._was_lord(daemon.legion, time)
+
+    def _log_if_overdue(self, name: str, overdue: Ns) -> None:
+        if overdue >= MINUTE:
+            self._owner.log_line(
+                f"{name}: scheduled run is {format_duration(overdue)} "
+                "overdue; starting a single run now"
+            )
 
     def _pop_due(self) -> list[str]:
         due = []
@@ -164,21 +213,53 @@ class DaemonScheduler:
         elif daemon.starts_late and is_new:
             self._schedule_calendar(daemon, now.wall - now.wall % MINUTE - 1)
         else:
-            self._schedule_calendar(daemon, now.wall)
+            # A due time that has passed may have had its run under the previous settings.
+            self._schedule_calendar(daemon, now.wall, skips_delayed=not is_new)
 
-    def _schedule_calendar(self, daemon: DaemonSpec, after: Ns) -> None:
+    def _schedule_calendar(
+        self, daemon: DaemonSpec, after: Ns, *, skips_delayed: bool = False
+    ) -> None:
         """Schedule a daemon's next calendar run later than `after`, if there is one."""
         self._next_runs.pop(daemon.name, None)
         try:
-            planned = self._next_time(daemon, after)
-            if planned is None:
-                return
-            following = self._next_time(daemon, planned) if daemon.jitter else None
+            run = self._plan_run(daemon, after) if skips_delayed else self._find_run(daemon, after)
         except ValueError as error:
             self._owner.log_line(f"{daemon.name}: cannot schedule the next run: {error}")
             return
+        if run is not None:
+            self._next_runs[daemon.name] = run
+
+    def _find_run(self, daemon: DaemonSpec, after: Ns) -> NextRun | None:
+        """Return the next calendar run. In a legion, it may be one whose delay has begun."""
+        if daemon.legion is None or not daemon.jitter:
+            return self._plan_run(daemon, after)
+        # Only the latest due time can still be delayed. Widen the search gradually, because the
+        # jitter may span thousands of earlier ones.
+        span = MINUTE
+        while span < daemon.jitter and (self._next_time(daemon, after - span) or 0) > after:
+            span *= 2
+        run = self._plan_run(daemon, after - span)
+        while run is not None and due_time(run, self._now) <= after:
+            run = self._plan_run(daemon, run.planned)
+        return run
+
+    def _plan_run(self, daemon: DaemonSpec, after: Ns) -> NextRun | None:
+        """Return the run of the first due time later than `after`, with its delay."""
+        planned = self._next_time(daemon, after)
+        if planned is None:
+            return None
+        following = self._next_time(daemon, planned) if daemon.jitter else None
         interval = None if following is None else following - planned
-        self._next_runs[daemon.name] = NextRun(planned, 0, _random_delay(daemon, interval))
+        # Nodes of different releases must agree, so never change this seed.
+        seed = f"{daemon.legion} {daemon.name} {planned // SECOND}" if daemon.legion else None
+        return NextRun(planned, 0, _random_delay(daemon, interval, seed))
+
+    def _share_delays(self) -> None:
+        """Replace delays that were drawn before a job joined a legion, or by an earlier release."""
+        for name, run in tuple(self._next_runs.items()):
+            daemon = self._specs[name]
+            if daemon.legion and daemon.at and daemon.jitter and run.planned > self._now.wall:
+                self._schedule_calendar(daemon, run.planned - 1, skips_delayed=True)
 
     def _next_time(self, daemon: DaemonSpec, after: Ns) -> Ns | None:
         candidates = [self._find_next(fields, daemon.timezone, after) for fields in daemon.at]
@@ -221,10 +302,15 @@ def _getenv(spec: MasterSpec, name: str) -> str | None:
     return values[-1] if values else os.environ.get(name)
 
 
-def _random_delay(daemon: DaemonSpec, interval: Ns | None) -> Ns:
+def _random_delay(daemon: DaemonSpec, interval: Ns | None, seed: str | None = None) -> Ns:
     """Return a random delay that ends before the following run, which is `interval` later."""
     if not daemon.jitter:
         return 0
     import random
 
-    return random.randrange(min(daemon.jitter, interval or daemon.jitter))  # noqa: S311
+    limit = min(daemon.jitter, interval or daemon.jitter)
+    if seed is None:
+        return random.randrange(limit)  # noqa: S311
+    # Of the generator's methods, only random() gives the same results in every Python version.
+    generator = random.Random(seed.encode("utf-8", "surrogateescape"))  # noqa: S311
+    return int(generator.random() * limit)

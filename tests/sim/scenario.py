@@ -67,6 +67,7 @@ LOG = {
     "StartRefusedNotLord": "refused {name}",
     "ScheduledRunSkipped": "skipped {name}",
     "ScheduledRunBlocked": "missed {name}",
+    "ScheduledRunLost": "{cause} {name}",
     "DaemonAdopted": "adopt {name}",
     "DaemonLeftRunning": "leave {name}",
     "MainPidChanged": "successor {name}",
@@ -412,6 +413,10 @@ class Operator:
 
     def elect(self, _):
         self.master.ask(events.LordChanged("l", lord=True))
+
+    def vacancy(self, name):
+        """Find that a job was due between the last sign of the old lord and the election."""
+        self.master.ask(events.RunLost(name, "uncertain", "midnight", "other"))
 
     def depose(self, _):
         self.master.ask(events.LordChanged("l", lord=False, reason="the lease has expired"))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from datetime import UTC
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Starting, Up
@@ -45,6 +46,7 @@ from lowsuper.core.report.log_events import (
     DependencyUnavailable,
     ReloadStarted,
 )
+from lowsuper.core.spec.crontab import find_next
 from lowsuper.core.spec.hook import Exec, Hook
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec, apply_defaults, is_scheduled
 from lowsuper.core.spec.values import Command, ConfigOrigin
@@ -614,6 +616,11 @@ class SimulatedMaster:
 
     def cancel_load(self) -> None:
         self.reading = None
+
+    def time_to_next_run(self, name: str) -> int | None:
+        """Return the time until a job is due. The simulation begins at midnight."""
+        job = self.supervisor.specs[name]
+        return job.every or find_next(job.at[0], self.time, UTC) - self.time
 
     def resolve_path(self, path: str) -> str:
         return path

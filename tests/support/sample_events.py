@@ -42,6 +42,7 @@ from lowsuper.core.report.log_events import (
     ReloadStarted,
     RequestIgnored,
     ScheduledRunBlocked,
+    ScheduledRunLost,
     ScheduledRunSkipped,
     ShutdownCompleted,
     ShutdownForced,
@@ -227,6 +228,14 @@ LINES = [
     (
         StartRefusedNotLord("web", "l"),
         "web: not started: this node is not the lord of legion l",
+    ),
+    (
+        ScheduledRunLost("backup", "l", "uncertain", "2026-12-23 03:00 UTC", "a"),
+        (
+            "backup: scheduled run possibly missed: it was due at 2026-12-23 03:00 UTC, during a "
+            "failover of legion l, and may or may not have run; check the log on node a before you "
+            "run `lowsuper start backup` on the lord"
+        ),
     ),
     (
         ScheduledRunBlocked("backup", "db"),

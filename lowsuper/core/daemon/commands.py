@@ -13,6 +13,7 @@ from lowsuper.core.report.log_events import (
     PidfileProblem,
     PidfileWaitFailed,
     ScheduledRunBlocked,
+    ScheduledRunLost,
     StartFailed,
     StartTimedOut,
     WatchdogExpired,
@@ -128,7 +129,7 @@ class FailureAlert(Record):
     at: Ns
 
 
-def decide_alert(
+def decide_alert(  # noqa: C901  # one case per action
     spec: DaemonSpec, history: FailureHistory, actions: Iterable[DaemonAction], now: Ns
 ) -> tuple[FailureHistory, FailureAlert | None]:
     """Update a daemon's history with the actions of one step, and return any alert to raise."""
@@ -152,6 +153,8 @@ def decide_alert(
                     reason, status = CRASH_LOOP, _status_of(event)
                 elif isinstance(event, HealthCheckFailed | WatchdogExpired):
                     reason = UNHEALTHY
+            case Log(event=ScheduledRunLost(alert=True)):
+                reason = JOB_MISSED
             case Log(event=ScheduledRunBlocked() | DaemonStarted() as event):
                 is_missed = isinstance(event, ScheduledRunBlocked)
                 reason = JOB_MISSED if is_missed and not history.has_missed_run else reason

@@ -17,7 +17,7 @@ from lowsuper.core.events import (
     Terminate,
     WatchdogMissed,
 )
-from lowsuper.core.master import dependencies, start_order, stop_order
+from lowsuper.core.master import dependencies, legion_jobs, start_order, stop_order
 from lowsuper.core.master.conditions import is_going_down, is_inactive, is_stopping_for_reload
 from lowsuper.core.master.pending import find_pending, is_stopped, select_autostart, select_enabled
 from lowsuper.core.master.states import RELOADING, START, MasterState
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent, LordChanged
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+jobs = legion_jobs
+"""The rules for scheduled jobs. Use them through this module, which is loaded only on demand."""
 
 
 def is_disallowed(state: MasterState, daemon: DaemonSpec) -> bool:
@@ -129,8 +132,8 @@ def defer_first_runs(
     state: MasterState, due: Iterable[DaemonSpec], daemons: Daemons
 ) -> MasterState:
     """Keep the first run of `every` jobs, which is due before any lord can have been elected."""
-    jobs = (each for each in due if each.every is not None and is_disallowed(state, each))
-    return _defer(state, (each.name for each in jobs if daemons.get(each.name) == Down()))
+    early = (each for each in due if each.every is not None and is_disallowed(state, each))
+    return _defer(state, (each.name for each in early if daemons.get(each.name) == Down()))
 
 
 def _defer(state: MasterState, names: Iterable[str]) -> MasterState:
@@ -158,7 +161,9 @@ def on_lord_changed(
         state = state.replace(lord_of=(*state.lord_of, event.legion))
         state = _resume_deferred(spec, state, daemons)
         return _on_leadership_gained(spec, state, event.legion, daemons)
-    return _on_leadership_lost(spec, state, event, daemons)
+    state, reports = jobs.cut_off(spec, state, (event.legion,), daemons, "cut-off")
+    state, actions = _on_leadership_lost(spec, state, event, daemons)
+    return state, (*actions, *reports)
 
 
 def _on_leadership_gained(

@@ -35,6 +35,7 @@ from lowsuper.core.events import (
     LordChanged,
     ReloadFileTouched,
     RunFailed,
+    RunLost,
     SignalReceived,
     SmartFateChanged,
     StartOutcome,
@@ -249,7 +250,10 @@ def _handle_event(  # noqa: C901, PLR0912
             return _on_fate_changed(spec, state, event, daemons, now)
         case StartTriggered(names=names):
             state = throttle.refund(state, map(throttle.on_demand_start, event.progressed))
-            return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), ()
+            names, lost = legion.jobs.admit(spec, state, names)
+            return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), lost
+        case RunLost():
+            return legion.jobs.on_run_lost(spec, state, event, daemons, now)
         case _:
             assert_never(event)
 

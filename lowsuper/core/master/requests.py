@@ -70,6 +70,7 @@ def handle_command(
         case "allow":
             return _allow(spec, state, names), ()
         case "reset-failed":
+            state = legion.jobs.forget(state, names)
             # Dependents rely on the outcome of a completed oneshot.
             names = tuple(name for name in names if not has_finished(daemons.get(name)))
             # A skipped daemon still runs the old release, and covers for those that have failed.

@@ -230,6 +230,21 @@ class FileChanges(Record):
     deadline: Ns = 0  # when to act, unless another file changes first
 
 
+class LostRun(Record):
+    """A run of a legion's job that needs the operator's attention; see `ScheduledRunLost`."""
+
+    wire_name = "LostRun"
+
+    name: str
+    legion: str
+    cause: str
+    due: str
+    node: str
+    run: int  # the job's latest run; another one ends the problem
+    since: Ns
+    until: Ns | None  # the job's next scheduled run
+
+
 class MasterState(Record):
     """The state of the master state machine. `pending.find_pending` gives the view of a daemon."""
 
@@ -257,6 +272,7 @@ class MasterState(Record):
     lord_of: Names = ()  # legions of which this node is the lord
     resigned: tuple[tuple[str, str], ...] = ()  # (legion, failed daemon); see `legion`
     awaiting_lord: Names = ()  # manual daemons and jobs to start when this node is elected
+    lost_runs: tuple[LostRun, ...] = ()  # at most one for each job; see `legion_jobs`
     available_devices: Names = ()  # mounts and links that satisfy `requires`
     pending_devices: Names = ()  # mounts that `wants` and `after` still wait for
     # Work in progress.

@@ -28,6 +28,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import (
     hooks,
+    legion,
     reconfigure,
     rollout,
     stop_order,
@@ -276,9 +277,13 @@ def shut_down(
     }
     smart = min(state.active_count - already_down, len(surviving))
     log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
+    lost: Actions = ()
+    if state.lord_of:
+        cause = "shutdown" if requested else "cut-off"
+        state, lost = legion.jobs.cut_off(spec, state, state.lord_of, daemons, cause)
     state, timer = stop_order.begin_smart_wait(spec, state.replace(since=now), now)
     state, stop_actions = _stop_daemons(spec, state, surviving, daemons)
-    shutdown_actions: Actions = (Log(log_event), *load, *timer, *stop_actions, *hook)
+    shutdown_actions: Actions = (Log(log_event), *load, *lost, *timer, *stop_actions, *hook)
     # Hooks meant for the unprivileged user must not run if privileges were never dropped.
     exit_hooks = (
         ()

@@ -262,6 +262,19 @@ class ScheduledRunBlocked(Record):
     dependencies: str
 
 
+class ScheduledRunLost(Record):
+    """A change of the lord has cost a legion's job a run, or may have."""
+
+    wire_name = "DaemonRunLost"
+
+    name: str
+    legion: str
+    cause: str  # "uncertain", "not-started", "cut-off" or "shutdown"
+    due: str = ""  # the due times of uncertain runs
+    node: str = ""  # the previous lord, which may have started them; "": unknown
+    alert: bool = False  # it raises job-missed, and is a problem
+
+
 class WatchLoopDetected(Record):
     """A watched file has changed soon after each of a daemon's recent starts."""
 
@@ -615,6 +628,7 @@ PolicyLogEvent = (
     | StartRefusedNotLord
     | ScheduledRunSkipped
     | ScheduledRunBlocked
+    | ScheduledRunLost
     | WatchLoopDetected
 )
 PidfileLogEvent = (

@@ -185,7 +185,29 @@ def _format_probe_event(event: ProbeLogEvent) -> str:
             assert_never(event)
 
 
-def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one case per event
+def describe_lost_run(event: log_events.ScheduledRunLost) -> str:
+    """Explain what a change of the lord has done to a job, and how to make up for it."""
+    command = f"run `lowsuper start {event.name}` on the lord"
+    if event.cause == "uncertain":
+        place = f"on node {event.node}" if event.node else "on each node"
+        return (
+            f"scheduled run possibly missed: it was due at {event.due}, during a failover of "
+            f"legion {event.legion}, and may or may not have run; check the log {place} "
+            f"before you {command}"
+        )
+    if event.cause == "not-started":
+        return (
+            "scheduled run missed: it was due while this node was taking or giving up the lead "
+            f"of legion {event.legion}; to make up for it, {command}"
+        )
+    verb = "is shutting down and leaves" if event.cause == "shutdown" else "has lost the lead of"
+    return (
+        f"scheduled run cut off: this node {verb} legion {event.legion}; "
+        f"check what the run has done on this node before you {command}"
+    )
+
+
+def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901, PLR0912  # one case per event
     match event:
         case log_events.ProcessOomKilled(count=count, oom=oom):
             return f"out of memory ({oom}): the OOM killer killed {count} of its processes"
@@ -210,6 +232,8 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one cas
             return "scheduled run skipped: previous run is still active"
         case log_events.ScheduledRunBlocked(dependencies=dependencies):
             return f"scheduled run missed: dependency not ready: {dependencies}"
+        case log_events.ScheduledRunLost():
+            return describe_lost_run(event)
         case log_events.WatchLoopDetected(path=path, count=count):
             return (
                 f"restart loop: watched files changed during {count} runs in a row, now {path}; "

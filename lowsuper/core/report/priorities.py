@@ -17,6 +17,7 @@ _WARNINGS = (
     *(events.PidfileInUse, events.PidfileOverdue, events.PidfileMismatch),
     *(events.DaemonInBackground, events.WatchLoopDetected, events.LeadershipLost),
     *(events.ActionThrottled, events.RequestIgnored, events.SmartWaitExpired),
+    events.ScheduledRunLost,
     events.LegionLogLine,  # errors and changes of membership, which the agent does not tell apart
 )
 

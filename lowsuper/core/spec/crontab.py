@@ -86,3 +86,9 @@ def find_next(fields: str, after: Ns, zone: tzinfo) -> Ns | None:
         if found > after:  # a match in a repeated daylight saving hour may be in the past
             return found
     return None
+
+
+def format_time(time: Ns, zone: tzinfo) -> str:
+    """Format a CLOCK_REALTIME time to the minute, as a schedule in `zone` sees it."""
+    local = datetime.fromtimestamp(time // SECOND, zone)
+    return f"{local.date()} {local.hour:02}:{local.minute:02} {local.tzname()}"

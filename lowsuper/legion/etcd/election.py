@@ -231,6 +231,7 @@ class _EtcdElectionStep(EtcdResponseHandler):
         self.node = node.replace(
             state=LORD, until=until, leased=until, busy=True, asked=self.now, reason=""
         )
+        self.take_over()
         self.emit(
             LogLine("this node is now the lord"),
             TriggerHooks("lord"),

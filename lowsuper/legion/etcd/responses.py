@@ -68,6 +68,11 @@ def renewal_timing(config: ElectionConfig) -> tuple[Ns, Ns]:
     return poll_interval(config) // 2, request_timeout(config) // 2
 
 
+def _longest_stall(config: ElectionConfig) -> Ns:
+    """Return how long an agent renews the lord key after its master has stopped responding."""
+    return renewal_timing(config)[0] + config.stop_timeout
+
+
 def holder_uuid(holder: LordKeyHolder | None) -> str:
     """Return the lord's UUID, or "" if the lord key is missing or invalid."""
     return "" if holder is None else holder.uuid
@@ -211,6 +216,7 @@ class EtcdResponseHandler(ElectionStep):
 
     def _on_keys_read(self, pending: PendingRequest, event: KeysRead) -> None:
         """Update the lord and the members from a snapshot of the legion's keys."""
+        self._follow_release(event)
         node = self.node
         own = next((m for m in event.members if m.uuid == self.config.uuid), None)
         is_present = own is not None and own.lease == node.lease != 0
@@ -231,6 +237,7 @@ class EtcdResponseHandler(ElectionStep):
 
     def _update_holder(self, holder: LordKeyHolder | None) -> None:
         """Record the current holder of the lord key, and resign if this node has lost it."""
+        self._follow_lord(holder)
         self._update_unreleased(holder)
         node, config = self.node, self.config
         if node.last_read < 0 or holder_uuid(node.holder) != holder_uuid(holder):
@@ -251,6 +258,35 @@ class EtcdResponseHandler(ElectionStep):
             # A claim that had timed out succeeded after all.
             assert holder is not None, "this node must hold the lord key"
             self._on_key_acquired(term, holder.revision)
+
+    def _follow_lord(self, holder: LordKeyHolder | None) -> None:
+        """Keep track of how long the holder of the lord key has been acting as the lord."""
+        node = self.node
+        member = self._find_member(holder)
+        if holder is None or holder == node.holder or member is None:
+            return
+        if _is_same_term(holder, node.holder):
+            # After an outage, the renewal can be as old as the last contact.
+            written = min(self.now, node.last_read + poll_interval(self.config))
+            self.record_lord(member.uuid, member.name, written - _longest_stall(self.config))
+        else:
+            self.on_member_elected(member)
+
+    def _follow_release(self, keys: KeysRead) -> None:
+        """Count a prompt release of the lord key as a sign: the lord's master has agreed to it."""
+        node = self.node
+        member = self._find_member(node.holder)
+        if node.holder is None or member is None or keys.released <= node.holder.revision:
+            return
+        renewed = node.changed  # a lord may yield before this node has seen it renew the key
+        if node.last_lord is not None and node.last_lord.uuid == member.uuid:
+            renewed = node.last_lord.until + _longest_stall(self.config)
+        # Any later, the lord may have resigned long before it could reach etcd again.
+        if self.now < renewed + _tolerated_outage(self.config):
+            self.record_lord(member.uuid, member.name, self.now)
+
+    def _find_member(self, holder: LordKeyHolder | None) -> Member | None:
+        return next((m for m in self.node.members if m.uuid == holder_uuid(holder)), None)
 
     def _update_unreleased(self, holder: LordKeyHolder | None) -> None:
         """Treat the lease of another node as valid for one TTL after its lord key disappears."""

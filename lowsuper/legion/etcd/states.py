@@ -12,8 +12,10 @@ from lowsuper.legion.states import (
     BusyReported,
     HookFailed,
     LogLine,
+    LordSign,
     QuitRequested,
     ReportStatus,
+    ReportVacancy,
     Resign,
     SetTimer,
     StopDriver,
@@ -199,6 +201,7 @@ class NodeState(Record):
     quits: bool = False
     reason: str = ""  # reason for resigning
     out: str = ""  # cause of the suspension that follows resigning: "hook" or "master"
+    last_lord: LordSign | None = None
 
 
 # Events. In a response, `serial` identifies the request.
@@ -328,6 +331,7 @@ Action = (
     | TriggerHooks
     | LogLine
     | ReportStatus
+    | ReportVacancy
     | SetTimer
     | StopDriver
 )

@@ -483,6 +483,7 @@ class _UdpElectionStep(AnnounceStep):
             due=self.now,
             quorum_warned_at=0,
         )
+        self.take_over()
         self.emit(
             LogLine(f"this node is now the lord, with {format_count(node.votes, 'vote')}"),
             TriggerHooks("lord"),

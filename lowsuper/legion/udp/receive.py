@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.legion.states import LogLine
 from lowsuper.legion.step import ElectionStep
-from lowsuper.legion.udp.packet import MAX_ACKS
+from lowsuper.legion.udp.packet import MAX_ACKS, NULL_UUID
 from lowsuper.legion.udp.states import ElectionConfig, Member, NodeState, Tombstone, TriggerHooks
 
 TYPE_CHECKING = False
@@ -72,10 +72,32 @@ class PacketHandler(ElectionStep):
             or (packet.seq <= previous.seq if packet.seq else packet.unix < previous.unix)
         ):
             return
+        self._follow_lord(packet, previous)
         if packet.dead:
             self._on_departure(packet, previous)
             return
         self._update_member(packet, previous)
+
+    def _follow_lord(self, packet: Packet, previous: Member | None) -> None:
+        """Keep track of how long the sender has been acting as the lord."""
+        if packet.lord:
+            sign = self.node.last_lord
+            is_known = sign is not None and sign.uuid == packet.uuid
+            if previous is not None and not (previous.lord or is_known):
+                self.on_member_elected(previous)
+            self.record_lord(packet.uuid, packet.name, self.now)
+        elif previous is not None and previous.lord:
+            self._on_resignation(packet, previous)
+
+    def _on_resignation(self, packet: Packet, previous: Member) -> None:
+        config = self.config
+        if packet.wish == NULL_UUID and not packet.dead:
+            # It neither leaves nor yields to another node. If its master hangs, the agent has
+            # continued to send a lord's packets until the last lease expired.
+            stall = config.freq + config.stop_timeout + config.tolerance
+            self.record_lord(packet.uuid, packet.name, self.now - stall)
+        elif packet.seq <= previous.seq + 1:  # otherwise a lost packet may have announced it
+            self.record_lord(packet.uuid, packet.name, self.now)
 
     @staticmethod
     def _is_older(packet: Packet, seq: int, unix: int) -> bool:

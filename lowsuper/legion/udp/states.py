@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import Ns
-from lowsuper.legion.states import FOLLOWER, CommonAction, CommonEvent
+from lowsuper.legion.states import FOLLOWER, CommonAction, CommonEvent, LordSign
 from lowsuper.legion.udp.packet import NULL_UUID, Packet
 
 
@@ -106,6 +106,7 @@ class NodeState(Record):
     rejoined: Ns = 0  # when it last rejoined the multicast group
     quorum_warned_at: Ns = 0  # time of the last warning about the quorum, or 0
     skew_warned_at: Ns = 0  # time of the last warning about clock skew, or 0
+    last_lord: LordSign | None = None
 
 
 class SavedPromises(Record):

@@ -7,8 +7,8 @@ from hashlib import sha256
 from lowsuper.legion import messages
 
 KNOWN = {1: "1ad232e9b14f"}
-OPTIONAL = (messages.Rejoin, messages.Join, messages.StopTimeout)
-"""Messages that the master sends only to an agent that is known to accept them."""
+OPTIONAL = (messages.Rejoin, messages.Join, messages.StopTimeout, messages.Vacancy)
+"""Messages that only an agent known to accept them gets, or that an older master can ignore."""
 
 
 def test_agent_messages_match_the_protocol_version():

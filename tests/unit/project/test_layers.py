@@ -46,6 +46,7 @@ PURE = {
     *("pidfile.verify", "process.plan", "process.script", "stats.pages", "timers.decide"),
     *(
         "legion.step",
+        "legion.terms",
         "legion.udp.receive",
         "legion.udp.announce",
         "legion.udp.election",

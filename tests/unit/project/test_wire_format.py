@@ -15,7 +15,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names, find_classes, from_plain, to_plain
 from lowsuper.core.daemon import commands
 from lowsuper.core.report import evidence, history, log_events
-from lowsuper.legion import messages, reexec_state
+from lowsuper.legion import messages, reexec_state, terms
 from lowsuper.master.reexec import resume
 
 SNAPSHOT = Path(__file__).with_name("wire_format.json")
@@ -25,7 +25,7 @@ FORMATS = {
     "events": (history, log_events),
     "evidence": (evidence,),
     "commands": (commands,),
-    "legion": (messages, reexec_state),
+    "legion": (messages, reexec_state, terms),
 }
 RECORDS = {
     f"{group}.{name}": record
