@@ -52,4 +52,5 @@ def format_legion(legion: dict[str, Any], width: int = 0) -> str:
     ]
     omitted = f"and {legion['left_out']} more\n" if legion["left_out"] else ""
     table = format_table(rows, HEADERS, width=width) if rows else ""
-    return format_legion_state(legion) + table + omitted
+    warning = f"warning: {legion['warning']}\n" if "warning" in legion else ""
+    return format_legion_state(legion) + table + omitted + warning

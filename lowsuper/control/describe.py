@@ -482,7 +482,8 @@ def describe_legion(view: LegionStatus, now: Ns) -> dict[str, object]:
         "votes": view.votes,
         "quorum": view.quorum,
         "lease": seconds(max(0, view.until - now)) if view.until else None,
-        "note": view.note or None,
+        "note": None if view.warning else view.note or None,
+        **({"warning": view.warning} if view.warning else {}),
         "left_out": view.left_out,
         "nodes": [
             {

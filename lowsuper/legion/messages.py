@@ -94,7 +94,12 @@ class LegionStatus(Record):
     until: Ns  # lease expiry, or 0
     nodes: tuple[NodeInfo, ...]  # the local node comes first
     left_out: int = 0  # number of nodes omitted to fit the size limit
-    note: str = ""  # reason why there is no lord
+    note: str = ""  # reason why there is no lord, or else a warning
+
+    @property
+    def warning(self) -> str:
+        """What the operator must know about a legion that has a lord, or ""."""
+        return self.note if self.lord and self.state != "waiting" else ""
 
 
 class Vacancy(Record):

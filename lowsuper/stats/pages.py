@@ -113,7 +113,7 @@ def describe_legion(
         ],
         "state": None if view is None else view.state,
         "votes": 0 if view is None else view.votes,
-        "note": None if view is None else view.note or None,
+        "note": None if view is None or view.warning else view.note or None,
     }
 
 

@@ -18,12 +18,15 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.legion.etcd import election, responses
 from lowsuper.legion.etcd.election import step
 from lowsuper.legion.etcd.states import (
+    CheckHistory,
+    CheckSpace,
     ClaimLordKey,
     ElectionConfig,
     ElectionStarted,
     ExtendLease,
     GrantLease,
     Heartbeat,
+    HistoryChecked,
     KeepAlive,
     KeepAliveResponse,
     KeysRead,
@@ -73,6 +76,8 @@ class Etcd:
     def __init__(self, world, rate):
         self.world, self.rate = world, rate  # of its clock, in millionths
         self.revision = 1
+        self.is_full = False
+        self.is_compacted = False
         self.serial = count(1000)
         self.leases = {}  # id -> (ttl, expiry time)
         self.lord = None  # Holder
@@ -140,11 +145,18 @@ class Etcd:
         else:
             self.leases = {lease: (ttl, self.live(ttl)) for lease, (ttl, _) in self.leases.items()}
 
-    def serve(self, low, flight):
+    def serve(self, low, flight):  # one case per request
         """Carry a request out; return the answer."""
         self.expire()
         serial, request = flight.serial, flight.request
+        writes = GrantLease, RegisterMember, ClaimLordKey, RenewLordKey, ReleaseLordKey, CheckSpace
+        if self.is_full and isinstance(request, writes):
+            return RequestFailed(serial, "no space", is_full=True)
         match request:
+            case CheckSpace():
+                return RequestDone(serial)
+            case CheckHistory():
+                return HistoryChecked(serial, self.is_compacted)
             case GrantLease(ttl=ttl):
                 lease = next(self.serial)
                 self.leases[lease] = (ttl * SECOND, self.live(ttl * SECOND))

@@ -21,9 +21,12 @@ from lowsuper.core.base import jsonline
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.legion.etcd.responses import request_timeout
 from lowsuper.legion.etcd.states import (
+    CheckHistory,
+    CheckSpace,
     ClaimLordKey,
     GrantLease,
     Heartbeat,
+    HistoryChecked,
     KeepAlive,
     KeepAliveResponse,
     KeysRead,
@@ -58,6 +61,8 @@ MAX_NAME = 256
 MAX_ERROR_TEXT = 200  # characters quoted from an etcd error message
 
 _LEASE_GONE = "requested lease not found"
+_NO_SPACE = "database space exceeded"
+_COMPACTED = "required revision has been compacted"
 _NO_AUTH = "authentication is not enabled"
 _COMMON_NAME_ERROR = "CommonName of client"
 _TLS_REQUIRED_ERROR = "HTTP request to an HTTPS server"
@@ -165,7 +170,8 @@ class EtcdClient:
                 if isinstance(pending.request, RevokeLease):
                     return RequestDone(pending.serial)
                 return RequestFailed(pending.serial, "lease not found", lease)
-            return RequestFailed(pending.serial, describe_error(error, pending.timeout))
+            reason = describe_error(error, pending.timeout)
+            return RequestFailed(pending.serial, reason, is_full=_NO_SPACE in text)
         except ResponseError as error:
             return RequestFailed(pending.serial, str(error))
         except (LookupError, ValueError, TypeError, AttributeError, RecursionError):
@@ -238,7 +244,7 @@ class EtcdClient:
         if header["cluster_id"] != self._shared.cluster:
             raise ResponseError("server is not in the cluster that granted the lease")
 
-    def _send(self, client: Etcd3Client, pending: PendingRequest) -> Response:
+    def _send(self, client: Etcd3Client, pending: PendingRequest) -> Response:  # noqa: PLR0911
         serial, request = pending.serial, pending.request
         match request:
             case GrantLease(ttl=ttl):
@@ -251,6 +257,8 @@ class EtcdClient:
                 return self._write(client, pending, request)
             case ReadKeys():
                 return self._read_keys(client, serial)
+            case CheckHistory():
+                return self._check_history(client, serial)
             case WatchKeys(revision=revision):
                 return self._watch(client, pending, revision)
             case _:
@@ -265,8 +273,19 @@ class EtcdClient:
         self._check_cluster(result["header"])
         return KeepAliveResponse(serial, int(result.get("TTL", 0)) > 0)
 
+    def _check_history(self, client: Etcd3Client, serial: int) -> Response:
+        try:
+            self._post(client, "kv/range", {"key": self._lord_key, "revision": 1})
+        except Etcd3Exception as error:
+            if _COMPACTED not in server_message(error):
+                raise
+            return HistoryChecked(serial, is_compacted=True)
+        return HistoryChecked(serial, is_compacted=False)
+
     def _change(
-        self, client: Etcd3Client, request: RegisterMember | ReleaseLordKey | RevokeLease
+        self,
+        client: Etcd3Client,
+        request: RegisterMember | ReleaseLordKey | RevokeLease | CheckSpace,
     ) -> None:
         config = self._config
         match request:
@@ -288,6 +307,11 @@ class EtcdClient:
                     "failure": [],
                 }
                 response = self._post(client, "kv/txn", body)
+            case CheckSpace():
+                # A full etcd refuses a transaction with a write even in the branch that is not
+                # taken. Without a condition, that is always the failure branch.
+                record = {"key": self._lord_key, "value": ""}
+                response = self._post(client, "kv/txn", {"failure": [{"request_put": record}]})
             case RevokeLease(lease=lease):
                 response = self._post(client, "lease/revoke", {"ID": lease})
         self._check_cluster(response["header"])

@@ -30,9 +30,11 @@ nanoseconds, which includes suspend. Clocks of different nodes are never compare
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.legion.etcd import storage
 from lowsuper.legion.etcd.responses import (
     EtcdResponseHandler,
     holder_uuid,
+    poll_interval,
     renewal_timing,
     request_timeout,
     safety_margin,
@@ -316,6 +318,9 @@ class _EtcdElectionStep(EtcdResponseHandler):
             request = ReadKeys()
         elif self._may_claim() and self.now >= self._claim_at():
             request = self._claim()
+        else:
+            checked, request = storage.next_check(node, poll_interval(self.config), self.now)
+            self.node = node.replace(storage=checked)
         return request
 
     def _claim(self) -> ClaimLordKey:

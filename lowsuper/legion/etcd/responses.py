@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.legion.etcd import storage
 from lowsuper.legion.etcd.states import (
     LANES,
     WATCH_LANE,
+    CheckSpace,
     ClaimLordKey,
     ElectionConfig,
     Heartbeat,
+    HistoryChecked,
     KeepAliveResponse,
     KeysRead,
     LeaseGranted,
@@ -143,9 +146,7 @@ class EtcdResponseHandler(ElectionStep):
         pending = getattr(self.node, lane)
         self.node = self.node.replace(**{lane: None})
         if isinstance(event, RequestFailed):
-            self.fail(lane, pending, event.reason)
-            if event.lease and event.lease == self.node.lease:
-                self.forget_lease()
+            self._on_failed(lane, pending, event)
             return
         self._record_success(pending)
         match event:
@@ -161,10 +162,36 @@ class EtcdResponseHandler(ElectionStep):
                 self._on_keys_read(pending, event)
             case WatchEnded():
                 self.node = self.node.replace(next_read=self.now)
+            case HistoryChecked():
+                self._on_history_checked(event)
             case RequestDone():
                 self._on_done(pending.request)
             case _:
                 raise AssertionError(f"unhandled event: {event!r}")
+
+    def _on_failed(self, lane: str, pending: PendingRequest, event: RequestFailed) -> None:
+        if event.is_full:  # every server would give the same answer
+            self._set_full(is_full=True)
+            self.node = self.node.replace(retry_at=self.now + request_timeout(self.config))
+            return
+        self.fail(lane, pending, event.reason)
+        if event.lease and event.lease == self.node.lease:
+            self.forget_lease()
+
+    def _set_full(self, *, is_full: bool) -> None:
+        if is_full != self.node.storage.is_full:
+            self.node = self.node.replace(storage=self.node.storage.replace(is_full=is_full))
+            text = storage.FULL if is_full else "etcd accepts writes again"
+            self.emit(LogLine(text), ReportStatus())
+
+    def _on_history_checked(self, event: HistoryChecked) -> None:
+        checked, warning = storage.on_history_checked(
+            self.node.storage, self.now, is_compacted=event.is_compacted
+        )
+        self.node = self.node.replace(storage=checked)
+        self.emit(ReportStatus())
+        if warning:
+            self.emit(LogLine(warning))
 
     def _lane_of(self, serial: int) -> str | None:
         for lane in LANES:
@@ -211,6 +238,8 @@ class EtcdResponseHandler(ElectionStep):
                 self.node = node.replace(dropped=0, next_read=self.now)
             case RevokeLease() if request.lease == node.revoke:
                 self.node = node.replace(revoke=0)
+            case CheckSpace():
+                self._set_full(is_full=False)
             case _:
                 pass
 

@@ -125,6 +125,14 @@ class WatchKeys(Record):
     revision: int
 
 
+class CheckSpace(Record):
+    """Request: make a write that changes nothing, but fails if etcd's database is full."""
+
+
+class CheckHistory(Record):
+    """Request: find out whether etcd's first revision can still be read."""
+
+
 Request = (
     GrantLease
     | KeepAlive
@@ -135,6 +143,8 @@ Request = (
     | ReadKeys
     | RevokeLease
     | WatchKeys
+    | CheckSpace
+    | CheckHistory
 )
 
 
@@ -153,6 +163,16 @@ class ServerFailure(Record):
 
     text: str
     logged_at: Ns
+
+
+class Storage(Record):
+    """What this node knows about etcd's database; see `legion.etcd.storage`."""
+
+    is_full: bool = False
+    is_compacted: bool | None = None  # None: not checked
+    next_space_check: Ns = 0
+    next_history_check: Ns = 0
+    next_warning: Ns = 0  # about the missing compaction
 
 
 class NodeState(Record):
@@ -202,6 +222,7 @@ class NodeState(Record):
     reason: str = ""  # reason for resigning
     out: str = ""  # cause of the suspension that follows resigning: "hook" or "master"
     last_lord: LordSign | None = None
+    storage: Storage = Storage()
 
 
 # Events. In a response, `serial` identifies the request.
@@ -228,7 +249,7 @@ class KeepAliveResponse(Record):
 
 
 class RequestDone(Record):
-    """Response: a `RegisterMember`, `ReleaseLordKey` or `RevokeLease` request succeeded."""
+    """Response: a request that returns no data has succeeded."""
 
     serial: int
 
@@ -272,12 +293,20 @@ class WatchEnded(Record):
     serial: int
 
 
+class HistoryChecked(Record):
+    """Response: whether etcd has ever been compacted."""
+
+    serial: int
+    is_compacted: bool
+
+
 class RequestFailed(Record):
     """Response: the request failed, although etcd may still have executed it."""
 
     serial: int
     reason: str
     lease: int = 0  # ID of a lease that etcd no longer knows, or 0
+    is_full: bool = False  # etcd refused it because its database has reached the quota
 
 
 Response = (
@@ -289,6 +318,7 @@ Response = (
     | KeysRead
     | Heartbeat
     | WatchEnded
+    | HistoryChecked
     | RequestFailed
 )
 Event = ElectionStarted | TimerExpired | BusyReported | HookFailed | QuitRequested | Response

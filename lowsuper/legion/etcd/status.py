@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import Ns, format_duration
 from lowsuper.legion import messages
+from lowsuper.legion.etcd import storage
 from lowsuper.legion.etcd.responses import holder_uuid
 from lowsuper.legion.etcd.states import NodeState
 from lowsuper.legion.states import FOLLOWER, LORD, RESIGNING, SUSPENDED
@@ -43,7 +44,10 @@ def build_status(config: ElectionConfig, node: NodeState, now: Ns) -> messages.L
     if state == FOLLOWER and not _has_contact(config, node, now):
         state = "waiting"
     until = node.until if node.state in (LORD, RESIGNING) else 0
-    note = "" if lord and state != "waiting" else _explain_no_lord(config, node, now)
+    if not lord or state == "waiting":
+        note = _explain_no_lord(config, node, now)
+    else:
+        note = "" if state == SUSPENDED else storage.find_warning(node.storage)
     return messages.LegionStatus(config.legion, state, lord, 0, 0, until, (own, *others), note=note)
 
 
@@ -54,9 +58,9 @@ def _has_contact(config: ElectionConfig, node: NodeState, now: Ns) -> bool:
 def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
     """Return the reason why the legion has no lord."""
     if node.state == SUSPENDED:
-        if node.suspended == 0:
-            return "the master is not responding"
-        return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"
+        return _explain_suspension(node, now)
+    if node.storage.is_full:
+        return storage.FULL
     if not _has_contact(config, node, now):
         error = next((t.text for t in node.server_errors if t is not None), "")
         return f"{NOT_RESPONDING}{error and f': {error}'}"
@@ -65,3 +69,9 @@ def _explain_no_lord(config: ElectionConfig, node: NodeState, now: Ns) -> str:
     if not config.valor and not any(m.valor for m in node.members):
         return "all nodes have valor 0, so none can be elected"
     return "election in progress"
+
+
+def _explain_suspension(node: NodeState, now: Ns) -> str:
+    if node.suspended == 0:
+        return "the master is not responding"
+    return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"

@@ -17,6 +17,8 @@ from lowsuper.core.spec.legion import EtcdSpec
 from lowsuper.core.spec.values import Secret
 from lowsuper.legion.etcd.client import EtcdClient, SharedClientState
 from lowsuper.legion.etcd.states import (
+    CheckHistory,
+    CheckSpace,
     ElectionConfig,
     GrantLease,
     KeepAlive,
@@ -526,3 +528,30 @@ def test_error_of_a_stream_is_an_object(mock):
             lease_keepalive=[(status, error)],
         )
         assert GONE.partition(": ")[2] in found.reason or "lease not found" in found.reason
+
+
+def test_checks_recognize_a_compacted_and_a_full_database_without_writing(tmp_path):
+    need(shutil.which("etcd") is not None, "etcd (etcd-server)")
+    with contextlib.ExitStack() as stack:
+        (server,) = stack.enter_context(contextlib.closing(Cluster(tmp_path, 1))).members
+        config = ElectionConfig("l", 1, "n", "uuid", (server.url,), 100 * SECOND, 0)
+        client = EtcdClient(
+            SharedClientState(EtcdSpec(config.servers, config.ttl)), config, 0, print
+        )
+        stack.callback(client.close)
+
+        def send(request):
+            return client.execute(PendingRequest(1, 0, 0, config.ttl, request))
+
+        send(GrantLease(100))
+        assert send(CheckSpace()) == RequestDone(1)
+        header = server.ask("kv/put", key="YQ==")["header"]
+        assert header["revision"] == "2"
+        assert not send(CheckHistory()).is_compacted
+        server.ask("kv/compaction", revision=2)
+        assert send(CheckHistory()).is_compacted
+        server.ask(
+            "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=header["member_id"]
+        )
+        assert send(CheckSpace()).is_full
+        assert send(GrantLease(100)).is_full

@@ -54,7 +54,7 @@ PURE = {
         "legion.states",
     ),
     *("legion.udp.status", "legion.etcd.responses", "legion.etcd.election"),
-    *("legion.etcd.states", "legion.etcd.status"),
+    *("legion.etcd.states", "legion.etcd.status", "legion.etcd.storage"),
 }
 STDLIB_OF_PURE = {"_signal", "collections", "contextlib", "functools", "operator"}
 STDLIB_OF_PURE_BY_MODULE = {
