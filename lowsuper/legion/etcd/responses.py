@@ -161,13 +161,20 @@ class EtcdResponseHandler(ElectionStep):
             case KeysRead():
                 self._on_keys_read(pending, event)
             case WatchEnded():
-                self.node = self.node.replace(next_read=self.now)
+                self._on_watch_ended(pending)
             case HistoryChecked():
                 self._on_history_checked(event)
             case RequestDone():
                 self._on_done(pending.request)
             case _:
                 raise AssertionError(f"unhandled event: {event!r}")
+
+    def _on_watch_ended(self, pending: PendingRequest) -> None:
+        node = self.node
+        # A new watch can also end because of a change from before it began.
+        was_established = pending.sent <= node.changed
+        watched_until = self.now if was_established else node.watched_until
+        self.node = node.replace(next_read=self.now, watched_until=watched_until)
 
     def _on_failed(self, lane: str, pending: PendingRequest, event: RequestFailed) -> None:
         if event.is_full:  # every server would give the same answer
@@ -312,7 +319,7 @@ class EtcdResponseHandler(ElectionStep):
             renewed = node.last_lord.until + _longest_stall(self.config)
         # Any later, the lord may have resigned long before it could reach etcd again.
         if self.now < renewed + _tolerated_outage(self.config):
-            self.record_lord(member.uuid, member.name, self.now)
+            self.record_lord(member.uuid, member.name, max(node.last_read, node.watched_until))
 
     def _find_member(self, holder: LordKeyHolder | None) -> Member | None:
         return next((m for m in self.node.members if m.uuid == holder_uuid(holder)), None)

@@ -188,6 +188,7 @@ class NodeState(Record):
     work: PendingRequest | None = None
     watch: PendingRequest | None = None
     watch_at: Ns = 0  # earliest time for the next watch
+    watched_until: Ns = 0  # a watch has shown that no key was deleted before this time
     server_errors: tuple[ServerFailure | None, ...] = ()  # indexed by server
     lease: int = 0  # etcd lease ID, or 0
     alive: Ns = 0  # send time of the latest request that confirmed the etcd lease
