@@ -70,6 +70,9 @@ class Step(NamedTuple):
         return re.fullmatch(".*".join(parts), " ".join(words)) is not None
 
 
+HEALTHY = Step("lowsuper is-healthy", "healthy")
+
+
 def parse_guide(text: str) -> Iterator[Step]:
     """Yield the steps of a guide. Raise ValueError rather than skip a malformed block."""
     if _MARKER.search(_BLOCK.sub("", text)):
@@ -89,6 +92,15 @@ def parse_guide(text: str) -> Iterator[Step]:
                 pass
             case _:
                 raise ValueError(f"invalid test comment: {block['directive']}")
+
+
+def add_health_checks(steps: list[Step], pattern: str, check: Step = HEALTHY) -> list[Step]:
+    """Require the guide's stack to be healthy after each command that matches a pattern."""
+    checked = []
+    for step in steps:
+        checked += [step, check] if re.match(pattern, step.command) else [step]
+    assert checked != steps, f"no command matches {pattern}"
+    return checked
 
 
 class Shell:
@@ -154,9 +166,9 @@ class Shell:
             # Most attempts start Python, which delays the awaited result on a busy host.
             interval = min(interval * 1.5, MAX_RETRY_INTERVAL)
 
-    def run_guide(self, name: str, timeout: float = TIMEOUT) -> None:
-        """Check every step of the named file in docs/."""
+    def run_guide(self, name: str, timeout: float = TIMEOUT, healthy_after: str = "") -> None:
+        """Check every step of the named file in docs/; see also `add_health_checks`."""
         steps = list(parse_guide((DOCS / name).read_text(encoding="utf-8")))
         assert steps, f"{name} contains no commands"
-        for step in steps:
+        for step in add_health_checks(steps, healthy_after) if healthy_after else steps:
             self.check(step, timeout)

@@ -11,7 +11,7 @@ from built_appliances import CONFIG, build, run
 from machine import on_demand
 from target import ARCHITECTURES, Target
 
-from tests.support.guides import DOCS, Shell
+from tests.support.guides import DOCS, Shell, Step
 
 GUIDE = DOCS / "appliance.rst"
 
@@ -24,6 +24,7 @@ def test_guide(images, tmp_path):
         program = 'python "$LOWSUPER/vagrant/appliance/appliance.py"'
         shell.run(f'appliance() {{ {program} "$@" || {{ sleep 3; false; }}; }}')
         shell.run_guide("appliance.rst", timeout=600)
+        shell.check(Step("appliance ssh --output v1 lowsuper is-healthy", "healthy"), timeout=600)
 
 
 NTP_SERVER = """

@@ -8,7 +8,7 @@ import time
 import pytest
 from machine import TIMEOUT, open_machine
 
-from tests.support.guides import DOCS, parse_guide
+from tests.support.guides import DOCS, Step, add_health_checks, parse_guide
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +21,9 @@ def run_step(machine, step):
 
 
 def run_guide(machine):
-    for step in parse_guide((DOCS / "server.rst").read_text()):
+    steps = list(parse_guide((DOCS / "server.rst").read_text()))
+    healthy = Step("lowsuper -n shop is-healthy", "healthy")
+    for step in add_health_checks(steps, "redis-cli|lowsuper reexec", healthy):
         if step.command == "reboot":
             machine.reboot()
             machine.wait("test -e /var/lib/redis/shop.rdb && systemctl is-active lowsuper@shop")

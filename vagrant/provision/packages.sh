@@ -198,3 +198,13 @@ unpack_rsyslog() {
   fi
   unpack "$venv/rsyslog" rsyslog libestr0 libfastjson4
 }
+
+# Extract promtool for the test of the Monitoring guide. Its package would also install a server.
+unpack_prometheus() {
+  [ ! -e "$venv/prometheus" ] || return 0
+  if ! apt-cache show prometheus >/dev/null 2>&1; then
+    inform 'prometheus is not in the package lists; run apt-get update'
+    return
+  fi
+  unpack "$venv/prometheus" prometheus
+}

@@ -66,6 +66,7 @@ install_test_programs() {
   [ -n "$marks" ] || unpack_kernel "$venv/vm" $vm_kernels
   unpack_sshd
   unpack_rsyslog
+  [ -n "$marks" ] || unpack_prometheus
 }
 
 # Install the part of the extra "test" that needs no compiler.

@@ -73,6 +73,7 @@ def test_both_migrations(shell):
     shell.check(reload)
     shell.check(Step("grep -c 'Stats server enabled' daemons.log", "2", retry=True))
     assert_no_request_failed(shell)
+    shell.check(Step("lowsuper -n daemons.ini is-healthy", "healthy"))
     # The shell's timeout is shorter than stop_timeout, so SIGKILL cannot make this pass.
     shell.check(Step("lowsuper -n daemons.ini stop uwsgi && ! request", "..."))
 

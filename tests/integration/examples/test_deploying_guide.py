@@ -80,7 +80,7 @@ def start_shop(shell, file, edit):
 
 @pytest.mark.slow
 def test_deploying_guide(shell):
-    shell.run_guide("deploying.rst")
+    shell.run_guide("deploying.rst", healthy_after="curl|sh deploy.sh")
 
 
 @pytest.mark.slow

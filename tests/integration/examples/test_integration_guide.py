@@ -24,3 +24,4 @@ def test_guide(tmp_path):
     with Shell(tmp_path, {"LOWSUPER": str(ROOT)}) as shell:
         shell.check(Step(SETUP))
         shell.run_guide("integration-tests.rst", timeout=120)
+        shell.check(Step("lowsuper run -q services.ini -- lowsuper is-healthy", "...healthy..."))

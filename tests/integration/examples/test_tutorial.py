@@ -14,4 +14,5 @@ def test_tutorial(tmp_path):
     with Shell(tmp_path) as shell:
         for program in ("gunicorn", "redis-server", "curl"):
             need(shell.run(f"command -v {program}")[0] == 0, program)
-        shell.run_guide("tutorial.rst")
+        # The commands with || show a failure.
+        shell.run_guide("tutorial.rst", healthy_after=r"lowsuper (wait|apply|why|restart)[^|]*$")

@@ -13,4 +13,4 @@ from tests.support.masters import find_program, needs_root
 def test_development_guide(open_masters):
     find_program("pg_isready")
     with Shell(open_masters.directory) as shell:
-        shell.run_guide("workstation.rst")
+        shell.run_guide("workstation.rst", healthy_after="lowsuper (wait|exec)")

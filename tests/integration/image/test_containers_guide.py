@@ -107,7 +107,7 @@ def shell(tmp_path):
 
 
 def test_containers_guide(shell):
-    shell.run_guide("containers.rst")
+    shell.run_guide("containers.rst", healthy_after="curl|lowsuper (exec|apply)")
     shell.check(Step("ls /srv/images/scratch", retry=True))
 
 

@@ -1,0 +1,58 @@
+"""The report and the Prometheus rules of the Monitoring guide begin and end with a problem."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.guides import DOCS, Shell, Step, parse_guide
+from tests.support.masters import need, needs_root
+
+pytestmark = [needs_root, pytest.mark.slow]
+
+PROMTOOL = Path(sys.prefix) / "prometheus/usr/bin/promtool"  # unpacked by vagrant/provision.sh
+MAIL = r"mkdir bin && printf '#!/bin/sh\ncat >>~/mailbox\n' >bin/mail && chmod +x bin/mail"
+REPORT = "lowsuper wait -q report --stopped && : >mailbox && lowsuper start -q report; cat mailbox"
+SCRAPE = "curl -s http://127.0.0.1:9180/metrics | grep ^lowsuper_problem"
+
+
+def test_monitoring_guide(tmp_path):
+    need(PROMTOOL.exists(), "promtool")
+    with Shell(tmp_path) as shell:
+        shell.check(Step(f"{MAIL} && PATH=~/bin:$PATH"))
+        for step in parse_guide((DOCS / "monitoring.rst").read_text(encoding="utf-8")):
+            if step.command.startswith("touch orders"):
+                shell.check(Step(REPORT, "backup: failed: ... start backup"))
+                count, sample = shell.run(SCRAPE)[1].splitlines()
+            shell.check(step)
+        shell.check(Step(REPORT, ""))
+        shell.check(Step(SCRAPE, "lowsuper_problems 0"))
+        assert count == "lowsuper_problems 1"
+        (tmp_path / "test.yml").write_text(json.dumps(describe_rule_test(*sample.split())))
+        shell.check(Step(f"{PROMTOOL} test rules test.yml", "...SUCCESS"))
+
+
+def describe_rule_test(series, value):
+    """Return a test for promtool in which a problem lasts for 3 minutes, and the master for 6."""
+    problem = {
+        "exp_labels": {"subject": "backup", "reason": "failed"},
+        "exp_annotations": {"summary": "backup: failed"},
+    }
+    down = {"exp_labels": {"job": "lowsuper"}}
+    test = {
+        "interval": "1m",
+        "input_series": [
+            {"series": series, "values": f"{value} {value} {value} stale"},
+            {"series": 'up{job="lowsuper"}', "values": "1 1 1 1 1 1 0 0 0"},
+        ],
+        "alert_rule_test": [
+            {"eval_time": "2m", "alertname": "LowsuperProblem", "exp_alerts": [problem]},
+            {"eval_time": "4m", "alertname": "LowsuperProblem", "exp_alerts": []},
+            {"eval_time": "4m", "alertname": "LowsuperDown", "exp_alerts": []},
+            {"eval_time": "8m", "alertname": "LowsuperDown", "exp_alerts": [down]},
+        ],
+    }
+    return {"rule_files": ["lowsuper.rules.yml"], "tests": [test]}
