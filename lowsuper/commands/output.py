@@ -42,7 +42,10 @@ def render_status(
     daemons = [Daemon(fields) for fields in response["daemons"]]
     show_memory = len(daemons) <= MAX_MEMORY_READS or screen.is_terminal() or call.has("memory")
     sizes = memory.read(daemons) if show_memory else [None] * len(daemons)
-    rows = table.build_rows(daemons, response["monotonic"], sizes)
+    restarting = None
+    if "problems" in response:
+        restarting = {x["subject"] for x in response["problems"] if x["reason"] == "restarting"}
+    rows = table.build_rows(daemons, response["monotonic"], sizes, restarting)
     color = screen.wants_color(call.options.get("color", "auto"))
     text = table.format_table(rows, color=color, width=screen.width(), wrap=not call.has("watch"))
     if response.get("devices") and (named or not call.names):

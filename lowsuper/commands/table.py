@@ -9,7 +9,7 @@ from lowsuper.core.base.units import SECOND, format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
     from typing import Any
 
     from lowsuper.client import Daemon, Exit
@@ -90,7 +90,7 @@ def format_exit(last: Exit | None, now: float) -> str:
 
 
 def is_flapping(daemon: Daemon, now: float) -> bool:
-    """Return whether a running daemon appears to be in a restart loop."""
+    """Return whether a running daemon of an older master appears to be in a restart loop."""
     is_young = daemon.is_active and now - (daemon.since or now) < FLAPPING_UPTIME
     if not is_young or daemon.restarts < FLAPPING_RESTARTS:
         return False
@@ -107,7 +107,7 @@ def has_watch_loop(daemon: Daemon, now: float) -> bool:
     return now < daemon.watch_loop_until and daemon.state != "stopped"
 
 
-def describe_note(daemon: Daemon, now: float) -> str:
+def describe_note(daemon: Daemon, now: float, restarting: Container[str] | None = None) -> str:
     """Return the NOTE column: the next start, the sd_notify status or details of the state."""
     rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
     if daemon.next_try is not None:
@@ -124,7 +124,8 @@ def describe_note(daemon: Daemon, now: float) -> str:
     details = ("disabled" if daemon.disabled else "", loop, probe, rollout, daemon.status_text)
     if detail := next(filter(None, details), ""):
         return escape(detail)
-    if is_flapping(daemon, now):
+    is_looping = is_flapping(daemon, now) if restarting is None else daemon.name in restarting
+    if is_looping and daemon.is_active:
         return f"restarted {daemon.restarts} times"
     if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:
         return daemon.words.partition(", ")[2] if daemon.is_active and not daemon.pid else ""
@@ -149,13 +150,17 @@ _STATES_WITHOUT_NOTE = frozenset(("running", "ready", "stopped", "done", "schedu
 
 
 def build_rows(
-    daemons: Sequence[Daemon], now: float, memory: Sequence[int | None]
+    daemons: Sequence[Daemon],
+    now: float,
+    memory: Sequence[int | None],
+    restarting: Container[str] | None = None,
 ) -> list[tuple[str, ...]]:
     """Return one row of cells per daemon, in the order of `HEADERS`.
 
     Args:
         now: CLOCK_MONOTONIC in seconds.
         memory: Each daemon's memory usage in bytes.
+        restarting: The daemons that have this problem; None if the master is too old to tell.
     """
     rows: list[tuple[str, ...]] = []
     for daemon, size in zip(daemons, memory, strict=True):
@@ -170,7 +175,7 @@ def build_rows(
                 format_exit(daemon.exit, now),
                 daemon.kill_domain or EMPTY_CELL,
                 format_size(size),
-                describe_note(daemon, now),
+                describe_note(daemon, now, restarting),
             )
         )
     return rows

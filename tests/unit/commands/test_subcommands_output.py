@@ -517,3 +517,9 @@ def test_why_detects_restart_loops_regardless_of_status_text(restarts, status_te
     fields = {"state": "ready", "restarts": restarts, "status_text": status_text}
     older_status = {"monotonic": 100.0, "daemons": [{"name": "web", **fields}]}
     assert (not Verdict(older_status).notable) is healthy
+
+
+def test_note_about_restarts_follows_the_master():
+    worker = Reasons({"name": "worker", "state": "running", "restarts": 5})
+    assert table.describe_note(worker, 100.0, {"worker"})
+    assert not table.describe_note(worker, 100.0, set())
