@@ -618,7 +618,7 @@ class SimulatedMaster:
         self.reading = None
 
     def time_to_next_run(self, name: str) -> int | None:
-        """Return the time until a job is due. The simulation begins at midnight."""
+        """Return the time until a job is due. The simulated clock counts from 1970."""
         job = self.supervisor.specs[name]
         return job.every or find_next(job.at[0], self.time, UTC) - self.time
 

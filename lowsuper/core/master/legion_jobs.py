@@ -90,10 +90,11 @@ def forget(state: MasterState, names: Names) -> MasterState:
 
 
 def find_unresolved(state: MasterState, daemons: Daemons, now: Ns) -> list[LostRun]:
-    """Return the lost runs whose jobs have neither run nor been due since."""
+    """Return the lost runs of the enabled jobs that have neither run nor been due since."""
     return [
         each
         for each in state.lost_runs
         if each.name in daemons and daemons[each.name].run == each.run
+        if each.name not in state.manually_stopped
         if each.until is None or now < each.until
     ]

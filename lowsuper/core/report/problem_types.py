@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         "unchecked",
         "stuck",
         "job-late",
+        "job-missed",
         "not-deployed",
         "no-lord",
         "device",

@@ -11,9 +11,12 @@ tests/sim/rules/problems.txt.
 from __future__ import annotations
 
 from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
+from lowsuper.core.master import legion_jobs
 from lowsuper.core.master.conditions import is_inactive
 from lowsuper.core.master.states import ENDED, STOPPING
 from lowsuper.core.report.daemon_problems import DaemonExaminer
+from lowsuper.core.report.log_events import ScheduledRunLost
+from lowsuper.core.report.messages import describe_lost_run
 from lowsuper.core.report.problem_types import MASTER, Findings, Note, Problem
 from lowsuper.core.spec.devices import PENDING, list_devices
 from lowsuper.core.spec.model import MANUAL
@@ -36,6 +39,7 @@ def find_problems(facts: Facts, now: Ns, names: Collection[str] | None = None) -
         *_examine_devices(facts, now),
         *_examine_legions(facts, now),
         *DaemonExaminer(facts, now).examine(facts.table.configured if names is None else names),
+        *_examine_lost_runs(facts, now),
         *_examine_outputs(facts),
         *_examine_alerts(facts),
     ]
@@ -106,6 +110,13 @@ def _examine_legions(facts: Facts, now: Ns) -> Iterator[Problem | Note]:
             else:
                 text += "; check the other nodes and the network with lowsuper legion"
                 yield Problem(subject, "no-lord", since, text)
+
+
+def _examine_lost_runs(facts: Facts, now: Ns) -> Iterator[Problem]:
+    for lost in legion_jobs.find_unresolved(facts.master, facts.table.states, now):
+        event = ScheduledRunLost(lost.name, lost.legion, lost.cause, lost.due, lost.node)
+        text = f"{describe_lost_run(event)}; to dismiss this, run lowsuper reset-failed {lost.name}"
+        yield Problem(lost.name, "job-missed", lost.since, text)
 
 
 def _examine_outputs(facts: Facts) -> Iterator[Problem]:

@@ -311,3 +311,19 @@ def test_successor_that_was_started_by_hand_is_replaced(masters, options):
                 successor.kill()
         wait_until(lambda: wait_job(control) not in (old, successor.pid), master=master)
     assert master.stop() == 0
+
+
+def test_run_that_is_due_before_the_election_is_reported_and_not_started(masters, options):
+    master = masters.start(options.replace(" 10 aes", " 0 aes"))  # an arbiter is never elected
+    due = int(time.time()) + 1
+    # The zone's offset turns that second into a full minute.
+    zone = f"env = TZ=AAA0:00:{due % 60:02}\n"
+    schedule = time.strftime("%M %H * * *", time.gmtime(due))
+    masters.write(f"{options}{zone}{JOB}at = {schedule}\non_failure = echo alert $FAILED_REASON\n")
+    with connect(socket_of(masters)) as control:
+        control.apply(wait=True)  # the election takes two seconds
+        master.wait_output("^alert job-missed$")
+        master.expect_no_event("DaemonStarted", name="job")
+        assert [each.reason for each in control.problems()] == ["job-missed"]
+        control.reset_failed("job")
+        assert not control.problems()
