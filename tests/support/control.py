@@ -18,12 +18,16 @@ def socket_of(masters, name: str = "test") -> str:
     return str(Path(masters.directory) / ".run" / f"{name}.sock")
 
 
-def wait_listening(path: str | Path) -> None:
-    """Wait until a Unix socket accepts connections. Its file exists slightly earlier."""
+def wait_listening(path: str | Path) -> str:
+    """Wait until a Unix socket accepts connections. Its file exists slightly earlier.
+
+    Returns the path, for `Client`.
+    """
     for _ in attempts(f"no process listens on {path}"):
         with contextlib.suppress(FileNotFoundError, ConnectionRefusedError):
             connect(str(path)).close()
-            return
+            break
+    return str(path)
 
 
 RESPONSE_SCHEMAS = {

@@ -8,28 +8,33 @@ from pathlib import Path
 from zlib import crc32
 
 from tests.support.control import Client, socket_of
+from tests.support.descriptors import read_fds
 from tests.support.masters import (
     Master,
     children_of,
     is_alive,
     name_of,
 )
+from tests.support.polling import wait_until
 
 
 def find_logger(directory: Path) -> int:
-    """Return the pid of the logger that has a FIFO of this test open."""
+    """Return the pid of the logger that has a FIFO of this test open, or 0. Needs root."""
     for entry in os.listdir("/proc"):
         if not entry.isdigit() or name_of(int(entry)) != "lowsuper-logger":
             continue
         try:
-            links = [
-                os.readlink(f"/proc/{entry}/fd/{fd}") for fd in os.listdir(f"/proc/{entry}/fd")
-            ]
+            links = read_fds(int(entry)).values()
         except OSError:
             continue
         if any(link.startswith(f"{directory}/") for link in links):
             return int(entry)
     return 0
+
+
+def wait_logger(directory: Path) -> int:
+    """Like `find_logger`, but wait for one. A signal for pid 0 would hit the test run itself."""
+    return wait_until(lambda: find_logger(directory), "no logger")
 
 
 def read_all(path: Path) -> list[bytes]:

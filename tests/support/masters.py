@@ -27,7 +27,7 @@ import pytest
 
 from lowsuper.linux import native
 from tests.support.events import PREFIX, Event
-from tests.support.polling import DEADLINE, attempts
+from tests.support.polling import DEADLINE, attempts, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 SUPPORT = ROOT / "tests" / "support"
@@ -242,14 +242,26 @@ class Master:
 
     def wait_idle(self, pause: float = 0.2) -> None:
         """Wait until the master sleeps, and has done so for `pause` seconds."""
+        self._wait_asleep([self.pid], pause)
+
+    def expect_no_wakeup(self, seconds: float, pids: Sequence[int] = ()) -> None:
+        """Assert that the master, or these processes, fall asleep and then stay so for a while."""
+        pids = pids or [self.pid]
+        before = self._wait_asleep(pids, 0.2)
+        time.sleep(seconds)  # this wait is the measurement
+        assert {pid: count_switches(pid) for pid in pids} == before, describe(pids)
+
+    def _wait_asleep(self, pids: Sequence[int], pause: float) -> dict[int, int]:
+        """Wait until processes have slept for `pause` seconds; return their context switches."""
         before = None
-        for _ in attempts(lambda: f"the master is still busy:\n{self.text}", interval=pause):
-            status = status_of(self.pid)
-            switches = status["voluntary_ctxt_switches"], status["nonvoluntary_ctxt_switches"]
-            if status["State"].startswith("S") and switches == before:
-                return
+        for _ in attempts(lambda: f"still busy: {describe(pids)}\n{self.text}", interval=pause):
+            are_asleep = all(status_of(pid)["State"].startswith("S") for pid in pids)
+            switches = {pid: count_switches(pid) for pid in pids}
+            if are_asleep and switches == before:
+                break
             before = switches
             self.drain()
+        return switches
 
     def guard(self) -> int:
         """Return the PID of the master's guard process."""
@@ -617,6 +629,11 @@ def cmdline_of(pid: int) -> str:
         return ""
 
 
+def wait_cmdline(pid: int) -> str:
+    """Like `cmdline_of`, for a new daemon. Its start is logged before execve(2) has set these."""
+    return wait_until(lambda: cmdline_of(pid), f"process {pid} has no arguments")
+
+
 def describe(pids) -> str:
     """Format the PIDs and command lines of processes for an error message."""
     words = []
@@ -633,6 +650,11 @@ def status_of(pid: int) -> dict[str, str]:
     """Return /proc/PID/status as a dictionary."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}
+
+
+def count_switches(pid: int) -> int:
+    status = status_of(pid)
+    return int(status["voluntary_ctxt_switches"]) + int(status["nonvoluntary_ctxt_switches"])
 
 
 # Files.

@@ -5,19 +5,9 @@ from __future__ import annotations
 import os
 import time
 
-from tests.support.masters import (
-    status_of,
-)
-
-SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
-
 
 def expect_idle(master):
-    master.wait_idle()
-    before = status_of(master.pid)
-    time.sleep(1.0)  # this wait is the measurement
-    after = status_of(master.pid)
-    assert [after[kind] for kind in SWITCHES] == [before[kind] for kind in SWITCHES]
+    master.expect_no_wakeup(1.0)
 
 
 def begin(masters, puppet, keys, more=""):

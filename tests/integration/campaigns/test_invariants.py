@@ -22,12 +22,11 @@ from tests.support.control import socket_of
 from tests.support.events import killed
 from tests.support.masters import (
     DEADLINE,
-    children_of,
     is_alive,
-    name_of,
     needs_root,
     quote,
     send,
+    wait_child,
     wait_file,
     wait_gone,
     wait_text,
@@ -50,15 +49,11 @@ def status(masters):
         return client.status()["web"]
 
 
-def find_child(master, name):
-    return wait_until(lambda: [p for p in children_of(master.pid) if name_of(p) == name], name)[0]
-
-
 @pytest.mark.slow_matrix
 @pytest.mark.parametrize("fault", ["stopped master", "killed master", "killed relay"])
 def test_output_with_a_log_probe_is_complete(masters, fault):
     master = masters.start(web(f"echo 0; {WAIT}; seq 200000; touch done", "ready = log:0", ROTATED))
-    relay = find_child(master, "lowsuper-relay")
+    relay = wait_child(master.pid, "lowsuper-relay")
     if fault == "killed relay":
         send(relay, signal.SIGKILL)
         wait_gone(relay)
@@ -164,7 +159,7 @@ def test_output_continues_the_stopped_logger_of_an_earlier_master(masters, has_m
     masters.allow_survivors()
     text = web(f"{WAIT}; while echo line; do sleep 0.1; done", SMART, ROTATED)
     master = masters.start(text)
-    logger = find_child(master, "lowsuper-logger")
+    logger = wait_child(master.pid, "lowsuper-logger")
     assert master.stop() == 0
     if has_master:
         masters.start(text)

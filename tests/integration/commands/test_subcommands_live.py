@@ -19,11 +19,13 @@ from tests.support.masters import (
     NOBODY,
     RUNTIME,
     Masters,
+    cmdline_of,
     is_alive,
     needs_root,
     replace_file,
     wait_gone,
 )
+from tests.support.polling import wait_until
 from tests.support.shell import DEADLINE, PROGRAM, Shell
 
 
@@ -109,9 +111,10 @@ def test_start_reports_failed_dependency(masters, shell):
 def test_processes_of_a_jail_are_shown_from_outside(masters, shell, tmp_path):
     root = make_root(tmp_path / "root")
     text = "attach-daemon2 = name=web,cmd=/bin/sh -c '/bin/sleep 1000; exit 1'\n"
-    masters.start(f"{text}namespace = {root}:testns\n")
+    master = masters.start(f"{text}namespace = {root}:testns\n")
     inner = shell.pipe("status").stdout.splitlines()[1]
     assert re.match(r"web +running +\d\d? .* [\d.]+[KM]$", inner)
+    wait_until(lambda: "/bin/sleep\0001000\0" in map(cmdline_of, master.family()), "no child")
     lines = shell.pipe("tree").stdout.splitlines()
     assert lines[:2] == ["the daemons run in a jail; showing pids on the host", "web  running"]
     pid = re.match(r"   `- (\d+) /bin/sleep 1000 ", lines[3])[1]
@@ -156,7 +159,8 @@ def test_start_waits_for_readiness(masters, shell, tmp_path):
 
 
 def test_stop_of_a_stubborn_daemon_ends_at_its_deadline(masters, shell):
-    masters.start(daemons("name=web,cmd={D}/ignore_term.sh,stop_timeout=1s"))
+    master = masters.start(daemons("name=web,cmd={D}/ignore_term.sh,stop_timeout=3s"))
+    master.wait_output("settled")
     done = shell.pipe("stop", "web", "--timeout", "0.2")
     assert (done.returncode, done.stdout) == (124, "")
     assert shell.pipe("stop", "web").stdout == "web: down\n"
@@ -166,7 +170,10 @@ def test_stop_of_a_stubborn_daemon_ends_at_its_deadline(masters, shell):
 @pytest.mark.slow
 def test_progress_lists_pending_daemons(masters, shell, tmp_path):
     file = tmp_path / "there"
-    slow, web = f"name=slow,cmd=sleep 1000,ready=file:{file}", "name=web,cmd=sleep 9,requires=slow"
+    slow, web = (
+        f"name=slow,cmd=sleep 1000,ready=file:{file}",
+        "name=web,cmd=sleep 999,requires=slow",
+    )
     master = masters.begin(daemons(web, slow, "name=db,cmd={D}/ignore_term.sh,stop_timeout=3s"))
     master.wait_started("slow")
     file.touch()
@@ -206,6 +213,7 @@ def test_apply_reports_pending_daemons(masters, shell, tmp_path):
 
 def test_shutdown_reports_pending_daemons(masters, shell):
     master = masters.start(daemons("name=web,cmd={D}/ignore_term.sh,stop_timeout=2s"))
+    master.wait_output("settled")
     done = shell.pipe("shutdown")
     assert done.returncode == 0
     assert re.match(r"waiting for web, pid \d+, for [\d.]+ (ms|s)", done.stdout)

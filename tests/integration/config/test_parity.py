@@ -26,6 +26,7 @@ from tests.support.masters import (
     replace_file,
     send,
     shown,
+    wait_cmdline,
     wait_gone,
     wait_text,
 )
@@ -107,8 +108,7 @@ def expect_trimmed(masters):
 
 def expect_last_command(masters):
     master = masters.start("attach-daemon2 = command=sleep 1,cmd=sleep 2,exec=sleep 999,name=one")
-    with open(f"/proc/{master.pid_of('one')}/cmdline") as file:
-        assert file.read() == "sleep\0999\0"
+    assert wait_cmdline(master.pid_of("one")) == "sleep\0999\0"
 
 
 def expect_signal_names(masters):

@@ -13,9 +13,10 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.descriptors import wait_fds
-from tests.support.events import JAIL_RELOADING, killed
+from tests.support.events import JAIL_RELOADING
 from tests.support.jails import PatchedMaster, make_root
 from tests.support.masters import NOBODY, has_cgroups, is_alive, members_of, need, needs_root
+from tests.support.polling import wait_until
 
 SLEEP = "attach-daemon2 = name={},cmd=sleep 1000{}\n"
 
@@ -282,24 +283,26 @@ def test_changed_daemon_restarts_with_old_identity_until_replaced(open_masters, 
     uids = open_masters.directory / "uids"
     uids.touch()
     uids.chmod(0o666)
-    web = "attach-daemon2 = name=web,cmd={D}/ignore_term.sh,requires=db,stop_timeout=2\n"
+    web = "attach-daemon2 = name=web,cmd={D}/ignore_term.sh,requires=db,stop_timeout=1h\n"
     crashes = f"sh -c 'id -u >> {uids}; sleep 0.1; exit 1'"
     db = f"attach-daemon2 = name=db,cmd={crashes},uid=nobody,backoff=10ms..10ms,log={log}\n"
     master = open_masters.start(db + web)
+    master.wait_output("settled")
     with Client(socket_of(open_masters)) as client:
         client.wait("running", "web")
         open_masters.write(sleeper("db") + web)  # root's, and without such a log
         client.done("reload")
         count = len(uids.read_text().split())
-        master.wait_event("DaemonStopped", name="web", status=killed(signal.SIGKILL))
-    found = uids.read_text().split()
-    assert len(found) > count + 1, master.text
-    assert set(found) == {str(NOBODY)}
-    assert master.stop() == 0
+        wait_until(lambda: len(uids.read_text().split()) > count + 1, "no restart", master=master)
+        assert is_alive(master.pid_of("web"))
+        client.done("shutdown", kill=True)
+    assert set(uids.read_text().split()) == {str(NOBODY)}
+    assert master.wait() == 0
 
 
 def test_shutdown_reports_pending_daemons(masters):
     master = masters.start("attach-daemon2 = name=web,cmd={D}/ignore_term.sh,stop_timeout=1\n")
+    master.wait_output("settled")
     with Client(socket_of(masters)) as client:
         client.wait("running", "web")
         pid = client.daemon("web")["pid"]
@@ -316,6 +319,7 @@ def test_shutdown_reports_pending_daemons(masters):
 
 def test_shutdown_kill_does_not_wait(masters):
     master = masters.start("attach-daemon2 = name=web,cmd={D}/ignore_term.sh,stop_timeout=60\n")
+    master.wait_output("settled")
     with Client(socket_of(masters)) as client:
         client.done("shutdown", kill=True)
     assert master.wait() == 0
@@ -340,15 +344,7 @@ def test_idle_master_imports_nothing_and_never_wakes(masters):
         client.done("status")
         master.wait_output("IMPORT _json")
         # An idle client does not wake the master.
-        master.wait_idle()
-        before = read_switches(master.pid)
-        time.sleep(0.3)  # this wait is the measurement
-        assert read_switches(master.pid) == before
-
-
-def read_switches(pid: int) -> int:
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return sum(int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt"))
+        master.expect_no_wakeup(0.3)
 
 
 @pytest.mark.parametrize("option", ["control", "stats", "metrics"])
@@ -362,10 +358,7 @@ def test_out_of_band_byte_does_not_block_server(masters, option):
         odd.send(b"x", socket.MSG_OOB)
         for _ in range(3):
             client.done("hello")
-        master.wait_idle()
-        before = read_switches(master.pid)
-        time.sleep(0.3)  # this wait is the measurement
-        assert read_switches(master.pid) == before
+        master.expect_no_wakeup(0.3)
         odd.send(b"y", socket.MSG_OOB)
         client.done("hello")
     assert master.stop() == 0

@@ -368,15 +368,8 @@ def test_idle_master_does_not_wake_up(masters, tmp_path):
     for _ in range(3):
         read_json(tmp_path / "s.sock")
         fetch_page(tmp_path / "m.sock")
-
-    def count():
-        text = Path(f"/proc/{master.pid}/status").read_text()
-        return int(re.search(r"^voluntary_ctxt_switches:\s+(\d+)", text, re.MULTILINE)[1])
-
     wait_until(lambda: timers_of(master.pid) == {"(0, 0)"})
-    before = count()
-    time.sleep(0.5)  # nothing may happen during this time
-    assert count() == before
+    master.expect_no_wakeup(0.5)
 
 
 def timers_of(pid):

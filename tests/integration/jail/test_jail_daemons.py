@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import lowsuper
-from tests.support.control import Client
+from tests.support.control import Client, wait_listening
 from tests.support.descriptors import read_idle_fds
 from tests.support.events import JAIL_RELOADING
 from tests.support.jails import PatchedMaster, find_jail_init, make_root
@@ -72,7 +72,7 @@ def test_daemon_output_follows_a_reopened_log(masters, jail, tmp_path):
 def test_wait_includes_the_creation_of_the_jail(masters, jail, command, tmp_path, verb):
     os.mkfifo(gate := tmp_path / "gate")
     masters.begin(f"{jail}exec-pre-jail = cat {gate}\n{DAEMON}")
-    wait_file(tmp_path / "control")
+    wait_listening(tmp_path / "control")
     with subprocess.Popen(command(verb, "a", "--timeout", str(DEADLINE))) as patient:
         code = subprocess.call(command(verb, "a", "--timeout", "0.5"), timeout=DEADLINE)
         gate.write_text("")

@@ -9,8 +9,9 @@ import pytest
 
 from lowsuper import Client, ClientError
 from lowsuper.check.command import main as check
+from tests.support.control import wait_listening
 from tests.support.jails import find_jail_init, make_root
-from tests.support.masters import needs_root, wait_file
+from tests.support.masters import needs_root
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -84,7 +85,7 @@ def test_read_only_root_needs_its_mount_points_or_an_overlay(masters, configure,
 def test_rejected_reload_keeps_the_jail(masters, configure, tmp_path, cases):
     master = masters.start(configure("keep-mount = {data}:/created/inner"))
     first = find_jail_init(master)
-    with Client(str(wait_file(tmp_path / "c"))) as client:
+    with Client(wait_listening(tmp_path / "c")) as client:
         for text in (*map(configure, cases), configure("net = true") + "chdir = /created"):
             masters.write(text)
             with pytest.raises(ClientError):

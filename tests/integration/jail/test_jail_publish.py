@@ -14,13 +14,13 @@ from lowsuper.config.read.files import load_config
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.network.pasta_command import list_faults
+from tests.support.control import wait_listening
 from tests.support.events import Event
 from tests.support.jails import find_jail_init, make_root
 from tests.support.masters import (
     children_of,
     needs_root,
     send,
-    wait_file,
     wait_gone,
 )
 from tests.support.polling import retry
@@ -194,7 +194,7 @@ def test_reload_with_an_unavailable_port_keeps_the_jail(site, tmp_path):
     web = site.listen(find_jail_init(master), "", 80)
     config = tmp_path / "test.ini"
     text = config.read_text()
-    with Client(str(wait_file(control))) as client:
+    with Client(wait_listening(control)) as client:
         for port in ("8081:80", "10.9.0.7:8080:80"):
             config.write_text(text.replace("8080:80", port))
             with pytest.raises(ClientError):

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from tests.support.control import wait_listening
 from tests.support.jails import make_root
 from tests.support.masters import (
     DEADLINE,
@@ -15,7 +16,6 @@ from tests.support.masters import (
     kill_all,
     needs_root,
     quote,
-    wait_file,
 )
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -28,7 +28,7 @@ def jail(tmp_path):
 
 
 def ctl(masters, *arguments):
-    socket = wait_file(masters.directory / "c")
+    socket = wait_listening(masters.directory / "c")
     command = [*PROGRAM, *arguments, "-n", socket]
     return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=False)
 

@@ -591,8 +591,11 @@ def test_invalid_packets_are_ignored_and_logged_once(agents, attacker, observer,
         for _ in range(50):
             for data in mallory.kinds(valid):
                 mallory.send(data)
+        # A socket that is always full would also drop the votes that renew the lease.
         agents.read_for(0.02)
-    agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 5)
+        seen = len(high.of(messages.Lease))
+        agents.wait(lambda seen=seen: len(high.of(messages.Lease)) > seen)
+    assert len(high.of(messages.Lease)) >= leases + 5
     assert high.occurred()[events:] == []
     assert low.last(messages.LegionStatus).lord == high.uuid
     (news,) = high.log_lines()[told:]

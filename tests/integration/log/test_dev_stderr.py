@@ -14,7 +14,14 @@ import pytest
 import lowsuper
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, name_of, need, needs_root, wait_gone, wait_text
+from tests.support.masters import (
+    DEADLINE,
+    need,
+    needs_root,
+    wait_child,
+    wait_gone,
+    wait_text,
+)
 
 pytestmark = needs_root
 
@@ -95,8 +102,7 @@ def test_writer_is_replaced_after_reexec_and_delivers_the_last_line(masters, rol
     wait_text(log, "first")
     with Client(socket_of(masters)) as client:
         client.done("reexec")
-    with open(f"/proc/{master.pid}/task/{master.pid}/children") as file:
-        (relay,) = (pid for pid in map(int, file.read().split()) if role in name_of(pid))
+    relay = wait_child(master.pid, f"lowsuper-{role}")
     os.kill(relay, signal.SIGKILL)
     wait_gone(relay)
     assert master.stop() == 0

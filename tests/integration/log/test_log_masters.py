@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.support.jails import make_root
-from tests.support.logs import find_logger
+from tests.support.logs import wait_logger
 from tests.support.masters import needs_root, status_of, wait_gone, wait_text
 from tests.support.polling import wait_until
 
@@ -24,7 +24,7 @@ def test_master_that_dropped_its_privileges_rotates_as_that_user(open_masters):
         f"attach-daemon2 = name=web,cmd={SAY},log={directory}/web.log,log_maxsize=1M\n"
     )
     wait_until(lambda: (directory / "web.log").read_text() == "said\n", "nothing was written")
-    pid = wait_until(lambda: find_logger(directory), "no logger")
+    pid = wait_logger(directory)
     status = status_of(pid)
     assert status["Uid"].split() == ["33"] * 4
     assert int(status["CapEff"], 16) == 0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.logs import find_logger, read_all
+from tests.support.logs import read_all, wait_logger
 from tests.support.masters import needs_root, wait_gone
 from tests.support.polling import wait_until
 
@@ -111,7 +111,7 @@ def test_output_survives_the_logger(masters, tmp_path, done):
     keys = {"log": path, "log_maxsize": "2M", "log_backups": 99}
     master = start(masters, writer("web", 0, count, 100, done, **keys))
     for _ in range(2):
-        pid = wait_until(lambda: find_logger(tmp_path), "no logger")
+        pid = wait_logger(tmp_path)
         os.kill(pid, signal.SIGKILL)
         wait_gone(pid)
     master.wait_line("the logger exited")
@@ -146,18 +146,18 @@ def test_smart_daemon_keeps_logging_whichever_process_is_killed(masters, tmp_pat
     master = masters.start(text)
     pid = master.pid_of("db")
     wait_more("it does not write")
-    first = find_logger(tmp_path)
+    first = wait_logger(tmp_path)
     master.kill()
     wait_more("it does not write without a master")
-    assert find_logger(tmp_path) == first
+    assert wait_logger(tmp_path) == first
     master = masters.start(text)
     assert master.pid_of("db") == pid
     wait_more("it does not write with the next master")
-    assert find_logger(tmp_path) == first, "the next master did not take over the logger"
+    assert wait_logger(tmp_path) == first, "the next master did not take over the logger"
     os.kill(first, signal.SIGKILL)
     wait_more("it does not write with the next logger")
-    second = find_logger(tmp_path)
-    assert second not in (0, first)
+    second = wait_logger(tmp_path)
+    assert second != first
     master.kill()
     os.kill(second, signal.SIGKILL)
     wait_gone(second)
@@ -173,7 +173,7 @@ def test_logger_exits_and_cleans_up_without_writers(masters, tmp_path, done):
     path = tmp_path / "web.log"
     master = start(masters, writer("web", 0, 100, 100, done, log=path, log_maxsize="1M"))
     wait_done(done)
-    pid = wait_until(lambda: find_logger(tmp_path), "no logger")
+    pid = wait_logger(tmp_path)
     master.kill()
     wait_gone(pid)
     assert len(read_all(path)) == 100
@@ -239,7 +239,7 @@ def test_final_output_is_kept_when_the_logger_was_killed(masters, tmp_path):
     text = f"logto = {path}\nlog-maxsize = 64k\nattach-daemon = sleep 1000\n"
     master = masters.begin(f"state-dir = {{T}}/state\n{text}")
     wait_until(lambda: path.exists() and b"ready:" in path.read_bytes(), "it does not start")
-    logger = find_logger(tmp_path / "state")
+    logger = wait_logger(tmp_path / "state")
     os.kill(logger, signal.SIGKILL)
     wait_gone(logger)
     assert master.stop() == 0

@@ -26,7 +26,7 @@ from lowsuper.log.master import MasterLog
 from lowsuper.log.tail import LogFollower, NoOutputError, tail
 from lowsuper.process.plan import UserIdentity
 from tests.support.effort import times
-from tests.support.masters import children_of, name_of, wait_gone
+from tests.support.masters import children_of, wait_child, wait_gone
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("root")
@@ -399,7 +399,7 @@ def test_hung_logger_does_not_block_a_new_master(bench, place):
     bench.use(*daemons)
     bench.write("d0", b"one\n")
     bench.wait_content(place / "d0.log", b"one\n")
-    (pid,) = [pid for pid in children_of(os.getpid()) if name_of(pid) == "lowsuper-logger"]
+    pid = wait_child(os.getpid(), "lowsuper-logger")
     os.kill(pid, signal.SIGSTOP)
     try:
         bench.logger.close()

@@ -10,7 +10,7 @@ import signal
 import pytest
 
 from tests.support.control import socket_of, wait_listening
-from tests.support.logs import HEAD, SMART, daemon, find_logger, notices, request, without_logger
+from tests.support.logs import HEAD, SMART, daemon, notices, request, wait_logger, without_logger
 from tests.support.masters import is_alive, needs_root, wait_text
 from tests.support.polling import wait_until
 
@@ -98,7 +98,7 @@ def test_smart_daemon_continues_without_the_file_after_its_master_is_killed(
     wait_until(beats.read_text)
     wait_listening(socket_of(masters))
     request(masters, "wait", "web")
-    pid, logger = int((directory / "pid").read_text()), find_logger(directory)
+    pid, logger = int((directory / "pid").read_text()), wait_logger(directory)
     first.kill()
     if kills_logger:
         os.kill(logger, signal.SIGKILL)

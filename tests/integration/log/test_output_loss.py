@@ -20,10 +20,9 @@ from tests.support.logs import find_tee
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,
-    children_of,
-    name_of,
     needs_root,
     send,
+    wait_child,
     wait_gone,
 )
 from tests.support.polling import wait_until
@@ -167,7 +166,7 @@ def test_lines_that_a_file_refuses_are_counted(masters, tmp_path, process, recov
         os.mkfifo(tmp_path / f"go{n}")
     with out.open("wb") as first, log.open("wb") as second:
         master = masters.begin(text, wrap_output=False, stdout=first, stderr=second)
-    pid = wait_for_child(master, f"lowsuper-{process}")
+    pid = wait_child(master.pid, f"lowsuper-{process}")
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (1002, resource.RLIM_INFINITY))
     (tmp_path / "go0").write_text("\n")
     wait_until((tmp_path / "done").exists, "the daemon is blocked")
@@ -183,20 +182,13 @@ def test_lines_that_a_file_refuses_are_counted(masters, tmp_path, process, recov
     assert re.search(rf"\b{LINES + recovers - len(written)}\b", log.read_text())
 
 
-def wait_for_child(master, name):
-    def find():
-        return [pid for pid in children_of(master.pid) if name_of(pid) == name]
-
-    return wait_until(find, f"there is no {name}")[0]
-
-
 def test_lines_survive_the_death_of_both_daemon_and_logger(masters, tmp_path):
     os.mkfifo(tmp_path / "go")
     master = masters.start(
         "[daemon:web]\ncommand = read x <{T}/go; echo last\ncontrol = true\n"
         "log = {T}/out\nlog_maxsize = 1M\n"
     )
-    logger, daemon = wait_for_child(master, "lowsuper-logger"), master.pid_of("web")
+    logger, daemon = wait_child(master.pid, "lowsuper-logger"), master.pid_of("web")
     master.signal(signal.SIGSTOP)
     send(logger, signal.SIGKILL)
     wait_gone(logger)

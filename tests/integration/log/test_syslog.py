@@ -19,10 +19,9 @@ from tests.support.control import Client, socket_of
 from tests.support.jails import BUSYBOX, make_root
 from tests.support.masters import (
     DEADLINE,
-    children_of,
-    name_of,
     need,
     needs_root,
+    wait_child,
     wait_file,
     wait_text,
 )
@@ -167,7 +166,7 @@ def test_smart_daemon_is_not_blocked_without_a_logger(masters, tmp_path):
     master = masters.start(config(command, "syslog:{T}/log", "pidfile = {T}/pid\ndaemonize = true"))
     with Client(socket_of(masters)) as client:
         client.wait("ready", "web")
-    [logger] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-logger")
+    logger = wait_child(master.pid, "lowsuper-logger")
     assert master.stop() == 0
     os.kill(logger, signal.SIGKILL)
     (tmp_path / "go").touch()

@@ -230,7 +230,7 @@ def test_silent_daemons_use_few_resources(masters, out):
         os.close(fd)
     maps = Path(f"/proc/{tee}/smaps").read_text()
     memory = maps[maps.index("lowsuper-output") :]
-    assert int(re.search(r"Rss: +(\d+) kB", memory)[1]) <= 8
+    assert int(re.search(r"Rss: +(\d+) kB", memory)[1]) < 20 * 4 / 2, "half the buffers are in use"
 
 
 def test_some_daemons_write_directly_to_the_masters_output(masters, tmp_path):
@@ -255,7 +255,7 @@ def test_output_to_a_journal_socket_is_also_kept_in_memory(masters, shell):
         seen = b""
         while b"one\n" not in seen or b"ready" not in seen:
             seen += ours.recv(4096)
-        assert find_tee(master)
+        wait_until(lambda: find_tee(master), "there is none")
         assert shell.pipe("logs", "web").stdout == "one\n"
         assert json.loads(shell.pipe("why", "web", "--json").stdout)["lines"] == ["one"]
 

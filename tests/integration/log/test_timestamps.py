@@ -17,7 +17,7 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.logs import STAMP, TICKS, daemon, logs, without_logger
-from tests.support.masters import children_of, name_of, needs_root, wait_gone, wait_text
+from tests.support.masters import children_of, needs_root, wait_child, wait_gone, wait_text
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
@@ -86,9 +86,9 @@ def test_smart_daemon_survives_its_master_and_its_relay(masters, tmp_path):
     master, log = masters.start(stamped(daemon(TICKS, keys))), tmp_path / "log"
     with Client(socket_of(masters)) as client:
         client.wait("ready", "web")
-    [holder] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-hold")
+    holder = wait_child(master.pid, "lowsuper-hold")
     assert master.stop() == 0
-    [relay] = children_of(holder)
+    relay = wait_child(holder, "lowsuper-relay")
     os.kill(relay, signal.SIGKILL)
     wait_gone(relay)
     os.truncate(log, 0)
@@ -102,7 +102,7 @@ def test_restarted_relay_keeps_its_settings_after_a_reexec(masters, tmp_path):
     wait_text(log, "tick")
     with Client(socket_of(masters)) as client:
         client.done("reexec")
-    [relay] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-relay")
+    relay = wait_child(master.pid, "lowsuper-relay")
     os.kill(relay, signal.SIGKILL)
     wait_gone(relay)
     os.truncate(log, 0)
@@ -263,8 +263,8 @@ def test_smart_daemon_keeps_its_relay_and_the_reopened_log(masters, tmp_path):
     wait_text(log, "tick")
     with Client(socket_of(masters)) as client:
         client.wait("ready", "web")
-    [holder] = (pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-hold")
-    [relay] = children_of(holder)
+    holder = wait_child(master.pid, "lowsuper-hold")
+    relay = wait_child(holder, "lowsuper-relay")
     log.unlink()
     apply(masters)
     wait_text(log, "tick")

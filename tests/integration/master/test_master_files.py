@@ -16,6 +16,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.polling import wait_until
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
 
@@ -206,7 +207,7 @@ def test_background_master_reloads_and_dies_like_any_other(masters):
     pid = int(pidfile.read_text())
     send(pid, signal.SIGHUP)
     wait_text(log, Event("ReloadCompleted"))
-    assert len(caller.family()) >= 2
+    wait_until(lambda: len(caller.family()) >= 2, "the daemon has not returned")
     send(pid, signal.SIGKILL)
     caller.wait_family_gone()
 

@@ -18,7 +18,7 @@ from tests.support.masters import (
     send,
     wait_text,
 )
-from tests.support.polling import attempts
+from tests.support.polling import attempts, wait_until
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
 PRIVATE_MOUNTS = ("unshare", "--mount", "--propagation", "private")
@@ -157,8 +157,7 @@ def test_action_dies_with_killed_master(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n")
     master.wait_event("HookStarted", option="hook-as-root")
-    while not children_of(master.pid):
-        pass
+    wait_until(lambda: children_of(master.pid), "the action has not started")
     master.kill()
     master.wait_family_gone()
 

@@ -42,7 +42,8 @@ def test_active_run_skips_schedule_until_harakiri(masters):
     master = masters.start(text)
     pid = master.wait_started("beat")
     master.wait_event("ScheduledRunSkipped", name="beat")
-    master.wait_event("StartTimedOut", name="beat", waited=re.compile(r"2(\.\d)? s"))
+    waited = master.wait_event("StartTimedOut", name="beat")["waited"]
+    assert float(waited.removesuffix(" s")) >= 2.5
     assert master.wait_started("beat") != pid
     assert master.stop() == 0
 
@@ -71,9 +72,8 @@ def test_overlap_allows_concurrent_runs(masters):
     os.kill(second, 0)
     os.kill(first, signal.SIGUSR1)  # fails the run, which has been renamed by now
     master.wait_event("DaemonDied", name="beat~1", pid=first, status=killed(signal.SIGUSR1))
-    master.wait_event(
-        "StartTimedOut", name="beat~2", waited=re.compile(r"3(\.\d)? s")
-    )  # the timeout was carried over
+    waited = master.wait_event("StartTimedOut", name="beat~2")["waited"]
+    assert float(waited.removesuffix(" s")) >= 3.5  # the timeout was carried over
     with socket.socket(socket.AF_UNIX) as stats:
         stats.connect(f"{masters.directory}/m")
         stats.sendall(b"GET / HTTP/1.0\r\n\r\n")

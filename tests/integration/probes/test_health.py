@@ -14,13 +14,14 @@ from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.masters import (
     NOBODY,
-    children_of,
-    name_of,
+    cmdline_of,
     needs_root,
     quote,
     status_of,
+    wait_child,
     wait_gone,
 )
+from tests.support.polling import attempts
 from tests.support.ports import free_port
 
 HTTP = "lowsuper-http"
@@ -64,11 +65,12 @@ def test_error_response_fails_the_check_and_is_reported(masters):
 def test_failed_check_restarts_a_daemon_that_exits_with_0(masters):
     """The exit counts as a failure, so the restart policy for success does not apply."""
     flag = masters.directory / "sick"
-    shell = quote("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done")
+    shell = quote("sh", "-c", "trap 'exit 0' TERM; echo trapped; while :; do sleep 0.1; done")
     check = quote("sh", "-c", f"echo too sad >&2; test ! -e {flag}")
     text = f"[daemon:web]\ncommand = {shell}\nrestart = on-failure\nhealth = exec:{check}\n{QUICK}"
     text += "health_grace = 0\n[daemon:next]\ncommand = sleep 1000\nafter = web\n"
     master = masters.start(text)
+    master.wait_output("^trapped")
     pid, after = master.pid_of("web"), master.pid_of("next")
     flag.touch()
     master.wait_event("HealthCheckFailed", name="web", count=2, detail="sh: exited with 1: too sad")
@@ -107,7 +109,7 @@ def test_http_responses_are_parsed_without_privileges(masters):
     port = free_port()
     url = f"http://127.0.0.1:{port}/"
     master = masters.start(serve(port) + f"ready = {url}\nhealth = {url}\n")
-    (helper,) = [pid for pid in children_of(master.pid) if name_of(pid) == HTTP]
+    helper = wait_child(master.pid, HTTP)
     status = status_of(helper)
     assert status["Uid"].split() == status["Gid"].split() == [str(NOBODY)] * 4
     assert (status["Groups"], int(status["CapPrm"], 16)) == ("", 0)
@@ -119,7 +121,7 @@ def test_exit_of_the_probe_process_is_not_a_daemon_failure(masters):
     text = serve(port) + f"ready = http://127.0.0.1:{port}/\nhealth = http://127.0.0.1:{port}/\n"
     master = masters.start(text + "health_fails = 1\n")
     for _ in range(2):
-        (helper,) = [pid for pid in children_of(master.pid) if name_of(pid) == HTTP]
+        helper = wait_child(master.pid, HTTP)
         os.kill(helper, signal.SIGKILL)
         wait_gone(helper)
         master.wait_output('"GET / HTTP/1.1" 200')
@@ -177,10 +179,12 @@ def test_http_in_a_jail_and_in_a_private_network(masters):
     text = f"[uwsgi]\nnamespace = {root}:jailed\n[daemon:web]\ncommand = /bin/sh -c '{script}'\n"
     master = masters.begin(text + f"namespaces = net\nready = {url}\nhealth = {url}\n{QUICK}")
     master.wait_event("DaemonReady", name="web")
-    pid = next(
-        pid for pid in master.family() if b"-ll" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    )
-    os.kill(pid, signal.SIGSTOP)
+    # Until it executes the answer, the child for a connection has the same arguments.
+    for _ in attempts("cannot tell the server from its children"):
+        servers = [pid for pid in master.family() if "\0-ll\0" in cmdline_of(pid)]
+        if len(servers) == 1:
+            break
+    os.kill(servers[0], signal.SIGSTOP)
     master.wait_event(
         "HealthCheckFailed", count=2, detail=re.compile("http://127.0.0.1:.*: request timed out")
     )

@@ -15,7 +15,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import RATE_LIMITED, TIMED_OUT
 from lowsuper.linux.loop import EventLoop
 from lowsuper.probes.http import HttpWorker
-from tests.support.masters import DEADLINE, children_of, name_of
+from tests.support.masters import DEADLINE, wait_child
 
 HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nServer: test\r\n\r\n"
@@ -65,7 +65,7 @@ def probes(spawner):
 
 
 def worker_pid():
-    return max(pid for pid in children_of(os.getpid()) if name_of(pid) == "lowsuper-http")
+    return wait_child(os.getpid(), "lowsuper-http")
 
 
 @pytest.mark.slow

@@ -13,16 +13,14 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
-    children_of,
     is_alive,
-    name_of,
     needs_root,
     quote,
+    wait_child,
     wait_file,
     wait_gone,
     wait_text,
 )
-from tests.support.polling import wait_until
 from tests.support.ports import free_port
 
 STRICT = "health_every = 500ms\nhealth_grace = 0\nhealth_fails = 1\n"
@@ -178,9 +176,7 @@ def test_waiting_daemons_share_a_matcher_that_may_be_signalled(masters, number):
         "".join(f"[daemon:{name}]\ncommand = {command}\nready = log:up\n" for name in "abc")
     )
     master.wait_started("c")
-    (matcher,) = wait_until(
-        lambda: [pid for pid in children_of(master.pid) if name_of(pid) == "lowsuper-match"]
-    )
+    matcher = wait_child(master.pid, "lowsuper-match")
     os.kill(matcher, number)
     (masters.directory / "go").touch()
     master.wait_ready()

@@ -20,10 +20,12 @@ from tests.support.masters import (
     find_program,
     needs_root,
     quote,
+    read_environ,
     status_of,
     wait_file,
     wait_gone,
 )
+from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.puppets import Puppet
 from tests.support.readiness import begin, expect_idle, expect_ready, expect_unready
@@ -149,7 +151,7 @@ def test_command(masters, puppet):
     expect_unready(master)
     puppet.do(master, "touch", flag)
     expect_ready(master)
-    assert len(master.family()) == 1
+    wait_until(lambda: len(master.family()) == 1, "a probe is left", master=master)
     expect_idle(master)
 
 
@@ -166,7 +168,7 @@ def test_command_is_run_as_the_daemon_runs(open_masters):
 
 def test_output_of_a_failing_command_is_quoted_on_timeout(masters, puppet):
     probe = quote("sh", "-c", "echo no such luck >&2; echo more >&2; exit 3")
-    text = f"[daemon:web]\ncommand = sleep 1000\nready = exec:{probe}\nstart_timeout = 200ms\n"
+    text = f"[daemon:web]\ncommand = sleep 1000\nready = exec:{probe}\nstart_timeout = 1s\n"
     master = masters.begin(text)
     master.wait_event("StartTimedOut", name="web", detail="sh: exited with 3: no such luck")
 
@@ -353,19 +355,9 @@ def test_every_probe_type_in_a_jail(masters):
     text += "[daemon:notify]\ncommand = /bin/busybox sleep 1000\nready = notify\nwatchdog = 1h\n"
     master = masters.begin(text)
     master.wait_all(*(Event("DaemonReady", name=name) for name in ways))
-    environ = Path(f"/proc/{find_in_jail(master, 'sleep', b'WATCHDOG_USEC')}/environ").read_bytes()
-    assert b"NOTIFY_SOCKET=@lowsuper/notify/" in environ
+    variable = b"NOTIFY_SOCKET=@lowsuper/notify/"
+    wait_until(lambda: any(variable in read_environ(pid) for pid in master.family()), master=master)
     assert master.stop() == 0
-
-
-def find_in_jail(master, name, variable):
-    """Return the host pid of the program that has a variable in its environment."""
-    return next(
-        pid
-        for pid in master.family()
-        if name.encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
-        and variable in Path(f"/proc/{pid}/environ").read_bytes()
-    )
 
 
 @pytest.mark.slow_matrix

@@ -25,7 +25,6 @@ from tests.support.masters import (
     name_of,
     need,
     needs_root,
-    status_of,
     wait_text,
 )
 from tests.support.polling import attempts, wait_until
@@ -389,12 +388,7 @@ def test_idle_master_does_not_wake_up(masters):
         f"attach-daemon2 = cmd=sleep 1000,name=d{number}\n" for number in range(100)
     )
     master = masters.start(text)
-    master.wait_idle()
-    before = status_of(master.pid)
-    time.sleep(1.5)  # this wait is the measurement
-    after = status_of(master.pid)
-    for kind in ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches"):
-        assert after[kind] == before[kind], kind
+    master.expect_no_wakeup(1.5)
     assert master.stop() == 0
 
 
@@ -405,10 +399,8 @@ def test_guard_and_roles_do_not_wake_up_either(masters):
     )
     master.wait_idle()
     children = children_of(master.pid)
-    before = {pid: status_of(pid)["voluntary_ctxt_switches"] for pid in children}
-    assert len(before) == 4
-    time.sleep(0.5)  # this wait is the measurement
-    assert {pid: status_of(pid)["voluntary_ctxt_switches"] for pid in children} == before
+    assert len(children) == 4
+    master.expect_no_wakeup(0.5, children)
     assert master.stop() == 0
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.client import Client, ClientError
+from tests.support.control import wait_listening
 from tests.support.images import build_image, require
 from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone
 from tests.support.polling import retry, wait_until
@@ -31,7 +32,7 @@ class Stack(Site):
 
     def start(self, daemons):
         self.master = self.masters.launch(str(self.write(daemons)), prefix=self.prefix).wait_ready()
-        return self.stack.enter_context(Client(str(wait_file(self.directory / "control"))))
+        return self.stack.enter_context(Client(wait_listening(self.directory / "control")))
 
     def run(self, *arguments):
         command = [*self.prefix, sys.executable, "-m", "lowsuper", *map(str, arguments)]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.logs import find_logger, read_all
+from tests.support.logs import find_logger, read_all, wait_logger
 from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.releases import RELEASES, find_place, find_source, install_release
@@ -93,7 +93,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     names = [*TICKERS, *SOLES, "plain"]
     before = {name: old.pid_of(name) for name in names}
     assert read_pids(masters, sys.executable, "-m", "lowsuper") == before
-    logger = find_logger(tmp_path)
+    logger = wait_logger(tmp_path)
     assert logger
     stored = {file for file in (tmp_path / "state").rglob("*") if file.suffix != ".new"}
     wait_text(journal := tmp_path / "plain.journal", " up$")

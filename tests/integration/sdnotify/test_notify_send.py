@@ -15,7 +15,7 @@ import pytest
 from lowsuper.linux.loop import EventLoop
 from lowsuper.sdnotify.send import NotifyRelay
 from tests.support.events import RELOAD_REFUSED, Event
-from tests.support.masters import DEADLINE, needs_root, read_environ
+from tests.support.masters import DEADLINE, children_of, needs_root, read_environ
 from tests.support.puppets import Puppet
 
 
@@ -225,7 +225,7 @@ def test_watchdog_pings_come_from_the_master(manager, front):
     for _ in range(3):
         manager.get("WATCHDOG")
         assert manager.pid == one.pid
-    master = min(one.family() - {one.pid})
+    (master,) = [pid for pid in children_of(one.pid) if os.getsid(pid) == pid]
     os.kill(master, signal.SIGSTOP)
     try:
         while select.select([manager._socket], [], [], 0.3)[0]:
