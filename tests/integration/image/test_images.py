@@ -50,7 +50,6 @@ def test_image_provides_the_defaults(host, layout):
     assert host.output("stat -c %u /run/out/stopped") == "4321\n"
 
 
-@pytest.mark.slow
 def test_keys_override_the_image(host):
     script = "#!/bin/sh\necho $* $(id -u) $PWD $COLOR >/out/result\n"
     host.build_cached(

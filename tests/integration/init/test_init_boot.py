@@ -142,7 +142,6 @@ def test_boot_without_lowsuper_init_changes_nothing():
     assert "only lowsuper-init may run" in done.stderr
 
 
-@pytest.mark.slow
 def test_machine_section_is_applied_before_the_first_daemon(start, tmp_path):
     (tmp_path / "data").mkdir()
     machine = start(
@@ -262,7 +261,6 @@ def test_file_of_a_machine_without_lowsuper_init_runs_its_daemons_only(masters):
     assert master.stop() == 0
 
 
-@pytest.mark.slow
 def test_dhcp_lease_sets_address_route_and_name_servers(start):
     machine = start(
         "[machine]\nlink = eth0,dhcp\n[daemon:dhcp-eth0]\ncommand = sleep 1000\n",

@@ -83,7 +83,7 @@ def test_slow_check_continues_in_the_background_across_a_reexec(start, key):
     assert machine.run("cat", "/run/checks") == "\n"
 
 
-@pytest.mark.slow
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize(("mode", "app"), [("read-only", "waiting"), ("read-write", "running")])
 def test_damaged_fstab_entry(start, mode, app):
     settings = f"fsck = sh -c 'exit 4'\nfstab = true\non_fsck_error = {mode}"

@@ -266,7 +266,6 @@ def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     assert legion.journal.pids
 
 
-@pytest.mark.slow
 def test_lord_hooks_run_first_and_a_failure_blocks_leadership(legion):
     hooks = "legion-lord = l exec:false\nlegion-death-on-lord-error = 60"
     for number in legion.wire.places:

@@ -148,7 +148,6 @@ def test_partial_line_does_not_block_prefixed_output(masters, tmp_path):
     assert text == b"x" * 300_000 + b"."
 
 
-@pytest.mark.slow
 def test_name_prefixes_follow_the_configuration(masters, shell, out, tmp_path):
     go = tmp_path / "go"
     os.mkfifo(go)

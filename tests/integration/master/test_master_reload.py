@@ -141,7 +141,6 @@ def test_reload_of_a_missing_file_changes_nothing(masters):
     assert master.stop() == 0
 
 
-@pytest.mark.slow
 def test_reload_uses_reloadsignal_and_stop_the_stopsignal(masters):
     master = masters.start(
         "attach-daemon2 = cmd={D}/say_signals.py USR2 HUP,name=one,"
@@ -224,7 +223,6 @@ def test_reload_runs_the_hooks_of_root_and_user_once(masters):
 PHASES = ("as-user-atexit", "as-user", "as-root", "in-jail", "pre-jail", "asap")
 
 
-@pytest.mark.slow
 def test_touch_reload_reloads_when_the_file_changes(masters):
     trigger = masters.directory / "trigger"
     master = masters.start(f"touch-reload = {trigger}\n" + ONE)

@@ -108,7 +108,6 @@ def test_exchanged_dependency_makes_room_or_comes_back(masters):
         assert (serving(client)["web"], client.diff()["changed"]) == (before["web"], {})
 
 
-@pytest.mark.slow
 def test_stop_first_repairs_a_migration_that_needs_a_lock(masters):
     def text(version, keys=""):
         lock = f"flock -Fn {masters.directory}/lock"
@@ -131,7 +130,7 @@ def test_stop_first_repairs_a_migration_that_needs_a_lock(masters):
         assert (code, "stop_first" in output) == (1, False)
 
 
-@pytest.mark.slow
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("keys", ["", "control = true", "overlap = true", "replicas = 2"])
 def test_auto_revert_restores_the_previous_generation(masters, keys):
     def text(version):

@@ -55,7 +55,6 @@ def apply_badly(masters, *options):
     return answer | {"result": {key: names for key, names in answer["result"].items() if names}}
 
 
-@pytest.mark.slow
 def test_only_apply_follows_the_link(masters):
     def find_release():
         web = client.status("web")["web"]

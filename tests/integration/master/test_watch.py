@@ -30,7 +30,6 @@ def edit(masters, name: str, text: str = "text") -> None:
     path.with_name(f"{path.name}~").rename(path)
 
 
-@pytest.mark.slow
 def test_change_restarts_only_the_running_daemons_that_watch_the_file(masters):
     watch = "watch = src/**/*.py\nwatch = other\n"
     master = masters.start(

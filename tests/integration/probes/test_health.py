@@ -34,7 +34,6 @@ def serve(port, name="web"):
     return f"[daemon:{name}]\ncommand = {command} --directory /proc/self/fdinfo\n{QUICK}"
 
 
-@pytest.mark.slow
 def test_stopped_server_fails_the_http_check_but_not_the_tcp_check(masters):
     first, second = free_port(), free_port()
     text = serve(first) + f"health = http://127.0.0.1:{first}/\nready = http://127.0.0.1:{first}/\n"

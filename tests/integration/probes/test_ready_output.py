@@ -27,7 +27,7 @@ def puppet(masters):
 LOGS = ("", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 4k")
 
 
-@pytest.mark.slow
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("log", LOGS)
 def test_line_of_each_kind_of_log(masters, puppet, log):
     """Output from before the start is ignored, whether from another program or an earlier run."""

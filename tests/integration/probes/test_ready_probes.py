@@ -44,7 +44,6 @@ def count_fds(master):
     return len(os.listdir(f"/proc/{master.pid}/fd"))
 
 
-@pytest.mark.slow
 def test_file(masters, puppet):
     path = masters.directory / "deep" / "flag"
     master = begin(masters, puppet, f"ready=file:{path}")
@@ -103,7 +102,6 @@ def test_unix_socket_of_the_daemons_user_behind_a_link(open_masters, keys, owner
             master.wait_line(f"{link}/sock.*uid 4322")
 
 
-@pytest.mark.slow
 def test_unix_socket_of_an_earlier_run_is_ignored(masters, puppet):
     path = masters.directory / "sock"
     with socket.socket(socket.AF_UNIX) as old:
@@ -127,7 +125,6 @@ def test_abstract_unix_socket(masters, puppet):
         expect_ready(master)
 
 
-@pytest.mark.slow
 def test_port(masters, puppet):
     port = free_port()
     master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{port}")
@@ -144,7 +141,6 @@ def test_port_of_localhost_may_be_that_of_ipv6(masters, puppet):
         expect_ready(master)
 
 
-@pytest.mark.slow
 def test_command(masters, puppet):
     flag = masters.directory / "flag"
     master = begin(masters, puppet, f"ready=exec:test -e {flag}")
@@ -259,7 +255,6 @@ def test_restarts_before_readiness_leak_nothing(masters, puppet, way):
     assert master.stop() == 0
 
 
-@pytest.mark.slow
 def test_order_waits_for_readiness(masters, puppet):
     flag = masters.directory / "flag"
     text = puppet.line(f"ready=file:{flag}")

@@ -48,7 +48,7 @@ def open_connection(address):
     return connection, int(connection.makefile().readline())
 
 
-@pytest.mark.slow
+@pytest.mark.slow_matrix
 @pytest.mark.parametrize("kind", ["tcp", "unix", "abstract"])
 def test_daemon_starts_on_connection_and_stops_when_idle(masters, server, kind):
     path = f"{masters.directory}/socket"

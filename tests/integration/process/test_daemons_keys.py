@@ -327,7 +327,6 @@ def test_daemon_inherits_the_masters_output(masters):
 # Working directory and environment.
 
 
-@pytest.mark.slow
 def test_chdir_of_the_instance_and_of_the_daemon(masters):
     inner = masters.directory / "inner"
     inner.mkdir()
