@@ -1,0 +1,32 @@
+"""The state with which a machine's daemons start after a failed reboot. ssh is replaced."""
+
+from contextlib import ExitStack
+from unittest.mock import MagicMock, call
+
+import pytest
+
+from lowsuper import LaunchError
+from lowsuper.pytest_remote.machine import Machine
+
+KEPT = {"address": "127.1.2.3", "ports": [], "parent": "/var/tmp"}
+DIRECTORY = {"directory": "/var/tmp/run", "owner": 0}
+
+
+@pytest.mark.parametrize("is_fresh", [False, True])
+def test_relaunch_keeps_the_address_but_no_override_that_has_ended(is_fresh):
+    with ExitStack() as cleanup:
+        machine = Machine(cleanup)
+        machine._connection = agent = MagicMock()
+        agent.call.return_value = KEPT | DIRECTORY | {"overrides": "[daemon:web]"}
+        machine._guest = {"boot": "first"}
+        machine._arguments = {"options": {}}
+        machine._run_directory = DIRECTORY["directory"]
+        machine._reconnect = MagicMock()
+        machine._start = start = MagicMock(side_effect=[LaunchError("not-ready", "locked"), {}])
+        with pytest.raises(LaunchError):
+            machine.reboot(crash=True, timeout=1)
+        machine.write_overrides("")
+        machine.relaunch(timeout=1, is_fresh=is_fresh, keep=False)
+    expected = KEPT | {"overrides": ""} | ({} if is_fresh else DIRECTORY)
+    assert start.call_args.args[0]["_state"] == expected
+    assert (call("discard", directory="/var/tmp/run") in agent.call.mock_calls) == is_fresh
