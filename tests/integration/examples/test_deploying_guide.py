@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from itertools import takewhile
 
 import pytest
@@ -57,6 +58,19 @@ revision, down_revision = "r{number}", {previous!r}
 def upgrade():
     op.execute("{statement}")
 """
+DJANGO_SETTINGS = """
+DEBUG = False
+SECRET_KEY = SECRET_KEY.removeprefix("django-insecure-")
+ALLOWED_HOSTS = ["shop.example"]
+SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
+SECURE_SSL_REDIRECT = SESSION_COOKIE_SECURE = CSRF_COOKIE_SECURE = True
+SECURE_HSTS_INCLUDE_SUBDOMAINS = SECURE_HSTS_PRELOAD = True
+SECURE_HSTS_SECONDS = 3600
+"""
+DJANGO_URLS = """from django.http import HttpResponse, HttpResponseRedirect
+from django.urls import path
+urlpatterns = [path("", lambda request: {response})]
+"""
 
 
 @pytest.fixture
@@ -81,6 +95,36 @@ def start_shop(shell, file, edit):
 @pytest.mark.slow
 def test_deploying_guide(shell):
     shell.run_guide("deploying.rst", healthy_after="curl|sh deploy.sh")
+
+
+@pytest.mark.slow
+def test_smoke_test_with_the_production_settings_of_django(shell, tmp_path):
+    need(shell.run("command -v django-admin")[0] == 0, "django")
+    releases = tmp_path / "shop/releases"
+    get = f"{GET} -H 'Host: shop.example' -H 'X-Forwarded-Proto: https'"
+
+    def deploy(name, response):
+        shutil.copytree(releases / "v2", releases / name, ignore=shutil.ignore_patterns("*.pyc"))
+        (releases / name / "store/urls.py").write_text(DJANGO_URLS.format(response=response))
+        return shell.run(f"sh deploy.sh {name}")
+
+    start_shop(shell, tmp_path / "shop/shop.ini", lambda text: text)
+    shell.check(Step("django-admin startproject store releases/v2"))
+    (releases / "v2/app.py").write_text("from store.wsgi import application as wsgi\n")
+    with (releases / "v2/store/settings.py").open("a") as settings:
+        settings.write(DJANGO_SETTINGS)
+    check = "python releases/v2/manage.py check --deploy --tag security --fail-level WARNING"
+    shell.check(Step(check, "..."))
+
+    assert deploy("good", "HttpResponse('django')")[0] == 0
+    for name, response, reason in (
+        ("broken", "1 / 0", "error: 500"),
+        ("redirecting", "HttpResponseRedirect('/login')", "status 302"),
+    ):
+        code, output = deploy(name, response)
+        assert code == 1
+        assert reason in output
+        shell.check(Step(get, "django"))
 
 
 @pytest.mark.slow
