@@ -78,8 +78,8 @@ def await_deployment(
             aftermath = _Aftermath(plan, runs, answer.get("failed", ""), oneshots)
             result, running = aftermath.wait(master, end, on_progress)
             outlook = _describe_outlook(changes, result, running)
-            if names := _list_revertible(master, changes, result["down"]):
-                outlook += f"; auto_revert = true would have restored {abridge(names)}"
+            if names := _list_revertible(master, changes, result, error.code):
+                outlook += f"; auto_revert = true would undo a failed start of {abridge(names)}"
             answer = {"lines": [], **answer, "result": result, "outlook": outlook}
             answer["running_oneshots"] = running
         raise type(error)(error.code, message, answer) from None
@@ -96,12 +96,20 @@ def _describe_outlook(changes: dict[str, Any], result: Groups, running: list[str
     return "; ".join(texts)
 
 
-def _list_revertible(master: MasterClient, changes: dict[str, Any], down: list[str]) -> list[str]:
-    """Return the daemons that are down, and that `auto_revert` would have restored."""
-    revertible = set(changes.get("plan", {}).get("revertible", ())).intersection(down)
-    daemons = master.status() if revertible else {}
-    # A daemon that waits for a failed dependency would be down in its old version too.
-    return [name for name, each in daemons.items() if name in revertible and not each.blocked_by]
+def _list_revertible(
+    master: MasterClient, changes: dict[str, Any], result: Groups, code: str
+) -> list[str]:
+    """Return the daemons that are out of service, and that `auto_revert` would restore."""
+    revertible = set(changes.get("plan", {}).get("revertible", ()))
+    names = []
+    for name, daemon in master.status().items() if revertible else ():
+        # A daemon that waits for a failed dependency would be down in its old version too.
+        has_failed = name in result["down"] and not daemon.blocked_by
+        # Without that key, a start that hangs has no default timeout, so it stays pending.
+        is_unready = name in result["pending"] and daemon.pid and not daemon.ready
+        if name in revertible and (has_failed or (is_unready and code == "timeout")):
+            names.append(name)
+    return names
 
 
 class _Aftermath:

@@ -19,3 +19,11 @@ def test_failed_apply_names_the_key(masters, keys, is_named):
     code, output = run(masters, "apply")
     assert code == 1
     assert ("auto_revert = true" in output) == is_named
+
+
+@pytest.mark.timing
+def test_start_that_hangs_names_the_key(masters):
+    masters.start(WEB.format("echo >&4; exec sleep 1000", ""))
+    assert run(masters, "start", "web")[0] == 0
+    masters.write(WEB.format("sleep 1000", ""))
+    assert "auto_revert = true" in run(masters, "apply", "--timeout", "3")[1]
