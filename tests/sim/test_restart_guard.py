@@ -71,12 +71,16 @@ def test_touch_restarts_the_other_daemons():
     assert "start other" in play(*FAIL, keys="other: touch=/stamp").play("touch /stamp")
 
 
-def test_failure_behind_a_oneshot_that_has_to_run_again():
+def test_failure_behind_another_oneshot():
     operator = play(*FAIL, keys="smoke: type=oneshot requires=migrate; web: requires=smoke")
-    assert not refuses(operator, "restart web")
-    assert refuses(operator, "restart smoke web")
+    assert refuses(operator, "restart web")
+    assert not refuses(operator, "restart migrate web")
     operator.play("apply smoke: v2")
     assert refuses(operator, "restart web")
+
+
+def test_failure_behind_a_serving_daemon_does_not_count():
+    assert not refuses(play(*FAIL, keys="proxy: requires=web"), "restart proxy")
 
 
 def test_restart_of_a_dependency_is_refused_only_if_the_daemon_would_stay_down():

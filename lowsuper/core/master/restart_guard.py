@@ -70,14 +70,16 @@ class RestartGuard:
         return (isinstance(current, Up) and current.ready) or name in self._covered
 
     def _find_failed_oneshot(self, name: str) -> str:
-        """Return a failed oneshot that a daemon requires, even through others that have to run."""
+        """Return a failed oneshot that a daemon requires, other than through a serving daemon."""
         todo = [node for node in self._list_required(name) if self._binds(name, node)]
         for node in todo:
             members = self._index.members(node)
             if failed := members & self._failed:
                 return min(failed)
             stays_available = self._nodes.is_available(node) and not members <= self._included
-            if not stays_available:
+            # A smoke test that passed before the migration failed says nothing about the new code.
+            is_stale = name in self._included and members <= self._index.oneshots
+            if is_stale or not stays_available:
                 todo += [each for each in self._list_required(min(members)) if each not in todo]
         return ""
 
