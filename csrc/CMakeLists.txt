@@ -46,6 +46,7 @@ add_executable(lowsuper-helper
   helper/start/join.c helper/start/mounts.c helper/start/null_device.c helper/start/steps.c
   helper/domain/guard.c helper/domain/keeper.c helper/domain/nsinit.c helper/domain/shim.c
   helper/domain/reaper.c
+  helper/forwarder/connection.c helper/forwarder/forwarder.c helper/forwarder/pool.c
   helper/http/response.c helper/http/worker.c
   helper/output/logger.c helper/output/pipes.c helper/output/rotate.c helper/output/stream.c
   helper/output/screen.c

@@ -37,6 +37,7 @@ static const char *const role_names[] = {
 	[LOWSUPER_ROLE_SPARE] = "lowsuper-spare",
 	[LOWSUPER_ROLE_RELAY] = "lowsuper-relay",
 	[LOWSUPER_ROLE_HTTP] = "lowsuper-http",
+	[LOWSUPER_ROLE_FORWARDER] = "lowsuper-forwarder",
 };
 _Static_assert(sizeof role_names / sizeof *role_names == LOWSUPER_ROLE_COUNT, "missing role name");
 

@@ -18,6 +18,7 @@ enum lowsuper_role {
 	LOWSUPER_ROLE_SPARE,		/* waits for the master, then acts as CHILD */
 	LOWSUPER_ROLE_RELAY,
 	LOWSUPER_ROLE_HTTP,
+	LOWSUPER_ROLE_FORWARDER,
 	LOWSUPER_ROLE_COUNT
 };
 

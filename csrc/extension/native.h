@@ -14,6 +14,7 @@
 #include "extension/discard.h"
 #include "protocol/boot_plan.h"
 #include "protocol/constants.h"
+#include "protocol/forwarder_messages.h"
 #include "protocol/guard_messages.h"
 #include "protocol/init_messages.h"
 #include "protocol/keeper_messages.h"

@@ -128,6 +128,7 @@ _Noreturn void logger_run(struct task *task);
 _Noreturn void tee_run(struct task *task);
 _Noreturn void relay_run(struct task *task);
 _Noreturn void http_run(struct task *task);
+_Noreturn void forwarder_run(struct task *task);
 _Noreturn void spare_run(struct task *task);
 
 #endif

@@ -24,6 +24,7 @@ static const struct {
 	{ "lowsuper-spare", spare_run },
 	{ "lowsuper-relay", relay_run },
 	{ "lowsuper-http", http_run },
+	{ "lowsuper-forwarder", forwarder_run },
 };
 
 int main(int argc, char **argv)

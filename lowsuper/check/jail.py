@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.check import networks
 from lowsuper.check.changes import judge_change, select_new
 from lowsuper.check.conditions import START_PHASES, Findings, StartConditions, find_refusal
 from lowsuper.check.file_tree import FileTree
@@ -21,11 +22,11 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail.lifecycle import build_inner_spec
-from lowsuper.jail.resolver import forwarded_server
 from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.safepath import canonical_path
 from lowsuper.network.namespace import has_link
-from lowsuper.network.pasta_command import check_replacement, find_pasta, list_faults
+from lowsuper.network.pasta_command import check_replacement, find_pasta
+from lowsuper.network.pasta_faults import list_jail_faults
 from lowsuper.process.plan import build_environment
 
 TYPE_CHECKING = False
@@ -195,7 +196,7 @@ def _check_pasta(
     assert spec.jail is not None
     try:
         path = find_pasta(spec.jail.published, exists)
-        faults = list_faults(path, spec, forwards_dns=bool(forwarded_server()))
+        faults = list_jail_faults(path, spec) + networks.list_host_faults(path)
     except UnsupportedError as error:
         return [ConfigProblem(origin, str(error))]
     except OSError as error:

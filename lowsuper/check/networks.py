@@ -4,72 +4,183 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from errno import EADDRINUSE
+from errno import EADDRINUSE, EADDRNOTAVAIL
 
+from lowsuper.control import discovery
+from lowsuper.control.disabled_record import find_record
+from lowsuper.control.instance_lock import InstanceLock, sets_instance
 from lowsuper.core.base.errors import KernelError, UnsupportedError
-from lowsuper.core.spec.model import connector_name
+from lowsuper.core.master.disabled import is_disabled
+from lowsuper.core.master.published_ports import is_occasional
+from lowsuper.core.spec.model import connector_name, is_connector
+from lowsuper.core.spec.publish import select_udp
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail import resolver
-from lowsuper.linux import proc
-from lowsuper.network import pasta_command
+from lowsuper.linux import proc, procfs, sockdiag
+from lowsuper.linux.holders import search_holders
+from lowsuper.linux.primitives import _socket
+from lowsuper.linux.safepath import canonical_path
+from lowsuper.network import host_ports, pasta_command, pasta_faults
+from lowsuper.probes.address_conflicts import query_sockets
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Container, Iterator
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.publish import PublishedPort
+    from lowsuper.linux.netlink import NetlinkClient
+    from lowsuper.linux.sockdiag import BoundSocket
+
+    MemberPorts = list[tuple[DaemonSpec, PublishedPort]]
 
 
-def fault_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem]:
-    """Return the known faults of the installed pasta that affect a network."""
+def list_host_faults(path: str) -> list[str]:
+    """Return the warnings that apply to every network and jail behind a pasta program."""
+    faults = pasta_faults.list_outbound_faults(path, forwards_dns=bool(resolver.forwarded_server()))
+    return faults + resolver.list_unreachable_servers()
+
+
+def list_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem]:
+    """Return the faults of the installed pasta, and the ports that may reach the wrong member."""
     faults = []
     with suppress(UnsupportedError, OSError):  # see `find_obstacles`
-        path, forwards_dns = pasta_command.find_pasta(), bool(resolver.forwarded_server())
-        faults = pasta_command.list_network_faults(path, spec, connector, forwards_dns=forwards_dns)
-    return [ConfigProblem(connector.origin, fault, is_error=False) for fault in faults]
+        path = pasta_command.find_pasta()
+        faults = pasta_faults.list_network_faults(path, spec, connector)
+        if connector.name == next(filter(is_connector, spec.daemons), connector).name:
+            faults += list_host_faults(path)
+    ports = _list_ports(spec, connector)
+    return [
+        *(ConfigProblem(connector.origin, fault, is_error=False) for fault in faults),
+        *_find_shared_ports(ports),
+        *_find_idle_udp_ports(spec, ports),
+    ]
+
+
+def _list_ports(spec: MasterSpec, connector: DaemonSpec) -> MemberPorts:
+    members = (x for x in spec.daemons if connector_name(x.network or "") == connector.name)
+    return [(member, port) for member in members for port in member.publish]
+
+
+def _report(member: DaemonSpec, port: PublishedPort, reason: str, advice: str) -> ConfigProblem:
+    origin = member.origin.of_key("publish", str(port.host_port))
+    return ConfigProblem(origin, reason, member.name, advice, is_error=False)
+
+
+def _find_shared_ports(ports: MemberPorts) -> Iterator[ConfigProblem]:
+    owners: dict[tuple[int, str], str] = {}
+    for member, port in ports:
+        owner = owners.setdefault((port.port, port.protocol), member.name)
+        if owner != member.name:
+            reason = (
+                f"{owner} also publishes port {port.port} of this network, "
+                "so the daemon that listens first gets the clients of both"
+            )
+            yield _report(member, port, reason, "use different inner ports or separate networks")
+
+
+def _find_idle_udp_ports(spec: MasterSpec, ports: MemberPorts) -> Iterator[ConfigProblem]:
+    udp_ports = [(member, port) for member, port in ports if not port.is_tcp]
+    disabled = _read_disabled(spec) if udp_ports else ()
+    for member, port in udp_ports:
+        if is_occasional(member) or is_disabled(member, disabled):
+            reason = (
+                f"UDP port {port.host_port} stays open while the daemon is not running, "
+                f"and leads to any member that uses port {port.port}"
+            )
+            yield _report(member, port, reason, "publish it only while it is needed")
+
+
+def _read_disabled(spec: MasterSpec) -> Container[str]:
+    if not spec.files:
+        return ()
+    lock = InstanceLock(spec.name, spec.files[0], has_explicit_name=sets_instance(spec))
+    return find_record(spec, lock.persistent_name(spec, "", ()), None).load(lambda _: None)
 
 
 def find_obstacles(
-    spec: MasterSpec, connector: DaemonSpec, explain_busy: Callable[[PublishedPort], str | None]
+    spec: MasterSpec,
+    connector: DaemonSpec,
+    explain_busy: Callable[[PublishedPort], str | None],
+    is_deferred: Callable[[DaemonSpec, PublishedPort], bool],
 ) -> Iterator[ConfigProblem]:
-    """Yield an error for each reason why a connector could not start.
+    """Yield a problem for each reason why a connector could not start or publish its ports.
 
-    `explain_busy` returns None for a port that will be free by then, and otherwise advice or "".
+    Args:
+        explain_busy: Returns None for a port that will be free by then, and otherwise advice or "".
+        is_deferred: Returns whether a member's TCP port is only bound at some later time.
     """
     try:
         pasta_command.find_pasta(connector.publish)
-        pasta_command.list_interface_options(connector.publish)
+        pasta_command.list_interface_options(select_udp(connector.publish))
     except (UnsupportedError, OSError) as error:
         yield ConfigProblem(connector.origin, str(error))
-    members = (x for x in spec.daemons if connector_name(x.network or "") == connector.name)
-    for member, port in ((each, port) for each in members for port in each.publish):
+    for member, port in _list_ports(spec, connector):
         try:
-            pasta_command.check_bind(port)
+            host_ports.check_bind(port)
         except KernelError as error:
+            is_needed = not (port.is_tcp and is_deferred(member, port))
+            if error.errno == EADDRNOTAVAIL and member.legion and not is_needed:
+                continue  # a hook of the lord may add the address
             advice = explain_busy(port) if error.errno == EADDRINUSE else ""
             if advice is not None:
-                origin = member.origin.of_key("publish", str(port.host_port))
                 reason = f"cannot publish {error.subject}: {error.strerror}"
-                yield ConfigProblem(origin, reason, member.name, advice or error.advice)
+                problem = _report(member, port, reason, advice or error.advice)
+                yield problem.replace(is_error=is_needed)
 
 
 def host_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem]:
     """Return `find_obstacles` as warnings, for `check`. The instance may be running."""
-    found = find_obstacles(spec, connector, lambda x: None if _is_published(spec, x) else "")
+    found = find_obstacles(
+        spec,
+        connector,
+        lambda port: None if _is_published(spec, port) else "",
+        lambda member, _port: is_occasional(member),
+    )
     return [each.replace(is_error=False) for each in found]
 
 
+def find_blocking_sockets(port: PublishedPort) -> tuple[BoundSocket, ...]:
+    """Return the sockets that keep a port from being published."""
+
+    def query(netlink: NetlinkClient) -> tuple[BoundSocket, ...]:
+        return tuple(
+            bound
+            for family, size in ((_socket.AF_INET, 4), (_socket.AF_INET6, 16))
+            for address, is_v6_only, bound in sockdiag.list_bound(
+                netlink, family, port.host_port, port.protocol
+            )
+            if port.overlaps(_socket.inet_ntop(family, address[:size]))
+            or not (size == 4 or is_v6_only or any(address))  # it accepts IPv4 too
+        )
+
+    return query_sockets(None, query)
+
+
 def _is_published(spec: MasterSpec, port: PublishedPort) -> bool:
-    """Return whether a connector of a running master with the same name publishes a host port."""
+    """Return whether the running master of this configuration holds a busy port."""
+    running = discovery.search(discovery.list_searched(os.environ, spec.runtime_dir))
+    masters = [each.pid for each in running if each.pid and _runs_file(each, spec)]
+    inodes = [each.inode for each in find_blocking_sockets(port)]
+    holders = search_holders(inodes, masters[0] if masters else os.getpid())
+    holder = next((pid for pid, _ in holders if pid), 0)
+    if not holder:  # as for an ordinary user, who sees only the command lines of root's processes
+        return _has_connector(spec)
+    return any(holder == pid or procfs.is_descendant(holder, pid) for pid in masters)
+
+
+def _runs_file(master: discovery.RunningMaster, spec: MasterSpec) -> bool:
+    if sets_instance(spec) or not spec.files:
+        return master.name == spec.name
+    paths = (canonical_path(each) for each in (master.file, master.typed) if each)
+    return canonical_path(spec.files[0]) in paths
+
+
+def _has_connector(spec: MasterSpec) -> bool:
+    """Return whether a master with the same name runs pasta."""
     namespace = pasta_command.locate_namespace(f"{spec.name}.{connector_name('')}")[1]
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError):
-            argv = proc.read_file(f"/proc/{pid}/cmdline").rstrip("\0").split("\0")
-            pairs = zip(argv, argv[1:], strict=False)  # noqa: RUF007  # itertools is not pinned
-            option = f"--{port.protocol}-ports"
-            if argv[-1].startswith(namespace) and any(
-                key == option and f"/{port.host_port}:" in value for key, value in pairs
-            ):
+            if f"\0{namespace}" in proc.read_file(f"/proc/{pid}/cmdline"):
                 return True
     return False

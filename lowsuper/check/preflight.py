@@ -20,13 +20,15 @@ from lowsuper.check.file_tree import FileTree
 from lowsuper.check.path_refusals import find_exposed_envfiles
 from lowsuper.check.start import check_start
 from lowsuper.config.paths import find_origin
-from lowsuper.core.daemon import Up
-from lowsuper.core.master.conditions import has_finished, is_serving
+from lowsuper.core.daemon import Down, Up
+from lowsuper.core.master.conditions import has_finished, is_inactive, is_serving
+from lowsuper.core.master.published_ports import is_occasional
 from lowsuper.core.reload.changes import changes_legions, compare
 from lowsuper.core.reload.succession import addresses_conflict, find_port_waits
 from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import (
+    connector_name,
     find_hooks,
     is_connector,
     is_rotated,
@@ -113,7 +115,7 @@ class Preflight:
             *(_check_inherited_hooks(active, spec) if self._applies else ()),
             *self._check_legions(active, new, differences),
             *self._check_addresses(active, new),
-            *self._check_networks(spec, changed.union(differences.added)),
+            *self._check_networks(spec, {*dict(differences.changed), *differences.added}),
             *exposure.check_master(union),
             *exposure.check_daemons(union, stopped),
             *self._check_new_mounts(active, spec, new.directory),
@@ -216,26 +218,40 @@ class Preflight:
     def _check_networks(
         self, spec: MasterSpec, renewed: Collection[str]
     ) -> Iterator[ConfigProblem]:
-        """Report why a connector that is new, or that would be restarted, could not start."""
+        """Report why a new, changed or restarted connector could not publish its ports."""
         for each in filter(is_connector, spec.daemons):
             is_reloaded = not self._applies and is_serving(self._states.get(each.name))
             if each.name in renewed or is_reloaded:
                 explain = partial(self._explain_busy, spec, each.name)
-                yield from networks.find_obstacles(spec, each, explain)
+                yield from networks.find_obstacles(spec, each, explain, self._is_deferred)
+
+    def _is_deferred(self, member: DaemonSpec, port: PublishedPort) -> bool:
+        """Return whether a member stays stopped, so that it does not need a port yet."""
+        state = self._states.get(member.name)
+        before = self._started.get(member.name)
+        if before is None or is_occasional(before):
+            return is_occasional(member) and is_inactive(state)
+        # Otherwise the member may only be waiting for its network to get a corrected port.
+        is_connected = is_serving(self._states.get(connector_name(member.network or "")))
+        return isinstance(state, Down) and (is_connected or port in before.publish)
 
     def _explain_busy(self, spec: MasterSpec, connector: str, port: PublishedPort) -> str | None:
         """Return None if a port is handed over to a connector, and otherwise advice or ""."""
         waits = find_port_waits(self._started, index_of(spec).by_name)
         leaving = {connector, *(n for x in waits if connector in x.starts for n in x.exits)}
         running = {n: x.pid for n, x in self._states.items() if isinstance(x, Up)}
-        found = query_sockets(None, lambda netlink: _find_published(netlink, port))
+        found = networks.find_blocking_sockets(port)
+        published = {x.host_port for each in self._started.values() for x in each.publish}
         if not found:  # the holder does not listen, or the kernel cannot list sockets
-            published = (x.host_port for each in self._started.values() for x in each.publish)
             return None if port.host_port in published else ""
         for bound in found:
             if bound.inode in self._own_sockets:  # an obsolete `listen` socket
                 continue
-            pids = [pid for pid, _ in search_holders((bound.inode,), self._master_pid) if pid]
+            holders = (pid for pid, _ in search_holders((bound.inode,), self._master_pid) if pid)
+            first = next(holders, 0)
+            if first == self._master_pid and port.host_port in published:
+                continue
+            pids = [first, *holders] if first else []
             owners = (n for n, top in running.items() if any(_is_within(x, top) for x in pids))
             if not (owner := next(owners, "")):
                 return ""
@@ -336,19 +352,6 @@ class Preflight:
 
 def _is_within(pid: int, top: int) -> bool:
     return pid == top or procfs.is_descendant(pid, top)
-
-
-def _find_published(netlink: NetlinkClient, port: PublishedPort) -> tuple[BoundSocket, ...]:
-    """Return the sockets that keep a port from being published."""
-    return tuple(
-        bound
-        for family, size in ((_socket.AF_INET, 4), (_socket.AF_INET6, 16))
-        for address, is_v6_only, bound in sockdiag.list_bound(
-            netlink, family, port.host_port, port.protocol
-        )
-        if port.overlaps(_socket.inet_ntop(family, address[:size]))
-        or not (size == 4 or is_v6_only or any(address))  # it accepts IPv4 too
-    )
 
 
 def _omit_uncertain_logs(

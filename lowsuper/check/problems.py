@@ -248,7 +248,7 @@ def check_settings(conditions: StartConditions, daemon: DaemonSpec) -> list[Conf
     """Return the problems of a daemon that `check_start` does not cover."""
     if is_connector(daemon):  # for a running master, see `check.preflight`
         obstacles = [] if conditions.is_master else networks.host_warnings(conditions.spec, daemon)
-        return obstacles + networks.fault_warnings(conditions.spec, daemon)
+        return obstacles + networks.list_warnings(conditions.spec, daemon)
     found, at, jail = Findings(conditions, daemon.name), daemon.origin.of_key, conditions.spec.jail
     repair = conditions.find_late_repair(daemon)
     identity = _check_identity(conditions, daemon, found)

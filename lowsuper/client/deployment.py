@@ -89,7 +89,11 @@ def _describe_outlook(changes: dict[str, Any], result: Groups, running: list[str
     """Describe what a failed deployment has left behind."""
     texts = [f"{_GROUPS[key]}: {abridge(names)}" for key, names in result.items() if names]
     moved = {name for name, keys in changes.get("changed", {}).items() if "publish" in keys}
-    if moved.intersection(result["old"]) and moved.intersection(result["new"]):
+    is_mixed = moved.intersection(result["old"]) and moved.intersection(result["new"])
+    # Only pasta's ports can be left behind, and a change of those restarts it.
+    plan = changes.get("plan", {}).get("daemons", {})
+    methods = {plan[x]["method"] for x in moved.intersection(plan) if x.startswith("net-")}
+    if is_mixed and methods != {"in-place"}:
         texts.append(_MIXED_PORTS)
     if running:
         texts.append(f"still running, and another apply may interrupt: {abridge(running)}")

@@ -18,6 +18,10 @@ _METHODS = {  # method: its description, and the word that counts it
     "stop-first": ("stopped first", "changed"),
     "remove": ("removed at once", "removed"),
 }
+_CUTS = {
+    "outbound": "the network's outbound connections and UDP traffic",
+    "all": "all connections into and out of the network",
+}
 _OVERLAPPING = {"add": _METHODS["beside"][0], "remove": "removed when it is no longer needed"}
 
 
@@ -56,6 +60,8 @@ def _describe(fields: dict[str, Any], exits: list[str], *, is_awaited: bool) -> 
         text += f", once {abridge(awaits)} {'are' if awaits[1:] else 'is'} ready"
     if exits:
         text += f"; starts after the exit of {abridge(list(dict.fromkeys(exits)))}"
+    if cuts := _CUTS.get(fields.get("cuts", "")):
+        text += f"; cuts {cuts}"
     if fields.get("reverts"):
         text += "; reverted if it fails"
     if substitutes := fields.get("substitutes"):

@@ -127,6 +127,8 @@ def _describe_daemons(
             "awaits": list(new.awaited),
             "reverts": new.previous is not None,
         }
+    for name in changes.disconnected:
+        daemons[name]["cuts"] = "all" if name in changes.unforwarded else "outbound"
     for each in changes.switched:
         daemons[each.name] |= {"link": each.release, "release": each.chdir}
     for old in changes.removals:

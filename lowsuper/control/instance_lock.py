@@ -151,7 +151,7 @@ class InstanceLock:
         The next master with this configuration, initial directory and command line gets the same
         name, even if a reload has changed `instance`.
         """
-        if _sets_instance(spec):
+        if sets_instance(spec):
             return spec.name
         if path := self._unresolved_path or self._file:
             return f"{os.path.basename(path)[:64]}-{_hash(path):08x}"
@@ -313,7 +313,8 @@ def _already_running(subject: str, pid: int) -> AlreadyRunningError:
     )
 
 
-def _sets_instance(spec: MasterSpec) -> bool:
+def sets_instance(spec: MasterSpec) -> bool:
+    """Return whether a configuration names its instance, rather than using its file's name."""
     return any(origin.key == "instance" for origin in spec.origins)
 
 
@@ -352,7 +353,7 @@ def lock_instance(
     Raises:
         AlreadyRunningError: Another master uses the configuration or instance name.
     """
-    has_explicit_name = _sets_instance(spec)
+    has_explicit_name = sets_instance(spec)
     file = spec.files[0] if spec.files else ""
     unresolved_path = _find_typed_path(file, argv, start_directory) if file else ""
     lock = InstanceLock(

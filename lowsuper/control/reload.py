@@ -23,6 +23,7 @@ from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert, selection
 from lowsuper.core.master.dependencies import find_manual_needs, find_unblocked_members
 from lowsuper.core.master.disabled import find_blocked
+from lowsuper.core.master.pending import find_held_back
 from lowsuper.core.reload import changes, names, succession
 from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
@@ -56,6 +57,7 @@ class ReloadHandler:
         self._waiters = ReloadWaiters()
         self._hook_run: HookRun | None = None  # of the latest reload, until it is over
         self._unbound: dict[str, RunId] = {}  # the old runs of daemons that displace a socket
+        self._republished: set[str] = set()  # the daemons whose ports change in place
         self._unproven = UnprovenStarts(self._supervisor)
 
     def reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
@@ -80,7 +82,7 @@ class ReloadHandler:
         result = yield from self._load("apply", connection)
         if result is None or result.changes is None:
             return
-        if result.hooks is not None and self._unbound:
+        if result.hooks is not None and (self._unbound or self._republished):
             yield from result.hooks.wait(connection)
         if not self._supervisor.is_drained:
             yield LATER  # the next status must show the rolling restarts
@@ -172,7 +174,9 @@ class ReloadHandler:
             self._hook_run.finish()
         displacing = succession.find_displacing(self._supervisor.spec, spec)
         self._unbound = {name: run for name, run in runs if name in displacing}
-        self._hook_run = HookRun() if spec.hooks or self._unbound else None
+        republished = {name for name, keys in differences.changed if "publish" in keys}
+        self._republished = republished - differences.started
+        self._hook_run = HookRun() if spec.hooks or self._unbound or self._republished else None
         self._waiters.notify(ReloadResult(differences, lines, runs, self._hook_run))
 
     def _list_runs(
@@ -219,6 +223,8 @@ class ReloadHandler:
 
     def _awaits_address(self) -> bool:
         """Return whether daemons are stopping so that an old socket can be replaced."""
+        if self._republished & find_held_back(self._supervisor.master):
+            return True
         if not self._unbound:
             return False
         states = self._supervisor.states

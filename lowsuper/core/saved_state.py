@@ -177,6 +177,13 @@ if TYPE_CHECKING:
 
     SavedIdentity = tuple[int, int, tuple[int, ...], str, str]  # uid, gid, groups, name, home
 
+    class SavedForwarder(TypedDict):
+        """The published TCP ports of a network: see `network.forwarder`."""
+
+        process: tuple[int, Fd, Fd] | None  # PID, pidfd and channel
+        ports: list[tuple[str, int, int, Fd, bool]]  # mapping, socket, and whether it is unsent
+        shows_loopback: bool
+
     class SavedRuns(TypedDict):
         """The processes of all daemons."""
 
@@ -190,6 +197,7 @@ if TYPE_CHECKING:
         identities: NotRequired[dict[str, SavedIdentity]]  # see `master.users`
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         networks: NotRequired[dict[str, Fd]]  # see `master.daemons.networks`
+        forwarders: NotRequired[dict[str, SavedForwarder]]
         envfiles: NotRequired[dict[str, dict[str, int]]]  # see `process.envfile.find_checksums`
         inputs: NotRequired[dict[str, Fd]]  # see `process.input_pipes`
         directories: NotRequired[dict[str, Fd]]  # see `master.daemons.run_directories`

@@ -157,6 +157,7 @@ class Supervisor:
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
         self.evidence = Evidence()
+        self.unforwarded: set[str] = set()  # the connectors whose pasta carries the TCP ports
         if not all(map(_is_basic_daemon, spec.daemons)):
             effects.load_state_machines()
 
@@ -638,6 +639,7 @@ class Supervisor:
 
     def add_plan(self, diff: changes.ConfigDiff, spec: MasterSpec) -> changes.ConfigDiff:
         """Complete a comparison with `spec` by what `apply` would do now."""
+        diff = diff.replace(unforwarded=tuple(self.unforwarded))
         return plan.make_plan(
             diff, self.spec, self.specs, spec, self.master, self.states, self._effects.resolve_path
         )

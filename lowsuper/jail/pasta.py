@@ -14,11 +14,18 @@ from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.publish import OPTION
-from lowsuper.jail.resolver import forwarded_server
+from lowsuper.jail.resolver import forwarded_server, list_unreachable_servers
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _signal
-from lowsuper.network.pasta_command import build_command, find_pasta, list_faults, locate_namespace
+from lowsuper.network import pasta_faults
+from lowsuper.network.forwarder import restart_delay
+from lowsuper.network.pasta_command import (
+    build_command,
+    describe_missing_ipv6,
+    find_pasta,
+    locate_namespace,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,7 +38,6 @@ if TYPE_CHECKING:
 
 TIMER = "pasta"
 START_TIMEOUT = 30 * SECOND
-MIN_DELAY, MAX_DELAY = SECOND // 10, 10 * SECOND  # before a restart
 _MAX_OUTPUT = 4096
 
 
@@ -41,7 +47,8 @@ class PastaSupervisor:
     def __init__(self, context: ProcessContext) -> None:
         self._loop, self._log_line = context.loop, context.log_line
         self._children = context.children
-        self._ports: Sequence[PublishedPort] = ()  # empty while pasta should not run
+        self._ports: Sequence[PublishedPort] = ()
+        self._should_run = False
         self._netns_fd = self._pid = self._pidfd = self._reader = -1
         self._output = self._name_server = b""
         self._started_at = self._delay = 0
@@ -55,17 +62,23 @@ class PastaSupervisor:
         `netns_fd` is borrowed until `stop`.
         """
         self._ports, self._netns_fd, self._on_done, self._delay = ports, netns_fd, on_done, 0
+        self._should_run = True
         self._spawn()
 
     def report_faults(self, spec: MasterSpec) -> None:
         """Log the known faults of the installed pasta that affect a configuration."""
         with suppress(LowsuperError, OSError):  # `_spawn` reports the error
-            for fault in list_faults(find_pasta(), spec, forwards_dns=bool(forwarded_server())):
+            path = find_pasta()
+            faults = pasta_faults.list_jail_faults(path, spec)
+            if forwarded_server():  # otherwise only `check` mentions them
+                faults += pasta_faults.list_outbound_faults(path, forwards_dns=True)
+            for fault in (*faults, *list_unreachable_servers()):
                 self._log_line(f"warning: {OPTION}: {fault}")
 
     def stop(self, on_done: Callable[[str], None]) -> None:
         """Call `on_done` with "" once pasta has exited and its ports are free."""
-        self._ports, self._on_done = (), on_done
+        self._should_run = False
+        self._on_done = on_done
         self._loop.cancel_timer(TIMER)
         if self._pidfd < 0:
             self._finish("")
@@ -93,6 +106,8 @@ class PastaSupervisor:
         except (LowsuperError, OSError) as error:
             self._on_failure(str(error))
             return
+        if line := describe_missing_ipv6(argv, "run lowsuper reload"):
+            self._log_line(f"{OPTION}: {line}")
         self._pidfd = native.pidfd_open(self._pid)
         self._children.watch(self._pid, self._on_exit, self._pidfd)
         self._loop.watch(self._reader, READ, self._on_output)
@@ -111,7 +126,7 @@ class PastaSupervisor:
             self._loop.unwatch(self._reader)
         _, is_ready, rest = (b"\n" + self._output + data).rpartition(b"\n%d\n" % self._pid)
         self._output = rest[-_MAX_OUTPUT:]
-        if is_ready and self._ports:
+        if is_ready and self._should_run:
             self._loop.cancel_timer(TIMER)
             self._finish("")
 
@@ -122,7 +137,7 @@ class PastaSupervisor:
         for fd in (self._pidfd, self._reader):
             self._loop.close_fd(fd)
         self._pidfd = self._reader = -1
-        if not self._ports:
+        if not self._should_run:
             self._finish("")
             return
         lines = self._output.decode(errors="replace").splitlines()
@@ -134,8 +149,7 @@ class PastaSupervisor:
             self._finish(f"{OPTION}: {reason}")
             return
         now = self._loop.now()
-        was_stable = now - self._started_at > MAX_DELAY
-        self._delay = MIN_DELAY if was_stable else min(max(2 * self._delay, MIN_DELAY), MAX_DELAY)
+        self._delay = restart_delay(self._delay, now - self._started_at)
         self._log_line(f"{OPTION}: {reason}; restarting in {format_duration(Ns(self._delay))}")
         self._loop.set_timer(TIMER, Ns(now + self._delay), self._spawn)
 

@@ -49,6 +49,22 @@ def forwarded_server() -> bytes:
     return b""
 
 
+def list_unreachable_servers() -> list[str]:
+    """Return a warning if the host has name servers, but none can be reached through pasta."""
+    servers = _list_servers(_read(HOST_FILE))
+    inside = _list_servers(private_resolv_conf(has_pasta=True))
+    # A link-local address is valid only on an interface of the host.
+    if not servers or any(not each.lower().startswith("fe80:") for each in inside):
+        return []
+    reason = f"daemons in a private network can reach no name server ({', '.join(servers)})"
+    return [f"{reason}; add one with an IPv4 or a global IPv6 address to {HOST_FILE}"]
+
+
+def _list_servers(text: bytes) -> list[str]:
+    lines = (line.split() for line in text.decode(errors="replace").splitlines())
+    return [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
+
+
 def _read(path: str) -> bytes:
     try:
         with open(path, "rb") as file:

@@ -288,7 +288,7 @@ class ConfigReloader:
 
     _reader: ConfigWorker | None = None  # created on first use
     _current: MasterSpec  # when the latest read began
-    _replaced: MasterSpec | None = None  # by the latest change, if that displaces a socket
+    _replaced: MasterSpec | None = None  # by the latest change, if an address of it may fail
     _undo: MasterSpec | None = None  # what the next `apply` loads in place of the files
 
     def __init__(
@@ -455,7 +455,7 @@ class ConfigReloader:
         except (LowsuperError, OSError):
             self.restore(self._current)
             raise
-        self._replaced = self._current if succession.find_displacing(self._current, spec) else None
+        self._replaced = self._current if succession.binds_late(self._current, spec) else None
         return spec
 
     def restore(self, spec: MasterSpec) -> None:

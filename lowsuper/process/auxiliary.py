@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 GUARD = "lowsuper-guard"
 _HELPERS = ("child", "spare", "shim", "nsinit", "guard", "logger", "tee", "relay", "hold")
-_WORKERS = ("legion", "worker", "http", "match")
+_WORKERS = ("legion", "worker", "http", "forwarder", "match")
 _NAMES = frozenset(f"lowsuper-{role}" for role in (*_HELPERS, *_WORKERS))
 _MODULES = ("lowsuper.legion.agent", "lowsuper.network.link_helper")
 

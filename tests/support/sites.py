@@ -5,11 +5,15 @@ from __future__ import annotations
 import select
 import shutil
 import socket
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from lowsuper.client import Client
 from lowsuper.linux import mount
-from tests.support.masters import DEADLINE, need
+from tests.support.control import wait_listening
+from tests.support.masters import DEADLINE, children_of, name_of, need
 from tests.support.networks import Host
 from tests.support.polling import retry
 
@@ -97,6 +101,35 @@ class Site:
         sock = self.open(pid, address, kind)
         sock.connect((address, port))
         return sock
+
+
+class Stack(Site):
+    """A site with a master whose daemons use private networks."""
+
+    def write(self, daemons):
+        options = "control-socket = {T}/control\nruntime-dir = {T}/run\nimage-dir = {T}/images\n"
+        return self.masters.write(f"[lowsuper]\n{options}{daemons}")
+
+    def start(self, daemons):
+        self.master = self.masters.launch(str(self.write(daemons)), prefix=self.prefix).wait_ready()
+        return self.stack.enter_context(Client(wait_listening(self.directory / "control")))
+
+    def run(self, *arguments):
+        command = [*self.prefix, sys.executable, "-m", "lowsuper", *map(str, arguments)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=True)
+
+    def get(self, port):
+        return self.host.busybox("wget", "-Yoff", "-qO-", f"http://127.0.0.1:{port}/resolv.conf")
+
+
+def find_forwarder(master):
+    """Wait until a master has exactly one forwarder, and return its PID."""
+
+    def find():
+        (pid,) = (x for x in children_of(master.pid) if name_of(x) == "lowsuper-forwarder"[:15])
+        return pid
+
+    return retry(find, ValueError, OSError)
 
 
 def exchange(client, server):

@@ -6,9 +6,9 @@ from lowsuper.config.instance.publish import parse_port
 from lowsuper.config.values import parse_name
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.model import EARLY, DaemonSpec, connector_name
-from lowsuper.core.spec.publish import list_port_options
+from lowsuper.core.spec.publish import connector_command
 from lowsuper.core.spec.replicas import replica_set_of
-from lowsuper.core.spec.values import Command, ConfigProblem, ProbeSpec
+from lowsuper.core.spec.values import ConfigProblem, ProbeSpec
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -60,16 +60,11 @@ def add_networks(
 
 
 def _create_connector(network: str, members: list[DaemonSpec], origin: ConfigOrigin) -> DaemonSpec:
-    """Return the daemon that runs pasta for a network.
-
-    The command has only the ports, so that nothing else restarts it. `master.daemons.networks`
-    adds the rest at each start.
-    """
+    """Return the daemon that runs pasta for a network."""
     ports = tuple(sorted({port for each in members for port in each.publish}, key=str))
-    argv = ("pasta", *list_port_options(ports))
     return DaemonSpec(
         name=connector_name(network),
-        command=Command(" ".join(argv), argv),
+        command=connector_command(ports),
         origin=origin.replace(key="network"),
         publish=ports,
         chdir="/",
@@ -114,9 +109,9 @@ def _find_port_conflicts(spec: MasterSpec) -> Iterator[ConfigProblem]:
         for port in daemon.publish:
             others = users.setdefault((port.host_port, port.protocol), [])
             for other, address, mapping in others:
-                # pasta identifies a mapping by its port, whatever the address.
-                is_same_pasta = mapping is not None and other.network == daemon.network
-                if is_same_pasta or port.overlaps(address):
+                is_same_network = other.network == daemon.network
+                is_taken = mapping is not None and is_same_network and port.conflicts_with(mapping)
+                if is_taken or port.overlaps(address):
                     origin = daemon.origin.of_key("publish", str(port.host_port))
                     owner = replica_set_of(other) or other.name
                     reason = f"host port {port.host_port} is already used by {owner}"

@@ -51,19 +51,20 @@ def add_ports(
     if jail is None or conflict:
         problems.append(ConfigProblem(options[0].origin, conflict))
         return jail
-    ports: dict[tuple[int, str], PublishedPort] = {}
+    ports: list[PublishedPort] = []
     for option in options:
         try:
             port = parse_port(option.value)
         except ValueError as error:
             problems.append(ConfigProblem(option.origin, str(error)))
             continue
-        # pasta identifies a mapping by its port, whatever the address.
-        if ports.setdefault((port.host_port, port.protocol), port) is not port:
+        if any(map(port.conflicts_with, ports)):
             reason = f"host port {port.host_port} is already published"
             advice = "use another port, or publish this port only once, on 0.0.0.0"
             problems.append(ConfigProblem(option.origin, reason, advice=advice))
-    return jail.replace(published=tuple(ports.values()))
+        else:
+            ports.append(port)
+    return jail.replace(published=tuple(ports))
 
 
 def _find_conflict(jail: JailSpec | None) -> str:

@@ -72,6 +72,7 @@ def make_plan(  # noqa: PLR0917
     # An interval begins with a run, unless the job had a schedule already.
     jobs = {each.name for each in before.daemons if is_scheduled(each)}
     due = select_enabled(state, (x for x in after.daemons if x.every and x.name not in jobs))
+    stopped = (each.name for each in replacements.values() if each.method == STOP_FIRST)
     return diff.replace(
         replacements=tuple(replacements.values()),
         removals=tuple(planner.removals.values()),
@@ -80,6 +81,7 @@ def make_plan(  # noqa: PLR0917
         due=tuple(each.name for each in due),
         surviving=tuple(filter(planner.survives, planner.removals)),
         revertible=tuple(planner.revertible),
+        disconnected=tuple(x for x in stopped if x in index_of(after).connectors),
     )
 
 
@@ -161,6 +163,8 @@ class _Planner:
         in_place = self._index.select(diff.updated_in_place)
         # A failed job waits for its next time, whereas any other failed daemon starts again.
         kept = {x.name for x in in_place if is_scheduled(x) or not self._needs_start(x.name)}
+        # Unlike the forwarder, a running pasta cannot change its ports.
+        kept -= {n for n, keys in diff.changed if n in diff.unforwarded and "publish" in keys}
         self._starting.update(self._added, self._changed - kept)
         # The file is restored, but the previous settings have not worked in the meantime.
         behind = select_enabled(self._state, self._index.select(self._state.deployment.pinned))
@@ -248,7 +252,8 @@ class _Planner:
         }
         # These keep serving for a while, so they pass on only what cannot be shared.
         serving = {n: x.successors for n, x in removals.items() if x.successors or x.dependents}
-        self.waits += succession.find_waits(old, self._after, resolve, serving)
+        kept = self._index.by_name.keys() - self._starting
+        self.waits += succession.find_waits(old, self._after, resolve, serving, kept)
         for name in [name for name, each in removals.items() if each.substitutes]:
             if not substitutes.may_return(old[name], self.waits, self._index, resolve):
                 removals[name] = removals[name].replace(substitutes=())

@@ -120,6 +120,7 @@ class ConfigDiff(Record):
     updated_in_place: tuple[str, ...] = ()  # need no restart; includes added ones that still run
     uncached: tuple[str, ...] = ()  # images whose effect is unknown until they are fetched
     switched: tuple[DaemonSpec, ...] = ()  # their `release` has a new directory
+    unforwarded: tuple[str, ...] = ()  # see `Supervisor.unforwarded`
     # Filled in by `core.master.plan`.
     replacements: tuple[Replacement, ...] = ()
     removals: tuple[Removal, ...] = ()
@@ -128,6 +129,7 @@ class ConfigDiff(Record):
     due: tuple[str, ...] = ()  # new `every` jobs, which their schedule starts immediately
     surviving: tuple[str, ...] = ()  # removed smart daemons whose processes keep running
     revertible: tuple[str, ...] = ()  # `auto_revert` is off for these, but could restore them
+    disconnected: tuple[str, ...] = ()  # connectors whose running pasta is restarted
 
     @property
     def started(self) -> set[str]:

@@ -42,6 +42,7 @@ def find_waits(
     after: MasterSpec,
     resolve: Resolver,
     serving: Mapping[str, tuple[str, ...]],
+    kept: Collection[str],
 ) -> tuple[Wait, ...]:
     """Return a wait for each resource that moves between daemons.
 
@@ -49,6 +50,7 @@ def find_waits(
         started: The specification that each daemon was last started with, by name.
         after: The new configuration.
         serving: The removed daemons that should keep serving, with their `find_successors`.
+        kept: The configured daemons that need no new process.
     """
     configured = {daemon.name: daemon for daemon in after.daemons}
     released, acquired = _find_moves(started, configured, resolve, serving)
@@ -57,7 +59,7 @@ def find_waits(
         {name: _relate_paths(each, "contains", "is") for name, each in acquired.items()},
     )
     waits += _find_displaced_sockets(started, configured)
-    waits += find_port_waits(started, configured, serving)
+    waits += find_port_waits(started, configured, serving, kept)
     # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     removed = tuple(name for name in started if name not in configured)
     members = tuple(name for name in acquired if configured[name].legion and name not in started)
@@ -251,6 +253,12 @@ def find_displacing(before: MasterSpec, after: MasterSpec) -> set[str]:
     return {name for wait in _find_displaced_sockets(old, new) for name in wait.starts}
 
 
+def binds_late(before: MasterSpec, after: MasterSpec) -> bool:
+    """Return whether a change has an address that may prove unavailable after it has begun."""
+    old, new = ({port for x in each.daemons for port in x.publish} for each in (before, after))
+    return bool(new - old or find_displacing(before, after))
+
+
 def _find_displaced_sockets(
     started: Mapping[str, DaemonSpec], configured: Mapping[str, DaemonSpec]
 ) -> Iterator[Wait]:
@@ -278,8 +286,9 @@ def find_port_waits(
     started: Mapping[str, DaemonSpec],
     configured: Mapping[str, DaemonSpec],
     serving: Collection[str] = (),
+    kept: Collection[str] = (),
 ) -> list[Wait]:
-    """Return a wait for each published port that moves to or from a connector.
+    """Return a wait for each published port that moves to or from a network.
 
     A daemon on the host that is added or removed, and declares no port, may use any.
     """
@@ -293,14 +302,39 @@ def find_port_waits(
         old, new = started.get(name), configured.get(name)
         before, after = _list_host_ports(old, new, configured), _list_host_ports(new, old, started)
         released[name], acquired[name] = before - after, after - before
-    freed, taken = ({x for n in connectors for x in each[n]} for each in (released, acquired))
+    for name in connectors.intersection(kept):  # only its members exchange ports
+        released[name] = set()
+        acquired[name] = set()
+    publishers = set(connectors)
+    for name in both:
+        # A member that keeps running releases its ports at once.
+        lost = set() if name in kept else _list_moved_ports(started.get(name), configured)
+        gained = _list_moved_ports(configured.get(name), started)
+        if lost or gained:
+            publishers.add(name)
+            released[name] |= lost
+            acquired[name] |= gained
+    freed, taken = ({x for n in publishers for x in each[n]} for each in (released, acquired))
     for name, daemon in both.items():
         if name not in connectors and uses_host_network(daemon) and daemon.kind == "simple":
             if name not in started:
                 acquired[name] = acquired[name] or freed
             elif name not in configured and name not in serving and daemon.pidfile is None:
                 released[name] = released[name] or taken
-    return [x for x in _match(released, acquired) if connectors.intersection(x.exits + x.starts)]
+    waits = [x for x in _match(released, acquired) if publishers.intersection(x.exits + x.starts)]
+    # A daemon that takes a port along into or out of a network cannot overlap with itself.
+    return waits + [Wait((n,), (n,)) for n in sorted(publishers) if released[n] & acquired[n]]
+
+
+def _list_moved_ports(member: DaemonSpec | None, others: Mapping[str, DaemonSpec]) -> set[int]:
+    """Return a member's TCP ports that its network lacks, if the other configuration has that."""
+    if member is None or member.network is None:
+        return set()
+    connector = others.get(connector_name(member.network))
+    if connector is None:
+        return set()
+    own, known = ({x.host_port for x in each.publish if x.is_tcp} for each in (member, connector))
+    return own - known
 
 
 def _list_host_ports(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import Command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,14 +28,14 @@ class PublishedPort(Record):
     protocol: str = "tcp"  # or "udp"
 
     @property
+    def is_tcp(self) -> bool:
+        """Whether this is a port for the forwarder, and not for pasta."""
+        return self.protocol == "tcp"
+
+    @property
     def is_ipv6(self) -> bool:
         """Whether the address on the host is an IPv6 address."""
         return ":" in self.address
-
-    @property
-    def is_loopback(self) -> bool:
-        """Whether only programs on the host can reach the port."""
-        return self.address.startswith("127.") or self.address == "::1"
 
     def overlaps(self, address: str) -> bool:
         """Return whether a socket with the same port on another host address would conflict."""
@@ -42,10 +43,37 @@ class PublishedPort(Record):
         is_same_family = self.is_ipv6 == (":" in address)
         return is_same_family and (self.address in (address, wildcard) or address == wildcard)
 
+    def conflicts_with(self, other: PublishedPort) -> bool:
+        """Return whether one network or jail cannot publish both ports."""
+        if (self.host_port, self.protocol) != (other.host_port, other.protocol):
+            return False
+        # pasta identifies a mapping by its port, whatever the address.
+        return not self.is_tcp or self.overlaps(other.address)
+
     def __str__(self) -> str:
         """Return the mapping as in the configuration."""
         address = f"[{self.address}]" if self.is_ipv6 else self.address
         return f"{address}:{self.host_port}:{self.port}/{self.protocol}".removesuffix("/tcp")
+
+
+def select_tcp(ports: Sequence[PublishedPort]) -> list[PublishedPort]:
+    """Return the ports for the forwarder."""
+    return [each for each in ports if each.is_tcp]
+
+
+def select_udp(ports: Sequence[PublishedPort]) -> list[PublishedPort]:
+    """Return the ports for pasta."""
+    return [each for each in ports if not each.is_tcp]
+
+
+def connector_command(ports: Sequence[PublishedPort]) -> Command:
+    """Return the command of a network's connector, as `apply` compares it.
+
+    It has only the UDP ports, so that nothing else restarts pasta. `master.daemons.networks` adds
+    the rest at each start.
+    """
+    argv = ("pasta", *list_port_options(select_udp(ports)))
+    return Command(" ".join(argv), argv)
 
 
 def list_port_options(ports: Sequence[PublishedPort]) -> list[str]:

@@ -425,6 +425,7 @@ class DaemonRunner:
         """Return the state for the `resume` methods of the next program."""
         self.table.release_all_finished()
         directories = self.preparer.directories
+        networks = self.preparer.networks
         runs = {name: run for name, run in self.table.current.items() if run.is_plain}
         launches = {
             name: run if isinstance(run, DaemonRun) else run.launch for name, run in runs.items()
@@ -435,7 +436,8 @@ class DaemonRunner:
             "commands": None if self.commands is None else self.commands.save_state(),
             "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
             "relays": self._context.logs.relays.save_state() if self._context.logs.relays else None,
-            "networks": self.preparer.networks.save_state() if self.preparer.networks else {},
+            "networks": networks.save_state() if networks else {},
+            "forwarders": networks.forwarders.save_state() if networks else {},
             "envfiles": self.starter.envfiles,
             "inputs": self.starter.inputs.save_state(),
             "directories": directories.save_state() if directories else {},
@@ -470,7 +472,7 @@ class DaemonRunner:
         if images := saved.get("images"):
             self.preparer.get_overlays().resume(images)
         if networks := saved.get("networks"):
-            self.preparer.get_networks().resume(networks)
+            self.preparer.get_networks().resume(networks, saved.get("forwarders", {}))
         if relays := saved.get("relays"):
             self._context.logs.get_relays().resume(relays)
         if saved["told"] is not None:

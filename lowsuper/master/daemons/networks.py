@@ -10,13 +10,16 @@ from contextlib import suppress
 from errno import EPERM
 
 from lowsuper.core.base.errors import KernelError, UnsupportedError
+from lowsuper.core.daemon import Starting, Up
 from lowsuper.core.events import DaemonFileTouched
 from lowsuper.core.spec.model import connector_name, is_connector
+from lowsuper.core.spec.publish import select_udp
 from lowsuper.jail import resolver
 from lowsuper.linux import mount
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import lib, move_high
-from lowsuper.network import pasta_command
+from lowsuper.master.daemons.forwarders import Forwarders
+from lowsuper.network import pasta_command, pasta_faults
 from lowsuper.network.namespace import create_netns
 from lowsuper.process.plan import SpawnMount, encode
 
@@ -24,6 +27,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from lowsuper.core.saved_state import SavedForwarder
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.process.plan import SpawnPlan
@@ -39,11 +43,13 @@ class PrivateNetworks:
         self._resolver_path, self._resolver_fd = "", -1
         self._name_server = resolver.forwarded_server()  # as the connectors have seen it
         self._faults: set[str] = set()  # those that were logged
+        self.forwarders = Forwarders(context, self._warn)
 
     def configure(self, daemons: Iterable[DaemonSpec]) -> None:
         """Release the networks that none of these daemons uses."""
         used = {connector_name(x.network) if x.network else x.name for x in daemons}
         for name in self._namespaces.keys() - used:
+            self.forwarders.close(name)
             os.close(self._namespaces.pop(name))
         if not self._namespaces:
             self._remove_resolver()
@@ -69,11 +75,17 @@ class PrivateNetworks:
         """
         namespace = self._find_namespace(spec.name)
         forwards_dns = bool(resolver.forwarded_server())
+        forwarder = self.forwarders.prepare(spec, self._namespaces[spec.name])
+        ports = spec.publish if forwarder is None else select_udp(spec.publish)
         try:
-            argv = pasta_command.build_command(spec.publish, forwards_dns=forwards_dns)
+            argv = pasta_command.build_command(ports, forwards_dns=forwards_dns)
         except UnsupportedError as error:
             raise KernelError("network", 0, spec.origin.value, str(error)) from None
+        if forwarder is not None:
+            self.forwarders.open(spec, forwarder)
         self._log_faults(argv[0], spec)
+        if line := pasta_command.describe_missing_ipv6(argv, f"run lowsuper restart {spec.name}"):
+            self._context.log.inform(f"{spec.name}: {line}")
         base, path = pasta_command.locate_namespace(f"{self._context.spec.name}.{spec.name}")
         opened.append(mount.clone_tree(namespace))
         os.set_inheritable(opened[-1], True)  # for the child that is spawned next
@@ -89,13 +101,16 @@ class PrivateNetworks:
         )
 
     def _log_faults(self, path: str, connector: DaemonSpec) -> None:
-        forwards_dns = bool(self._name_server)
-        for fault in pasta_command.list_network_faults(
-            path, self._context.spec, connector, forwards_dns=forwards_dns
-        ):
-            if (line := f"warning: {connector.name}: {fault}") not in self._faults:
-                self._faults.add(line)
-                self._context.log_line(line)
+        faults = pasta_faults.list_network_faults(path, self._context.spec, connector)
+        if self._name_server:  # otherwise only `check` mentions them
+            faults += pasta_faults.list_outbound_faults(path, forwards_dns=True)
+        for fault in (*faults, *resolver.list_unreachable_servers()):
+            self._warn(connector.name, fault)
+
+    def _warn(self, connector: str, text: str) -> None:
+        if (line := f"warning: {connector}: {text}") not in self._faults:
+            self._faults.add(line)
+            self._context.log_line(line)
 
     def find_resolver(self) -> str:
         """Return the path of the members' resolv.conf, creating it if necessary."""
@@ -140,6 +155,15 @@ class PrivateNetworks:
         """Return the state for `resume` after a re-exec."""
         return {name: InheritedFd(fd) for name, fd in self._namespaces.items()}
 
-    def resume(self, saved: Mapping[str, int]) -> None:
-        """Take over the namespaces. `find_resolver` takes over the file."""
+    def resume(self, saved: Mapping[str, int], forwarders: Mapping[str, SavedForwarder]) -> None:
+        """Take over the namespaces and forwarders. `activate` does the rest."""
         self._namespaces = dict(saved)
+        self.forwarders.resume(saved, forwarders)
+
+    def activate(self) -> None:
+        """Take over the resolver file and the running connectors after a re-exec."""
+        supervisor = self._context.supervisor
+        for name, netns_fd in self._namespaces.items():
+            if isinstance(supervisor.states.get(name), Starting | Up):
+                self.forwarders.adopt(supervisor.specs[name], netns_fd)
+        self.find_resolver()

@@ -81,6 +81,8 @@ class StartPreparer:
             self.get_overlays().configure(spec.replace(daemons=daemons))
         if self.networks is not None:
             self.networks.configure(daemons)
+            if spec is not self._context.spec:
+                self.networks.forwarders.expect(spec)
         if self._sockets is not None or any(daemon.listen for daemon in daemons):
             self.listen_sockets.configure(self._without_left_out(spec), daemons)
 

@@ -110,6 +110,8 @@ class DaemonStarter:
         """Start a daemon. An immediate failure is returned; later results are events."""
         opened: list[int] = []
         try:
+            if self._preparer.networks is not None:
+                self._preparer.networks.forwarders.before_start(spec)
             start = self._prepare(spec, run, opened)
             if self._preparer.directories is not None:
                 self._preparer.directories.hold(spec)

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.spec.publish import OPTION, select_tcp, select_udp
 from lowsuper.jail.pasta import PastaSupervisor
+from lowsuper.network.forwarder import Forwarder, describe_fallback
 from lowsuper.network.links import LinkManager, open_netns
+from lowsuper.network.pasta_command import find_pasta
+from lowsuper.network.pasta_faults import shows_loopback
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.publish import PublishedPort
     from lowsuper.jail.process import JailProcess
     from lowsuper.process.context import ProcessContext
 
@@ -22,6 +27,8 @@ class JailNetwork:
 
     def __init__(self, context: ProcessContext, instance: str) -> None:
         """Create nothing yet. `instance` must be stable across restarts."""
+        self._context = context
+        self._forwarder: Forwarder | None = None
         self._links = LinkManager(context, instance)
         self.pasta = PastaSupervisor(context)
         self._netns_fd = -1
@@ -34,9 +41,14 @@ class JailNetwork:
         def publish(problem: str) -> None:
             if problem or not process.jail.published:
                 on_done(problem)
+                return
+            self.pasta.report_faults(spec)
+            try:
+                remaining = self._forward(process.jail.published)
+            except (LowsuperError, OSError) as error:
+                on_done(f"{OPTION}: {error}")
             else:
-                self.pasta.report_faults(spec)
-                self.pasta.start(process.jail.published, self._netns_fd, on_done)
+                self.pasta.start(remaining, self._netns_fd, on_done)
 
         try:
             self._netns_fd = open_netns(process.pid, process.pidfd)
@@ -44,6 +56,22 @@ class JailNetwork:
             on_done(str(error))
         else:
             self._links.create(process.jail.links, self._netns_fd, publish)
+
+    def _forward(self, ports: Sequence[PublishedPort]) -> Sequence[PublishedPort]:
+        """Publish the TCP ports if the kernel allows it, and return those that remain for pasta."""
+        tcp_ports = select_tcp(ports)
+        if not tcp_ports:
+            return ports
+        self._forwarder = Forwarder(self._context, OPTION, self._netns_fd)
+        self._forwarder.shows_loopback = shows_loopback(find_pasta())
+        try:
+            self._forwarder.prepare(tcp_ports)
+        except OSError as error:
+            self._context.log_line(f"warning: {OPTION}: {describe_fallback(error)}")
+            return ports
+        for port in tcp_ports:
+            self._forwarder.add(port)
+        return select_udp(ports)
 
     def abort(self) -> None:
         """Make a pending `create` fail."""
@@ -59,4 +87,7 @@ class JailNetwork:
                 self._netns_fd = -1
             on_done(problem)
 
+        if self._forwarder is not None:
+            self._forwarder.close()
+            self._forwarder = None
         self.pasta.stop(lambda _: self._links.remove(self._netns_fd, close))

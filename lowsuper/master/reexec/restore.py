@@ -190,9 +190,9 @@ class MasterRestorer:
         for daemon, state in self._snapshot.daemons:
             with self._step(daemon.name):
                 self._reactivate(daemon, state)
-        with self._step("the resolver of the private networks"):
+        with self._step("the private networks"):
             if (networks := master.runs.preparer.networks) is not None:
-                networks.find_resolver()
+                networks.activate()
         with self._step("the mounts and links"):
             master.subsystems.configure_devices(spec, is_resumed=True)
         with self._step("the legion deadlines"):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.core.base.serialize import CLASS, to_plain
+from lowsuper.core.base.serialize import CLASS, from_plain, to_plain
 from lowsuper.core.spec.model import Generation
+from lowsuper.core.spec.publish import PublishedPort, connector_command
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux import listener
 from lowsuper.process.plan import MASTER_PREFIX, build_environment
@@ -61,7 +62,7 @@ _ALIAS_FIELDS = ("name", "restart", "on_give_up", "health", "groups")  # see `Da
 
 def upgrade(fields: Fields) -> None:
     """Convert a decoded state of any supported version in place."""
-    steps = _upgrade_to_2, _upgrade_to_3, _upgrade_to_4, _upgrade_to_5, _upgrade_to_6
+    steps = _upgrade_to_2, _upgrade_to_3, _upgrade_to_4, _upgrade_to_5, _upgrade_to_6, _upgrade_to_7
     for version, step in enumerate(steps, 2):
         if fields["version"] < version:
             step(fields)
@@ -304,3 +305,19 @@ def _convert_old_instances(
             owners.add(name)
             outdated.update([alias] if _differs(original, configured) else ())
     return owners, outdated
+
+
+def _upgrade_to_7(fields: Fields) -> None:
+    _shorten_connector_commands([fields.get(key) for key in ("spec", "daemons", "master")])
+
+
+def _shorten_connector_commands(value: object) -> None:
+    """Remove the TCP ports of 1.0.0 from them, or the next `apply` would restart every pasta."""
+    if isinstance(value, list):
+        for part in value:
+            _shorten_connector_commands(part)
+    elif isinstance(value, dict):
+        if "publish" in value and value["origin"]["key"] == "network":
+            ports = from_plain(value["publish"], {PublishedPort.wire_name: PublishedPort})
+            value["command"] = to_plain(connector_command(ports))
+        _shorten_connector_commands(list(value.values()))

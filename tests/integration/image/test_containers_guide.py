@@ -5,13 +5,22 @@ So do two copies of a Compose project with the same images.
 
 from __future__ import annotations
 
+import os
+import subprocess
+import textwrap
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 from tests.support.guides import Shell, Step
 from tests.support.images import build_image, require
-from tests.support.masters import need, needs_root
+from tests.support.masters import ROOT, need, needs_root
+from tests.support.polling import retry
+from tests.support.sites import ROUTER, UDP, Stack, exchange
 
 pytestmark = [needs_root, pytest.mark.slow]
 
@@ -32,6 +41,18 @@ exec "$@" -c listen_addresses=0.0.0.0
 SHOP = """#!/bin/sh
 echo
 psql "$DATABASE_URL" -Atc "select 'Welcome to the ' || current_setting('cluster_name')" 2>&1
+"""
+ECHO = """#!/bin/sh
+busybox head -c $CONTENT_LENGTH >/tmp/$$
+printf 'Content-Type: application/octet-stream\\r\\n\\r\\n'
+busybox cat /tmp/$$
+busybox rm /tmp/$$
+"""
+PROXY = """user root; daemon off; master_process off; pid nginx.pid; events {}
+http {
+    access_log off; client_max_body_size 0; client_body_temp_path body; proxy_temp_path proxy;
+    server { listen 80; location / { proxy_pass http://127.0.0.1:8081; } }
+}
 """
 COMPOSE = """
 services:
@@ -78,7 +99,7 @@ def build_images(directory: Path) -> None:
     build_image(
         directory / "shop.tar",
         f"{home}/bin/psql",
-        files={"/www/cgi-bin/index.cgi": SHOP},
+        files={"/www/cgi-bin/index.cgi": SHOP, "/www/cgi-bin/echo": ECHO},
         Cmd=[require("busybox"), "httpd", "-f", "-p", "8000", "-h", "/www"],
         Env=[path],
         User="app",
@@ -127,3 +148,55 @@ def test_two_copies_of_a_compose_project(shell, tmp_path):
         request = f"curl -s http://127.0.0.1:{port}/"
         shell.check(Step(request, f"Welcome to the shop-{port}", retry=True))
     shell.check(Step("ss -Hltn | awk '{print $4}' | sort", "0.0.0.0:8081 0.0.0.0:8082"))
+
+
+@pytest.fixture
+def site(masters, tmp_path):
+    """A host with the guide's images, and nginx in front of the published port."""
+    build_images(tmp_path)
+    (tmp_path / "db.env").write_text("POSTGRES_PASSWORD=word\n")
+    (tmp_path / "proxy.conf").write_text(PROXY)
+    with ExitStack() as stack:
+        site = Stack(masters, tmp_path, stack)
+        argv = [*site.host.prefix, "nginx", "-e", "stderr", "-p", tmp_path, "-c", "proxy.conf"]
+        stack.callback(stack.enter_context(subprocess.Popen(argv)).kill)
+        retry(lambda: site.connect(site.host.pid, "127.0.0.1", 80), ConnectionRefusedError)
+        yield site
+
+
+def test_stack_serves_transfers_while_a_port_is_added_and_the_master_is_reexecuted(site):
+    guide = (ROOT / "docs/containers.rst").read_text()
+    block = guide.partition("[lowsuper]\n")[2].partition("\n.. code-block")[0]
+    text = textwrap.dedent(block).replace("/srv", "{T}")
+    router = site.add_router()
+    site.run("image", "pull", site.write(text))
+    client = site.start(text)
+    name_server = site.listen(router, ROUTER, 53, UDP)
+    exchange(site.connect(client.status()["app"].pid, ROUTER, 53, UDP), name_server)
+    body = os.urandom(20_000_000)
+    is_over = threading.Event()
+
+    def echo():
+        with closing(HTTPConnection("shop")) as connection:
+            connection.sock = site.connect(router, "10.9.0.1", 80)
+            connection.request("POST", "/cgi-bin/echo", body)
+            is_intact = connection.getresponse().read() == body
+            assert is_intact
+
+    def load():
+        while not is_over.is_set():
+            echo()
+
+    with ThreadPoolExecutor() as threads:
+        loads = [threads.submit(load) for _ in range(3)]
+        try:
+            echo()
+            site.write(f"{text}publish = 8082:8000\n")
+            client.apply(wait=True)
+            client.reexec()
+            echo()
+        finally:
+            is_over.set()
+    for each in loads:
+        each.result()
+    assert "shop" in site.host.busybox("wget", "-Yoff", "-qO-", "http://127.0.0.1:8082/")

@@ -13,7 +13,7 @@ from lowsuper.client import Client, ClientError
 from lowsuper.config.read.files import load_config
 from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.network.pasta_command import list_faults
+from lowsuper.network.pasta_faults import list_jail_faults, list_outbound_faults
 from tests.support.control import wait_listening
 from tests.support.events import Event
 from tests.support.jails import find_jail_init, make_root
@@ -24,7 +24,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import retry
-from tests.support.sites import ROUTER, STUB, TCP, UDP, Site, exchange
+from tests.support.sites import ROUTER, STUB, TCP, UDP, Site, exchange, find_forwarder
 
 pytestmark = needs_root
 
@@ -44,7 +44,7 @@ def site(masters, tmp_path):
 
 
 def find_pasta(master):
-    (pid,) = {*children_of(master.pid)} - {find_jail_init(master)}
+    (pid,) = {*children_of(master.pid)} - {find_jail_init(master), find_forwarder(master)}
     return pid
 
 
@@ -108,7 +108,7 @@ def test_pasta_is_restarted_and_never_outlives_its_jail(site):
     exchange(retry(lambda: site.connect(host, "127.0.0.1", 8080), OSError), web)
     assert find_jail_init(master) == jail
 
-    pasta = find_pasta(master)
+    pasta = retry(lambda: find_pasta(master), ValueError)
     send(master.pid, signal.SIGHUP)
     wait_gone(pasta)
     retry(lambda: site.connect(host, "127.0.0.1", 8080), OSError)
@@ -143,20 +143,22 @@ def test_host_client_is_not_seen_as_loopback_unless_a_warning_says_so(site):
 
 
 @pytest.mark.parametrize(
-    ("option", "address", "forwards_dns", "fixes"),
+    ("option", "fixes"),
     [
-        ("", "127.0.0.1", False, ["2024_10_30"]),
-        ("", "0.0.0.0", True, ["2024_10_30", "2023_06_03", "2024_08_21"]),
-        ("no-copy-routes", "0.0.0.0", True, ["2024_10_30", "2024_08_21"]),
-        ("map-host-loopback", "0.0.0.0", True, ["2024_10_30"]),
-        ("host-lo-to-ns-lo", "0.0.0.0", True, []),
+        ("", ["2024_10_30", "2024_08_21"]),
+        ("map-host-loopback", ["2024_10_30"]),
+        ("host-lo-to-ns-lo", []),
     ],
 )
-def test_faults_depend_on_the_pasta_version(tmp_path, option, address, forwards_dns, fixes):
-    (tmp_path / "pasta").write_text(option)
-    spec = load_config(["--namespace=/srv", f"--namespace-publish={address}:2525:25"], {})
-    faults = list_faults(str(tmp_path / "pasta"), spec, forwards_dns=forwards_dns)
-    assert re.findall(r"\d{4}_\d\d_\d\d", " ".join(faults)) == fixes
+@pytest.mark.parametrize("forwards_dns", [False, True])
+def test_faults_depend_on_the_pasta_version(tmp_path, option, forwards_dns, fixes):
+    path = tmp_path / "pasta"
+    path.write_text(option)
+    spec = load_config(["--namespace=/srv", "--namespace-publish=2525:25"], {})
+    outbound = list_outbound_faults(str(path), forwards_dns=forwards_dns)
+    text = " ".join(list_jail_faults(str(path), spec) + outbound)
+    assert re.findall(r"\d{4}_\d\d_\d\d", text) == fixes
+    assert ("DNS" in text) == (forwards_dns and not option)
 
 
 @pytest.mark.parametrize(
@@ -167,7 +169,7 @@ def test_loopback_warning_ends_when_postgresql_authenticates(tmp_path, arguments
     (tmp_path / "pasta").touch()
     options = ["--namespace=/srv", "--namespace-publish=5432:5432"]
     spec = load_config([*options, f"--env=POSTGRES_INITDB_ARGS={arguments}"], {})
-    assert len(list_faults(str(tmp_path / "pasta"), spec, forwards_dns=False)) == count
+    assert len(list_jail_faults(str(tmp_path / "pasta"), spec)) == count
 
 
 @pytest.mark.parametrize("variable", ["PGDATA", "NGINX_VERSION"])
@@ -175,7 +177,7 @@ def test_only_the_postgresql_image_gets_advice_about_postgresql(tmp_path, variab
     (tmp_path / "pasta").touch()
     spec = load_config(["--namespace=/srv", "--namespace-publish=127.0.0.1:8080:80"], {})
     spec = spec.replace(jail=spec.jail.replace(image_env=(EnvChange(variable, "1"),)))
-    (fault,) = list_faults(str(tmp_path / "pasta"), spec, forwards_dns=False)
+    (fault,) = list_jail_faults(str(tmp_path / "pasta"), spec)
     assert ("postgres" in fault.lower()) == (variable == "PGDATA")
 
 

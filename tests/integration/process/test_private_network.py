@@ -6,40 +6,21 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from lowsuper.client import Client, ClientError
-from tests.support.control import wait_listening
+from lowsuper.client import ClientError
 from tests.support.images import build_image, require
 from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone
 from tests.support.polling import retry, wait_until
-from tests.support.sites import ROUTER, STUB, TCP, UDP, Site, exchange
+from tests.support.sites import ROUTER, STUB, TCP, UDP, Stack, exchange
 
 pytestmark = needs_root
 
 MEMBER = "[daemon:web]\ncommand = sleep 1000\nnetwork = shop\n"
 SERVER = "[daemon:web]\ncommand = busybox httpd -f -h {T} -p "
-
-
-class Stack(Site):
-    def write(self, daemons):
-        options = "control-socket = {T}/control\nruntime-dir = {T}/run\nimage-dir = {T}/images\n"
-        return self.masters.write(f"[lowsuper]\n{options}{daemons}")
-
-    def start(self, daemons):
-        self.master = self.masters.launch(str(self.write(daemons)), prefix=self.prefix).wait_ready()
-        return self.stack.enter_context(Client(wait_listening(self.directory / "control")))
-
-    def run(self, *arguments):
-        command = [*self.prefix, sys.executable, "-m", "lowsuper", *map(str, arguments)]
-        return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=True)
-
-    def get(self, port):
-        return self.host.busybox("wget", "-Yoff", "-qO-", f"http://127.0.0.1:{port}/resolv.conf")
 
 
 @pytest.fixture
@@ -148,9 +129,10 @@ def test_failed_release_gets_its_port_back_or_is_reported(site):
     with pytest.raises(ClientError) as failure:
         client.apply(wait=True, timeout=DEADLINE)
     assert failure.value.answer["failed"] == "web"
-    assert failure.value.answer["result"]["old"] == ["net-shop", "web"]
+    assert failure.value.answer["result"]["old"] == ["web"]
+    assert "publish" not in failure.value.answer["outlook"]
     assert "nameserver" in site.get(8080)
-    site.write(f"{bad}{db}publish = 5432:5432\n")
+    site.write(f"{bad}{db}publish = 5432:5432/udp\n")
     with pytest.raises(ClientError) as failure:
         client.apply(wait=True, timeout=DEADLINE)
     assert "publish" in failure.value.answer["outlook"]

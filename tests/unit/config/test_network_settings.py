@@ -35,7 +35,8 @@ PUBLISHER = f"{MEMBER}publish = 8080:80\n"
         f"{MEMBER}publish = 80",
         f"{MEMBER}replicas = 3\npublish = 8080:80",
         f"{MEMBER}listen = 0.0.0.0:8080\npublish = 8080:80",
-        f"{PUBLISHER}publish = 10.0.0.1:8080:81",
+        f"{PUBLISHER}publish = 0.0.0.0:8080:81",
+        f"{MEMBER}publish = 53:53/udp\npublish = [::1]:53:53/udp",
         f"{PUBLISHER}{OLD}network = other\npublish = 0.0.0.0:8080:81",
     ],
 )
@@ -48,6 +49,7 @@ def test_one_error_names_the_last_line(text):
     "text",
     [
         f"{PUBLISHER}publish = 8080:80/udp",
+        f"{PUBLISHER}publish = [::]:8080:80",
         f"{PUBLISHER}{OLD}network = other\npublish = 127.0.0.2:8080:80",
         f"{MEMBER}replicas = 2\npublish = 808%(replica):900%(replica)",
         "[uwsgi]\nattach-daemon2 = cmd=web,network=shop,publish=8080:80",
@@ -85,7 +87,8 @@ def plan(before, after):
 @pytest.mark.parametrize(
     ("before", "after", "restarted"),
     [
-        (PUBLISHER, PUBLISHER.replace("8080", "8081"), {"net-shop"}),
+        (PUBLISHER, PUBLISHER.replace("8080", "8081"), set()),
+        (PUBLISHER, f"{PUBLISHER}publish = 53:53/udp\n", {"net-shop"}),
         (f"{PUBLISHER}publish = 1:1\n", f"{MEMBER}publish = 1:1\npublish = 8080:80\n", set()),
         (PUBLISHER, f"{OLD}network = shop\n{PUBLISHER}", {"old"}),
     ],
@@ -107,6 +110,14 @@ def test_change_restarts_no_member(before, after, restarted):
 def test_port_is_handed_over_in_both_directions(before, after, holder, connector):
     assert [*map(tuple, plan(before, after).waits)] == [((holder,), (connector,))]
     assert [*map(tuple, plan(after, before).waits)] == [((connector,), (holder,))]
+
+
+def test_member_of_a_running_network_exchanges_ports_without_its_connector():
+    holder = f"{MEMBER}{OLD}ready = tcp:8080\n"
+    tool = f"{MEMBER}{PUBLISHER.replace('web', 'tool')}"
+    assert [*map(tuple, plan(holder, tool).waits)] == [(("old",), ("tool",))]
+    assert [*map(tuple, plan(tool, holder).waits)] == [(("tool",), ("old",))]
+    assert plan(PUBLISHER, holder).started == {"old"}
 
 
 def test_stack_moves_into_a_network_as_a_whole():

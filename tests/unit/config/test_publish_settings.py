@@ -13,7 +13,7 @@ CONFLICTS = (
     "namespace-net = blue",
     "namespace-net-link = veth:tap0",
     "namespace-net-link = veth:eth0,address=10.9.0.2/24,gateway=10.9.0.1",
-    "namespace-publish = 10.9.0.1:80:81",
+    "namespace-publish = 0.0.0.0:80:81",
 )
 
 

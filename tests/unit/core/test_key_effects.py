@@ -205,9 +205,8 @@ def test_container_resolves_the_name_of_the_host_once():
     assert [build_hosts((), text, "box").count("box") for text in ("", "10.0.0.1 box")] == [1, 1]
 
 
-def test_published_port_is_private_on_loopback_and_conflicts_only_within_its_family():
+def test_published_port_conflicts_only_within_its_family():
     ports = [PublishedPort(address, 80, 80) for address in ("127.0.0.2", "::1", "0.0.0.0")]
-    assert [each.is_loopback for each in ports] == [True, True, False]
     assert [each.overlaps("::") for each in ports] == [False, True, False]
     assert list_port_options(ports[:1])[-2:] == ["--udp-ports", "none"]
 

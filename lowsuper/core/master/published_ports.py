@@ -1,0 +1,80 @@
+"""Which published TCP ports are bound.
+
+A port belongs to the member that publishes it, with the settings that this member runs with. It
+therefore changes when a deployment reaches the member, and returns if the member is reverted.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.master import disabled, legion, selection
+from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.pending import find_pending, find_waiting, is_stopped
+from lowsuper.core.master.states import RELOADING
+from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import MANUAL, connector_name
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.master.states import Daemons, MasterState
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.publish import PublishedPort
+
+
+def is_connected(spec: MasterSpec, state: MasterState, connector: str, daemons: Daemons) -> bool:
+    """Return whether a network keeps its ports. It does so while its connector restarts."""
+    if not is_stopped(state, connector, daemons):
+        return True
+    return bool(find_pending(state, connector).start) or connector in find_waiting(spec, state)
+
+
+def is_occasional(member: DaemonSpec) -> bool:
+    """Return whether a member runs only at times, so that no other member waits for its ports."""
+    return member.start == MANUAL or member.legion is not None
+
+
+def is_idle(spec: MasterSpec, state: MasterState, member: DaemonSpec, daemons: Daemons) -> bool:
+    """Return whether a member's ports must be closed: another member may answer in its place."""
+    name = member.name
+    if disabled.is_disabled(member, state.disabled) or legion.is_disallowed(state, member):
+        return True
+    if selection.is_left_out(spec, state, name):
+        return True
+    needs_process = member.start == MANUAL or name not in index_of(spec).by_name
+    is_down = is_stopped(state, name, daemons) and name not in state.order.restarting
+    return needs_process and is_down
+
+
+def list_publishers(
+    spec: MasterSpec, state: MasterState, started: Iterable[DaemonSpec], daemons: Daemons
+) -> list[DaemonSpec]:
+    """Return the members whose ports are bound. Those that serve come first."""
+    # A reload may start the next user of a port before it has stopped the member.
+    members = spec.daemons if state.phase == RELOADING else started
+    publishers = [
+        each
+        for each in members
+        if each.publish and each.network and not is_idle(spec, state, each, daemons)
+    ]
+    return sorted(publishers, key=lambda each: not is_serving(daemons.get(each.name)))
+
+
+def assign_ports(
+    publishers: Iterable[DaemonSpec], connector: str
+) -> dict[PublishedPort, DaemonSpec]:
+    """Map the TCP ports of a network to their members.
+
+    During a deployment, two members may want the same host port. The first one gets it.
+    """
+    owners = {}
+    by_number: dict[int, list[PublishedPort]] = {}
+    for member in publishers:
+        if connector_name(member.network or "") != connector:
+            continue
+        for port in member.publish:
+            rivals = by_number.setdefault(port.host_port, [])
+            if port.is_tcp and not any(map(port.conflicts_with, rivals)):
+                rivals.append(port)
+                owners[port] = member
+    return owners

@@ -1,0 +1,200 @@
+"""The published TCP ports of one network namespace, and the process that forwards them.
+
+This process binds the ports and keeps a copy of each socket, so that new clients wait while the
+forwarder (`csrc/helper/forwarder/`) is restarted. It never reads what that process could write.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, contextmanager, suppress
+from struct import Struct
+
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.core.report.messages import format_status
+from lowsuper.core.spec.publish import ADDRESS, ADDRESS_IPV6, PublishedPort
+from lowsuper.linux import pidfd
+from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.native import lib, move_high, reap
+from lowsuper.linux.primitives import _socket
+from lowsuper.network import host_ports, return_path
+from lowsuper.process.namespaces import visit_netns
+from lowsuper.process.plan import EXEC, SpawnPlan
+from lowsuper.process.spawn import ChildProcess, pack, wait_readable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator
+
+    from lowsuper.core.saved_state import SavedForwarder
+    from lowsuper.process.context import ProcessContext
+
+_MESSAGE = Struct("=HHI16s16s")  # struct lowsuper_forwarded_port
+_MIN_DELAY, _MAX_DELAY = SECOND // 10, 10 * SECOND  # before a restart
+_SEND_DELAY = SECOND // 20  # while the channel is full
+_EXIT_TIMEOUT_MS = 1000
+
+
+def restart_delay(previous: int, uptime: int) -> int:
+    """Return how long to wait before a forwarder, or the pasta of a jail, starts again."""
+    if uptime > _MAX_DELAY:
+        return _MIN_DELAY
+    return min(max(2 * previous, _MIN_DELAY), _MAX_DELAY)
+
+
+def describe_fallback(error: OSError) -> str:
+    """Return the warning for an error of `Forwarder.prepare`."""
+    return (
+        f"cannot use the forwarder: {error}; pasta carries the TCP ports instead, "
+        "and large transfers may stall; see NOTES in lowsuper-jail(5)"
+    )
+
+
+class Forwarder:
+    """Starts the process for the first port, and keeps it for its connections until `close`."""
+
+    def __init__(self, context: ProcessContext, name: str, netns_fd: int) -> None:
+        """`name` is for the log. `netns_fd` is borrowed until `close`."""
+        self._context = context
+        self._name = name
+        self._netns_fd = netns_fd
+        self.shows_loopback = False  # see `pasta_faults.shows_loopback`
+        self._families: set[int] = set()  # those that have a return path
+        self._sockets: dict[PublishedPort, int] = {}
+        self._unsent: list[PublishedPort] = []  # the process does not have these yet
+        self._child: ChildProcess | None = None
+        self._started_at = 0
+        self._delay = 0
+        self._timer = "forwarder", name
+
+    @property
+    def ports(self) -> Collection[PublishedPort]:
+        """The ports that are bound."""
+        return self._sockets.keys()
+
+    def prepare(self, ports: Iterable[PublishedPort]) -> None:
+        """Set up the namespace for these ports, or raise OSError if the host does not allow it."""
+        families = {_socket.AF_INET, *map(host_ports.family_of, ports)}
+        for family in sorted(families - self._families):
+            with self._enter_namespace():
+                return_path.create(family)
+            self._families.add(family)
+
+    @contextmanager
+    def _enter_namespace(self) -> Iterator[None]:
+        # Root in a user namespace may be allowed to leave its network namespace, but not to return.
+        with visit_netns("/proc/self/ns/net"), visit_netns(f"/proc/self/fd/{self._netns_fd}"):
+            yield
+
+    def add(self, port: PublishedPort) -> None:
+        """Bind and forward a port, or raise OSError."""
+        self.prepare((port,))
+        self._sockets[port] = move_high(host_ports.listen(port))
+        self._unsent.append(port)
+        if not self._context.loop.timer_deadline(self._timer):
+            self._send_ports()
+
+    def remove(self, port: PublishedPort) -> None:
+        """Refuse new connections to a port from now on. The open ones continue."""
+        if port in self._unsent:
+            self._unsent.remove(port)
+        # This affects every copy of the socket, and makes the forwarder close its own.
+        with closing(_socket.socket(fileno=self._sockets.pop(port))) as sock, suppress(OSError):
+            sock.shutdown(_socket.SHUT_RD)
+
+    def _send_ports(self) -> None:
+        while self._unsent:
+            try:
+                child = self._child or self._spawn()
+            except OSError as error:
+                self._restart_later(f"cannot start the forwarder: {error}")
+                return
+            port = self._unsent[-1]
+            message = self._pack(port)
+            if lib.lowsuper_send(child.channel_fd, message, len(message), self._sockets[port]):
+                self._send_later(_SEND_DELAY)
+                return
+            self._unsent.pop()
+
+    def _pack(self, port: PublishedPort) -> bytes:
+        family = host_ports.family_of(port)
+        server, loopback = (ADDRESS_IPV6, "::1") if port.is_ipv6 else (ADDRESS, "127.0.0.1")
+        local = loopback if self.shows_loopback else server
+        addresses = (_socket.inet_pton(family, each) for each in (server, local))
+        return _MESSAGE.pack(family, port.port, return_path.MARK, *addresses)
+
+    def _spawn(self) -> ChildProcess:
+        self._started_at = self._context.loop.now()
+        plan = SpawnPlan(name=self._name, role=EXEC, programs=(), argv=(), envp=(), fds=())
+        spawner = self._context.spawner
+        with self._enter_namespace():
+            child = spawner.start_role(lib.LOWSUPER_ROLE_FORWARDER, pack(plan), plan.name)
+        os.close(child.error_fd)  # its exit reports any failure
+        self._watch(child)
+        return child
+
+    def _watch(self, child: ChildProcess) -> None:
+        self._child = child
+        self._context.children.watch(child.pid, self._on_exit, child.pidfd)
+
+    def _on_exit(self) -> None:
+        child = self._child
+        assert child is not None, "`close` stops watching the process"
+        self._child = None
+        status = format_status(reap(child.pidfd) or 0)
+        os.close(child.pidfd)
+        os.close(child.channel_fd)
+        self._unsent = list(self._sockets)
+        self._restart_later(f"forwarder (pid {child.pid}) {status}, and its connections are lost")
+
+    def _restart_later(self, reason: str) -> None:
+        self._delay = restart_delay(self._delay, self._context.loop.now() - self._started_at)
+        delay = format_duration(Ns(self._delay))
+        self._context.log_line(f"{self._name}: {reason}; restarting in {delay}")
+        self._send_later(self._delay)
+
+    def _send_later(self, delay: int) -> None:
+        loop = self._context.loop
+        loop.set_timer(self._timer, Ns(loop.now() + delay), self._send_ports)
+
+    def close(self) -> None:
+        """Release the ports, and cut the open connections."""
+        self._context.loop.cancel_timer(self._timer)
+        for port in list(self._sockets):
+            self.remove(port)
+        child = self._child
+        if child is None:
+            return
+        self._child = None
+        self._context.children.forget(child.pid)
+        os.close(child.channel_fd)
+        with suppress(OSError):  # without CAP_KILL, the closed channel has to suffice
+            pidfd.send_signal(child.pidfd, SIGKILL)
+        if wait_readable(child.pidfd, _EXIT_TIMEOUT_MS):
+            reap(child.pidfd)
+        os.close(child.pidfd)
+
+    def save_state(self) -> SavedForwarder:
+        """Return the state for `resume` after a re-exec."""
+        process = None
+        if (child := self._child) is not None:
+            process = child.pid, InheritedFd(child.pidfd), InheritedFd(child.channel_fd)
+        ports: list[tuple[str, int, int, int, bool]] = [
+            (each.address, each.host_port, each.port, InheritedFd(fd), each in self._unsent)
+            for each, fd in self._sockets.items()
+        ]
+        return {"process": process, "ports": ports, "shows_loopback": self.shows_loopback}
+
+    def resume(self, saved: SavedForwarder) -> None:
+        """Take over the sockets and the process, without any effect until the event loop runs."""
+        self.shows_loopback = saved["shows_loopback"]
+        for address, host_port, inner_port, fd, is_unsent in saved["ports"]:
+            port = PublishedPort(address, host_port, inner_port)
+            self._sockets[port] = fd
+            if is_unsent:
+                self._unsent.append(port)
+        if saved["process"] is not None:
+            pid, child_pidfd, channel = saved["process"]
+            self._watch(ChildProcess(pid, child_pidfd, -1, channel))
+        self._send_later(0)

@@ -1,0 +1,53 @@
+"""Bind published ports on the host."""
+
+from __future__ import annotations
+
+from errno import EADDRINUSE, EADDRNOTAVAIL
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.primitives import _socket
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.publish import PublishedPort
+
+_BACKLOG = 65535  # the kernel lowers it to net.core.somaxconn
+_ADVICE = {
+    EADDRINUSE: "stop the program that uses the port, or publish another port",
+    EADDRNOTAVAIL: "use an address of this host",
+}
+
+
+def family_of(port: PublishedPort) -> int:
+    """Return the address family of a port."""
+    return _socket.AF_INET6 if port.is_ipv6 else _socket.AF_INET
+
+
+def check_bind(port: PublishedPort) -> None:
+    """Raise KernelError if a port is unavailable."""
+    _bind(port, listens=False).close()
+
+
+def listen(port: PublishedPort) -> int:
+    """Return a nonblocking socket that listens on a TCP port, or raise KernelError."""
+    return _bind(port, listens=True).detach()
+
+
+def _bind(port: PublishedPort, *, listens: bool) -> _socket.socket:
+    kind = _socket.SOCK_STREAM if port.is_tcp else _socket.SOCK_DGRAM
+    sock = None
+    try:
+        sock = _socket.socket(family_of(port), kind | _socket.SOCK_NONBLOCK)
+        sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, port.is_tcp)
+        if port.is_ipv6:
+            sock.setsockopt(_socket.IPPROTO_IPV6, _socket.IPV6_V6ONLY, 1)
+        sock.bind((port.address, port.host_port))
+        if listens:
+            sock.listen(_BACKLOG)
+    except OSError as error:
+        if sock is not None:
+            sock.close()
+        errno = error.errno or 0
+        subject = f"{port.address} port {port.host_port}/{port.protocol}"
+        raise KernelError("bind", errno, subject, _ADVICE.get(errno, "")) from None
+    return sock

@@ -1,0 +1,270 @@
+"""Test the forwarder of published TCP ports, on a host simulated by private namespaces."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import struct
+from contextlib import ExitStack
+
+import pytest
+
+from lowsuper.client import Client, ClientError
+from tests.support import releases
+from tests.support.control import wait_listening
+from tests.support.conversations import fill, greet, half_close, reject_upload
+from tests.support.masters import DEADLINE, ROOT, needs_root, send, status_of, wait_gone
+from tests.support.polling import retry, wait_until
+from tests.support.sites import ROUTER, TCP, Stack, find_forwarder
+
+pytestmark = needs_root
+
+WEB = "[daemon:web]\ncommand = sleep 1000\nnetwork = shop\npublish = 0.0.0.0:8080:80\n"
+TUNNEL = "[daemon:tunnel]\ncommand = sleep 1001\nnetwork = shop\npublish = 8081:80\n"
+
+
+class Shop(Stack):
+    """A network in which the test itself serves port 80."""
+
+    def start(self, daemons):
+        return self.serve(super().start(daemons))
+
+    def serve(self, client):
+        self.inside = client.status()["web"].pid
+        self.server = self.listen(self.inside, "::", 80)
+        return client
+
+    def accept(self):
+        server = self.stack.enter_context(self.server.accept()[0])
+        server.settimeout(DEADLINE)
+        return server
+
+    def pair(self, port=8080, address="127.0.0.1", pid=None):
+        """Return both ends of a new connection."""
+        return self.connect(pid or self.host.pid, address, port), self.accept()
+
+    def wait_closed(self, port):
+        wait_until(lambda: f":{port} " not in self.host.busybox("netstat", "-ltn"))
+
+
+@pytest.fixture
+def site(masters, tmp_path):
+    with ExitStack() as stack:
+        yield Shop(masters, tmp_path, stack)
+
+
+def count_fds(pid):
+    return len(os.listdir(f"/proc/{pid}/fd"))
+
+
+def abort(sock):
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.close()
+
+
+def test_connections_behave_as_on_the_host(site):
+    router = site.add_router()
+    site.start(f"{WEB}publish = 0.0.0.0:8082:82\n")
+    stalled = site.pair()
+    fill(stalled[1])
+    forwarder = find_forwarder(site.master)
+    before = count_fds(forwarder)
+    for origin in ((), (8080, "10.9.0.1", router)):
+        for converse in (greet, half_close, reject_upload):
+            client, server = site.pair(*origin)
+            with client, server:
+                converse(client, server)
+        for order in (tuple, reversed):
+            one, other = order(site.pair(*origin))
+            abort(one)
+            with pytest.raises(ConnectionResetError):
+                other.recv(1)
+    with pytest.raises(ConnectionResetError):  # nothing listens inside
+        site.connect(router, "10.9.0.1", 8082).recv(1)
+    abort(stalled[0])
+    wait_until(lambda: count_fds(forwarder) <= before - 2)
+
+
+@pytest.mark.parametrize("option", ["", "host-lo-to-ns-lo"])
+def test_server_sees_the_addresses_that_the_installed_pasta_shows(site, monkeypatch, option):
+    real = shutil.which("pasta")
+    wrapper = site.directory / "pasta"
+    wrapper.write_text(f'#!/bin/sh\nexec {real} "$@" # {option}\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{site.directory}:{os.environ['PATH']}")
+    router = site.add_router()
+    site.start(f"{WEB}publish = [::]:8080:80\n")
+
+    def addresses(*origin):
+        _, server = site.pair(8080, *origin)
+        return [x[0].removeprefix("::ffff:") for x in (server.getpeername(), server.getsockname())]
+
+    assert addresses("10.9.0.1", router) == [ROUTER, "192.0.0.2"]
+    assert addresses("127.0.0.2") == ["192.0.0.2" if option else "127.0.0.1"] * 2
+    assert addresses("::1") == ["fd6c:6f77:7375::2" if option else "::1"] * 2
+
+
+def test_member_can_connect_out_from_a_published_port(site):
+    remote = site.listen(site.add_router(), ROUTER, 7000)
+    site.start(f"{WEB}publish = 8082:2082\n")
+    client = site.open(site.inside, "", TCP)
+    client.bind(("", 2082))
+    client.connect((ROUTER, 7000))
+    remote.accept()[0].close()
+
+
+def test_forwarder_is_unprivileged_and_is_restarted(site):
+    site.start(WEB)
+    client, _ = site.pair()
+    forwarder = find_forwarder(site.master)
+    status = status_of(forwarder)
+    assert "0" not in (*status["Uid"].split(), *status["Gid"].split())
+    assert int(status["CapPrm"], 16) in (1 << 12, 1 << 13)  # CAP_NET_ADMIN or CAP_NET_RAW
+    send(forwarder, signal.SIGKILL)
+    wait_gone(forwarder)
+    with pytest.raises(ConnectionResetError):
+        client.recv(1)
+    greet(*site.pair())
+    forwarder = find_forwarder(site.master)
+    site.master.kill()
+    wait_gone(forwarder)
+
+
+@pytest.mark.slow
+def test_clients_and_new_ports_wait_for_free_descriptors(site):
+    control = site.start(WEB)
+    first = site.pair()
+    forwarder = find_forwarder(site.master)
+    site.host.run(
+        *("setpriv", "--reuid=65533", "--regid=65533", "--clear-groups"),
+        *("prlimit", f"--pid={forwarder}", "--nofile=16"),
+    )
+    clients = [site.connect(site.host.pid, "127.0.0.1", 8080) for _ in range(12)]
+    wait_until(lambda: count_fds(forwarder) >= 16)
+    site.write(WEB + TUNNEL)
+    control.apply(wait=True)
+    greet(*first)
+    for client in clients:
+        with client, site.accept() as server:
+            greet(client, server)
+    greet(*site.pair(8081))
+    assert find_forwarder(site.master) == forwarder
+
+
+@pytest.mark.slow
+def test_only_stopping_the_network_cuts_connections(site):
+    router = site.add_router()
+    control = site.start(WEB)
+    pasta = control.status()["net-shop"].pid
+    pairs = [site.pair(8080, "10.9.0.1", router)]
+    site.write(WEB + "".join(f"publish = {port}:80\n" for port in range(9000, 9400)))
+    control.apply(wait=True)
+    pairs += [site.pair(9000), site.pair(9399)]
+    control.reexec()
+    site.write(WEB)
+    control.apply(wait=True)
+    site.wait_closed(9000)
+    assert control.status()["net-shop"].pid == pasta
+    site.write(f"{WEB}publish = 5300:5300/udp\n")
+    assert control.diff()["plan"]["daemons"]["net-shop"]["cuts"] == "outbound"
+    control.apply(wait=True)
+    control.reload()
+    control.wait("web")
+    for pair in pairs:
+        greet(*pair)
+    control.stop("net-shop", wait=True)
+    site.wait_closed(8080)
+    with pytest.raises(ConnectionResetError):
+        pairs[0][0].recv(1)
+    control.start("net-shop", wait=True)
+    greet(*site.pair())
+
+
+def test_port_of_a_manual_or_disabled_daemon_is_closed(site):
+    holder = site.listen(site.host.pid, "127.0.0.1", 8081)
+    control = site.start(f"state-dir = {{T}}/state\n{WEB}{TUNNEL}start = manual\nrestart = never\n")
+    with pytest.raises(ClientError, match="8081"):
+        control.start("tunnel", wait=True)
+    holder.close()
+    site.wait_closed(8081)
+    control.start("tunnel", wait=True)
+    pairs = site.pair(8081), site.pair(8080)
+    control.stop("tunnel", wait=True)
+    site.wait_closed(8081)
+    control.disable("web")
+    site.wait_closed(8080)
+    for pair in pairs:
+        greet(*pair)
+
+
+@pytest.mark.slow
+def test_running_member_takes_over_a_port_or_the_change_is_undone(site):
+    server = "busybox httpd -f -p 8081 -h {T}"
+    old = f"[daemon:old]\ncommand = {server}\nready = tcp:8081\nstop_command = sleep 0.3\n"
+    control = site.start(WEB + old)
+    pasta = control.status()["net-shop"].pid
+    site.write(WEB.replace("8080", "8081"))
+    control.apply(wait=True)
+    greet(*site.pair(8081))
+    site.write(WEB + old)
+    control.apply(wait=True)
+    assert not site.master.has_event("DaemonDied")
+
+    # The address disappears after the check, while the member waits for the port.
+    site.host.busybox("ip", "addr", "add", "10.9.0.1/32", "dev", "lo")
+    site.write(WEB + old.replace("sleep 0.3", "busybox ip addr del 10.9.0.1/32 dev lo"))
+    control.apply(wait=True)
+    site.write(WEB.replace("0.0.0.0:8080", "10.9.0.1:8081"))
+    with pytest.raises(ClientError, match="8081"):
+        control.apply(wait=True)
+    greet(*retry(site.pair, ConnectionRefusedError))
+    assert control.status()["net-shop"].pid == pasta
+
+
+@pytest.mark.slow
+def test_pasta_carries_the_ports_if_the_forwarder_cannot(site, monkeypatch):
+    script = 'mount -o bind,ro /proc/sys /proc/sys && exec "$@"'
+    monkeypatch.setattr(Shop, "prefix", (*site.prefix, "sh", "-c", script, "sh"))
+    control = site.start(WEB)
+    assert "tcp_fwmark_accept" in site.master.text
+    greet(*site.pair())
+    control.reexec()
+    site.write(WEB + TUNNEL)
+    assert control.diff()["plan"]["daemons"]["net-shop"]["cuts"] == "all"
+    control.apply(wait=True)
+    greet(*site.pair(8081))
+
+
+@pytest.mark.slow
+def test_live_upgrade_leaves_pasta_its_ports_until_it_restarts(site, tmp_path_factory):
+    place = releases.find_place(tmp_path_factory.getbasetemp())
+    source = releases.find_source(releases.RELEASES["1.0.0"], place)
+    release = releases.install_release(source, site.directory / "release")
+    master = release.master(str(site.write(WEB)), cwd=site.directory, prefix=site.prefix)
+    site.masters.adopt(master).wait_ready()
+    with Client(wait_listening(site.directory / "control")) as control:
+        site.serve(control)
+        pair = site.pair()
+        shutil.rmtree(release.packages / "lowsuper")
+        shutil.copytree(ROOT / "lowsuper", release.packages / "lowsuper")
+        control.reexec()
+        master.wait_line("restart net-shop")
+        assert not control.diff()["changed"]
+        greet(*pair)
+        site.write(WEB + TUNNEL)
+        assert control.diff()["plan"]["daemons"]["net-shop"]["cuts"] == "all"
+        control.apply(wait=True)
+        find_forwarder(master)
+        greet(*site.pair())
+        greet(*site.pair(8081))
+
+
+@pytest.mark.slow
+def test_check_finds_the_port_of_another_project_with_the_same_name(site):
+    site.start(WEB)
+    (site.directory / "twin").mkdir()
+    own = site.directory / "test.ini"
+    assert "8080" in site.run("check", shutil.copy(own, site.directory / "twin")).stdout
+    assert "8080" not in site.run("check", own).stdout

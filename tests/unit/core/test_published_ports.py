@@ -1,0 +1,90 @@
+"""Which published ports are bound, and the warnings about those that may reach the wrong daemon."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.check.networks import list_warnings
+from lowsuper.core.daemon import Down, Up
+from lowsuper.core.master import RUNNING, MasterState
+from lowsuper.core.master.published_ports import assign_ports, is_connected, list_publishers
+from lowsuper.jail import resolver
+from tests.support.config_world import load_text
+
+LEGION = "[lowsuper]\nlegion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef\n"
+WEB = "[daemon:web]\ncommand = web\nnetwork = shop\npublish = 8080:80\n"
+TOOL = "[daemon:tool]\ncommand = tool\nnetwork = shop\n"
+STATE = MasterState(phase=RUNNING)
+UP = Up(1, 0, 1, 7)
+
+
+def list_inner_ports(spec, state, started, daemons):
+    owners = assign_ports(list_publishers(spec, state, started, daemons), "net-shop")
+    return [each.port for each in owners]
+
+
+@pytest.mark.parametrize(
+    ("key", "state", "daemon", "is_bound"),
+    [
+        ("publish = 53:53/udp", STATE, Down(), True),
+        ("", STATE.replace(manually_stopped=("web",)), Down(), True),
+        ("", STATE.replace(disabled=("web",)), UP, False),
+        ("start = manual", STATE, Down(), False),
+        ("start = manual", STATE, UP, True),
+        ("start = manual", STATE.with_order(restarting=frozenset(["web"])), Down(), True),
+        ("legion = l", STATE, UP, False),
+        ("legion = l", STATE.replace(lord_of=("l",)), Down(), True),
+    ],
+)
+def test_port_is_bound_unless_its_daemon_is_idle(key, state, daemon, is_bound):
+    spec = load_text(f"{LEGION}{WEB}{key}\n")
+    assert list_inner_ports(spec, state, spec.daemons, {"web": daemon}) == [80] * is_bound
+
+
+@pytest.mark.parametrize(("new", "port"), [(UP.replace(ready=False), 80), (UP, 81)])
+def test_old_instance_keeps_a_port_until_the_new_one_is_ready(new, port):
+    old = load_text(WEB).daemons[-1].replace(name="web~1")
+    spec = load_text(WEB.replace(":80", ":81"))
+    assert list_inner_ports(spec, STATE, (*spec.daemons, old), {"web": new, "web~1": UP}) == [port]
+
+
+@pytest.mark.parametrize(("selected", "ports"), [("tool", []), ("web", [80])])
+def test_port_of_a_daemon_that_is_left_out_is_not_bound(selected, ports):
+    spec = load_text(WEB + TOOL).replace(only=("tool",))
+    state = STATE.replace(selected=frozenset(["tool", selected]))
+    assert list_inner_ports(spec, state, spec.daemons, {}) == ports
+
+
+def test_ports_outlast_a_restart_of_the_connector_but_not_its_stop():
+    spec = load_text(WEB)
+    restarting = STATE.with_order(restarting=frozenset(["net-shop"]))
+    assert is_connected(spec, restarting, "net-shop", {"net-shop": Down()})
+    assert not is_connected(spec, STATE, "net-shop", {"net-shop": Down()})
+
+
+@pytest.mark.parametrize(
+    ("text", "daemons"),
+    [
+        ("publish = [::]:8080:80", []),
+        (f"{TOOL}publish = 8081:80", ["tool"]),
+        (f"{TOOL}publish = 80:80/udp", []),
+        (f"{TOOL}publish = 8081:80".replace("shop", "far"), []),
+        (f"{TOOL}start = manual\npublish = 53:53", []),
+        (f"{TOOL}start = manual\npublish = 53:53/udp", ["tool"]),
+        (f"{TOOL}legion = l\npublish = 53:53/udp", ["tool"]),
+    ],
+)
+def test_shared_inner_ports_and_idle_udp_ports_get_a_warning(text, daemons):
+    spec = load_text(f"{LEGION}{WEB}{text}\n")
+    assert [x.daemon for x in list_warnings(spec, spec.daemons[0]) if x.daemon] == daemons
+
+
+@pytest.mark.parametrize(
+    ("servers", "count"),
+    [("::1", 1), ("fe80::1%eth0 ::1", 1), ("::1 127.0.0.1", 0), ("fe80::1 fd00::1", 0), ("", 0)],
+)
+def test_unreachable_name_servers_get_a_warning(tmp_path, monkeypatch, servers, count):
+    path = tmp_path / "resolv.conf"
+    path.write_text("".join(f"nameserver {each}\n" for each in servers.split()))
+    monkeypatch.setattr(resolver, "HOST_FILE", str(path))
+    assert len(resolver.list_unreachable_servers()) == count
