@@ -183,7 +183,8 @@ def test_partitions(legion, isolated, seconds):
     legion.world.run(seconds * SECOND)
     legion.heal()
     legion.settle()
-    assert legion.count_needless_reports() <= (20 if 0 in isolated else 0)
+    # An isolated lord keeps its term until the lease expires, which its successor cannot see.
+    assert legion.count_needless_reports() <= (30 if 0 in isolated else 0)
 
 
 def test_agent_of_a_hung_master_is_no_sign_that_jobs_run(legion):

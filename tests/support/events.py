@@ -47,6 +47,7 @@ _CORE_DUMPED = 0x80
 _PLURAL = re.compile(r"^(\\? \w+s)\b")  # after a count, in a text or in its escaped form
 
 _SPECIAL_VALUES = {
+    "cause": ("uncertain", "not-started", "shutdown"),
     "count": (1,),
     "dependency": ("mount:{}",),
     "detail": ("{}" + log_events.PIDFILE_MISSING,),

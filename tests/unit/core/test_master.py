@@ -1385,7 +1385,7 @@ def test_manually_stopped_scheduled_daemon_runs_only_after_allow():
 
 def test_scheduled_legion_daemon_runs_only_on_the_lord():
     play = begin(BACKUP.replace(legion="l"))
-    assert play.step(StartTriggered(("backup",))) == []
+    assert play.step(StartTriggered(("backup",))) == [events.RunLost("backup", "not-started")]
     assert play.step(LordChanged("l", True)) == []
     assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
@@ -1429,6 +1429,7 @@ def test_master_with_a_scheduled_daemon_is_never_done():
 # Totality.
 
 EVENTS = (
+    events.RunLost("a", "cut-off"),
     DisabledChanged(("a",)),
     SmartFateChanged("stop"),
     Boot(),

@@ -25,6 +25,7 @@ from lowsuper.legion.messages import (
     Rejoin,
     Resign,
     StopTimeout,
+    Vacancy,
     decode,
     encode,
 )
@@ -34,6 +35,7 @@ VIEW = LegionStatus(
     "web", "follower", "u" * 36, 2, 2, 10**18, (NODE, NODE.replace(name="h2")), note="n"
 )
 SAID = (
+    Vacancy("web", "a", 10**18, 0),
     Lease("web", 10**18),
     Lease("web", 10**18, "7"),
     Resign("web", 10**18, "no quorum"),
