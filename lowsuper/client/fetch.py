@@ -35,10 +35,12 @@ def fetch(python: list[str], source: str, name: str) -> Path:
     Raises:
         ClientError: The path cannot be read.
     """
-    program = Path(pack.__file__).read_text("utf-8")
+    # Only another machine needs the program's text, which an installation of bytecode lacks.
+    is_local = python == [sys.executable]
+    program = [pack.__file__] if is_local else ["-c", Path(pack.__file__).read_text("utf-8")]
     with tempfile.TemporaryFile() as archive:
         done = subprocess.run(
-            [*python, "-I", "-S", "-c", program, source],
+            [*python, "-I", "-S", *program, source],
             stdin=subprocess.DEVNULL,
             stdout=archive,
             stderr=subprocess.PIPE,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import py_compile
 import sys
 import tarfile
 from pathlib import Path
@@ -107,3 +108,9 @@ def test_absolute_link_into_the_tree_leads_into_the_copy(tmp_path):
 def test_file_that_reports_no_size_is_read_to_its_end():
     path = f"/proc/{os.getpid()}/cmdline"
     assert fetch([sys.executable], path, path).read_bytes() == Path(path).read_bytes()
+
+
+def test_local_fetch_needs_no_source_code(tmp_path, monkeypatch):
+    bytecode = py_compile.compile(pack.__file__, str(tmp_path / "pack.pyc"))
+    monkeypatch.setattr(pack, "__file__", bytecode)
+    assert fetch([sys.executable], __file__, "test").read_text() == Path(__file__).read_text()
