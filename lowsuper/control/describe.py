@@ -59,7 +59,6 @@ class DaemonRuntimeInfo(Record):
 
     waiting: bool = False  # waiting for its dependencies
     leaf: str | None = None  # path of the daemon's cgroup
-    current_ids: tuple[int, int] | None = None  # effective UID and GID of the main process
     status_text: str | None = None
     missing: tuple[str, ...] = ()  # dependencies that are not ready
     blocked_by: tuple[str, ...] = ()  # required daemons that are not being started either
@@ -68,6 +67,7 @@ class DaemonRuntimeInfo(Record):
     rollout: str | None = None  # the stage in a rolling restart
     standby: str | None = None  # the daemon's legion, if this node is not its lord
     disabled: bool = False
+    current_ids: tuple[int, int] | None = None  # effective UID and GID of the main process
 
     @property
     def idle_state(self) -> str:
