@@ -159,6 +159,7 @@ class JsonPage:
 
     def _render(self, view: DaemonSnapshot) -> tuple[str, ...]:
         details = describe_daemon(view.spec, view.state, view.history, view.info)
+        del details["current_uid"], details["current_gid"]  # only the control socket reads them
         command = details.pop("command")
         restarts, pid = details.pop("restarts"), details.pop("pid")
         if isinstance(view.state, Up):  # even after a fork, because 0 means "not running"
