@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import lowsuper
-from lowsuper.commands.screen import fold
+from lowsuper.commands.screen import fold, is_terminal
 from lowsuper.core.verbs import DAEMON_VERBS, MASTER_VERBS, QUERY_VERBS, SYSTEM_VERBS
 from lowsuper.linux.stdio import write
 
@@ -18,9 +18,10 @@ def _list(verbs: Sequence[Verb]) -> str:
     return fold("  " + " ".join(verb.name for verb in verbs if verb.description), 2).lstrip()
 
 
-USAGE = f"""\
-usage: lowsuper SUBCOMMAND [ARGUMENT]...
+_SYNOPSIS = "usage: lowsuper SUBCOMMAND [ARGUMENT]...\n"
 
+# This part must fit a terminal of 24 lines, together with the next prompt.
+_FIRST_STEPS = """\
 A process supervisor. Describe the programs that it runs in ./lowsuper.ini:
   [lowsuper]
   edition = 2
@@ -42,7 +43,9 @@ Then, in that directory:
   lowsuper diff|apply               show or apply the changes in the file
   lowsuper shutdown                 stop the daemons and the supervisor
   lowsuper help KEY                 describe a setting, such as ready
+"""
 
+_REFERENCE = f"""\
 For a running supervisor, which -n FILE selects; see lowsuper SUBCOMMAND --help:
   {_list(QUERY_VERBS)}
   {_list(DAEMON_VERBS)}
@@ -70,11 +73,21 @@ hook failed; 78 if the configuration is invalid; 125 if lowsuper itself failed.
 See lowsuper(8) and lowsuper.conf(5). lowsuper --version prints the version.
 """
 
+USAGE = f"{_SYNOPSIS}\n{_FIRST_STEPS}\n{_REFERENCE}"
+
 
 def main(args: Sequence[str]) -> int:
     """Print the version or the usage. An empty command line is an error."""
     if not args:
-        write(USAGE, 2)
+        _print_usage(2)
         return 2
-    write(f"lowsuper {lowsuper.__version__}\n" if args[0].endswith("version") else USAGE)
+    if args[0].endswith("version"):
+        write(f"lowsuper {lowsuper.__version__}\n")
+    else:
+        _print_usage(1)
     return 0
+
+
+def _print_usage(fd: int) -> None:
+    """Put the first steps where they are seen: a terminal shows the end, and a pager the start."""
+    write(f"{_SYNOPSIS}\n{_REFERENCE}\n{_FIRST_STEPS}" if is_terminal(fd) else USAGE, fd)

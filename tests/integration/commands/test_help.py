@@ -24,6 +24,17 @@ def test_help_without_a_topic_prints_usage(capfd):
     assert run_cli(capfd, "help") == (0, usage.USAGE, "")
 
 
+@pytest.mark.parametrize(("words", "fd"), [(["--help"], 1), ([], 2)])
+def test_first_commands_stay_on_a_small_terminal(capfd, monkeypatch, words, fd):
+    monkeypatch.setattr("os.isatty", lambda each: each == fd)
+    lines = run_cli(capfd, *words)[fd].splitlines()
+    screen = lines[-23:]
+    commands = {line.split()[1] for line in screen if line.startswith("  lowsuper ")}
+    assert {"check", "run", "status", "why", "logs", "shutdown"} <= commands
+    assert max(map(len, screen)) <= 80
+    assert sorted(lines) == sorted(usage.USAGE.splitlines())
+
+
 def test_every_key_and_option_has_an_entry():
     for name in (*keys.NAMES, *machine.NAMES, *options.NAMES, *options.READER_OPTIONS):
         assert "".join(entry.describe(name)).strip(), name
