@@ -55,7 +55,7 @@ prepare_cron() {
   echo 'create database app' | runuser -u postgres -- \
     "$postgresql_bin/postgres" --single -D "$cluster" postgres >/dev/null
   install -d -o www-data -g www-data /var/cache/app
-  install -d -g postgres -m 775 /var/backups
+  install -d -o postgres -m 700 /var/backups/app
 }
 
 # gunicorn: an application behind nginx, at http://localhost/

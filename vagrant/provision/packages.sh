@@ -43,6 +43,7 @@ list_example_packages() {
   case $1 in
   quickstart | memcached-smart | control | isolation | sections | dialect) echo "$example_packages" ;;
   postgresql | cron) echo postgresql ;;
+  attach-daemon2) echo memcached ;;
   test-services) echo postgresql redis-server ;;
   celery | legion) echo celery ;;
   celery-flower)

@@ -136,6 +136,7 @@ def test_example_runs_two_unprivileged_servers(open_masters, mongod):
     for old, new in {
         "-o mongodb -g mongodb": "-o nobody",
         "uid=mongodb": "uid=nobody",
+        "750 mongodb": "750 nobody",
         "cmd=mongod": f"cmd={mongod}",
         "/run/mongodb": f"{directory}/run",
         "/var/lib/mongodb": str(directory),
@@ -143,9 +144,6 @@ def test_example_runs_two_unprivileged_servers(open_masters, mongod):
         "5000%(_)": "%(_)",
     }.items():
         text = text.replace(old, new)
-    for port in ports:
-        (directory / f"foo{port}").mkdir()
-        shutil.chown(directory / f"foo{port}", "nobody")
     master = open_masters.start(f"{text}log = null\n")
     for port in ports:
         ping(port)
