@@ -1,4 +1,4 @@
-"""Make the README's picture, terminal.svg, from the real output of the quick start.
+"""Make the README's picture, terminal.svg, from the real output of the quick start with a typo.
 
 Needs root, memcached, redis-server, and lowsuper and the package rich in this Python:
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,7 +18,7 @@ from rich.console import Console
 from rich.text import Text
 
 DOCS = Path(__file__).resolve().parent
-WIDTH = 88
+WIDTH = 100
 
 
 def run(command: str) -> str:
@@ -30,9 +29,9 @@ def run(command: str) -> str:
 
 
 def record(console: Console) -> None:
-    """Crash memcached, and print the commands that explain it with their output."""
-    pid = re.findall(r"pid (\d+)", run("lowsuper wait memcached && sleep 12"))[0]
-    for command in (f"kill -SEGV {pid}; sleep 3", "lowsuper status", "lowsuper why memcached"):
+    """Wait for the restart loop, and print the commands that explain it with their output."""
+    run("while lowsuper is-healthy; do sleep 1; done; sleep 5")
+    for command in ("lowsuper status", "lowsuper why redis"):
         console.print(Text(f"# {command}", style="bold"))
         console.print(Text.from_ansi(run(command)), end="")
 
@@ -44,7 +43,8 @@ def main() -> None:
         os.chdir(directory)
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         os.environ.update(PATH=path, TERM="xterm", LOWSUPER_RUNTIME_DIR=f"{directory}/run")
-        shutil.copy(DOCS.parent / "lowsuper/examples/quickstart.ini", "lowsuper.ini")
+        quickstart = (DOCS.parent / "lowsuper/examples/quickstart.ini").read_text()
+        Path("lowsuper.ini").write_text(quickstart.replace("--port", "--prot"))
         run("lowsuper run -d master.log")
         try:
             record(console)

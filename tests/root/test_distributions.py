@@ -60,7 +60,7 @@ wait $!'
 sh -ec "$script" redis
 cd '/home/user/my clone'
 rm /usr/bin/apt* /usr/bin/dpkg*
-runuser -u user -- sh -ec "$script" worker
+runuser -u user -- sh -ec "$script" redis
 """
 
 

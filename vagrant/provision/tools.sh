@@ -114,7 +114,7 @@ find_missing_tool() {
 
 # Print the command for this host's package manager, or all commands if it has none of them.
 print_install_command() {
-  set -- "apt-get install ${build_packages# }" \
+  set -- "apt-get update && apt-get install ${build_packages# }" \
     "dnf install gcc glibc-static libcap-devel $python_package-devel" \
     'apk add gcc musl-dev linux-headers libcap-dev python3-dev' \
     'pacman -S --needed gcc libcap python'

@@ -147,13 +147,27 @@ def test_uvicorn_serves_on_the_inherited_socket(open_masters):
     assert master.stop() == 0
 
 
+def test_attach_daemon2_restarts_on_touch_and_stops_its_smart_daemon(tmp_path):
+    find_program("memcached")
+    with Shell(tmp_path) as shell:
+        shell.check(Step("lowsuper example attach-daemon2 >daemons.ini"))
+        shell.check(Step("lowsuper daemons.ini --daemonize2 log && lowsuper wait --all -q"))
+        shell.check(Step("touch restart-cache"))
+        shell.check(Step("lowsuper status --json cache", '..."run":2,...', retry=True))
+        shell.check(Step(": </dev/tcp/127.0.0.1/11312", retry=True))
+        shell.check(Step("lowsuper shutdown -q"))
+        shell.check(Step("! (: </dev/tcp/127.0.0.1/11312)", "...", retry=True))
+
+
 def test_quickstart_serves_on_its_ports(tmp_path):
     for program in ("memcached", "redis-server"):
         find_program(program)
     with Shell(tmp_path) as shell:
         shell.check(Step("lowsuper example quickstart >lowsuper.ini"))
-        probes = "redis-cli -p 6380 ping && : </dev/tcp/127.0.0.1/11311"
-        shell.check(Step(f"lowsuper run lowsuper.ini -q -- bash -c '{probes}'", "PONG"))
+        shell.check(Step("lowsuper run -d master.log && lowsuper wait --all -q"))
+        shell.check(Step("redis-cli -p 6380 ping && : </dev/tcp/127.0.0.1/11311", "PONG"))
+        shell.check(Step("lowsuper logs redis", "...Ready to accept...", retry=True))
+        shell.check(Step("lowsuper shutdown -q"))
 
 
 def test_tool_runs_only_while_in_use(open_masters):

@@ -91,6 +91,7 @@ def test_quick_start_without_its_programs_runs_an_example_that_works(provision, 
     result = provision("venv=.; exec_lowsuper")
     example = Path(result.stdout.strip())
     assert example.name in result.stderr
+    assert "./bin/lowsuper logs clock" in result.stderr
     master = masters.start(example.read_text())
     assert master.pid_of("worker")
     assert master.stop() == 0
