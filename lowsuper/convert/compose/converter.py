@@ -134,7 +134,7 @@ class _Project:
         self.service_names: set[str] = set()
         self.network = "default"
         self.members: set[str] = set()  # the services in that private network
-        self.published: set[tuple[str, str]] = set()  # host port and protocol
+        self.published: compose_publish.PortTable = {}
         self.volume_owners: dict[str, str] = {}  # directory name -> volume
         self.oneshots: set[str] = set()
         self.disabled: set[str] = set()  # services whose sections are commented out

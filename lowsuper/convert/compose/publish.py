@@ -13,15 +13,22 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.convert.compose.values import ServiceValues
     from lowsuper.convert.compose.yaml_loader import Value
+    from lowsuper.core.spec.publish import PublishedPort
+
+    PortTable = dict[str, list[PublishedPort]]  # by host port, which may be a variable
 
 MAX_RANGE = 256  # each port takes a line, and a socket in pasta
-_IPV4_ONLY = "published on IPv4 only; for IPv6, add a second line, publish = [::]:HOSTPORT:PORT"
+_IPV4_ONLY = {
+    "tcp": "published on IPv4 only; for IPv6, add a second line, publish = [::]:HOSTPORT:PORT",
+    "udp": "UDP is published on IPv4 only; for IPv6, publish another host port on [::]",
+}
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
 
-def convert_ports(values: ServiceValues, ports: Value, published: set[tuple[str, str]]) -> None:
-    """Convert `ports`. `published` collects the host ports and protocols of the project."""
+def convert_ports(values: ServiceValues, ports: Value, published: PortTable) -> None:
+    """Convert `ports`. `published` collects the ports of the project."""
     own: set[str] = set()  # the values of `publish`
+    implied: dict[str, str] = {}  # those for IPv6 that Docker would add, with their protocols
     for entry in as_list(ports):
         locate(values.daemon.config, next(iter(entry), None) if isinstance(entry, dict) else entry)
         given_address, host, target, protocol = _split_entry(values, entry)
@@ -29,18 +36,27 @@ def convert_ports(values: ServiceValues, ports: Value, published: set[tuple[str,
         text = display_text(f"{host}:{target}".lstrip(":"))
         for host_port, port in _list_pairs(values, address, host, target, protocol):
             mapping = f"{address}:{host_port}:{port}/{protocol}".removesuffix("/tcp")
-            key = host_port, protocol
             if mapping in own:
                 continue  # Compose merges equal entries, such as those that an override repeats
-            if key in published:
+            parsed = _parse(address, host_port, port, protocol)
+            others = published.setdefault(host_port, [])
+            if any(map(parsed.conflicts_with, others)):
                 values.report("ports", text, "a host port is published only once, for all services")
                 continue
             if not values.daemon.disabled_by:
-                published.add(key)
-            if not given_address:  # Docker then publishes the port on IPv6 too
-                values.daemon.announce(_IPV4_ONLY, "ports")
+                others.append(parsed)
+            if not given_address:
+                implied[mapping.replace(address, "[::]", 1)] = protocol
             own.add(mapping)
             values.daemon.set("publish", mapping)
+    for protocol in sorted({implied[mapping] for mapping in implied.keys() - own}):
+        values.daemon.announce(_IPV4_ONLY[protocol], "ports")
+
+
+def _parse(address: str, host_port: str, port: str, protocol: str) -> PublishedPort:
+    """Parse a mapping, or raise ValueError. Its variables are checked only at startup."""
+    known = "0.0.0.0" if "\0" in address else address
+    return parse_port(REFERENCE.sub("1", f"{known}:{host_port}:{port}/{protocol}"))
 
 
 def _list_pairs(
@@ -50,9 +66,8 @@ def _list_pairs(
     text = display_text(f"{host}:{target}".lstrip(":"))
     try:
         pairs = _pair_ports(host, target)
-        known = "0.0.0.0" if "\0" in address else address  # a variable is checked at startup
         for host_port, port in pairs:
-            parse_port(REFERENCE.sub("1", f"{known}:{host_port}:{port}/{protocol}"))
+            _parse(address, host_port, port, protocol)
     except ValueError as error:
         values.report("ports", text, f"not published: {error}")
         return []

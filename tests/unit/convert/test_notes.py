@@ -54,7 +54,8 @@ def test_note_is_printed_and_is_no_loss(convert, tmp_path, services, word):
 
 def test_unaffected_project_gets_no_note(convert, tmp_path):
     (tmp_path / ".env").write_text("TAG=one\n")
-    keys = "ports: ['127.0.0.1:8080:80'], networks: [back], environment: ['A=${TAG}']"
+    keys = "ports: ['127.0.0.1:8080:80', '81:81', '[::]:81:81'], networks: [back]"
+    keys += ", environment: ['A=${TAG}']"
     assert not convert(f"a: {{image: x, {keys}}}").errors
 
 
