@@ -414,7 +414,9 @@ def test_memory_is_small(start):
     init.next_master()
     lines = Path(f"/proc/{init.pid}/smaps_rollup").read_text().splitlines()
     sizes = {line.split()[0]: int(line.split()[1]) for line in lines[1:]}
-    assert sizes["Private_Clean:"] + sizes["Private_Dirty:"] < 100
+    assert sizes["Private_Clean:"] + sizes["Private_Dirty:"] < 100, (
+        "usually 52 KiB; look for a new static buffer"
+    )
 
 
 @installed_only

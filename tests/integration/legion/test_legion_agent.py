@@ -575,8 +575,10 @@ def receive_all(sock: socket.socket) -> list[bytes]:
 def test_invalid_packets_are_ignored_and_logged_once(agents, attacker, observer, cipher):
     first, second = free_ports(*LOOPBACK[:2])
     listener = endpoint(*observer.getsockname())
-    low = agents.start(make_legion(first, (second, listener), cipher=cipher))
-    legion = make_legion(second, (first, listener), valor=20, cipher=cipher)
+    # The test acknowledges no lease while it sends, so a lease must outlast a burst.
+    settings = {"cipher": cipher, "tolerance": 5 * SECOND}
+    low = agents.start(make_legion(first, (second, listener), **settings))
+    legion = make_legion(second, (first, listener), valor=20, **settings)
     high = agents.start(legion)
     wait_lord(agents, high)
     agents.wait(lambda: "node-joined" in high.occurred())
@@ -591,11 +593,8 @@ def test_invalid_packets_are_ignored_and_logged_once(agents, attacker, observer,
         for _ in range(50):
             for data in mallory.kinds(valid):
                 mallory.send(data)
-        # A socket that is always full would also drop the votes that renew the lease.
         agents.read_for(0.02)
-        seen = len(high.of(messages.Lease))
-        agents.wait(lambda seen=seen: len(high.of(messages.Lease)) > seen)
-    assert len(high.of(messages.Lease)) >= leases + 5
+    agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 5)
     assert high.occurred()[events:] == []
     assert low.last(messages.LegionStatus).lord == high.uuid
     (news,) = high.log_lines()[told:]

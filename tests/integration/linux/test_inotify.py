@@ -529,5 +529,6 @@ def test_file_without_a_watch_is_polled(bench, tmp_path, monkeypatch, call):
     bench.run(0.3)
     assert bench.turns <= turns + 1, "it has a watch again, and still looks"
     (tmp_path / "touch").write_text("22")
+    bench.wait_call("touch", 2)
     bench.run(0.1)
     assert bench.count("touch") == 2

@@ -95,13 +95,19 @@ def test_line_that_is_longer_than_a_file_stays_whole(masters, tmp_path, done):
     assert numbers_of(wait_lines(path, 20)) == list(range(20))
 
 
+def test_log_of_the_master_is_rotated_by_age(masters, tmp_path):
+    options = "state-dir = {T}/state\nlogto = {T}/all.log\nlog-max-age = 200ms\n"
+    masters.begin(options + "attach-daemon = sleep 1000\n")
+    wait_until(lambda: list(tmp_path.glob("all.log.*")), "it was not rotated")
+
+
 def test_log_is_rotated_by_age(masters, tmp_path, done):
     path = tmp_path / "web.log"
     keys = {"log": path, "log_max_age": "200ms", "log_backups": 3}
-    start(masters, writer("web", 0, 5, 100, done, **keys))
+    start(masters, writer("web", 0, 1, 100, done, **keys))  # more lines could span two files
     wait_done(done)
     wait_until(Path(f"{path}.1").exists, "it was not rotated")
-    assert numbers_of(wait_lines(path, 5)) == list(range(5))
+    assert numbers_of(wait_lines(path, 1)) == [0]
     assert not Path(f"{path}.2").exists()  # an empty file is not rotated by age
 
 

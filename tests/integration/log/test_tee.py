@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.budgets import check_budget
 from tests.support.events import Event
 from tests.support.logs import find_tee
 from tests.support.masters import (
@@ -229,7 +230,7 @@ def test_silent_daemons_use_few_resources(masters, out):
         os.close(fd)
     maps = Path(f"/proc/{tee}/smaps").read_text()
     memory = maps[maps.index("lowsuper-output") :]
-    assert int(re.search(r"Rss: +(\d+) kB", memory)[1]) < 20 * 4 / 2, "half the buffers are in use"
+    check_budget("resident KiB of the buffers", int(re.search(r"Rss: +(\d+) kB", memory)[1]), 8)
 
 
 def test_some_daemons_write_directly_to_the_masters_output(masters, tmp_path):

@@ -2,6 +2,7 @@
 
 import re
 import signal
+import time
 
 import pytest
 
@@ -201,3 +202,15 @@ def test_apply_creates_the_directories_of_new_hooks_only(masters):
     assert masters.launch("apply", "-n", str(path)).wait() == 0
     master.wait_started("two")
     assert not any((masters.directory / name).exists() for name in ("old", "file"))
+
+
+def test_start_waits_for_a_directory(masters):
+    path = masters.directory / "data"
+    path.touch()
+    master = masters.begin(f"wait-for-dir = {path}\nattach-daemon = sleep 1000\n")
+    master.wait_line(str(path))
+    time.sleep(0.3)  # the file must not count
+    master.expect_no_event("DaemonStarted")
+    path.unlink()
+    path.mkdir()
+    master.wait_ready()

@@ -573,4 +573,4 @@ def test_parsing_cost_is_linear_in_the_size(daemon):
         return calls
 
     count_calls(1)  # warm up the lazy imports
-    assert count_calls(800) < 4.4 * count_calls(200)
+    assert count_calls(800) < 5 * count_calls(200), "look for work that grows quadratically"

@@ -44,6 +44,11 @@ def test_times_default_to_those_of_uwsgi():
     assert (found.freq, found.tolerance) == (3 * SECOND, 30 * SECOND)
 
 
+def test_limits_on_clock_skew_and_scrolls_can_be_set():
+    found = legion_of(*THREE, "legion-skew-tolerance = 5", "legion-scroll-max-size = 100")
+    assert (found.skew_tolerance, found.scroll_max_size) == (5 * SECOND, 100)
+
+
 def test_multicast_goes_to_its_group():
     found = legion_of(f"legion-mcast = l 225.1.1.1:9191 5 {CIPHER}", "multicast-ttl = 4")
     assert [node.text for node in found.nodes] == ["225.1.1.1:9191"]

@@ -20,7 +20,7 @@ def run(action, names):
     for name in names:
         done = action(name)
         # Check at every step: a superlinear algorithm would take minutes to finish.
-        assert time.process_time() - began < MOST, f"too slow, at {name}"
+        assert time.process_time() - began < MOST, f"look for a loop over all daemons, at {name}"
     return [action for action in done if isinstance(action, Dispatch)]
 
 
