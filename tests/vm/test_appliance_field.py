@@ -11,9 +11,11 @@ from contextlib import contextmanager
 import pytest
 from built_appliances import build, call
 from emulator import Machine, create_root_disks, ssh_command
+from machine import on_demand
 from qemu import MINIMAL, PROCESSOR
 
 from tests.support.guides import DOCS
+from tests.support.polling import retry
 
 GUIDE = (DOCS / "appliance.rst").read_text()
 LEASED, STATIC = "10.0.2.15", "10.0.2.50"
@@ -117,3 +119,32 @@ def test_blank_disk_changed_address_update_power_cut_and_factory_reset(images, t
         test "$(echo $(hostname) $(ls /data))" = 'sensor log seed'
         test "$(date +%s)" -ge {LATER}
         """)
+
+
+@on_demand
+def test_repair_of_the_disk_and_factory_reset_in_a_trial_boot(images, tmp_path):
+    build_appliance(tmp_path)
+    files = tmp_path / "files"
+    files.mkdir()
+    (files / "local.ini").write_text(LOCAL)
+    (files / "orphan").write_text("e2fsck -p refuses to reconnect this file")
+    (files / "reset").touch()
+    call("mke2fs", "-q", "-t", "ext4", "-d", files, tmp_path / "data", "32M")
+    for request in ("unlink orphan", "ssv state 0"):
+        call("debugfs", "-w", "-R", request, tmp_path / "data")
+
+    with (
+        power_on(tmp_path, images.kernel, STATIC) as run,
+        (tmp_path / "update").open("rb") as update,
+    ):
+        run("lowsuper status | grep 'mount:/data.*damaged'; update-root install -", update)
+        run("set +e" + find_block("e2fsck -fy").replace("reboot", "sync"))
+
+    # The address is leased only after local.ini has been erased, and the device has rebooted.
+    with power_on(tmp_path, images.kernel, LEASED) as run:
+        script = """
+        update-root status | grep 'in use: b; good: b'
+        test "$(echo $(ls /data))" = 'log seed'
+        """
+        # The reset's last reboot can close the connection.
+        retry(lambda: run(script), subprocess.CalledProcessError, timeout=300)
