@@ -475,7 +475,7 @@ class Supervisor:
         now, pinned = self._effects.now(), self.master.deployment.pinned
         before = self.master
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
-        self.evidence.observe_master(before, event, self.master, self.table.states, now)
+        self.evidence.observe_master(before, event, self.master, self.table, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
             is_applied = isinstance(event, ConfigApplied)
             names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from lowsuper.master.context import MasterContext
 
 MAX_BLOCKED_TIME = 10 * SECOND
-SCAN_SIZE = 200  # processes whose state one request reads without a particular reason
+SCAN_SIZE = 64  # processes whose state one request reads without a particular reason
 
 
 class ProblemFinder:

@@ -15,7 +15,7 @@ from lowsuper.core.daemon.states import (
     Stopping,
     Up,
 )
-from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_FAILS, DEFAULT_HEALTH_INTERVAL, ONESHOT
 from lowsuper.core.master.conditions import awaits_dependencies, has_failed, is_inactive, is_ready
 from lowsuper.core.master.dependencies import find_unmet
 from lowsuper.core.master.pending import (
@@ -23,7 +23,7 @@ from lowsuper.core.master.pending import (
     find_serving_old_instances,
     is_set_aside,
 )
-from lowsuper.core.master.states import SKIPPED, START
+from lowsuper.core.master.states import SKIPPED, START, reuse_latest
 from lowsuper.core.report import log_events
 from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS
 from lowsuper.core.report.messages import describe_failed_checks, format_log_event, format_status
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from lowsuper.core.master.dependencies import Unmet
     from lowsuper.core.report.evidence import Symptoms
     from lowsuper.core.report.problem_types import Facts
-    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 class DaemonExaminer:
@@ -59,16 +59,15 @@ class DaemonExaminer:
     def examine(self, names: Iterable[str]) -> Iterator[Problem | Note]:
         """Yield the findings about these daemons. Old instances and removed daemons have none."""
         configured = self._facts.table.configured
+        suspects = {*self._symptoms, *self._facts.frozen, *_find_watchers(self._facts.spec)}
         for name in names:
-            if name in configured and not self._is_plainly_fine(name):
+            state = self._states.get(name)
+            # Recognize the usual case quickly, because there may be thousands of daemons.
+            is_steady = type(state) is Up and state.ready and not state.failed_checks
+            if is_steady and name not in suspects and not self._is_deploying:
+                continue
+            if name in configured:
                 yield from self._examine(self._specs[name], self._states[name])
-
-    def _is_plainly_fine(self, name: str) -> bool:
-        """Recognize the usual case quickly, because there may be thousands of daemons."""
-        state = self._states[name]
-        if type(state) is not Up or not state.ready or state.failed_checks or self._is_deploying:
-            return False
-        return not (name in self._symptoms or name in self._facts.frozen or self._specs[name].watch)
 
     def _examine(self, spec: DaemonSpec, state: State) -> Iterator[Problem | Note]:
         name = spec.name
@@ -139,7 +138,8 @@ class DaemonExaminer:
             yield Note(name, "checking", self._since(name), text)
         if (fault := symptoms.unchecked) is not None:
             text = f"its health check cannot be run: {fault.detail}"
-            if self._now - fault.since < start_timeout(spec):
+            interval = spec.health_every or DEFAULT_HEALTH_INTERVAL
+            if self._now - fault.since < interval * (spec.health_fails or DEFAULT_HEALTH_FAILS):
                 yield Note(name, "checking", fault.since, text)
             else:
                 yield Problem(name, "unchecked", fault.since, f"{text}; check the health key")
@@ -270,6 +270,11 @@ class DaemonExaminer:
                     excused |= waiting
                     todo += waiting
         return excused
+
+
+@reuse_latest
+def _find_watchers(spec: MasterSpec) -> list[str]:
+    return [each.name for each in spec.daemons if each.watch]
 
 
 def _find_late_run(name: str, symptoms: Symptoms) -> Iterator[Problem]:

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
+    from lowsuper.core.daemon_table import DaemonTable
     from lowsuper.core.events import DaemonAction, DaemonEvent, MasterEvent
-    from lowsuper.core.master.states import Daemons, MasterState
+    from lowsuper.core.master.states import MasterState
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec
 
@@ -75,7 +76,7 @@ class Symptoms(Record):
     failing_since: Ns | None = None  # the first failure after it was last ready or done
     is_retrying: bool = False  # a start has failed, so the next one gets no time of its own
     is_reset: bool = False  # `reset-failed` has acknowledged that it has failed
-    attended_at: Ns = 0  # the last requested start or `reset-failed`
+    attended_at: Ns = 0  # with `watch`: the last requested start or `reset-failed`
     failed_runs: tuple[FailedRun, ...] = ()  # the latest ones within LOOP_WINDOW
     looping_since: Ns | None = None  # see `recovery_time` for the end
     unhealthy: Fault | None = None
@@ -166,7 +167,12 @@ class Evidence:
         self.symptoms[event.name] = symptoms
 
     def observe_master(
-        self, before: MasterState, event: MasterEvent, after: MasterState, daemons: Daemons, now: Ns
+        self,
+        before: MasterState,
+        event: MasterEvent,
+        after: MasterState,
+        table: DaemonTable,
+        now: Ns,
     ) -> None:
         """Record a transition of the master, before its actions reach the daemons."""
         if after.order.waiting is not before.order.waiting:
@@ -180,10 +186,19 @@ class Evidence:
             if known is None or known[0] != event.is_available:
                 self.devices[event.device] = event.is_available, now
         elif type(event) is ControlCommand and event.command in _OPERATOR_RESETS:
-            for name in daemons.keys() & event.names:
-                symptoms = _end_loop(self.symptoms.get(name, NO_SYMPTOMS)).replace(attended_at=now)
-                if event.command == "reset-failed":
-                    symptoms = _after_reset(symptoms, daemons[name], name in after.failed_oneshots)
+            self._observe_command(event, after, table, now)
+
+    def _observe_command(
+        self, event: ControlCommand, master: MasterState, table: DaemonTable, now: Ns
+    ) -> None:
+        for name in table.states.keys() & event.names:
+            symptoms = _end_loop(self.symptoms.get(name, NO_SYMPTOMS))
+            if table.specs[name].watch:
+                symptoms = symptoms.replace(attended_at=now)
+            if event.command == "reset-failed":
+                has_failed_attempt = name in master.failed_oneshots
+                symptoms = _after_reset(symptoms, table.states[name], has_failed_attempt)
+            if name in self.symptoms or symptoms != NO_SYMPTOMS:
                 self.symptoms[name] = symptoms
 
     def observe_lords(self, lords: Mapping[str, str], now: Ns) -> None:
