@@ -125,7 +125,13 @@ def read_and_check(
 def print_errors(spec: MasterSpec) -> None:
     """Print the errors that `check` finds in the configuration of a master that is starting."""
     found = exposure.check_daemons(spec, spec.daemons) + exposure.check_files(spec)
-    problems = deduplicate(found + _check_host(spec), spec.daemons)
+    found += _check_host(spec)
+    if spec.only:
+        from lowsuper.core.master import selection  # `check` itself needs no state machine
+
+        left_out = selection.find_left_out_at_startup(spec)
+        found = [each for each in found if each.daemon not in left_out]
+    problems = deduplicate(found, spec.daemons)
     if not spec.daemons:
         problems = _add_no_daemon_error(spec, problems)
     lines = (f"lowsuper: {format_problem(x)}\n" for x in sort_problems(problems) if x.is_error)

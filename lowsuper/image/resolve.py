@@ -17,6 +17,7 @@ from lowsuper.config.daemon.images import (
 )
 from lowsuper.config.daemon.isolation import find_missing_caps
 from lowsuper.config.paths import find_origin
+from lowsuper.config.read.expand import UNSET_VARIABLE
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
@@ -109,8 +110,22 @@ class _Resolver:
                 if digest := self._find_digest(reference):
                     self._images[reference] = self._inspect(reference, digest)
             except (ImageError, OSError) as error:
-                self.problems.append(ConfigProblem(self._origin_of(reference), str(error)))
+                origin = self._origin_of(reference)
+                advice = self._explain_failure(reference)
+                self.problems.append(ConfigProblem(origin, str(error), advice=advice))
         return self._images[reference]
+
+    def _explain_failure(self, reference: str) -> str:
+        """Return what the error about an unavailable image does not reveal, or ""."""
+        if "$(" in reference:
+            return UNSET_VARIABLE
+        users = {each.name for each in self._spec.daemons if each.image == reference}
+        if self._spec.only and users:
+            from lowsuper.core.master import selection  # `check` needs no state machine otherwise
+
+            if users <= selection.find_left_out_at_startup(self._spec):
+                return "even with --only, all images are needed, so that any daemon can be started"
+        return ""
 
     def _inspect(self, reference: str, digest: str) -> tuple[str, ImageSettings]:
         """Return the root and settings of a cached image, or raise ImageError if it is unsafe."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config.daemon.devices import check_device, parse_mount
+from lowsuper.config.read.expand import UNSET_VARIABLE
 from lowsuper.config.values import parse_choice, parse_name
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.model import MANUAL, ON_DEMAND, is_scheduled, starts_with_master
@@ -154,6 +155,8 @@ def _parse_fd(target: str) -> str:
 
 def _parse_tcp(target: str) -> str:
     """Normalize `[HOST:]PORT`; HOST must be an IP address or localhost (the default)."""
+    if "$(" in target:
+        raise ValueError(UNSET_VARIABLE)
     if "$" in target:
         raise ValueError("a daemon's variables expand only in an exec: probe; write the value here")
     host, colon, port = target.rpartition(":")

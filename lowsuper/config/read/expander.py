@@ -189,8 +189,9 @@ class Expander:
                 if not value.endswith(f"=$({name})"):  # it may be part of a password
                     name = secrets.quote(option.origin, name)
                 reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
+                alternative = " or with include-env" if option.base else ""  # only in edition 2
                 advice = (
-                    "only the master's environment counts, so set it before starting lowsuper, "
+                    f"set it in the master's environment before starting lowsuper{alternative}, "
                     f"or use ${name} in a command for a variable set by the env key"
                 )
                 self._report.warn(option.origin, reason, advice)

@@ -8,6 +8,7 @@ It also names each complete replica set, which covers the replicas that are adde
 from __future__ import annotations
 
 from lowsuper.core.master.dependencies import with_dependencies
+from lowsuper.core.master.states import MasterState
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL
 
@@ -15,7 +16,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.core.master.states import MasterState, Names, NameSet
+    from lowsuper.core.master.states import Names, NameSet
     from lowsuper.core.spec.model import MasterSpec
 
 
@@ -35,6 +36,11 @@ def find_left_out(spec: MasterSpec, state: MasterState) -> NameSet:
     if not spec.only:
         return frozenset()
     return frozenset(name for name in index_of(spec).by_name if is_left_out(spec, state, name))
+
+
+def find_left_out_at_startup(spec: MasterSpec) -> NameSet:
+    """Return the daemons that a new master with this configuration leaves out."""
+    return find_left_out(spec, follow(spec, MasterState()))
 
 
 def find_requested_manual(spec: MasterSpec) -> Names:

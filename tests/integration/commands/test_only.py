@@ -80,3 +80,20 @@ def test_names_as_operands_get_a_command_that_works(host):
 def test_exit_when_done_ignores_the_daemons_that_are_left_out(host):
     host.output("sed -i /requires/d lowsuper.ini; lowsuper run --only seed --exit-when-done")
     assert (host.directory / "seeded").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("only", "is_reported"), [("db", False), ("assets-2", True)])
+def test_background_start_reports_only_the_errors_of_chosen_daemons(host, only, is_reported):
+    assets = "[daemon:assets]\ncommand = ./not-installed\nreplicas = 2\n"
+    (host.directory / "lowsuper.ini").write_text(PROJECT + assets)
+    output = host.output(f"lowsuper run --only {only} -d log && lowsuper shutdown")
+    assert ("not-installed" in output) == is_reported
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("only", "is_explained"), [("db", True), ("app", False)])
+def test_missing_image_of_a_daemon_that_is_left_out_is_explained(host, only, is_explained):
+    app = f"[daemon:app]\nimage = sha256:{'0' * 12}\n"
+    (host.directory / "lowsuper.ini").write_text(PROJECT + app)
+    assert ("--only" in host.output(f"lowsuper run --only {only}", 78)) == is_explained

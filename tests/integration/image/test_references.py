@@ -121,3 +121,8 @@ def test_users_link_in_a_layout_is_not_followed(host):
     host.output("rm -r /run/user/blobs; ln -s /run/private/layout/blobs /run/user")
     host.output("chown -h 4321 /run/user/blobs")
     assert "4321" in host.output("lowsuper image pull oci:/run/user:app", 1)
+
+
+def test_unset_variable_is_named_as_the_cause_of_a_failed_fetch(host):
+    (host.directory / "a.ini").write_text("[lowsuper]\n[daemon:app]\nimage = oci:app:$(TAG)\n")
+    assert "is not set" in host.output("lowsuper run a.ini", 78)

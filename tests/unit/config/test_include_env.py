@@ -70,3 +70,10 @@ def test_syntax_error_has_its_line_but_no_value():
 def test_name_stays_a_placeholder_in_edition_1():
     spec = load_text("[uwsgi]\ninclude-env = x\nattach-daemon = web %(include-env)\n")
     assert (spec.daemons[0].command.text, spec.notices) == ("web x", ())
+
+
+@pytest.mark.parametrize("probe", ["tcp:$(VALUE)", "http://127.0.0.1:$(VALUE)/"])
+def test_every_message_about_an_unset_variable_names_the_directive(probe):
+    problems = problems_of(f"{TEXT}ready = {probe}\n", {DOTENV: ""})
+    assert {each.is_error for each in problems} == {False, True}
+    assert all("include-env" in format_problem(each) for each in problems)
