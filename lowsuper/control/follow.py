@@ -389,7 +389,7 @@ class OutputReader:
         target = ""
         with suppress(OSError):  # unlike stat(2), this cannot block
             target = os.readlink(f"/proc/self/fd/{1 if kind == 'stdout' else 2}")
-        path = self._master.log.path or target
+        path = self._master.log.path or self._master.log.outer_path or target
         return path if path.startswith("/") and not path.startswith("/dev/") else ""
 
     def _describe_older(self, spec: DaemonSpec, data: bytes, count: int) -> dict[str, str]:

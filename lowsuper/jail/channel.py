@@ -94,7 +94,9 @@ class InnerChannel:
         "_reasons",
         "cgroup_fd",
         "disabled",
+        "earlier_until",
         "fd",
+        "log_path",
         "name",
         "on_redirect",
         "on_rejection",
@@ -119,6 +121,8 @@ class InnerChannel:
         self.stopped: tuple[str, ...] = ()  # by an operator, as the outer process knows them
         self.started: tuple[str, ...] = ()  # the active manual daemons, likewise
         self.selected = frozenset[str]()  # the daemons that `--only` does not leave out, likewise
+        self.log_path = ""  # see `MasterLog.outer_path`
+        self.earlier_until = 0  # see `MasterLog.earlier_until`
         self.reload_failed = False  # this jail replaces one whose configuration failed
         self.rejected_at: Ns | None = None  # when the outer process refused or undid a change
         self.on_rejection: Callable[[Ns], None] = lambda _: None

@@ -140,9 +140,12 @@ def _enter_and_run(
         namespace.bring_up_loopback()
     channel.send("entered")
     channel.wait_for_start()
+    log = MasterLog(spec.log_date, spec.log_format)
+    log.outer_path = channel.log_path
+    log.earlier_until = channel.earlier_until
     code = supervise(
         build_inner_spec(spec),
-        MasterLog(spec.log_date, spec.log_format),
+        log,
         channel,
         lambda: channel.send("ready"),
         spawner=spawner,

@@ -270,6 +270,12 @@ class MasterLog:
         self._writer = NonBlockingWriter(2, self._format)
         self.earlier_until = time.time_ns() if self._is_journal else _last_write(os.fstat(2))
         """The time up to which the log may have an earlier master's output, or 0 if it has none."""
+        self.outer_path = ""
+        """In a jail, the host's path of the log file. It is only for messages."""
+
+    def end_master(self) -> None:
+        """Record that all output so far is that of an earlier master, whose jail has exited."""
+        self.earlier_until = time.time_ns()
 
     def save_state(self) -> SavedLog:
         """Return the state that `resume` needs after a re-exec."""

@@ -140,6 +140,8 @@ class JailRunner:
             inner = InnerChannel(channel, self._name, outer_pid)
             inner.cgroup_fd = cgroup_fd
             self._inherited.pass_to(inner, self._configs.current)
+            inner.log_path = self._log.path or ""
+            inner.earlier_until = self._log.earlier_until
             spec = self._configs.mark_repeated().replace(jail=jail_spec)
             run_jail(spec, inner, outer_pidfd, self._supervise, joined)
 

@@ -271,6 +271,7 @@ class JailSupervisor:
             self._log.put("apply had not reached every daemon; using the previous configuration")
             self.record_verdict(self.spec)
         self._runtime.exec_context.restore(self.spec.env)
+        self._log.end_master()
         self._queue.append(exit_event)
         if self._state.goal == lifecycle.RUN:
             self._interfaces.summary = "the jail has exited"

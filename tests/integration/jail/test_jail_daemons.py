@@ -176,3 +176,17 @@ def test_limited_daemon_has_its_own_cgroup(masters, jail, tmp_path, extra):
     else:
         master.kill()
     wait_file(tree, gone=True)
+
+
+@pytest.mark.slow
+def test_logs_names_the_file_with_the_output_of_an_earlier_jail(masters, jail, command, tmp_path):
+    def read_notice():
+        output_of(command("wait", "a"))
+        argv = command("logs", "--since=1h", "a")
+        return subprocess.run(argv, capture_output=True, check=True, timeout=DEADLINE).stderr
+
+    masters.begin(f"edition = 2\n{jail}logto = {tmp_path}/master.log\n{DAEMON}")
+    wait_listening(tmp_path / "control")
+    assert not read_notice()
+    output_of(command("reload"))
+    assert f"{tmp_path}/master.log" in read_notice().decode()
