@@ -36,7 +36,7 @@ from lowsuper.process.user import missing_caps_problem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
 
     from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import MasterSpec
@@ -122,16 +122,11 @@ def read_and_check(
     return spec, sort_problems(list(dict.fromkeys(problems)))
 
 
-def print_errors(spec: MasterSpec) -> None:
-    """Print the errors that `check` finds in the configuration of a master that is starting."""
+def print_errors(spec: MasterSpec, left_out: Container[str] = ()) -> None:
+    """Print the errors that `check` finds for a starting master, except in `left_out` daemons."""
     found = exposure.check_daemons(spec, spec.daemons) + exposure.check_files(spec)
     found += _check_host(spec)
-    if spec.only:
-        from lowsuper.core.master import selection  # `check` itself needs no state machine
-
-        left_out = selection.find_left_out_at_startup(spec)
-        found = [each for each in found if each.daemon not in left_out]
-    problems = deduplicate(found, spec.daemons)
+    problems = deduplicate((each for each in found if each.daemon not in left_out), spec.daemons)
     if not spec.daemons:
         problems = _add_no_daemon_error(spec, problems)
     lines = (f"lowsuper: {format_problem(x)}\n" for x in sort_problems(problems) if x.is_error)

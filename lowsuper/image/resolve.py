@@ -19,6 +19,7 @@ from lowsuper.config.daemon.isolation import find_missing_caps
 from lowsuper.config.paths import find_origin
 from lowsuper.config.read.expand import UNSET_VARIABLE
 from lowsuper.core.base.errors import ConfigError, KernelError, SpawnPlanError
+from lowsuper.core.master.selection import find_left_out_at_startup
 from lowsuper.core.spec.container import list_host_entries
 from lowsuper.core.spec.jail import SECCOMP_STRICT
 from lowsuper.core.spec.model import is_scheduled
@@ -120,11 +121,8 @@ class _Resolver:
         if "$(" in reference:
             return UNSET_VARIABLE
         users = {each.name for each in self._spec.daemons if each.image == reference}
-        if self._spec.only and users:
-            from lowsuper.core.master import selection  # `check` needs no state machine otherwise
-
-            if users <= selection.find_left_out_at_startup(self._spec):
-                return "even with --only, all images are needed, so that any daemon can be started"
+        if users and users <= find_left_out_at_startup(self._spec):
+            return "even with --only, all images are needed, so that any daemon can be started"
         return ""
 
     def _inspect(self, reference: str, digest: str) -> tuple[str, ImageSettings]:

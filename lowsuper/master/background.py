@@ -6,6 +6,7 @@ import os
 from contextlib import suppress
 
 from lowsuper.core.base.errors import EXIT_FAILED
+from lowsuper.core.master.selection import find_left_out_at_startup
 from lowsuper.linux import systemd
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.primitives import _socket
@@ -54,7 +55,7 @@ def daemonize(spec: MasterSpec, log_path: str) -> Callable[[], None]:
         with suppress(Exception, KeyboardInterrupt):
             from lowsuper.check.command import print_errors  # only this process pays for it
 
-            print_errors(spec)
+            print_errors(spec, find_left_out_at_startup(spec))
         if os.read(read_fd, 1):
             os._exit(0)
         os.write(2, f"lowsuper: the master exited during startup; see {log_path}\n".encode())

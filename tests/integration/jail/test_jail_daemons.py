@@ -185,7 +185,8 @@ def test_logs_names_the_file_with_the_output_of_an_earlier_jail(masters, jail, c
         argv = command("logs", "--since=1h", "a")
         return subprocess.run(argv, capture_output=True, check=True, timeout=DEADLINE).stderr
 
-    masters.begin(f"edition = 2\n{jail}logto = {tmp_path}/master.log\n{DAEMON}")
+    daemon = "[daemon:a]\ncommand = echo hello; exec sleep 1000\nready = log:hello\n"
+    masters.begin(f"edition = 2\n{jail}logto = {tmp_path}/master.log\n{daemon}")
     wait_listening(tmp_path / "control")
     assert not read_notice()
     output_of(command("reload"))
