@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import is_inactive
+from lowsuper.core.master.states import STOP
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,7 +37,9 @@ class OrderedShutdown:
         specs, excluded = supervisor.specs, {*keep_running}
         self._names = tuple(name for name in specs if name not in excluded)
         self._is_finished = False
-        if any(specs[name].pidfile is not None for name in self._names):
+        has_smart = any(specs[name].pidfile is not None for name in self._names)
+        # When a container ends, the shutdown itself stops smart daemons, after the plain ones.
+        if has_smart and supervisor.master.smart_fate != STOP:
             supervisor.post(ControlCommand("stop", self._names, requester))
         else:
             self._finish()

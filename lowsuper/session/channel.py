@@ -23,7 +23,7 @@ from lowsuper.core.base.output_text import SEARCHED_LINES, bound, excerpt, split
 from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import Finished, Up
-from lowsuper.core.events import ControlCommand
+from lowsuper.core.events import ControlCommand, SmartFateChanged
 from lowsuper.core.master import (
     BOOTING,
     ENDED,
@@ -34,6 +34,7 @@ from lowsuper.core.master import (
     selection,
 )
 from lowsuper.core.master.dependencies import with_dependencies
+from lowsuper.core.master.states import STOP
 from lowsuper.core.report import messages
 from lowsuper.core.report.log_events import DaemonAdopted
 from lowsuper.core.spec.model import is_scheduled, starts_with_master
@@ -70,7 +71,13 @@ class RunnerChannel:
     early = None
 
     def __init__(
-        self, channel_fd: int, timeout: Ns | None, log_directory: str | None, *, quiet: bool = False
+        self,
+        channel_fd: int,
+        timeout: Ns | None,
+        log_directory: str | None,
+        *,
+        quiet: bool = False,
+        ends_container: bool = False,
     ) -> None:
         """Store the channel and the options of the run.
 
@@ -78,8 +85,10 @@ class RunnerChannel:
             timeout: Maximum time for all daemons to become ready, or None for no limit.
             log_directory: Receives the output of daemons that have no `log` setting.
             quiet: Suppress the output of the master and the daemons, unless something fails.
+            ends_container: The exit of the front process kills all others, even smart daemons.
         """
         self.fd = channel_fd
+        self._ends_container = ends_container
         self._timeout, self._log_directory, self._quiet = timeout, log_directory, quiet
         self._log_fds: dict[str, int] = {}  # log files opened outside the jail, by path
         self._send_fd, self._prefix = channel_fd, b""
@@ -203,6 +212,8 @@ class RunnerChannel:
         else:
             master.loop.watch(self.fd, READ, self.on_readable, run_last=True)
             self._send("up")
+            if self._ends_container:
+                supervisor.post(SmartFateChanged(STOP))
         self._started_at = master.loop.now()
         # Lines that go to a log file are never suppressed.
         self._logs_to_stderr = supervisor.spec.logto is None and supervisor.spec.logto2 is None

@@ -25,6 +25,7 @@ from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.linux import mount, native, pathpolicy, pidfd, unix
 from lowsuper.linux.loop import READ, DuplicateSignals, EventLoop
 from lowsuper.linux.primitives import _signal, _socket
+from lowsuper.master import poweroff
 from lowsuper.process.spawn import HELPER, wait_readable
 from lowsuper.process.terminal import TerminalJob, list_children, monitor_command
 from lowsuper.session import state_machine
@@ -96,6 +97,7 @@ class CommandRunner:
             log_directory,
             quiet,
         )
+        self._ends_container = 1 in (os.getpid(), os.getppid()) and poweroff.ends_pid_namespace()
         self._state = RunnerState()
         self._queue: list[Event] = []
         self._code: int | None = None
@@ -156,7 +158,13 @@ class CommandRunner:
                 self._relay.redirect_environment(os.environ, front_pid)
             _signal.pthread_sigmask(_signal.SIG_SETMASK, self._job.mask)
             code = self._serve(
-                RunnerChannel(channel_fd, self._timeout, self._log_directory, quiet=self._quiet)
+                RunnerChannel(
+                    channel_fd,
+                    self._timeout,
+                    self._log_directory,
+                    quiet=self._quiet,
+                    ends_container=self._ends_container,
+                )
             )
             if sys.stdout is not None:
                 sys.stdout.flush()

@@ -18,7 +18,6 @@ from lowsuper.core.master.start_order import drop_waiting, find_stopped_smart
 from lowsuper.core.master.states import NONE, RELOAD, START, STOP
 from lowsuper.core.report.log_events import SmartWaitExpired
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import outlives_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -123,9 +122,14 @@ def stop_and_start(
 
 def begin_smart_wait(spec: MasterSpec, state: MasterState, now: Ns) -> Result:
     """Let the smart daemons stop last, if the shutdown that began at `state.since` stops them."""
-    smart = frozenset(each.name for each in spec.daemons if outlives_master(each))
+    smart = frozenset(
+        each.name
+        for each in spec.daemons
+        if each.pidfile is not None and each.legion is None
+        if state.smart_fate == STOP or not each.survives  # the latter end with their jail
+    )
     deadline = state.since + SMART_WAIT
-    if state.smart_fate != STOP or not smart or now >= deadline:
+    if not smart or now >= deadline:
         return state, ()
     return throttle.wake_at(state.with_order(stop_last=smart), now, "smart daemons", deadline)
 

@@ -79,6 +79,17 @@ def test_master_whose_exit_ends_the_container_stops_smart_daemons(shell, wrapper
     assert shell.run("cat stopped")[1].strip() == stopped
 
 
+def test_run_that_ends_the_container_stops_smart_daemons_last(shell):
+    text = (
+        f"{HEADER}kill-domain = shim\n{SLEEP}post_stop = sleep 0.5; echo a >>stopped\n"
+        "[daemon:db]\ncommand = sleep 1000\npidfile = /run/db.pid\ndaemonize = true\n"
+        "post_stop = echo db >>stopped\n"
+    )
+    shell.run(f"cd /run; cat >app.ini <<'END'\n{text}END")
+    run = "unshare --pid --fork --mount-proc --kill-child lowsuper run app.ini -- true"
+    shell.check(Step(f"{run} 2>log && cat stopped", "a db"))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["stop a", "restart a", "apply"])
 def test_stop_that_needs_sigkill_is_reported_and_succeeds(shell, command):
