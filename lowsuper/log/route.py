@@ -36,6 +36,7 @@ class OutputFacts(Record):
         False  # the destination is a terminal, and the daemon also reads from one
     )
     can_reopen: bool = True  # the daemon could open the destination as /dev/stdout
+    is_foreign_null: bool = False  # a null device that root in a jail cannot chown
 
 
 class Route(Record):
@@ -95,4 +96,5 @@ def _choose_pipe(spec: DaemonSpec, log: OutputTarget | None, facts: OutputFacts)
         return OPTIONAL  # `>/dev/stderr` would truncate the file
     if facts.outlives_master and facts.is_master_pipe:
         return REQUIRED  # that pipe can break, or reveal the output of other daemons
-    return "" if prefers_direct or facts.can_reopen else OPTIONAL
+    is_usable = facts.can_reopen and not facts.is_foreign_null
+    return "" if prefers_direct or is_usable else OPTIONAL

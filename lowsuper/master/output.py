@@ -193,8 +193,19 @@ class OutputPlanner:
             outlives_master=spec.pidfile is not None and os.getpid() != 1,
             is_master_file=path == self._context.log.path,
             can_reopen=not (path and is_foreign) or os.path.dirname(path) in DEVICE_DIRECTORIES,
+            is_foreign_null=logs.is_jailed and not self._uid and self._is_foreign_null(source),
         )
         return self._inspect_master_output(source.fd, facts) if source.fd in (1, 2) else facts
+
+    def _is_foreign_null(self, source: FdSource) -> bool:
+        """Return whether a destination is a null device from outside the jail's user namespace.
+
+        No private node can replace it there, so `chown app /dev/stdout` would fail.
+        """
+        if source.path:
+            return False
+        null = os.fstat(self._context.null_fd)
+        return null.st_uid != 0 and os.path.samestat(null, os.fstat(source.fd))
 
     def _inspect_master_output(self, fd: int, facts: OutputFacts) -> OutputFacts:
         """Add the facts about the master's descriptor `fd`."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.check.users import check_idmapped_mount
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
 from lowsuper.process.spawn import Spawner
@@ -84,6 +85,19 @@ def test_change_succeeds_and_stays_private(masters, tmp_path, node, options, key
 def test_jail_whose_master_drops_its_privileges_spares_the_host(masters, tmp_path, node):
     options = "namespace = {T}/root\ncap = chown,fowner,kill"
     run_after_change(masters, tmp_path, options, "log = stdout")
+    assert access_of(node) == (0, 0o666)
+
+
+@pytest.mark.parametrize("log", ["null", "stdout"])
+def test_change_of_the_output_succeeds_in_a_user_namespace(masters, tmp_path, node, log):
+    if reason := check_idmapped_mount(str(make_root(tmp_path / "root")), (0, 65536)):
+        pytest.skip(f"needs: idmapped mounts ({reason})")
+    path = masters.write(
+        "[uwsgi]\nnamespace = {T}/root\nnamespace-user = true\nexit-when-done = true\n"
+        f"[daemon:app]\ncommand = busybox chown 999 /dev/stdout /dev/stderr\nlog = {log}\n"
+        "type = oneshot\nrestart = never\n"
+    )
+    assert masters.launch(str(path), prefix=DISCARD_OUTPUT).wait() == 0
     assert access_of(node) == (0, 0o666)
 
 
