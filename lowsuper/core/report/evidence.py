@@ -155,6 +155,22 @@ class Evidence:
                 symptoms = self.symptoms.get(name, NO_SYMPTOMS)
                 self.symptoms[name] = _after_end(symptoms, spec, action.event, uptime, now)
 
+    def reconstruct(
+        self, spec: DaemonSpec, state: State, events: Iterable[tuple[Ns, LogEvent]], now: Ns
+    ) -> None:
+        """Estimate a daemon's evidence from its recent log events, because 1.0.0 kept none."""
+        self.stage_since[spec.name] = getattr(state, "since", now)
+        symptoms = NO_SYMPTOMS
+        for at, event in events:
+            if _is_unwanted_end(event):
+                uptime = event.age if isinstance(event, log_events.DaemonDied) else None
+                symptoms = _after_end(symptoms, spec, event, uptime, at)
+        if symptoms is NO_SYMPTOMS:
+            return
+        if type(state) is Up and state.ready and not state.failed_checks:
+            symptoms = symptoms.replace(unhealthy=None)  # a passed check leaves no event
+        self.symptoms[spec.name] = _after_step(symptoms, None, state)
+
     def observe_log(self, event: LogEvent, now: Ns) -> None:
         """Record a log event of the master's state machine."""
         if not isinstance(event, log_events.ScheduledRunSkipped | log_events.ScheduledRunBlocked):
@@ -272,7 +288,7 @@ def _after_check(symptoms: Symptoms, event: HealthCheckResult, after: Up, now: N
     return symptoms.replace(unhealthy=None) if has_passed and symptoms.unhealthy else symptoms
 
 
-def _after_step(symptoms: Symptoms, event: DaemonEvent, after: State) -> Symptoms:
+def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> Symptoms:
     if is_inactive(after) or type(event) is Restart:  # the next start is a requested one
         symptoms = _end_loop(symptoms).replace(is_retrying=False)
     if is_ready(after):

@@ -128,8 +128,10 @@ class MasterRestorer:
             self.supervisor.evidence = load_evidence(saved["evidence"])
             return
         now = self.master.loop.now()
-        for spec, state in self._snapshot.daemons:  # 1.0.0 kept no evidence
-            self.supervisor.evidence.stage_since[spec.name] = getattr(state, "since", now)
+        for spec, state in self._snapshot.daemons:
+            history = self.master.context.report.histories.get(spec.name)
+            events = () if history is None else history.events
+            self.supervisor.evidence.reconstruct(spec, state, events, now)
 
     def _restore_daemons(self) -> None:
         runs, saved = self.master.runs, self._snapshot.saved
