@@ -82,12 +82,26 @@ def _is_trusted(directory: str) -> bool:
     return True
 
 
-def find_checksum(path: str) -> int:
-    """Return a checksum of a regular file, or -1. Importing zlib would slow down every startup."""
+def find_checksum(path: str, *, is_exact: bool = False) -> int:
+    """Return a checksum of a regular file, or -1. Importing zlib would slow down every startup.
+
+    Args:
+        is_exact: Include empty lines and comment lines.
+    """
     if os.path.isfile(path):
         with suppress(OSError), open(path, "rb") as file:
-            return int.from_bytes(file.read(MAX_BYTES)) % _CHECKSUM_PRIME
+            data = file.read(MAX_BYTES)
+            if not is_exact:
+                # An indented comment counts, because it may be part of a value.
+                lines = (x for x in data.split(b"\n") if x and not x.startswith((b"#", b";")))
+                data = b"\n".join(lines)
+            return int.from_bytes(data) % _CHECKSUM_PRIME
     return -1
+
+
+def has_checksum(path: str, *checksums: int) -> bool:
+    """Return whether a file has one of these checksums. Those that 1.0.0 saved are exact."""
+    return find_checksum(path) in checksums or find_checksum(path, is_exact=True) in checksums
 
 
 def require_same_jail(spec: MasterSpec, *, is_jailed: bool) -> None:

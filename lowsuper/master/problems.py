@@ -12,7 +12,7 @@ from lowsuper.core.report.problems import find_problems
 from lowsuper.linux import proc
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.log import streams
-from lowsuper.master.config_loader import find_checksum
+from lowsuper.master.config_loader import has_checksum
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -114,7 +114,10 @@ class ProblemFinder:
 
     def _find_rejection(self) -> Ns | None:
         rejection = self._supervisor.evidence.rejection
-        if rejection is None or (rejection.is_edit and _has_same_files(self._supervisor.spec)):
+        if rejection is None:
+            return None
+        if rejection.is_edit and _has_same_files(self._supervisor.spec):
+            self._supervisor.evidence.rejection = None  # or the next edit would revive it
             return None
         return rejection.since
 
@@ -141,7 +144,7 @@ def _has_same_files(spec: MasterSpec) -> bool:
             are_local = all(files.stat(path) for path in spec.files)
     except OSError:
         return False
-    return are_local and tuple(map(find_checksum, spec.files)) == spec.checksums
+    return are_local and all(map(has_checksum, spec.files, spec.checksums))
 
 
 def _is_stopped(pid: int) -> bool:

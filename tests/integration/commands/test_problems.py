@@ -112,6 +112,18 @@ def test_refused_edit_is_a_problem_until_the_file_runs(masters, shell):
     wait_problems(masters)
 
 
+@pytest.mark.parametrize("remainder", ["", "\n# restart = sometimes\n"])
+def test_withdrawn_edit_is_no_problem_even_after_the_next_edit(masters, remainder):
+    master = masters.start(HEAD + WEB)
+    masters.write(f"{HEAD}{WEB}restart = sometimes\n")
+    master.signal(signal.SIGHUP)
+    wait_problems(masters, "(master) not-deployed")
+    masters.write(HEAD + WEB + remainder)
+    assert list_problems(masters) == []
+    masters.write(f"{HEAD}{WEB}restart = never\n")
+    assert list_problems(masters) == []
+
+
 @needs_root
 @pytest.mark.slow
 @pytest.mark.usefixtures("own_mounts")
