@@ -101,7 +101,7 @@ class DaemonExaminer:
         is_elected = any(x.name == spec.legion and x.is_lord for x in self._facts.legions)
         if (spec.legion, name) in self._master.resigned:
             text = (
-                f"{_describe_failure(symptoms)}, and this node has resigned from legion "
+                f"{_describe_failure(spec, symptoms)}, and this node has resigned from legion "
                 f"{spec.legion}; fix it, then run lowsuper reset-failed {name}"
             )
             yield Problem(name, "failed", symptoms.failing_since or self._since(name), text)
@@ -122,7 +122,7 @@ class DaemonExaminer:
         if has_failed(state) or is_rejected or (has_failed_attempt and not symptoms.is_reset):
             advice = f"see lowsuper logs {name}, then run lowsuper start {name}"
             since = symptoms.failing_since or self._since(name)
-            yield Problem(name, "failed", since, f"{_describe_failure(symptoms)}; {advice}")
+            yield Problem(name, "failed", since, f"{_describe_failure(spec, symptoms)}; {advice}")
 
     def _examine_health(
         self, spec: DaemonSpec, state: State, symptoms: Symptoms
@@ -159,10 +159,11 @@ class DaemonExaminer:
         last = symptoms.failed_runs[-1]
         uptime = self._now - self._since(name) if is_ready(state) else 0
         if symptoms.looping_since is not None and uptime < symptoms.recovery_time:
-            text = f"in a restart loop: {_describe_failure(symptoms)}; see lowsuper logs {name}"
+            failure = _describe_failure(spec, symptoms)
+            text = f"in a restart loop: {failure}; see lowsuper logs {name}"
             yield Problem(name, "restarting", symptoms.looping_since, text)
         elif not last.is_clean and self._now - last.at < LOOP_WINDOW:
-            text = f"{_describe_failure(symptoms)}, {_format_age(self._now - last.at)} ago"
+            text = f"{_describe_failure(spec, symptoms)}, {_format_age(self._now - last.at)} ago"
             yield Note(name, "crashed", last.at, text)
 
     # Deployments.
@@ -313,14 +314,14 @@ def _describe_transit(spec: DaemonSpec, state: State, symptoms: Symptoms) -> str
         case Stopping():
             return "waiting for its processes to exit"
         case Backoff():
-            return _describe_failure(symptoms)
+            return _describe_failure(spec, symptoms)
         case CheckingPidfile(locked=True):
             return "another master manages its pidfile"
         case _:
             return "still running" if spec.kind == ONESHOT else "readiness was not reported yet"
 
 
-def _describe_failure(symptoms: Symptoms) -> str:
+def _describe_failure(spec: DaemonSpec, symptoms: Symptoms) -> str:
     """Describe the last failure, without the next step that its log line has announced."""
     match event := symptoms.last_failure:
         case None:  # before an upgrade from a release that kept no evidence
@@ -328,6 +329,8 @@ def _describe_failure(symptoms: Symptoms) -> str:
         case log_events.DaemonDied():
             text = f"the last run {format_status(event.status)} after {format_duration(event.age)}"
             return f"{text} (out of memory)" if event.oom else text
+        case log_events.StartTimedOut() if spec.kind == ONESHOT:
+            return f"the last run exceeded start_timeout after {format_duration(event.waited)}"
         case _:
             return format_log_event(event).partition(": ")[2].rpartition("; ")[0]
 

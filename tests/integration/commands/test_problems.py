@@ -78,6 +78,12 @@ def test_missing_or_older_master_is_never_healthy(tmp_path):
     assert [(each.returncode, each.stdout) for each in (missing, older)] == [(1, "")] * 2
 
 
+def test_job_that_timed_out_names_the_limit(masters):
+    masters.start(f"{HEAD}{WEB}every = 1h\nstart_timeout = 1s\n")
+    wait_problems(masters, "web failed")
+    assert "start_timeout" in list_problems(masters)[0].text
+
+
 def test_status_on_a_terminal_without_daemons(masters, shell):
     masters.start(HEAD)
     assert shell.show("status")[0] == 0
