@@ -13,6 +13,7 @@ from contextlib import closing
 import pytest
 
 import lowsuper
+from lowsuper.master.config_loader import has_checksum
 from tests.support.fake_master import FakeMaster, daemon
 from tests.support.jails import make_root
 from tests.support.masters import DEADLINE, needs_root, send, status_of
@@ -183,3 +184,12 @@ def test_watch_loop_names_its_file(masters, tmp_path):
     [problem] = wait_until(lambda: list_problems(masters))
     assert problem.reason == "restarting"
     assert "src/out" in problem.text
+
+
+def test_checksum_of_an_older_master_still_identifies_the_file(tmp_path):
+    saved = 2934115466753318  # by 1.0.0
+    path = tmp_path / "c.ini"
+    path.write_text("# a comment\n[lowsuper]\n")
+    assert has_checksum(str(path), saved)
+    path.write_text("# a comment\n[lowsuper]\nnice = 1\n")
+    assert not has_checksum(str(path), saved)
