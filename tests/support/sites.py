@@ -114,9 +114,9 @@ class Stack(Site):
         self.master = self.masters.launch(str(self.write(daemons)), prefix=self.prefix).wait_ready()
         return self.stack.enter_context(Client(wait_listening(self.directory / "control")))
 
-    def run(self, *arguments):
+    def run(self, *arguments, timeout=DEADLINE):
         command = [*self.prefix, sys.executable, "-m", "lowsuper", *map(str, arguments)]
-        return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=True)
+        return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=True)
 
     def get(self, port):
         return self.host.busybox("wget", "-Yoff", "-qO-", f"http://127.0.0.1:{port}/resolv.conf")

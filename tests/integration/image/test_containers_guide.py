@@ -169,7 +169,7 @@ def test_stack_serves_transfers_while_a_port_is_added_and_the_master_is_reexecut
     block = guide.partition("[lowsuper]\n")[2].partition("\n.. code-block")[0]
     text = textwrap.dedent(block).replace("/srv", "{T}")
     router = site.add_router()
-    site.run("image", "pull", site.write(text))
+    site.run("image", "pull", site.write(text), timeout=300)
     client = site.start(text)
     name_server = site.listen(router, ROUTER, 53, UDP)
     exchange(site.connect(client.status()["app"].pid, ROUTER, 53, UDP), name_server)
