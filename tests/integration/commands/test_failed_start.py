@@ -79,7 +79,8 @@ def test_reload_does_not_count_a_surplus_smart_replica(masters, shell):
 
 
 def stack(name, command, keys=""):
-    return f"[daemon:{name}]\ncommand = {command}\nreplicas = 2\nmin_uptime = 0.1s\n{keys}\n"
+    trial = "1h" if command == "false" else "0.1s"  # a failure must not come after its trial
+    return f"[daemon:{name}]\ncommand = {command}\nreplicas = 2\nmin_uptime = {trial}\n{keys}\n"
 
 
 @pytest.mark.slow

@@ -150,9 +150,9 @@ def test_variables_expand_at_each_start_and_after_a_reexec(masters):
 
 
 def test_crash_in_the_trial_is_reverted_despite_the_immediate_restart(masters):
-    text = f"{HEAD}[daemon:web]\nmin_uptime = 0.5s\ncommand = "
-    masters.start(f"{text}sleep 1000\n")
-    masters.write(f"{text}sh -c 'sleep 0.1; exit 1'\n")
+    text = f"{HEAD}[daemon:web]\ncommand = "
+    masters.start(f"{text}sleep 1000\nmin_uptime = 0.5s\n")
+    masters.write(f"{text}sh -c 'sleep 0.1; exit 1'\nmin_uptime = 1h\n")
     assert masters.launch("apply", "-n", "test").wait() == 1
     with Client(socket_of(masters)) as client:
         client.wait("ready", "web")

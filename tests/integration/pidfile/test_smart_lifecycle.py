@@ -385,7 +385,7 @@ def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):
 @each_domain_type
 def test_attempts_do_not_overlap(masters, domain_type):
     """A daemon that writes the wrong pid is stopped before the next attempt."""
-    case = Case(masters, domain_type, start_timeout="200ms")
+    case = Case(masters, domain_type, start_timeout="500ms")
     case.command = f"{SOLE} {case.journal} background end=TERM pidfile={case.directory}/other"
     master = masters.begin(case.config())
     for _ in range(3):

@@ -200,12 +200,12 @@ def test_descriptor(masters, puppet, domain_type):
     expect_idle(master)
 
 
-def test_descriptor_that_is_closed_without_a_line_is_never_ready(masters, puppet):
-    master = begin(masters, puppet, "ready=fd:7,start_timeout=3s")
-    puppet.do(master, "close", 7)
+def test_descriptor_that_is_closed_without_a_line_is_never_ready(masters):
+    command = quote("sh", "-c", "exec sleep 1000 7>&-")
+    master = masters.begin(f"[daemon:web]\ncommand = {command}\nready = fd:7\nstart_timeout = 1s\n")
     master.wait_event(
         "StartTimedOut",
-        name="puppet",
+        name="web",
         detail=re.compile("descriptor 7 was closed before a newline.*"),
     )
 
