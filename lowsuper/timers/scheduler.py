@@ -94,6 +94,8 @@ class DaemonScheduler:
             is_same = previous and _schedule_settings(previous) == _schedule_settings(daemon)
             if not is_same or zone != self._zone:
                 self._schedule_first(daemon, is_new=previous is None)
+                if name in runs and self._is_still_due(daemon, runs[name]):
+                    self._next_runs[name] = runs[name]
             elif name in runs:
                 self._next_runs[name] = runs[name]
         self._share_delays()
@@ -150,7 +152,7 @@ class DaemonScheduler:
                 delay = _random_delay(daemon, run.every)
                 self._next_runs[name] = decide.next_interval_run(run, self._now, delay)
             else:
-                self._schedule_calendar(daemon, self._now.wall)
+                self._schedule_following(daemon, run)
             self._enqueue(name)
         if due:
             self._owner.post_master(StartTriggered(tuple(due)))
@@ -215,6 +217,23 @@ class DaemonScheduler:
         else:
             # A due time that has passed may have had its run under the previous settings.
             self._schedule_calendar(daemon, now.wall, skips_delayed=not is_new)
+
+    def _is_still_due(self, daemon: DaemonSpec, run: NextRun) -> bool:
+        """Return whether a legion's run is in its delay, and fits a schedule that has changed."""
+        following = self._next_runs.get(daemon.name)
+        is_delayed = not run.every and run.planned <= self._now.wall
+        if daemon.legion is None or following is None or not is_delayed:
+            return False
+        is_listed = self._next_time(daemon, run.planned - 1) == run.planned
+        return is_listed and due_time(run, self._now) < following.planned
+
+    def _schedule_following(self, daemon: DaemonSpec, run: NextRun) -> None:
+        """Schedule the calendar run after one that has just come due."""
+        self._schedule_calendar(daemon, self._now.wall)
+        following = self._next_runs.get(daemon.name)
+        # A delay from earlier settings or an earlier release can end before the shared one.
+        if following is not None and following.planned == run.planned:
+            self._schedule_calendar(daemon, self._now.wall, skips_delayed=True)
 
     def _schedule_calendar(
         self, daemon: DaemonSpec, after: Ns, *, skips_delayed: bool = False

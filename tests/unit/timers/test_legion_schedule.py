@@ -65,6 +65,35 @@ def test_delay_of_an_earlier_release_is_replaced():
     assert node.clock.alarm == Node().clock.alarm
 
 
+def test_upgrade_inside_the_window_does_not_repeat_a_run():
+    node = Node(start=DUE + SECOND)
+    node.table.resume({"seen": 0, "turns": {"a": (DUE, 0, MINUTE)}})
+    node.clock.sleep_until_alarm()
+    assert node.events == [StartTriggered(("a",))]
+    assert node.clock.alarm > DUE + DAY
+
+
+@pytest.mark.parametrize(
+    "change", [{"jitter": 5 * HOUR}, {"jitter": 0}, {"at": ("0 13 * * mon-fri",)}]
+)
+def test_changed_schedule_keeps_a_run_whose_delay_has_begun(change):
+    node = Node(start=DUE + MINUTE)
+    node.table.configure(MasterSpec("m", daemons=(JOB.replace(**change),)))
+    assert node.clock.alarm == Node().clock.alarm
+    node.clock.sleep_until_alarm()
+    assert node.events == [StartTriggered(("a",))]
+    assert node.clock.alarm >= DUE + DAY
+
+
+@pytest.mark.parametrize(
+    ("fields", "wait"), [("0 15 * * *", 2 * HOUR), ("*/5 * * * *", 5 * MINUTE)]
+)
+def test_changed_schedule_drops_a_run_that_it_omits_or_overtakes(fields, wait):
+    node = Node(start=DUE + MINUTE)
+    node.table.configure(MasterSpec("m", daemons=(JOB.replace(at=(fields,), jitter=0),)))
+    assert node.clock.alarm == DUE + wait
+
+
 def test_late_alarm_does_not_start_a_run_from_before_the_election():
     node = Node(JOB.replace(jitter=0, starts_late=True), start=DUE + 30 * SECOND)
     node.elected = node.clock.time.boot
