@@ -34,6 +34,9 @@ _MESSAGE = Struct("=HHI16s16s")  # struct lowsuper_forwarded_port
 _MIN_DELAY, _MAX_DELAY = SECOND // 10, 10 * SECOND  # before a restart
 _SEND_DELAY = SECOND // 20  # while the channel is full
 _EXIT_TIMEOUT_MS = 1000
+_SO_SNDBUFFORCE = 32
+_SEND_BUFFER = 8 << 20  # which the kernel doubles
+_MAX_UNSENT = 1 << 20
 
 
 def restart_delay(previous: int, uptime: int) -> int:
@@ -49,6 +52,15 @@ def describe_fallback(error: OSError) -> str:
         f"cannot use the forwarder: {error}; pasta carries the TCP ports instead, "
         "and large transfers may stall; see NOTES in lowsuper-jail(5)"
     )
+
+
+def _reserve_send_buffer(listener_fd: int) -> None:
+    """Give a port's connections room for the rest of a reply, which is used only by `close`."""
+    sock = _socket.socket(fileno=listener_fd)
+    with suppress(OSError):  # in a user namespace, the usual buffer has to suffice
+        sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT)
+        sock.setsockopt(_socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER)
+    sock.detach()
 
 
 class Forwarder:
@@ -91,6 +103,7 @@ class Forwarder:
         """Bind and forward a port, or raise OSError."""
         self.prepare((port,))
         self._sockets[port] = move_high(host_ports.listen(port))
+        _reserve_send_buffer(self._sockets[port])
         self._unsent.append(port)
         if not self._context.loop.timer_deadline(self._timer):
             self._send_ports()
@@ -159,7 +172,7 @@ class Forwarder:
         loop.set_timer(self._timer, Ns(loop.now() + delay), self._send_ports)
 
     def close(self) -> None:
-        """Release the ports, and cut the open connections."""
+        """Release the ports, and cut the connections that their server has not closed."""
         self._context.loop.cancel_timer(self._timer)
         for port in list(self._sockets):
             self.remove(port)
@@ -169,6 +182,7 @@ class Forwarder:
         self._child = None
         self._context.children.forget(child.pid)
         os.close(child.channel_fd)
+        wait_readable(child.pidfd, _EXIT_TIMEOUT_MS)  # it passes on what it can without waiting
         with suppress(OSError):  # without CAP_KILL, the closed channel has to suffice
             pidfd.send_signal(child.pidfd, SIGKILL)
         if wait_readable(child.pidfd, _EXIT_TIMEOUT_MS):

@@ -6,6 +6,7 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <limits.h>
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <sys/epoll.h>
@@ -37,9 +38,12 @@ struct connection {
 	int epoll_fd;
 	int is_closed;
 	struct connection *next_closed;
+	struct connection *next_open;
+	struct connection **link;	/* the pointer to this one among the open connections */
 };
 
 static struct pool pool = { .size = sizeof(struct connection) };
+static struct connection *opened;
 static struct connection *closed;
 static char block[BLOCK] LARGE_VARIABLE;
 
@@ -67,6 +71,9 @@ static void close_connection(struct connection *connection)
 {
 	close(connection->client.fd);
 	close(connection->server.fd);
+	*connection->link = connection->next_open;
+	if (connection->next_open)
+		connection->next_open->link = connection->link;
 	connection->is_closed = 1;
 	connection->next_closed = closed;
 	closed = connection;
@@ -80,6 +87,14 @@ void connection_collect(void)
 		pool_return(&pool, closed);
 		closed = next;
 	}
+}
+
+int connection_lift_limits(void)
+{
+	for (struct connection *each = opened; each; each = each->next_open)
+		if (!each->client.awaits_reset)
+			set_tcp_option(each->client.fd, TCP_NOTSENT_LOWAT, INT_MAX);
+	return opened != NULL;
 }
 
 /* A failed socket is still read to its end, which may hold an early reply to an upload. */
@@ -236,6 +251,11 @@ void connection_open(int epoll_fd, int client_fd, int server_fd)
 		close(server_fd);
 		return;
 	}
+	connection->next_open = opened;
+	connection->link = &opened;
+	if (opened)
+		opened->link = &connection->next_open;
+	opened = connection;
 	connection->epoll_fd = epoll_fd;
 	connection->client = (struct side){
 		.handler = { on_event },

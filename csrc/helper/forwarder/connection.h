@@ -18,4 +18,7 @@ void connection_open(int epoll_fd, int client_fd, int server_fd);
 /* Free the closed connections. No pending event may refer to them. */
 void connection_collect(void);
 
+/* Let the clients' sockets use their whole send buffer. Returns whether there are any. */
+int connection_lift_limits(void);
+
 #endif

@@ -29,6 +29,7 @@
 #define EVENTS_MAX 256
 #define ACCEPTS_MAX 16	/* for one event */
 #define PAUSE_MS 100	/* after running out of descriptors or memory */
+#define QUIET_MS 50	/* without events, after which no more data is expected */
 #define MILLISECOND 1000000
 
 union address {
@@ -236,11 +237,41 @@ static void receive_listeners(void)
 		;
 }
 
+/* Wait for events and handle them. Returns whether there were any. */
+static int dispatch(int timeout_ms)
+{
+	struct epoll_event events[EVENTS_MAX];
+	const int count = epoll_wait(forwarder.epoll_fd, events, EVENTS_MAX, timeout_ms);
+
+	if (count < 0 && errno != EINTR)
+		_exit(1);
+	for (int i = 0; i < count; i++) {
+		struct handler *handler = events[i].data.ptr;
+
+		handler->handle(handler, events[i].events);
+	}
+	connection_collect();
+	return count > 0;
+}
+
+/*
+ * A server can exit while megabytes of its reply still wait for a slow client. Move them to the
+ * client's socket, from which the kernel delivers them after this process has gone.
+ */
+static void flush_and_exit(void)
+{
+	watch(EPOLL_CTL_DEL, forwarder.channel, NULL, 0);
+	if (connection_lift_limits())
+		while (dispatch(QUIET_MS))
+			;
+	_exit(0);
+}
+
 static void on_channel(struct handler *handler, uint32_t events)
 {
 	(void)handler;
 	if (events & EPOLLHUP)
-		_exit(0);
+		flush_and_exit();
 	receive_listeners();
 }
 
@@ -276,18 +307,7 @@ static void drop_privileges(void)
 
 static void handle_events(void)
 {
-	struct epoll_event events[EVENTS_MAX];
-	const int timeout_ms = forwarder.resume_at ? PAUSE_MS : -1;
-	const int count = epoll_wait(forwarder.epoll_fd, events, EVENTS_MAX, timeout_ms);
-
-	if (count < 0 && errno != EINTR)
-		_exit(1);
-	for (int i = 0; i < count; i++) {
-		struct handler *handler = events[i].data.ptr;
-
-		handler->handle(handler, events[i].events);
-	}
-	connection_collect();
+	dispatch(forwarder.resume_at ? PAUSE_MS : -1);
 	if (forwarder.resume_at && boot_ns() >= forwarder.resume_at) {
 		forwarder.resume_at = 0;
 		watch_sources(EPOLLIN);

@@ -7,7 +7,7 @@ import shutil
 import signal
 import socket
 import struct
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -180,6 +180,23 @@ def test_only_stopping_the_network_cuts_connections(site):
         pairs[0][0].recv(1)
     control.start("net-shop", wait=True)
     greet(*site.pair())
+
+
+def test_slow_client_gets_a_finished_reply_after_shutdown(site):
+    site.start(WEB)
+    unfinished, _ = site.pair()
+    client, server = site.pair()
+    server.settimeout(0.2)
+    sent = 0
+    with server, suppress(TimeoutError):
+        while sent < 12 << 20:
+            sent += server.send(bytes(1 << 16))
+    forwarder = find_forwarder(site.master)
+    send(site.master.pid, signal.SIGTERM)
+    wait_gone(forwarder)
+    assert sum(map(len, iter(lambda: client.recv(1 << 20), b""))) == sent
+    with pytest.raises(ConnectionResetError):
+        unfinished.recv(1)
 
 
 def test_port_of_a_manual_or_disabled_daemon_is_closed(site):
