@@ -18,7 +18,8 @@ command = sleep 1000
 requires = db
 replicas = 2
 [daemon:proxy]
-command = test -e broken && exit 3; exec sleep 1000
+command = test -e broken && exit 3; echo >&4; exec sleep 1000
+ready = fd:4
 requires = web
 restart = never
 [daemon:other]
