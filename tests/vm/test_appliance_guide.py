@@ -24,7 +24,9 @@ def test_guide(images, tmp_path):
         program = 'python "$LOWSUPER/vagrant/appliance/appliance.py"'
         shell.run(f'appliance() {{ {program} "$@" || {{ sleep 3; false; }}; }}')
         shell.run_guide("appliance.rst", timeout=600)
-        shell.check(Step("appliance ssh --output v1 lowsuper is-healthy", "healthy"), timeout=600)
+        # The SSH client prints a caution first.
+        healthy = Step("appliance ssh --output v1 lowsuper is-healthy", "...healthy")
+        shell.check(healthy, timeout=600)
 
 
 NTP_SERVER = """
