@@ -7,8 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lowsuper.config.instance import machine
-from lowsuper.config.load import load
-from lowsuper.config.read.requests import FileContents, ReadFile
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec import model
 from lowsuper.core.spec.fstab import parse_fstab
@@ -33,20 +31,14 @@ from lowsuper.init.steps import (
     plan_network,
     sysctl_name,
 )
+from tests.support.config_world import FakeEnvironment
 
 TARGETS = [mount.target for mount, _ in FILE_SYSTEMS]
 
 
 def read(text):
     """Return the settings parsed from a configuration file."""
-    reader = load(["init.ini"], {})
-    try:
-        request = next(reader)
-        while True:
-            assert isinstance(request, ReadFile)
-            request = reader.send(FileContents(text, "/etc/init.ini"))
-    except StopIteration as stop:
-        return stop.value
+    return FakeEnvironment({"/etc/init.ini": text}).load("/etc/init.ini")
 
 
 def fail(text):

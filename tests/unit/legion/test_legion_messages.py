@@ -169,7 +169,8 @@ def test_decode_names_a_field_of_the_wrong_type(message):
 
 @pytest.mark.parametrize("name", NodeInfo.__match_args__)
 def test_decode_when_a_node_is_wrong_reports_it(name):
-    for message, path in ((SAID[3], ("node",)), (VIEW, ("nodes", 1))):
+    with_node = next(each for each in SAID if isinstance(getattr(each, "node", None), NodeInfo))
+    for message, path in ((with_node, ("node",)), (VIEW, ("nodes", 1))):
         said = fields_of(message)
         node = said
         for key in path:
