@@ -15,8 +15,11 @@ from lowsuper.control.permissions import ClientIdentity, ControlPermissions
 from lowsuper.control.server import ControlServer
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import MasterState
+from lowsuper.core.report.evidence import Evidence
 from lowsuper.core.report.history import DaemonHistory
 from lowsuper.core.report.log_events import DaemonStarted
+from lowsuper.core.report.problem_types import Facts, Findings
+from lowsuper.core.report.problems import find_problems
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.linux.loop import EventLoop
@@ -51,6 +54,11 @@ class StubSupervisor:
 
     def post(self, event) -> None:
         self.posted.append(event)
+
+    def find_problems(self, names) -> Findings:
+        """Use the real rules, because their cost is part of every status request."""
+        facts = Facts(self.spec, self.master, self, Evidence(), self.histories, {}, {}, {})
+        return find_problems(facts, time.monotonic_ns(), names)
 
     def leaf_of(self, name: str) -> str:
         return f"/sys/fs/cgroup/lowsuper-test/dumb/{name}.1"
