@@ -128,7 +128,8 @@ def test_why_reports_an_oom_kill_in_a_jail(results):
 
 
 def test_why_reports_the_oom_kill_of_a_worker(results):
-    assert results["worker_why"].startswith("web: running")
+    assert results["worker_why"].startswith("web: problem")
+    assert "\nweb: running" in results["worker_why"]
     assert "memory.max 24M" in results["worker_why"]
 
 
