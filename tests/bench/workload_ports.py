@@ -4,8 +4,8 @@ A server runs in a private network, on the host's network, and in the network of
 container. The host and a remote client are namespaces joined by a veth pair. A transfer has 50 MB
 and a checksum; it fails if it stalls for 10 seconds. For the download rate, tbf limits the link to
 1 Gbit/s. wrk requests 600 bytes from nginx over 16 connections; its values are medians of five
-alternating runs of two seconds. ``BENCH_PASTA=DIRECTORY`` adds a column for another pasta.
-Here, the first column has Debian 12's and the second Debian 13's. For the rates, ratios above 1
+alternating runs of two seconds. ``BENCH_PASTA=DIRECTORY`` adds a column for another pasta,
+which for this page is Debian 13's beside Debian 12's. For the rates, ratios above 1
 favor lowsuper. The forwarder sends each request through TCP a second time, whereas podman only
 rewrites addresses.
 """
