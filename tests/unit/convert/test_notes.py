@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from types import SimpleNamespace
 
@@ -56,6 +57,7 @@ def test_unaffected_project_gets_no_note(convert, tmp_path):
     (tmp_path / ".env").write_text("TAG=one\n")
     keys = "ports: ['127.0.0.1:8080:80', '81:81', '[::]:81:81'], networks: [back]"
     keys += ", environment: ['A=${TAG}']"
+    keys += f", user: '{os.geteuid()}'"  # the .env of any other user would be refused
     assert not convert(f"a: {{image: x, {keys}}}").errors
 
 
