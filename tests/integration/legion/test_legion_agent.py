@@ -529,12 +529,14 @@ class Attacker:
         draw = self.random
         flipped = bytearray(draw.choice(valid))
         flipped[draw.randrange(4, len(flipped))] ^= 1 << draw.randrange(8)
+        # CBC is not authenticated, so a changed bit can yield the valid packet of another node.
+        damaged = [bytes(flipped)] if self.legion.cipher.endswith("-gcm") else []
         whole = draw.choice(valid)
         return [
             draw.randbytes(draw.randrange(1400)),
             whole[:1] + draw.randbytes(draw.randrange(1400)),
             whole[:17] + draw.randbytes(draw.randrange(1400)),
-            bytes(flipped),
+            *damaged,
             whole[: draw.randrange(len(whole))],
             whole,
             self.make(legion="mail"),
