@@ -109,8 +109,8 @@ def convert_stdin(values: ServiceValues, value: Value) -> None:
         values.daemon.set("stdin", "pipe")
 
 
-def _avoid_temporary_server(values: ServiceValues, words: list[str]) -> str:
-    """Return the shell condition that must precede a database's check for readiness, or "".
+def _avoid_temporary_server(values: ServiceValues, words: list[str], check: str) -> str:
+    """Return the command of a readiness probe: `check`, with a condition if it is a database's.
 
     The official entry point scripts initialize the data with a temporary server. Compose misses it
     because it waits for one interval, but a readiness probe finds it. The check itself must not
@@ -118,9 +118,10 @@ def _avoid_temporary_server(values: ServiceValues, words: list[str]) -> str:
     """
     is_ambiguous = re.search(rf"""({_NO_NETWORK})['"]*( |$)""", values.daemon.get("command"))
     if is_ambiguous or not _DATABASE_CLIENT.search(" ".join(words)):
-        return ""
+        return check
     values.daemon.note("The probe ignores the temporary server that initializes the database.")
-    return f"! {_IS_INITIALIZING} && "
+    # Race: the temporary server can start, or exit, while the check runs.
+    return f"! {_IS_INITIALIZING} && {check} && ! {_IS_INITIALIZING}"
 
 
 def _probe_argument(values: ServiceValues, variable: str, word: str) -> str:
@@ -161,8 +162,8 @@ def convert_healthcheck(
         return
     numbered = enumerate(words[1:])
     check = " ".join(_probe_argument(values, f"HEALTHCHECK_ARG{n}", x) for n, x in numbered)
-    condition = _avoid_temporary_server(values, words) if has_image else ""
-    daemon.set("ready", f"exec:{condition}{check}")
+    probe = _avoid_temporary_server(values, words, check) if has_image else check
+    daemon.set("ready", f"exec:{probe}")
     limit = _read_health_time(options.get("interval")) if is_restarted else _PROBE_TIMEOUT
     if "timeout" in options and _read_health_time(options["timeout"]) > min(limit, _PROBE_TIMEOUT):
         reason = "a check times out after its interval or 10 s, whichever is shorter"

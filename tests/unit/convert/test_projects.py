@@ -202,11 +202,13 @@ def test_named_volume_is_shared_with_an_included_file(convert):
         "psql -c 'select 1'",
     ],
 )
-def test_database_check_is_kept_behind_a_condition(convert, test):
+def test_database_check_is_kept_between_two_conditions(convert, test):
     files = service("image: a", "restart: always", f"healthcheck:\n      test: {test}")
     spec, _, _ = convert(files, images=True)
     _, db = spec.daemons
-    assert db.ready.target.endswith(f" && {db.health.target}")
+    before, check, after = db.ready.target.split(" && ")
+    assert check == db.health.target
+    assert before == after
 
 
 def test_services_with_images_get_each_others_names_and_new_volumes(convert):
