@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -55,6 +56,12 @@ def wait_lines(path: Path, count: int) -> list[bytes]:
     return wait_until(enough, f"{path} did not get {count} lines")
 
 
+def wait_numbers(path: Path, last: int) -> list[int]:
+    """Wait until the line numbered `last` is written, and return the numbers of all lines."""
+    wait_until(lambda: numbers_of(wait_lines(path, 1)[-1:]) == [last], "no last line")
+    return numbers_of(read_all(path))
+
+
 @pytest.mark.slow
 def test_rotation_at_full_speed_loses_and_splits_no_line(masters, tmp_path, done):
     path, count = tmp_path / "web.log", 600_000
@@ -73,18 +80,10 @@ def test_rotation_keeps_the_configured_backups_and_the_mode(masters, tmp_path, d
     path.chmod(0o600)
     start(masters, writer("web", 0, 2000, 100, done, log=path, log_maxsize="8k", log_backups=3))
     wait_done(done)
-
-    def has_last() -> bool:
-        try:
-            return any(line.startswith(b"0000001999") for line in read_all(path))
-        except (FileNotFoundError, AssertionError):
-            return False  # in the middle of a rotation
-
-    wait_until(has_last, "no last line")
+    kept = wait_numbers(path, 1999)
     files = sorted(file.name for file in tmp_path.glob("web.log*"))
     assert files == ["web.log", "web.log.1", "web.log.2", "web.log.3"]
     assert {file.stat().st_mode & 0o777 for file in tmp_path.glob("web.log*")} == {0o600}
-    kept = numbers_of(read_all(path))
     assert kept == list(range(2000 - len(kept), 2000))
 
 
@@ -122,11 +121,10 @@ def test_output_survives_the_logger(masters, tmp_path, done):
         wait_gone(pid)
     master.wait_line("the logger exited")
     wait_done(done)
-    # Each killed logger can lose the 64 KiB that it was processing; see lowsuper-log(5).
-    minimum = count - 2 * (65536 // 100 + 2)
-    numbers = numbers_of(wait_lines(path, minimum + 1)[:-1])  # the last line may be incomplete
-    assert numbers == sorted(set(numbers)), "a line came twice or out of order"
-    assert len(numbers) >= minimum - 2  # a loss can begin within a line
+    numbers = wait_numbers(path, count - 1)
+    # A killed logger loses nothing, but what it was writing may be repeated; see lowsuper-log(5).
+    assert list(dict.fromkeys(numbers)) == list(range(count))
+    assert sum(later <= earlier for earlier, later in pairwise(numbers)) <= 2
     master.expect_silence("web: pid")
 
 
@@ -172,6 +170,7 @@ def test_smart_daemon_keeps_logging_whichever_process_is_killed(masters, tmp_pat
     wait_more("it does not write after both were killed")
     assert Path(f"/proc/{pid}").exists(), "it died of a broken pipe"
     numbers = [int(line.split()[1]) for line in path.read_bytes().splitlines()]
+    numbers = list(dict.fromkeys(numbers))  # what a killed logger was writing may be repeated
     assert numbers == list(range(1, len(numbers) + 1)), "a line is missing"
 
 
