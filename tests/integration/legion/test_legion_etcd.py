@@ -113,7 +113,8 @@ def test_lord_that_stops_hands_over_immediately(arena):
 @pytest.mark.slow
 def test_killed_lord_is_replaced_when_its_lease_expires(arena):
     first, second = enter_two(arena)
-    until = lease_expiry(first)
+    # A renewal is reported before it reaches the daemon, so the kill may overtake the last one.
+    until = min([line["until"] for line in first.drain() if line["kind"] == "Lease"][-2:])
     first.signal(signal.SIGKILL)
     assert arena.wait(2)["node"] == "second"
     assert arena.of("down")[0]["at"] >= until, "its daemon has gone on until its deadline"
