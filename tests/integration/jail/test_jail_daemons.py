@@ -97,6 +97,8 @@ def test_wait_during_a_reload_refers_to_the_new_jail(masters, jail, tmp_path, co
         (tmp_path / "root/go").touch()
         response = patient.next()  # None if the master has exited
         assert bool(response and response["ok"]) is (then == "recreate"), response
+    if then == "shut down":
+        assert master.wait() == 0
 
 
 def test_wait_includes_a_deferred_reload(masters, jail, tmp_path):

@@ -157,6 +157,7 @@ def test_shutdown_of_a_jail_waits_for_a_slow_receiver(masters, tmp_path):
         for number in range(1, 1501):
             assert receive(receiver) == ("30", str(number))
             time.sleep(0.01)
+        assert master.wait() == 0
 
 
 def test_smart_daemon_is_not_blocked_without_a_logger(masters, tmp_path):

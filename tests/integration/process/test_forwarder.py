@@ -8,6 +8,8 @@ import signal
 import socket
 import struct
 from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -29,7 +31,9 @@ class Shop(Stack):
     """A network in which the test itself serves port 80."""
 
     def start(self, daemons):
-        return self.serve(super().start(daemons))
+        client = super().start(daemons)
+        assert client.status()["web"].pid, self.master.text
+        return self.serve(client)
 
     def serve(self, client):
         self.inside = client.status()["web"].pid
@@ -90,10 +94,12 @@ def test_connections_behave_as_on_the_host(site):
 @pytest.mark.parametrize("option", ["", "host-lo-to-ns-lo"])
 def test_server_sees_the_addresses_that_the_installed_pasta_shows(site, monkeypatch, option):
     real = shutil.which("pasta")
-    wrapper = site.directory / "pasta"
+    # On a host without /run/user, pasta gets an empty /tmp; see `locate_namespace`.
+    directory = site.stack.enter_context(TemporaryDirectory(dir="/var/tmp"))
+    wrapper = Path(directory, "pasta")
     wrapper.write_text(f'#!/bin/sh\nexec {real} "$@" # {option}\n')
     wrapper.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{site.directory}:{os.environ['PATH']}")
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
     router = site.add_router()
     site.start(f"{WEB}publish = [::]:8080:80\n")
 
@@ -192,7 +198,7 @@ def test_slow_client_gets_a_finished_reply_after_shutdown(site):
         while sent < 12 << 20:
             sent += server.send(bytes(1 << 16))
     forwarder = find_forwarder(site.master)
-    send(site.master.pid, signal.SIGTERM)
+    assert site.master.stop() == 0
     wait_gone(forwarder)
     assert sum(map(len, iter(lambda: client.recv(1 << 20), b""))) == sent
     with pytest.raises(ConnectionResetError):
