@@ -31,6 +31,8 @@ PAGE = ROOT / "docs" / "figures.rst"
 README = ROOT / "README.rst"
 TIME_LIMIT = 100  # seconds, unless a workload defines its own
 CLEANUP_TIME = 10
+IDLE_WAIT = 60  # seconds
+IDLE_CORES = 0.1  # a host that keeps fewer cores busy is idle
 
 
 def describe_conditions() -> str:
@@ -38,6 +40,25 @@ def describe_conditions() -> str:
         f"measured on {os.cpu_count()} {platform.machine()} cores "
         f"with Linux {platform.release().partition('-')[0]} and Python {platform.python_version()}"
     )
+
+
+def read_busy_seconds() -> float:
+    """Return the CPU time that the host has used since its boot; see proc_stat(5)."""
+    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+
+def wait_until_idle() -> bool:
+    """Wait for an idle second, and return whether there was one.
+
+    The load average would not do, because it stays high for minutes after a workload.
+    """
+    for _ in range(IDLE_WAIT):
+        before = read_busy_seconds()
+        time.sleep(1)
+        if read_busy_seconds() - before < IDLE_CORES:
+            return True
+    return False
 
 
 def record(workload: ModuleType, output: Path, conditions: str, quick: bool) -> None:
@@ -109,6 +130,8 @@ def main() -> int:
         conditions = f"Workload ``{name}``, {describe_conditions()}."
         if options.quick:
             conditions += " This was only a smoke test."
+        elif not wait_until_idle():
+            conditions += " The host was busy, so these results are unreliable."
         try:
             workload = importlib.import_module(f"tests.bench.workload_{name}")
             section, succeeded = run_isolated(workload, conditions, options.quick)

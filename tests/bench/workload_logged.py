@@ -8,7 +8,6 @@ method is that of the first comparison, with medians of 30 restarts and 3 rounds
 
 from __future__ import annotations
 
-import os
 import shutil
 import time
 from collections.abc import Iterator
@@ -75,7 +74,6 @@ def measure(quick: bool) -> Iterator[Table]:
         "s6": LoggingS6(),
     }
     peers, samples = {name: peer for name, peer in peers.items() if peer.find()}, Samples()
-    note = f"The load average before the run was {os.getloadavg()[0]:.1f}."
     with open_harness() as harness:
         measure_restarts(harness, peers, kills, samples)
         for name, peer in [*peers.items()] * rounds:
@@ -89,4 +87,4 @@ def measure(quick: bool) -> Iterator[Table]:
             samples.add(f"Memory with {count:,} daemons, MB", name, memory(own) / 1000)
             samples.add(f"Stop {count:,} daemons, ms", name, run.stop(peer.stop_signal) * 1000)
             harness.stop_all()
-            yield Table("With logs", samples.medians(), "lowsuper", note)
+            yield Table("With logs", samples.medians(), "lowsuper")

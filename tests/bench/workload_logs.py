@@ -76,7 +76,6 @@ def run(top: Path, program: str, source: str, *, stamps: bool) -> tuple[float, f
 def measure(quick: bool) -> Iterator[Table]:
     programs = ["lowsuper", *(each for each in PEERS if each == "pipe" or shutil.which(each))]
     samples = Samples()
-    note = f"The load average before the run was {os.getloadavg()[0]:.1f}."
     with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
         top = Path(name)
         with open(top / "input", "w") as file:
@@ -88,4 +87,4 @@ def measure(quick: bool) -> Iterator[Table]:
                     idle = run(top, program, "/dev/null", stamps=stamps)[1]
                     samples.add(f"{row}: elapsed, ms", program, elapsed)
                     samples.add(f"{row}: CPU time, ms", program, cpu - idle)
-    yield Table("Write 100 MB", samples.medians(), "lowsuper", note)
+    yield Table("Write 100 MB", samples.medians(), "lowsuper")
