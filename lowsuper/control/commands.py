@@ -109,7 +109,8 @@ class CommandHandler:
         self._require_sockets(names, in_turn=in_turn)
         if in_turn:
             self._require_same_release(names)
-        self._require_oneshots(command, names)
+        callers = self._context.find_oneshots(connection.peer.pid)
+        self._require_oneshots(command, names, callers)
         if self._supervisor.master.phase != RUNNING:
             return []  # hooks may be changing the files
         stopped = self._find_interrupted(names, in_turn=in_turn)
@@ -127,7 +128,7 @@ class CommandHandler:
         if not self._supervisor.is_drained:
             yield LATER
         self._context.require_running()
-        self._require_oneshots(command, names)  # one may have failed during the check
+        self._require_oneshots(command, names, callers)  # one may have failed during the check
         return warnings
 
     def _find_interrupted(self, names: list[str], *, in_turn: bool) -> list[DaemonSpec]:
@@ -156,13 +157,16 @@ class CommandHandler:
                 text = f"{daemon.name} would start the rejected release {daemon.chdir}"
                 raise RequestError(FAILED, f"{text}; switch the link and use lowsuper apply")
 
-    def _require_oneshots(self, command: str, names: list[str]) -> None:
-        """Raise RequestError if a restart would stop a daemon whose required oneshot has failed."""
+    def _require_oneshots(self, command: str, names: list[str], callers: tuple[str, ...]) -> None:
+        """Raise RequestError if a restart would stop a daemon whose required oneshot has failed.
+
+        The oneshots that make the request are exempt, or they could never succeed again.
+        """
         master = self._supervisor.master
         states = self._supervisor.states
         if command == "try-restart":
             names = list(select_running(master, names, states))
-        guard = RestartGuard(self._supervisor.spec, master, states, names)
+        guard = RestartGuard(self._supervisor.spec, master, states, (*names, *callers))
         if refusal := guard.find_refusal(names, in_turn=command == "rolling-restart"):
             raise RequestError(FAILED, refusal)
 

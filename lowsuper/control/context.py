@@ -200,10 +200,10 @@ class RequestContext:
     def post(self, connection: ClientConnection, command: str, *names: str) -> None:
         """Queue a client's command for the supervisor."""
         peer = connection.peer
-        callers = self._find_oneshots(peer.pid) if names else ()
+        callers = self.find_oneshots(peer.pid) if names else ()
         self.supervisor.post(ControlCommand(command, names, f"uid {peer.uid}", callers))
 
-    def _find_oneshots(self, pid: int) -> tuple[str, ...]:
+    def find_oneshots(self, pid: int) -> tuple[str, ...]:
         """Return the running oneshots whose main process is this one or one of its ancestors."""
         states, oneshots = self.supervisor.states, index_of(self.supervisor.spec).oneshots
         running = {each.pid: name for name in oneshots if isinstance(each := states.get(name), Up)}

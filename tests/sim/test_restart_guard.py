@@ -47,6 +47,45 @@ def test_only_a_success_ends_the_refusal(failure):
     assert "start web" in operator.play("touch /stamp")
 
 
+@pytest.mark.parametrize("keys", ["", "web: overlap=true"])
+@pytest.mark.parametrize("path", ["/stamp", "/src"])
+@pytest.mark.parametrize("step", ["wait", "apply", "reexec", "touch /stamp"])
+def test_changed_file_restarts_the_daemon_once_the_oneshot_succeeds(keys, path, step):
+    keys = f"migrate: restart=never; {keys}".rstrip("; ")
+    operator = play(*FAIL, f"touch {path}", step, "install migrate", keys=keys)
+    before, _, after = operator.play("start migrate").partition("done migrate")
+    assert ("web" in before, after.count("start web")) == (False, 1)
+    assert "web" not in operator.play("start migrate")
+
+
+@pytest.mark.parametrize("keys", ["nice=1", "overlap=true", "replicas=3"])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["restart migrate web"],
+        ["apply web: v2; migrate: v2"],
+        ["apply web: --crash; migrate: v2"],
+        ["stop web", "start migrate"],
+    ],
+)
+def test_refused_change_adds_nothing_to_a_later_request(keys, steps):
+    def finish(step):
+        operator = play(*FAIL, step, "install migrate", keys=f"migrate: restart=never; web: {keys}")
+        return [operator.play(each) for each in steps]
+
+    assert finish("touch /stamp") == finish("wait")
+
+
+def test_oneshot_may_restart_its_dependent_despite_its_earlier_failure():
+    control = Control(play(*FAIL, "start migrate (1s)").master.supervisor)
+    assert not control.refuses("try-restart", ["web"], callers=("migrate",))
+
+
+def test_success_counts_before_the_cleanup():
+    steps = "install migrate --child=5", "start migrate (3s)"
+    assert not refuses(play(*FAIL, *steps, keys="migrate: restart=never"), "restart web")
+
+
 def test_interrupted_attempt_is_no_failure():
     assert not refuses(play("start migrate (1s)", "stop migrate"), "restart web")
 

@@ -124,7 +124,8 @@ def judge_attempt(
     if has_finished(after):
         return True
     if isinstance(event, Exited) and has_succeeded(oneshot, event.status):
-        return None  # `post_stop` or the stop of its remaining processes comes first
+        # `post_stop` or the stop of its remaining processes is still to come.
+        return True if isinstance(before, Up) and isinstance(after, Stopping) else None
     return False if has_run_failed(before, event, after) else None
 
 

@@ -139,7 +139,7 @@ def _advance_deployment(
 
 
 def _run_deferred(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
-    """Run a deferred reload, apply or triggered start if that is now possible."""
+    """Run a deferred reload, apply, triggered start or restart if that is now possible."""
     actions: Actions = ()
     reload = state.reload
     if reload.pending and _can_reload(state, daemons):  # it includes what an apply would do
@@ -151,6 +151,10 @@ def _run_deferred(spec: MasterSpec, state: MasterState, daemons: Daemons, now: N
         state, actions = _apply(state.with_reload(apply_pending=False), daemons)
     if state.due and _may_start_due(state, daemons):
         state, more = requests.start_triggered(spec, state, daemons, now)
+        actions = (*actions, *more)
+    if state.files.refused and not has_dispatch(actions):
+        may_restart = _may_start_due(state, daemons)
+        state, more = watched_files.retry_refused(spec, state, daemons, may_restart=may_restart)
         actions = (*actions, *more)
     return state, actions
 
@@ -181,6 +185,7 @@ def awaits_state_changes(state: MasterState) -> bool:
         or state.reload.apply_pending
         or state.reload.postponed
         or state.due
+        or state.files.refused
         or state.deployment.is_active
     )
 

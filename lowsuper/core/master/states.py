@@ -218,6 +218,16 @@ class Deployment(Record):
         return self.is_active or bool(self.pinned or self.outcomes)
 
 
+class RefusedRestart(Record):
+    """The restart for a changed file, while it waits for a failed oneshot to succeed."""
+
+    wire_name = "RefusedRestart"
+
+    name: str
+    run: RunId  # the run that has not seen the change
+    reason: str
+
+
 class FileChanges(Record):
     """Changes to watched files, collected until the files stop changing; see `watched_files`."""
 
@@ -228,6 +238,7 @@ class FileChanges(Record):
     reload_file: str = ""  # a changed touch-reload file, or ""
     first_at: Ns = 0  # when the first file changed
     deadline: Ns = 0  # when to act, unless another file changes first
+    refused: tuple[RefusedRestart, ...] = ()
 
 
 class LostRun(Record):

@@ -7,12 +7,12 @@ second, which has a similar effect.
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Finished
+from lowsuper.core.daemon import Finished, Up
 from lowsuper.core.events import Log, ReloadFileTouched
 from lowsuper.core.master import requests, throttle
 from lowsuper.core.master.pending import select_running
 from lowsuper.core.master.restart_guard import RestartGuard
-from lowsuper.core.master.states import FileChanges
+from lowsuper.core.master.states import FileChanges, RefusedRestart
 from lowsuper.core.report.log_events import RequestIgnored
 
 TYPE_CHECKING = False
@@ -68,13 +68,49 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     running = select_running(state, changed, daemons)
     guard = RestartGuard(spec, state, daemons, (*running, *finished))
     refusals = {name: text for name in running if (text := guard.find_refusal((name,)))}
+    refused = {each.name: each for each in files.refused}
     actions: Actions = ()
     for reason, names in by_reason.items():
-        logs = [Log(RequestIgnored(reason, refusals[name])) for name in names if name in refusals]
+        logs = []
+        for name in names:
+            if name in refusals:
+                logs.append(Log(RequestIgnored(reason, refusals[name])))
+                refused[name] = RefusedRestart(name, daemons[name].run, reason)
         allowed = tuple(name for name in names if name not in refusals)
         state, more = requests.handle_command(
             spec, state, "try-restart", allowed, daemons, reason=reason
         )
         actions = (*actions, *logs, *more)
     due = tuple(dict.fromkeys((*state.due, *finished)))
-    return state.replace(files=FileChanges(), due=due), actions
+    return state.replace(files=FileChanges(refused=tuple(refused.values())), due=due), actions
+
+
+def retry_refused(
+    spec: MasterSpec, state: MasterState, daemons: Daemons, *, may_restart: bool
+) -> Result:
+    """Perform the refused restarts that are now allowed, unless something else has replaced them.
+
+    Nobody would repeat the change: a build writes its files while it still counts as failed.
+    """
+    replaced = state.deployment.in_progress | state.order.restart_waiting | state.order.restarting
+    outdated = [
+        each
+        for each in state.files.refused
+        if isinstance(current := daemons.get(each.name), Up)
+        and current.run == each.run
+        and each.name not in replaced
+    ]
+    guard = RestartGuard(spec, state, daemons, [each.name for each in outdated])
+    allowed = {
+        each.name: each.reason
+        for each in outdated
+        if may_restart and not guard.find_refusal((each.name,))
+    }
+    remaining = tuple(each for each in outdated if each.name not in allowed)
+    state = state.replace(files=state.files.replace(refused=remaining))
+    if not allowed:
+        return state, ()
+    reason = ", ".join(sorted(set(allowed.values())))
+    return requests.handle_command(
+        spec, state, "try-restart", tuple(allowed), daemons, reason=reason
+    )

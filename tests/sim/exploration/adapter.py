@@ -226,10 +226,11 @@ class Master:
 
     # Commands.
 
-    def refuses(self, command: str, names) -> bool:
+    def refuses(self, command: str, names, callers=()) -> bool:
         """Return whether a kind of restart is refused because a oneshot has failed."""
+        handler = CommandHandler(self._context, None, WORKERS)
         try:
-            CommandHandler(self._context, None, WORKERS)._require_oneshots(command, list(names))
+            handler._require_oneshots(command, list(names), callers)
         except RequestError:
             return True
         return False
