@@ -71,6 +71,7 @@ class DependentRestarts:
         self._timeout = timeout
         self._stopped: set[str] = set()  # until `start`
         self._restarted: set[str] = set()
+        self._were_ready = {each.name for each in master.status().values() if each.ready}
 
     def stop_before_gap(self) -> None:
         """Stop the dependents if the next `apply` is going to interrupt the daemon."""
@@ -88,7 +89,7 @@ class DependentRestarts:
             return  # `apply` refuses the configuration too, and reports why
         if causes_gap(changes, replicas.values()):
             self._stopped.update(names)
-            self._master.stop(names, timeout=self._timeout)
+            self._master.stop(names)  # their own stop timeouts apply
 
     def _is_due(self, dependent: Daemon) -> bool:
         """Return whether a dependent needs a restart."""
@@ -97,8 +98,11 @@ class DependentRestarts:
         is_old_instance = "~" in dependent.name  # it stops with its successor
         return dependent.state in _STARTED_STATES and not is_old_instance
 
-    def start(self) -> None:
-        """Start the stopped dependents, and wait for them. Their failure is not an error."""
+    def start(self, *, is_undone: bool = False) -> None:
+        """Start the stopped dependents, and wait for them. Their failure is not an error.
+
+        If the change `is_undone`, also wait for the retries of those that were ready before it.
+        """
         if not self._stopped:
             return
         before = self._master.status()
@@ -110,16 +114,20 @@ class DependentRestarts:
         unwanted = {name for name, each in before.items() if each.state == "stopped"}
         unwanted -= with_requirements(before.values(), names)
         if revived := [each.name for each in self._query(unwanted) if each.state != "stopped"]:
-            self._master.stop(revived, timeout=self._timeout)
+            self._master.stop(revived)
         end = monotonic() + (self._timeout or RETURN_TIMEOUT)
         with suppress(WaitTimeoutError), EventWaiter(self._master, end, None, "") as waiter:
-            while pending := self._list_pending():
+            while pending := self._list_pending(self._were_ready if is_undone else ()):
                 waiter.wait(pending)
 
-    def _list_pending(self) -> list[str]:
+    def _list_pending(self, retried: Collection[str]) -> list[str]:
         """Return the dependents that are starting. A scheduled job is never going to be ready."""
         services = (each for each in self._query(self._restarted) if each.next_run is None)
-        return [each.name for each in services if is_coming_up(each)]
+        return [
+            each.name
+            for each in services
+            if is_coming_up(each) or (each.state == "backoff" and each.name in retried)
+        ]
 
     def _query(self, names: Collection[str]) -> list[Daemon]:
         return [each for each in self._master.status().values() if each.name in names]

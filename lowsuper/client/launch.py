@@ -613,4 +613,4 @@ def _write_values(name: str, key: str, value: Value) -> Iterator[str]:
 
 
 def _to_text(value: Text) -> str:
-    return os.fsdecode(value) if isinstance(value, os.PathLike) else f"{value}"
+    return os.fsdecode(value) if isinstance(value, os.PathLike) else value

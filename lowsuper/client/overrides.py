@@ -65,7 +65,7 @@ class Overrides:
             try:
                 self._deploy(master, name, TRIAL if has_trial else "", dependents)
             finally:
-                dependents.start()
+                dependents.start(is_undone=True)
 
         self._sections[token] = section
         with nullcontext() if monitor is None else monitor.excusing_error():

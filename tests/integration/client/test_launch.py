@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import threading
+from enum import Enum
 from pathlib import Path
 
 import pytest
@@ -125,6 +126,13 @@ def test_text_and_dictionary_are_configurations(tmp_path):
 def test_dictionary_that_cannot_be_written_is_refused(sections, text):
     with pytest.raises(ValueError, match=text):
         write_sections(sections)
+
+
+def test_member_of_a_string_enum_in_a_list_stands_for_its_value():
+    def write(word):
+        return write_sections({"web": {"command": ["echo", word], "requires": [word]}})
+
+    assert write(Enum("Service", {"DB": "db"}, type=str).DB) == write("db")
 
 
 def test_launch_error_includes_recent_output():

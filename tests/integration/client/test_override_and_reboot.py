@@ -216,6 +216,15 @@ def test_dependents_are_back_after_an_override_that_breaks_something():
         assert list_ready(master) == everything
 
 
+def test_override_waits_for_the_retry_of_a_dependent_on_exit():
+    fails_once = "[daemon:app]\nbackoff = 500ms\npre_start = sh -c '! rm %(run-dir)/busy'\n"
+    with lowsuper.launch(STACK + fails_once) as master:
+        everything = list_ready(master)
+        with master.override("db", env="MODE=b"):
+            Path(master.directory, "busy").touch()
+        assert list_ready(master) == everything
+
+
 def test_path_objects_are_values(tmp_path):
     program = tmp_path / "my program"
     program.write_text("#!/bin/sh\nexec sleep 1000\n")
