@@ -141,7 +141,7 @@ def describe_missing(label: str, response: dict[str, Any], since: str, count: in
 def _describe_older(label: str, reason: str, advice: str) -> str:
     if reason == "earlier-master":  # the same for all daemons
         advice = advice or "; see the master's output, for example in the journal"
-        return f"older output, from an earlier master, is not shown{advice}"
+        return f"older output, if an earlier master had any, is not shown{advice}"
     if reason == "overwritten":
         advice = advice or "; set log = PATH to keep more"
         return f"{label}: older output is no longer in the buffer{advice}"

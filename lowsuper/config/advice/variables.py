@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from lowsuper.config.read.option import Option
 
 _COMMON = ("PATH", "HOME", "PWD", "USER")
-_HOME_DIRECTORY = r"^~$|(?:^|:)~(?:[a-z_][\w-]*)?/"  # also in a list such as PATH
+_HOME_DIRECTORY = r"^~$|^(?:[/.$%].*:)?~(?:[a-z_][\w-]*)?/"  # also in PATH, but not HOST:~/PATH
 _DIRECTORY = r"""(?x)
     (?:^|^-|[\s=:;,'"]) %d [\w-]* [./]+ [A-Za-z]  # the start of a path, unlike %d.%m or %dms
     | ^-?%d [^%]*$ | ^(?!printf) [^%'"]* [\s=] %d /? (?:\s[^%]*)?$"""

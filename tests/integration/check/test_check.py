@@ -307,7 +307,14 @@ def test_missing_program_does_not_reveal_the_daemons_path(check):
 @pytest.mark.parametrize("section", ["", "[daemon:a]"])
 @pytest.mark.parametrize(
     ("value", "warns"),
-    [("~/bin", True), ("/bin:~me/bin", True), ("~", True), ("'~/x'", False), ("~1.2/~/", False)],
+    [
+        ("~/bin", True),
+        ("/bin:~me/bin", True),
+        ("~", True),
+        ("'~/x'", False),
+        ("~1.2/~/", False),
+        ("backup@host:~/dumps", False),
+    ],
 )
 def test_tilde_in_env_is_named(check, edition, section, value, warns):
     head = f"[lowsuper]\nedition = {edition}\n{section}"
