@@ -86,7 +86,7 @@ def start_shop(shell, file, edit):
     steps = parse_guide((DOCS / "deploying.rst").read_text(encoding="utf-8"))
     for step in takewhile(lambda each: not each.command.startswith("sh deploy.sh"), steps):
         if "--daemonize2" in step.command:
-            file.write_text(edit(file.read_text()))
+            file.write_text(edit(file.read_text().replace("min_uptime = 5s", "min_uptime = 1s")))
             assert shell.run(step.command)[0] == 0  # the edit may cause a warning
         else:
             shell.check(step)

@@ -14,7 +14,7 @@ from tests.support.masters import need, needs_root
 pytestmark = [needs_root, pytest.mark.slow]
 
 PROMTOOL = Path(sys.prefix) / "prometheus/usr/bin/promtool"  # unpacked by vagrant/provision.sh
-MAIL = r"mkdir bin && printf '#!/bin/sh\ncat >>~/mailbox\n' >bin/mail && chmod +x bin/mail"
+MAIL = r"mkdir bin && printf '#!/bin/sh\nsed 1,2d >>~/mailbox\n' >bin/sendmail && chmod +x bin/*"
 REPORT = "lowsuper wait -q report --stopped && : >mailbox && lowsuper start -q report; cat mailbox"
 SCRAPE = "curl -s http://127.0.0.1:9180/metrics | grep ^lowsuper_problem"
 
