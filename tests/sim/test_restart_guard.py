@@ -76,6 +76,18 @@ def test_refused_change_adds_nothing_to_a_later_request(keys, steps):
     assert finish("touch /stamp") == finish("wait")
 
 
+def test_refused_change_outlasts_a_deployment_that_replaces_nothing():
+    steps = "touch /stamp", "apply migrate: nice=2; web: nice=2", "install migrate"
+    operator = play(*FAIL, *steps, keys="migrate: restart=never nice=1; web: nice=1")
+    assert "start web" in operator.play("apply migrate: nice=1; web: nice=1")
+
+
+def test_refused_change_outlasts_the_reload_of_a_smart_daemon():
+    keys = "migrate: restart=never; web: pidfile=/web.pid daemonize=true"
+    operator = play(*FAIL, "touch /stamp", "install migrate", keys=keys)
+    assert "start web" in operator.play("reload")
+
+
 def test_oneshot_may_restart_its_dependent_despite_its_earlier_failure():
     control = Control(play(*FAIL, "start migrate (1s)").master.supervisor)
     assert not control.refuses("try-restart", ["web"], callers=("migrate",))

@@ -224,7 +224,7 @@ class RefusedRestart(Record):
     wire_name = "RefusedRestart"
 
     name: str
-    run: RunId  # the run that has not seen the change
+    pid: int  # the process that has not seen the change; a reload may adopt it as a new run
     reason: str
 
 

@@ -12,12 +12,13 @@ from lowsuper.core.events import Log, ReloadFileTouched
 from lowsuper.core.master import requests, throttle
 from lowsuper.core.master.pending import select_running
 from lowsuper.core.master.restart_guard import RestartGuard
-from lowsuper.core.master.states import FileChanges, RefusedRestart
+from lowsuper.core.master.states import SKIPPED, FileChanges, RefusedRestart
 from lowsuper.core.report.log_events import RequestIgnored
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonFileTouched
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Result
     from lowsuper.core.spec.model import MasterSpec
@@ -74,8 +75,9 @@ def restart(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
         logs = []
         for name in names:
             if name in refusals:
-                logs.append(Log(RequestIgnored(reason, refusals[name])))
-                refused[name] = RefusedRestart(name, daemons[name].run, reason)
+                text = f"{refusals[name]}; this restart will then follow"
+                logs.append(Log(RequestIgnored(reason, text)))
+                refused[name] = RefusedRestart(name, _find_pid(daemons[name]), reason)
         allowed = tuple(name for name in names if name not in refusals)
         state, more = requests.handle_command(
             spec, state, "try-restart", allowed, daemons, reason=reason
@@ -92,19 +94,21 @@ def retry_refused(
 
     Nobody would repeat the change: a build writes its files while it still counts as failed.
     """
-    replaced = state.deployment.in_progress | state.order.restart_waiting | state.order.restarting
     outdated = [
         each
         for each in state.files.refused
-        if isinstance(current := daemons.get(each.name), Up)
-        and current.run == each.run
-        and each.name not in replaced
+        if each.name in daemons and _find_pid(daemons[each.name]) in (0, each.pid)
     ]
-    guard = RestartGuard(spec, state, daemons, [each.name for each in outdated])
+    # After a failed deployment, the processes that it has left alone may be the last that work.
+    protected = state.deployment.pinned | state.deployment.find(SKIPPED)
+    busy = state.deployment.in_progress | state.order.restart_waiting | state.order.restarting
+    names = {each.name for each in outdated if may_restart and _find_pid(daemons[each.name])}
+    names -= protected | busy
+    guard = RestartGuard(spec, state, daemons, names)
     allowed = {
         each.name: each.reason
         for each in outdated
-        if may_restart and not guard.find_refusal((each.name,))
+        if each.name in names and not guard.find_refusal((each.name,))
     }
     remaining = tuple(each for each in outdated if each.name not in allowed)
     state = state.replace(files=state.files.replace(refused=remaining))
@@ -114,3 +118,8 @@ def retry_refused(
     return requests.handle_command(
         spec, state, "try-restart", tuple(allowed), daemons, reason=reason
     )
+
+
+def _find_pid(state: State) -> int:
+    """Return the main process of a daemon that is up, or else 0."""
+    return state.pid if isinstance(state, Up) else 0
