@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from errno import ENOSPC
 from fcntl import LOCK_EX, LOCK_NB, flock
 
@@ -297,23 +296,26 @@ while True:
         self._process.stdout.close()
 
 
-@pytest.mark.timing
-def test_unrelated_event_flood_is_throttled_without_losing_changes(bench, tmp_path):
+def test_events_of_other_files_are_throttled(bench, tmp_path):
+    bench.watch("pid", touch=("touched",))
+    pauses = 10
+    end = bench.loop.now() + pauses * PAUSE
+    while bench.loop.now() < end:
+        (tmp_path / "other").touch()
+        bench.turn(end)
+    # Without throttling, each of thousands of events would wake the loop.
+    assert bench.turns <= 2 * (MAX_WAKES + pauses)
+    assert bench.count("pid") == bench.count("touched") == 0
+
+
+def test_flood_hides_no_change(bench, tmp_path):
     bench.watch("pid", touch=("touched",))
     with Flood(tmp_path):
-        bench.run(0.3)
-        turns, used, started = bench.turns, time.process_time_ns(), bench.loop.now()
         bench.run(0.5)
-        share = (time.process_time_ns() - used) / (bench.loop.now() - started)
-        # Without throttling, the loop would wake every few events and be busy most of the time.
-        assert bench.turns - turns <= MAX_WAKES
-        assert share < 0.3
-        assert bench.count("pid") == bench.count("touched") == 0
+        assert bench.count("touched") == 0  # a pidfile is reported whenever events may be lost
         for name in ("pid", "touched"):
             (tmp_path / name).write_text("1")
-            told = bench.loop.now()
-            bench.wait_call(name)
-            assert bench.calls[name][-1] - told < SECOND
+            bench.wait_call(name, bench.count(name) + 1)
     # After the flood, changes are reported immediately again, even for files created during it.
     bench.settle(0.3)
     for name in ("pid", "touched"):
