@@ -37,7 +37,7 @@ class Page(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
-    ask_database("create table guest (name text)")
+    ask_database("create table if not exists guest (name text)")
     server = HTTPServer(("", 0), Page, bind_and_activate=False)
     server.socket = socket.socket(fileno=3)  # the one of `listen`
     server.serve_forever()
