@@ -73,10 +73,10 @@ class Site:
         """Upgrade the binary; return the new nginx master once the old one has exited."""
         self.start_successor(old)
         wait_file(self.pidfile.with_name("nginx.pid.oldbin"))
-        wait_file(self.pidfile)
+        new = read_pid(wait_file(self.pidfile))
         self.work()
         kill_and_reap(old, signal.SIGQUIT)
-        return read_pid(self.pidfile)
+        return new
 
 
 def wait_workers(pid):

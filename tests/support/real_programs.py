@@ -20,15 +20,15 @@ from tests.support.masters import (
     Masters,
     is_alive,
 )
-from tests.support.polling import attempts
+from tests.support.polling import attempts, wait_until
 
 QUICK = 3.0
 """Uptime in seconds after which a daemon that dies is restarted without delay."""
 
 
 def read_pid(path: Path | str) -> int:
-    """Return the number on the first line of a pidfile."""
-    return int(Path(path).read_text().splitlines()[0])
+    """Return the number on the first line of a pidfile, which may still be empty."""
+    return int(wait_until(Path(path).read_text, f"{path} stays empty").splitlines()[0])
 
 
 def start_smart(masters: Masters, text: str, name: str, **keywords) -> tuple[Master, int]:
