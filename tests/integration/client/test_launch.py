@@ -16,6 +16,7 @@ import pytest
 import lowsuper
 from lowsuper.client.launch import write_sections
 from tests.support.masters import DEADLINE, is_alive, needs_root
+from tests.support.polling import wait_until
 
 WEB = '[daemon:web]\ncommand = sh -c "echo at %(run-address); exec sleep 1000"\n'
 LATE = "[daemon:late]\ncommand = sh -c 'echo $$ > {}; exec sleep 1000'\nready = file:/no/such\n"
@@ -49,7 +50,7 @@ def test_launch_returns_a_client_and_cleans_up(file):
         assert isinstance(master, lowsuper.Client)
         web = master.status()["web"]
         assert (web.state, web.ready, is_alive(web.pid)) == ("running", True, True)
-        assert master.logs("web") == [f"at {master.address}"]
+        assert wait_until(lambda: master.logs("web")) == [f"at {master.address}"]
         front = parent_of(master.pid)
         Path(master.directory, "of-a-daemon").mkdir()
     assert not is_alive(web.pid)
@@ -97,7 +98,7 @@ def test_concurrent_launches_are_isolated(file):
 @pytest.mark.slow
 def test_text_and_dictionary_are_configurations(tmp_path):
     with lowsuper.launch(WEB) as master:
-        assert master.logs("web") == [f"at {master.address}"]
+        assert wait_until(lambda: master.logs("web")) == [f"at {master.address}"]
     words = [sys.executable, "-c", "import sys, time; print(sys.argv[1:]); time.sleep(1000)"]
     sections = {
         "lowsuper": {"env": {"A": "1", "B": "50%"}},
@@ -138,7 +139,7 @@ def test_member_of_a_string_enum_in_a_list_stands_for_its_value():
 def test_launch_error_includes_recent_output():
     daemons = {"good": "sleep 1000", "bad": "sh -c 'echo my last words; exit 3'"}
     sections = {name: {"command": each, "ready": "exec:true"} for name, each in daemons.items()}
-    sections["bad"]["ready"] = "exec:false"
+    sections["bad"] |= {"ready": "exec:false", "after": "good"}
     with pytest.raises(lowsuper.LaunchError, match="bad is not ready") as caught:
         lowsuper.launch(sections).__enter__()
     assert caught.value.code == "not-ready"
@@ -151,7 +152,7 @@ def test_launch_error_includes_recent_output():
 def test_timeout_and_invalid_file_raise(tmp_path):
     path = tmp_path / "pid"
     with pytest.raises(lowsuper.LaunchError, match="late is not ready") as caught:
-        lowsuper.launch(LATE.format(path), timeout=0.5).__enter__()
+        lowsuper.launch(LATE.format(path), timeout=3).__enter__()
     assert caught.value.code == "not-ready"
     assert not is_alive(int(path.read_text()))
     with pytest.raises(

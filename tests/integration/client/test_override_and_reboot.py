@@ -206,7 +206,7 @@ def test_dependents_are_back_after_an_override_that_breaks_something():
     fragile = "[daemon:app]\nrestart = never\npre_start = test ! -e %(run-dir)/bad\n"
     with lowsuper.launch(STACK + fragile) as master:
         everything = list_ready(master)
-        for keys in ({"no_such_key": 1}, {"command": "false"}):
+        for keys in ({"no_such_key": 1}, {"command": "false", "ready": "exec:false"}):
             with pytest.raises(lowsuper.ClientError), master.override("db", **keys):
                 pytest.fail("the block was entered")
             assert list_ready(master) == everything

@@ -17,6 +17,7 @@ from tests.support.masters import DEADLINE, ROOT, is_alive, need
 SERVICES = """
 [daemon:web]
 command = sh -c "echo serving {0}; exec sleep 1000"
+ready = log:serving
 """
 SEEN = """
 import os
@@ -291,7 +292,7 @@ def test_later(services): pass
 @pytest.mark.parametrize("options", [(), ("-n", "1")])
 def test_junit_report_has_output_and_history(project, tmp_path, options):
     test = "def test_a(services): services.restart('web'); assert 0"
-    files = {"services.ini": SERVICES.format("all") + "ready = log:serving\n", "test_a.py": test}
+    files = {"services.ini": SERVICES.format("all"), "test_a.py": test}
     project(files, "--junitxml=junit.xml", *options, code=1)
     failure = ElementTree.parse(tmp_path / "junit.xml").find(".//failure").text
     assert failure.count("serving all") == 1

@@ -121,8 +121,9 @@ def test_setup_errors_have_distinct_exit_codes(run, tmp_path):
 
 
 def test_daemon_output_goes_to_stderr(run):
-    text = 'attach-daemon = sh -c "echo daemon; exec sleep 1000"\nexec-as-root = echo hook\n'
-    result = run(text + READY, "echo", "command")
+    text = 'attach-daemon = sh -c "echo daemon; touch {T}/there; exec sleep 1000"\n'
+    text += "exec-as-root = echo hook\n"
+    result = run(text + READY.replace("touch {T}/there; ", ""), "echo", "command")
     assert result.stdout == "command\n"
     assert {"daemon", "hook"} <= set(result.stderr.splitlines())
 
@@ -223,7 +224,7 @@ def test_slow_logger_is_not_reported_as_a_leftover_of_the_command(begin, tmp_pat
 
 
 def test_daemon_that_cannot_start_keeps_the_command_from_running(run):
-    result = run(ONE + "attach-daemon = no-such-program\n", "echo", "hi")
+    result = run(ONE + "attach-daemon2 = cmd=no-such-program,after=sleep\n", "echo", "hi")
     assert (result.returncode, result.stdout) == (125, "")
     assert (
         "run: no-such-program is not ready: execve no-such-program: No such file" in result.stderr
@@ -277,11 +278,11 @@ def test_address_of_another_program_keeps_the_command_from_running(run, act):
 
 def test_timeout_lists_unready_daemons(run):
     text = ONE + "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\n"
-    result = run(text, "echo", "hi", options=["--timeout=200ms"])
+    result = run(text, "echo", "hi", options=["--timeout=3s"])
     assert (result.returncode, result.stdout) == (125, "")
     assert "web is not ready: up, pid" in result.stderr
     assert "/no/such does not exist" in result.stderr
-    assert re.search(r"run: timed out after ([2-9]\d\d ms|[\d.]+ s)", result.stderr)
+    assert re.search(r"run: timed out after ([3-9]|\d\d)[\d.]* s", result.stderr)
 
 
 def test_progress_includes_reason(begin, tmp_path):
@@ -542,7 +543,8 @@ FIRST = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
 
 @needs_root
 def test_pid_1_reaps_and_stops_all_processes(begin):
-    script = "sh -c 'sleep 0.01 & sleep 0.02 &'; sleep 0.2; echo left $(ps -A -o s= | grep -c Z)"
+    script = "sh -c 'sleep 0.01 & sleep 0.02 &'; sleep 0.2; "
+    script += "while :; do n=$(ps -A -o s= | grep -c Z) || break; done; echo left $n"
     front = begin(ONE, "sh", "-c", script, prefix=FIRST)
     front.wait_output("^left 0")
     assert front.wait() == 0
@@ -643,7 +645,7 @@ def test_logs_of_a_jail_are_kept_outside(run, tmp_path):
         "[daemon:web]\ncommand = sh -c 'echo one; echo two >&2; touch /tmp/there; exec sleep 9'\n"
     )
     text += "ready = file:/tmp/there\n[daemon:bad]\ncommand = sh -c 'echo three; exit 9'\n"
-    text += "restart = never\nready = file:/no/such\n"
+    text += "restart = never\nready = file:/no/such\nafter = web\n"
     keep = tmp_path / "kept"
     keep.mkdir()
     (keep / "web.log").write_text("zero\n")

@@ -13,7 +13,7 @@ QUIET = "[daemon:a]\ncommand = echo running; exec sleep 1000\n[daemon:b]\ncomman
 
 @pytest.fixture
 def env(masters):
-    masters.start(QUIET)
+    masters.start(QUIET).wait_output("running")
     return Shell(masters.directory / ".run").env
 
 

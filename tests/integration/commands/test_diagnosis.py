@@ -26,9 +26,11 @@ def test_failed_overlapping_run(masters):
     master = masters.start("[daemon:job]\ncommand = sleep 1000\nevery = 1s\noverlap = true\n")
     with Client(socket_of(masters)) as client:
         wait_until(lambda: "job~1" in client.status(), "the expected status")
+        pid = wait_until(lambda: client.status()["job~1"].pid)
         client.signal("job~1", "KILL")
-        wait_until(lambda: "job~1" not in client.status(), "the expected status")
-        assert client.status()["job"].exit.signal == "SIGKILL"
+        # The next run can reuse the name.
+        wait_until(lambda: pid not in {each.pid for each in client.status().values()})
+        assert wait_until(lambda: client.status()["job"].exit).signal == "SIGKILL"
     assert master.stop() == 0
 
 

@@ -288,10 +288,11 @@ def test_logs_follow_until_the_end(fake, shell):
         {"schema": 1, "line": "c"},
         {"schema": 1, "lines": ["d"]},
     ]
-    done = shell.pipe("logs", "-f", "web", "--timeout", "0.5")
+    done = shell.pipe("logs", "-f", "web", "--timeout", "3")
     assert done.stdout == "a\x1b[2J\nb\nc\nd\n"
     assert done.returncode == 124
-    _, text = shell.show("logs", "-f", "web", "--timeout", "0.5")
+    with shell.terminal("logs", "-f", "web") as session:
+        text = session.wait_text("d\n")
     assert text.startswith("a\\x1b[2J\nb\nc\nd\n")
 
 
@@ -462,10 +463,10 @@ def test_shutdown_timeout_lists_pending_daemons(fake, shell):
         {"schema": 1, "ok": True},
         {"schema": 1, "waiting": waiting},
     ]
-    done = shell.pipe("shutdown", "--timeout", "0.5")
+    done = shell.pipe("shutdown", "--timeout", "2.5")
     assert done.returncode == 124
     assert done.stdout == "waiting for web, for 3 s: process is in uninterruptible sleep\n"
-    assert re.match(r"lowsuper: .*after 0\.5 s.*waiting for web", done.stderr)
+    assert re.match(r"lowsuper: .*after 2\.5 s.*waiting for web", done.stderr)
 
 
 # Behaviour common to all subcommands

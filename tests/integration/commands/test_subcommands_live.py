@@ -132,7 +132,7 @@ def test_start_does_not_wait_for_the_restart_delay(masters, shell):
 
 
 def test_start_reports_missing_program_immediately(masters, shell):
-    masters.start(daemons("name=web,cmd=/nonexistent/web", "name=db,cmd=sleep 1000"))
+    masters.start(daemons("name=web,cmd=/nonexistent/web,backoff=1h", "name=db,cmd=sleep 1000"))
     done = shell.pipe("start", "web")
     assert done.returncode == 1
     assert "web failed to start: execve /nonexistent/web: No such file" in done.stderr
@@ -232,13 +232,10 @@ def test_signal_reaches_the_daemon(masters, shell):
 
 def test_wait_exited_returns_when_the_daemon_exits(masters, shell):
     master = masters.start(daemons("name=web,cmd=sleep 1000"))
-    with lowsuper.connect() as client:
-        process = subprocess.Popen([*PROGRAM, "wait", "web", "--exited"], env=shell.env)
-        # No event shows that a client is waiting, so check that it does not exit.
-        with pytest.raises(subprocess.TimeoutExpired):
-            process.wait(0.5)
+    with lowsuper.connect() as client, shell.terminal("wait", "web", "--exited") as session:
+        session.wait_text(r"waiting \d+ s for web")  # an exit before the request would not count
         client.signal("web", "TERM")
-    assert process.wait(DEADLINE) == 0
+        assert session.wait()[0] == 0
     master.wait_event("DaemonDied", name="web", status=killed(signal.SIGTERM))
 
 
@@ -459,6 +456,7 @@ def test_wait_may_start_before_master(masters, shell):
     with shell.terminal("wait", "web", "--timeout", "15") as session:
         masters.start(daemons("name=web,cmd=sleep 1000"))
         code, text = session.wait()
+    text = text.rpartition("\x1b[K")[2]  # skips the progress line of a slow start
     assert (code, text.partition(",")[0]) == (0, "web: up")
 
 

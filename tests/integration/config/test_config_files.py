@@ -143,7 +143,7 @@ def test_command_that_fails_is_refused(write):
 
 
 def test_hung_command_is_killed(write, tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "TIMEOUT", 0.2)
+    monkeypatch.setattr(files, "TIMEOUT", 3.0)  # the shell must write its PID first
     note = tmp_path / "pid"
     path = write(f"[uwsgi]\nchdir = @(exec://echo $$ > {note}; exec sleep 600)\n")
     (reason,) = refuse(path, environ=dict(os.environ))

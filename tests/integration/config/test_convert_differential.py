@@ -132,7 +132,7 @@ def test_programs_exit_and_restart_as_under_supervisord(masters):
         wait_all()
     wanted = take_all()
     assert wanted["signals"] == "settled say_signals\ngot SIGINT\n"
-    master = masters.start(convert(str(directory / "all.conf")))
+    master = masters.begin(convert(str(directory / "all.conf")))
     wait_all()
     master.wait_event("DaemonFailed", name="hopeless")
     assert master.stop() == 0

@@ -67,7 +67,7 @@ def test_control_key_gives_the_exit_behavior_of_honcho(masters):
     (directory / "Procfile").write_text("web: sleep 1000\njob: echo run >>runs; exit 3\n")
     with running(find_other("honcho"), "start", cwd=directory) as honcho:
         status = honcho.wait(DEADLINE)
-    master = masters.start(convert(str(directory / "Procfile")) + "control = true\n")
+    master = masters.begin(convert(str(directory / "Procfile")) + "control = true\n")
     assert master.wait() == status == 3
     assert (directory / "runs").read_text() == "run\nrun\n"
 

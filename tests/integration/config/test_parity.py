@@ -30,6 +30,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.polling import wait_until
 
 SAME = "same"
 UWSGI = shutil.which("uwsgi-core") or shutil.which("uwsgi")
@@ -142,8 +143,8 @@ def expect_throttle(masters):
 
 
 def expect_stop_during_backoff(masters):
-    master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
-    master.wait_event("DaemonDied", name="one", retry_delay=SECOND)
+    master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one,backoff=1h")
+    master.wait_event("DaemonDied", name="one", retry_delay=3600 * SECOND)
     assert master.stop() == 0
     assert len(master.find_events("DaemonStarted", name="one")) == 1
 
@@ -656,8 +657,7 @@ def test_uwsgi_mistakes_its_own_pid_for_a_daemon(uwsgi):
 
 def test_uwsgi_starts_both_daemons_of_one_pidfile(uwsgi):
     master = uwsgi("".join(f"smart-attach-daemon = {{T}}/a.pid echo {name}\n" for name in "ab"))
-    master.wait_output("^a$")
-    master.wait_output("^b$")
+    wait_until(lambda: {"a", "b"} <= set(master.lines), master=master)
     master.signal(signal.SIGINT)
     assert master.wait() == 0
 

@@ -178,7 +178,7 @@ def test_wait_fails_on_unreachable_state_or_timeout(masters):
 
 
 def test_why_returns_full_details(masters):
-    masters.start("attach-daemon2 = name=web,cmd=/nowhere/web,log=ring\n")
+    masters.start("attach-daemon2 = name=web,cmd=/nowhere/web,log=ring,backoff=1h\n")
     with Client(socket_of(masters)) as client:
         found = client.done("why", name="web")
         assert "execve /nowhere/web: No such file or directory" in found["failure"]

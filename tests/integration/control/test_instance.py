@@ -314,7 +314,7 @@ def test_unprivileged_user_has_private_runtime_directory(open_masters, login):
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=20)
         return done.stdout + done.stderr
 
-    assert run_cli("logs", "web") == "hello\n"
+    assert wait_until(lambda: run_cli("logs", "web")) == "hello\n"
     assert run_cli("list") == "web\ndb\n"
     assert run_cli("shutdown") == ""
     assert run_cli("status").startswith("lowsuper: no master is running")
