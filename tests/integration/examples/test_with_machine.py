@@ -139,8 +139,8 @@ def test_command_finds_the_daemons_and_their_ports(machine, start):
     assert "migration" in (logs / "status").read_text()
 
 
-def test_daemon_that_is_not_ready_is_explained(machine, start):
-    start(BROKEN)
+def test_daemon_that_is_not_ready_is_explained(machine, masters):
+    masters.begin(BROKEN, prefix=machine.network.prefix).wait_line("db: .*exited with 3")
     done = machine.run("--timeout", "3s", "--keep-logs", "found", "touch", "touched")
     assert done.returncode == 125
     assert "exited with 3" in done.stderr

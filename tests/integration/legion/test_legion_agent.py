@@ -63,7 +63,7 @@ def network():
     host.close()
 
 
-def start_unicast(agents, count=2, hosts=LOOPBACK, **fields):
+def start_unicast(agents, count=2, hosts=LOOPBACK, timeout=SECOND // 10, **fields):
     """Start agents that know each other, the last one with the highest valor."""
     addresses = free_ports(*hosts[:count])
     return [
@@ -72,7 +72,8 @@ def start_unicast(agents, count=2, hosts=LOOPBACK, **fields):
                 address,
                 tuple(each for each in addresses if each != address),
                 **{"valor": 10 + number, **fields},
-            )
+            ),
+            timeout=timeout,
         )
         for number, address in enumerate(addresses)
     ]
@@ -82,6 +83,7 @@ def wait_lord(agents, lord):
     """Wait until an agent is the lord and all others agree."""
     agents.wait(lambda: lord.leads)
     live = [each for each in agents.all if not each.is_closed]
+    agents.wait(lambda: all(each.of(messages.LegionStatus) for each in live))
     agents.wait(lambda: all(each.last(messages.LegionStatus).lord == lord.uuid for each in live))
 
 
@@ -126,7 +128,8 @@ def test_killed_lord_is_replaced_only_after_its_lease_expires(agents):
 
 
 def test_isolated_lord_resigns_before_its_lease_is_over(agents):
-    low, high = start_unicast(agents)
+    # The lord resigns one stop timeout early, and the test must read the message in that time.
+    low, high = start_unicast(agents, timeout=3 * SECOND, tolerance=7 * SECOND)
     wait_lord(agents, high)
     low.kill()
     agents.wait(lambda: high.of(messages.Resign))
@@ -139,7 +142,7 @@ def test_isolated_lord_resigns_before_its_lease_is_over(agents):
 
 
 def test_silent_master_loses_leadership(agents):
-    _, middle, high = start_unicast(agents, 3)
+    _, middle, high = start_unicast(agents, 3, tolerance=4 * SECOND)  # no stall ends a lease
     high.answers = False
     agents.wait(lambda: high.of(messages.Lease))
     agents.wait(lambda: high.of(messages.Resign))
@@ -243,14 +246,11 @@ def test_status_is_sent_once_per_freq(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
     agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 3)
-    times = [
-        at
-        for said, at in zip(agent.received, agent.times, strict=True)
-        if isinstance(said, messages.LegionStatus)
-    ]
     began = now()
-    agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= len(times) + 5)
-    assert now() - began >= 4 * FREQ
+    agent.read()
+    count = len(agent.of(messages.LegionStatus))
+    agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= count + 10)
+    assert now() - began >= 8 * FREQ  # the first one may have been due earlier
 
 
 def test_agent_exits_immediately_when_its_master_exits(agents):
@@ -625,7 +625,8 @@ def test_replayed_packets_do_not_keep_a_departed_uwsgi_node_alive(agents, attack
 @needs_root
 def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
     address, other = free_ports(*LOOPBACK[:2])
-    legion = make_legion(address, (other,), cipher="aes-256-cbc")
+    # After the tolerance, the agent also logs that there is no lord.
+    legion = make_legion(address, (other,), cipher="aes-256-cbc", tolerance=60 * SECOND)
     agent = agents.start(legion)
     agents.wait(lambda: agent.of(messages.LegionStatus))
     mallory = attacker(legion)

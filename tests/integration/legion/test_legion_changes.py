@@ -314,14 +314,15 @@ def test_successor_that_was_started_by_hand_is_replaced(masters, options):
 
 
 def test_run_that_is_due_before_the_election_is_reported_and_not_started(masters, options):
+    options = options.replace("legion-freq = 1", "legion-freq = 3")
     master = masters.start(options.replace(" 10 aes", " 0 aes"))  # an arbiter is never elected
-    due = int(time.time()) + 1
+    due = int(time.time()) + 4
     # The zone's offset turns that second into a full minute.
     zone = f"env = TZ=AAA0:00:{due % 60:02}\n"
     schedule = time.strftime("%M %H * * *", time.gmtime(due))
     masters.write(f"{options}{zone}{JOB}at = {schedule}\non_failure = echo alert $FAILED_REASON\n")
     with connect(socket_of(masters)) as control:
-        control.apply(wait=True)  # the election takes two seconds
+        control.apply(wait=True)  # the election takes six seconds
         master.wait_output("^alert job-missed$")
         master.expect_no_event("DaemonStarted", name="job")
         assert [each.reason for each in control.problems()] == ["job-missed"]

@@ -13,6 +13,7 @@ import pytest
 from tests.support.effort import slow_except
 from tests.support.legions import TOLERANCE
 from tests.support.masters import needs_root
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -135,8 +136,8 @@ def test_hooks_match_those_of_uwsgi(legion):
     two = legion.start_uwsgi(2, valor=20, more=hooks)
     legion.journal.wait(1, 30)
     one.wait_all("HOOK setup", "HOOK join", "HOOK lord", "HOOK node-joined")
+    for event in ("setup", "join", "node-joined"):
+        wait_until(lambda event=event: two.has_line(f"HOOK {event}"), event, master=two)
     assert one.stop() == 0
     for event in ("HOOK unlord", "HOOK death"):
         assert one.has_line(event), one.text
-    for event in ("setup", "join", "node-joined"):
-        assert two.has_line(f"HOOK {event}"), two.text

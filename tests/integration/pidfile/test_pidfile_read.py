@@ -418,7 +418,7 @@ def test_changing_file_types_are_never_misread(tmp_path, path):
     }
     with other(flip):
         start = now = time.monotonic()
-        while now < start + 1 or (not expected <= found.keys() and now < start + 20):
+        while now < start + (1 if expected <= found.keys() and sum(found.values()) > 1000 else 20):
             reading = read_pidfile(str(path))
             key = reading.reason or reading.pid
             found[key] = found.get(key, 0) + 1

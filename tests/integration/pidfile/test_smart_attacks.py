@@ -83,7 +83,7 @@ class Scene:
         self.all: list[Master] = []
         self.start()
         wait_text(Path(self.other.mark), " up$")  # no other step waits for this daemon
-        self.pid = self.master.pid_of("web")
+        self.pid = self.wait_new_web(0)  # startup completes even if the first attempt times out
 
     def start(self) -> None:
         self.master = self.masters.start(self.config)

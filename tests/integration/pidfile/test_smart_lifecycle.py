@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.pidfile.records import make_key
 from tests.support.descriptors import read_idle_fds
 from tests.support.effort import slow_except, times
 from tests.support.events import any_of, killed
@@ -30,10 +31,11 @@ from tests.support.masters import (
     remove_cgroup,
     replace_file,
     send,
+    wait_file,
     wait_gone,
     wait_text,
 )
-from tests.support.polling import wait_until
+from tests.support.polling import attempts, wait_until
 from tests.support.smart_daemons import (
     PYTHON,
     SELFD,
@@ -115,7 +117,7 @@ def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     named = "" if domain_type == "cgroup" else f", kill domain {domain_type}"
     master = case.start()
     pid = master.pid_of("web")
-    assert case.web.running() == {pid}
+    assert case.wait_one(master) == pid
     master.signal(signal.SIGHUP)
     master.wait_event("DaemonLeftRunning", name="web", reason="reload", pid=pid, signal=None)
     assert master.wait_found("web") == pid
@@ -129,7 +131,7 @@ def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
             r"recorded by lowsuper$"
         ), master.text
         end(master)
-    assert case.ups() == 1
+    case.wait_start_count(1)
     assert case.web.running() == {pid}
 
 
@@ -140,6 +142,7 @@ def test_death_of_an_adopted_daemon_is_noticed_immediately(masters, domain_type,
     """Detection depends on neither a timeout nor a polling interval."""
     case = Case(masters, domain_type, kind, freq=1000, stop_timeout=1000)
     case.start().kill()
+    case.wait_start_count(1)
     master = case.start()
     pid = master.pid_of("web")
     kill_all([pid])
@@ -370,8 +373,11 @@ def test_daemon_that_does_not_become_ready(masters, domain_type, case_name):
     case.web.mark = str(case.pidfile)
     master = masters.begin(case.config())
     for _ in range(2):
-        line = master.wait_event("PidfileWaitFailed", name="web").string
-        assert re.search(f"the pidfile {case.pidfile} {finding}", line)
+        # An attempt that times out before the program has run reports another cause.
+        for _ in attempts(lambda: master.text):
+            line = master.wait_event("PidfileWaitFailed", name="web").string
+            if re.search(f"the pidfile {case.pidfile} {finding}", line):
+                break
     # The current processes belong to one attempt, whose launcher may still be running.
     sessions = set()
     for pid in case.web.running():
@@ -418,7 +424,7 @@ def test_pidfile_corrupted_while_the_daemon_runs(masters, kind, text):
     master.kill()
     master = case.start()
     assert master.pid_of("web") == pid
-    assert case.ups() == 1
+    case.wait_start_count(1)
 
 
 def test_unreported_exit_does_not_cause_a_pidfile_warning(masters):
@@ -435,16 +441,22 @@ def test_unreported_exit_does_not_cause_a_pidfile_warning(masters):
 
 def test_smart2_pidfile(masters):
     """The pidfile belongs to the daemon, is world-readable, and is removed when it exits."""
-    case = Case(masters, "cgroup" if has_cgroups() else "shim", "smart2", max_throttle="1s")
+    case = Case(
+        masters,
+        "cgroup" if has_cgroups() else "shim",
+        "smart2",
+        max_throttle="",
+        backoff="60s..60s",
+    )
     master = case.start()
     pid = master.pid_of("web")
     assert case.pidfile.read_text() == f"{pid}\n"
     assert case.pidfile.stat().st_mode & 0o7777 == 0o644
     kill_all([pid])
     master.wait_event(
-        "DaemonDied", name="web", pid=pid, status=killed(signal.SIGKILL), retry_delay=SECOND
+        "DaemonDied", name="web", pid=pid, status=killed(signal.SIGKILL), retry_delay=60 * SECOND
     )
-    assert not case.pidfile.exists()
+    wait_file(case.pidfile, gone=True)
     assert master.stop() == 0
 
 
@@ -602,7 +614,6 @@ def test_master_that_drops_privileges(open_masters, configured):
         lines = [line for line in path.read_text().splitlines() if "state-dir" not in line]
         path.write_text("\n".join(lines) + "\n")
     states = Path(f"/run/lowsuper/state-{NOBODY}")
-    before = set(states.iterdir()) if states.is_dir() else set()
     try:
         master = open_masters.launch(str(path)).wait_ready()
         pid = master.pid_of("web")
@@ -620,7 +631,7 @@ def test_master_that_drops_privileges(open_masters, configured):
         assert where.stat().st_mode & 0o777 == 0o700
         master.stop()
     finally:
-        for entry in set(states.iterdir()) - before if states.is_dir() else set():
+        for entry in states.glob(f"{make_key(str(case.pidfile))}.*"):  # other tests share it
             entry.unlink()
 
 
