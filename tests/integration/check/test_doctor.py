@@ -15,7 +15,7 @@ from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import BindMount, ConfigOrigin
 from tests.support.jails import make_root
-from tests.support.masters import DEADLINE, PROGRAM, has_cgroups, need, needs_root, own_cgroup
+from tests.support.masters import DEADLINE, PROGRAM, has_cgroups, need, needs_root, private_cgroup
 
 DOCTOR = (*PROGRAM, "doctor")
 
@@ -180,12 +180,10 @@ def test_every_feature_that_a_file_can_require_has_a_row(usual):
 @pytest.mark.usefixtures("own_mounts")
 def test_doctor_cleans_up(usual):
     del usual
-    base = own_cgroup()
-    before = base and sorted(os.listdir(base))
-    doctor()
-    assert before is None or not [
-        name for name in os.listdir(base) if name.startswith("lowsuper-doctor")
-    ]
+    with private_cgroup() as prefix:  # other tests run the command at the same time
+        doctor(prefix=prefix)
+        names = os.listdir(prefix[-1]) if prefix else []
+    assert not [name for name in names if name.startswith("lowsuper-doctor")]
 
 
 @needs_root

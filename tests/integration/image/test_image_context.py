@@ -133,7 +133,8 @@ def test_pre_start_does_not_see_the_files_of_the_previous_run(masters, tmp_path)
 
 @pytest.mark.slow
 def test_program_in_the_background_is_probed_and_stopped_in_its_container(masters, tmp_path):
-    build_image(tmp_path / "app.tar", Cmd=["sh", "-c", "sleep 1000 & echo $! >/pid"])
+    script = "sleep 1000 & echo $! >/pid; until grep -q sleep /proc/$!/comm; do sleep 0.01; done"
+    build_image(tmp_path / "app.tar", Cmd=["sh", "-c", script])
     keys = "health = exec:echo $MAINPID- >>/out/probed\nhealth_every = 200ms\nmounts = {T}:/out"
     stop = "stop_command = echo found $(cat /proc/$(cat /pid)/comm)"
     master = start_image(masters, f"{keys}\n{stop}")

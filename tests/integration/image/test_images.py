@@ -221,6 +221,7 @@ def test_prune_after_a_rollback_keeps_the_image_while_its_file_exists(host, layo
     host.build_service("2")
     host.output(f"lowsuper image pull {IMAGE}")
     host.start(layout)
+    host.wait("cat /run/out/runs", "2")
     host.write(layout.replace(IMAGE, old))
     host.output("lowsuper reload" if layout == LAYOUTS["jail"] else "lowsuper apply")
     host.wait("cat /run/out/runs", "2 1")
@@ -255,7 +256,7 @@ def test_prune_keeps_an_image_while_a_reload_may_return_to_it(host, layout, stat
 @pytest.mark.slow
 @in_both_layouts
 def test_new_image_is_named_by_its_digest_and_its_crash_is_reported(host, layout):
-    host.start_service(f"edition = 2\n{layout}")
+    host.start_service(f"edition = 2\n{layout}min_uptime = 1h")  # even a late crash counts
     host.build(Cmd=["sh", "-c", "exit 3"])
     digest = host.output(f"lowsuper image pull {IMAGE} 2>/dev/null").strip()
     assert digest in host.output("lowsuper diff --json")
@@ -271,6 +272,7 @@ def test_new_image_is_named_by_its_digest_and_its_crash_is_reported(host, layout
 @pytest.mark.slow
 def test_prune_keeps_only_the_latest_pending_update(host):
     host.start_service(LAYOUTS["daemon"])
+    host.wait("cat /run/out/runs", "1")
     for version in "23":
         host.build_service(version)
         host.output("lowsuper image pull app.ini")

@@ -12,6 +12,7 @@ import pytest
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.images import add_files
 from tests.support.masters import needs_root
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -65,15 +66,17 @@ def disk_usage(host):
 def test_rebuild_costs_only_its_new_layer(host, options):
     name, log = f"{host.start_registry()}/app", host.directory / "registry.log"
 
+    def count_bytes(start):
+        sizes = re.findall(r'"GET \S+/blobs/\S+ \S+" 200 (\d+)', log.read_text()[start:])
+        return sum(map(int, sizes))
+
     def fetch():
         start = len(log.read_text())
-        root = pull(host, name)
-        sizes = re.findall(r'"GET \S+/blobs/\S+ \S+" 200 (\d+)', log.read_text()[start:])
-        return root, sum(map(int, sizes))
+        return pull(host, name), count_bytes(start)
 
     host.output(f"skopeo copy {options} {derive(host, 'v1', {'/one': '1'})} {name}")
-    first, size = fetch()
-    assert size > 500_000
+    first = pull(host, name)
+    wait_until(lambda: count_bytes(0) > 500_000)  # the registry logs a layer after sending it
     before = disk_usage(host)
     again, size = fetch()
     assert again == first

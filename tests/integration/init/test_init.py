@@ -196,10 +196,11 @@ def test_signal_requests_its_shutdown_type_from_the_master_and_the_kernel(
 ):
     init = start("--deadline=40", *arguments)
     master = init.next_master()
+    began = time.monotonic()
     init.signal(number)
     asked, left_ms = master.receive(SHUTDOWN)
     assert asked == kind
-    assert 29_000 < left_ms <= 30_000
+    assert 29_000 - (time.monotonic() - began) * 1000 < left_ms <= 30_000
     master.send(DOWN, kind)
     assert init.wait() == end
     if kind == KEXEC:
@@ -309,16 +310,18 @@ def test_watchdog_is_fed_only_while_the_master_responds(start):
 
 
 def test_watchdog_is_fed_during_shutdown_and_closed_before_power_off(start):
-    init = start("--deadline=2")
+    init = start()
     master = init.next_master()
     device, watchdog = os.pipe()
     master.send(WATCHDOG, 50, 0, watchdog)
     os.close(watchdog)
     master.receive(PING)
     init.signal(SIGHALT + 1)
-    assert init.wait() == SIGINT
     with open(device, "rb") as fed:
-        text = fed.read()
+        text = fed.read(11)  # although the master has answered no ping
+        master.send(DOWN, POWEROFF)
+        assert init.wait() == SIGINT
+        text += fed.read()
     assert text.endswith(b"\0V")
     assert len(text) > 10
 

@@ -82,7 +82,10 @@ def test_log_fifo_without_a_reader_does_not_block_the_boot(start, tmp_path):
 
 def test_reader_of_a_log_fifo_receives_the_log(start, tmp_path):
     os.mkfifo(fifo := tmp_path / "etc/log")
-    with subprocess.Popen(("timeout", "60", "grep", "-q", "700006", fifo)) as reader:
+    with (
+        open(os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)),  # grep may open it after the master
+        subprocess.Popen(("timeout", "60", "grep", "-q", "700006", fifo)) as reader,
+    ):
         start(
             "[lowsuper]\nlogto = /etc/log\n[daemon:a]\ncommand = sh -c 'expr 6 + 700000; sleep 999'"
         )

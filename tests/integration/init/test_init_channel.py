@@ -9,11 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.init.channel import MESSAGE, REAPED, VARIABLE, open_channel
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import EventLoop
 from lowsuper.pidfile import smart_run as smart
-from lowsuper.pidfile.smart_run import SHORT_REAP_TIMEOUT, SmartDaemonRun
+from lowsuper.pidfile.smart_run import SmartDaemonRun
 
 
 class World:
@@ -58,7 +59,7 @@ def test_exit_status_of_adopted_daemon_comes_from_init(init, monkeypatch, comes_
         os._exit(7)
     pidfd = os.pidfd_open(pid)
     events = []
-    timeout = SHORT_REAP_TIMEOUT
+    timeout = 10 * SECOND  # must not expire before the status is read
     daemon_run = SmartDaemonRun(
         world.loop, "db", 1, post=events.append, timeout=timeout, status_source=channel
     )

@@ -103,7 +103,8 @@ def list_formatted(start, disks, *settings, **keywords):
 
 def test_devices_in_use_and_those_of_the_roots_are_not_formatted(attach, start, tmp_path):
     *disks, free = record, a, b, claimed, backing, _ = [attach() for _ in range(6)]
-    trigger, upper = attach(), attach()
+    trigger, upper = attach(), tmp_path / "etc/upper"
+    upper.touch()
     number = Path(f"/sys/block/{Path(claimed).name}/dev").read_text().split(":")
     os.mknod(tmp_path / "node", stat.S_IFBLK | 0o600, os.makedev(*map(int, number)))
     fd = os.open(tmp_path / "node", os.O_RDONLY | os.O_EXCL)
@@ -111,12 +112,14 @@ def test_devices_in_use_and_those_of_the_roots_are_not_formatted(attach, start, 
         machine, formatted = list_formatted(
             start,
             (*disks, "/dev/null", free),
-            f"mkfs = {trigger} sh -c 'losetup --detach {upper}; losetup {upper} {backing}'",
+            f"mkfs = {trigger} sh -c 'losetup --find --show {backing} >>/etc/upper'",
             f"mount = {claimed}:/data:ext4",
             command_line=f"-- --roots={record},{a},{b}",
         )
     finally:
         os.close(fd)
+        for device in upper.read_text().split():
+            losetup("--detach", device)
     assert formatted == [free]
     assert f"{claimed} is in use" in ctl(machine, "why", "mount:/data")
 

@@ -68,11 +68,11 @@ def test_group_signals_terminate_a_script_immediately(tool, option, monkeypatch)
 
 def test_signals_reach_only_the_command_by_default(tool):
     options = {"tini": ["-s"], "dumb-init": ["-c"], "lowsuper-init": ["-g", "-c"]}[tool[0]]
-    began = time.monotonic()
-    with start(tool[1], *options, "--", "sh", "-c", TRAPPED.replace("6'", "1'")) as process:
+    # The script exits with the status of its child, which shows the first signal that it got.
+    script = "sleep 99 & trap 'kill -KILL $!; wait $!; exit $?' TERM; echo up; wait"
+    with start(tool[1], *options, "--", "sh", "-c", script) as process:
         process.terminate()
-        assert process.wait(DEADLINE) == 5
-        assert time.monotonic() - began > 0.5
+        assert process.wait(DEADLINE) == 128 + signal.SIGKILL
 
 
 @pytest.mark.parametrize(
@@ -154,8 +154,8 @@ def find_children(pid):
 
 def test_reaped_processes_are_reported(tool):
     program = only(tool, "tini")
-    # The final sleep leaves time for the orphan to be reaped.
-    script = "(sh -c 'exit 0' &); sleep 0.3"
+    # The script kills an orphan and waits until it has been reaped.
+    script = "p=$(sleep 99 >&2 & echo $!); kill $p; while [ -e /proc/$p ]; do sleep 0.01; done"
     run = subprocess.run(
         [program, "-sw", "--", "sh", "-c", script], check=True, capture_output=True, text=True
     )

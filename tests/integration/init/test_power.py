@@ -14,6 +14,9 @@ from tests.support.power import CONFIG, Appliance
 
 pytestmark = needs_root
 
+# The smart daemon prints "there" once it has set its trap, before or after the master's lines.
+READY = r"(?sm)\A(?=.*^there\b).*smart: started, pid (\d+).*ready: 2 daemons up"
+
 
 @pytest.fixture
 def appliance(tmp_path):
@@ -24,7 +27,7 @@ def appliance(tmp_path):
 
 @pytest.mark.parametrize(("verb", "end"), [("poweroff", signal.SIGINT), ("reboot", signal.SIGHUP)])
 def test_power_command_waits_for_all_daemons(appliance, verb, end):
-    appliance.expect("ready: 2 daemons up")
+    appliance.expect(READY)
     appliance.run(verb)
     appliance.expect(f"lowsuper-init: {verb}: stopping all daemons")
     appliance.expect("smart: pid .* exited with 7")
@@ -35,8 +38,7 @@ def test_power_command_waits_for_all_daemons(appliance, verb, end):
 
 @pytest.mark.slow
 def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance):
-    pid = appliance.expect(r"smart: started, pid (\d+)")[1]
-    appliance.expect("ready: 2 daemons up")
+    pid = appliance.expect(READY)[1]
     _, text = appliance.run("instances", "--json")
     master = re.search(r'"pid": ?(\d+)', text)[1]
     appliance.run("run", "--", "kill", "-KILL", master)

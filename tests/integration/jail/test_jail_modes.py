@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.events import JAIL_RELOADING
 from tests.support.jails import RECORD, PatchedMaster, make_root
-from tests.support.masters import children_of, needs_root, wait_gone
+from tests.support.masters import children_of, kill_all, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -97,9 +97,7 @@ def test_nothing_is_imported_in_another_root(masters, rooted):
     master.wait_ready()
     assert master.stop() == 0
     master.expect_silence("ASKED FOR")
-    for pid in master.family():  # without a PID namespace, a smart daemon survives
-        os.kill(pid, signal.SIGTERM)
-        wait_gone(pid)
+    kill_all(master.family())  # without a PID namespace, a smart daemon survives
 
 
 def test_missing_root_is_a_configuration_error(masters, tmp_path):

@@ -200,7 +200,6 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
             if number % 2:
                 send(find_jail_init(master), signal.SIGKILL)  # recreated after a delay of 1 s
                 master.wait_line(JAIL_DIED)
-                master.signal(signal.SIGHUP)
             else:
                 master.signal(signal.SIGHUP)
             master.wait_event("DaemonStarted", name="sleep")

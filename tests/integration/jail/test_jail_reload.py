@@ -134,7 +134,7 @@ def test_diff_compares_with_what_runs_in_the_jail(masters, jail, tmp_path):
     write("/bin/sleep 1000")
     master = masters.launch("test.ini").wait_ready()
     (tmp_path / "root/env").write_text("A=new\n")
-    write("/bin/sh -c 'exit 1'")
+    write("/bin/sh -c 'exit 1'\nmin_uptime = 1h")  # even a late exit fails the deployment
     assert ctl(masters, "apply").returncode == 1
     changes = json.loads(ctl(masters, "diff", "--json").stdout)["changes"]
     assert "web-2" in changes["changed"]
@@ -158,7 +158,10 @@ def test_jail_is_rebuilt_from_the_last_complete_deployment(
     masters, jail, keys, command, cause, survivor
 ):
     def text(release, rest, option=""):
-        daemon = f"command = /bin/sh -c 'echo runs {release}; {rest}'\nmin_uptime = 1s\n{keys}\n"
+        limit = "1h" if rest == "exit 1" else "1s"  # even a late exit fails the deployment
+        daemon = (
+            f"command = /bin/sh -c 'echo runs {release}; {rest}'\nmin_uptime = {limit}\n{keys}\n"
+        )
         return f"{jail}exec-pre-jail = echo built\n{option}\n[daemon:web]\n{daemon}"
 
     master = masters.start(text("old", "exec /bin/sleep 1000"))
