@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import struct
+from contextlib import suppress
 
 import pytest
 
@@ -39,8 +40,9 @@ def begin(masters, options: str, log, keys: str = ""):
 
 def wait_replaced(log, inode: int) -> None:
     for _ in attempts("the log was not replaced"):
-        if log.exists() and log.stat().st_ino != inode and "line" in log.read_text():
-            return
+        with suppress(FileNotFoundError):  # in the middle of the rotation
+            if log.stat().st_ino != inode and "line" in log.read_text():
+                return
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.logs import read_all, wait_logger
-from tests.support.masters import needs_root, wait_gone
+from tests.support.masters import needs_root, status_of, wait_gone
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
@@ -194,6 +194,8 @@ def test_full_disk_does_not_block_and_is_recorded_in_the_log(masters, tmp_path, 
     master = start(masters, text, prefix=prefix)
     master.wait_line("web: log .*: No space left on device; dropping lines")
     wait_done(done)
+    logger = wait_logger(tmp_path)
+    wait_until(lambda: status_of(logger)["State"].startswith("S"), "the logger is still busy")
     inside = Path(f"/proc/{master.pid}/root{place}")
     log = inside / "web.log"
     numbers = numbers_of(log.read_bytes().splitlines())

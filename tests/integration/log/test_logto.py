@@ -12,7 +12,7 @@ import pytest
 from tests.support.control import socket_of, wait_listening
 from tests.support.logs import HEAD, SMART, daemon, notices, request, wait_logger, without_logger
 from tests.support.masters import is_alive, needs_root, wait_text
-from tests.support.polling import wait_until
+from tests.support.polling import retry, wait_until
 
 pytestmark = needs_root
 
@@ -123,10 +123,10 @@ def test_smart_daemon_continues_without_the_file_after_its_master_is_killed(
 
 def test_file_returns_with_its_directory(masters, tmp_path):
     master = begin(masters, "tee")
-    shutil.rmtree(tmp_path / "logs")
+    retry(lambda: shutil.rmtree(tmp_path / "logs"), OSError)  # a deleted log is created again
     (dropping,) = wait_until(lambda: notices(masters))
     assert f"{tmp_path}/logs/log" in dropping
     master.wait_idle()
     (tmp_path / "logs").mkdir()
     wait_for(masters, "tee")
-    assert notices(masters) not in ([], [dropping])
+    wait_until(lambda: notices(masters) not in ([], [dropping]), "the loss is not counted")

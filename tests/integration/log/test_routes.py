@@ -16,8 +16,17 @@ from lowsuper.linux.local_files import LocalFiles
 from lowsuper.process.signals import list_descendants
 from tests.support.control import Client, socket_of, wait_listening
 from tests.support.logs import HEAD, SMART, STAMP, TICKS, daemon, logs, notices, request
-from tests.support.masters import has_cgroups, name_of, need, needs_root, send, wait_gone, wait_text
-from tests.support.polling import wait_until
+from tests.support.masters import (
+    has_cgroups,
+    name_of,
+    need,
+    needs_root,
+    send,
+    status_of,
+    wait_gone,
+    wait_text,
+)
+from tests.support.polling import retry, wait_until
 
 pytestmark = needs_root
 
@@ -186,15 +195,15 @@ def test_logger_that_dies_during_a_reexec_costs_no_line_and_no_daemon(masters, t
     (tmp_path / "sitecustomize.py").write_text(
         "import os, signal\n"
         "if os.environ.get('LOWSUPER_REEXEC', '').startswith('resume'):\n"
-        "    open('paused', 'w').close()\n"
         "    os.kill(os.getpid(), signal.SIGSTOP)\n"
     )
     master = masters.start(HEAD + counter(masters, keys), env={"PYTHONPATH": str(tmp_path)})
     pid = master.pid_of("web")
     wait_text(tmp_path / "logs/log", "line")
+    wait_text(tmp_path / "count", "^1$")
     (logger,) = helpers(master, "logger")
     client = masters.launch("reexec", env={"LOWSUPER_SOCKET": socket_of(masters)})
-    wait_until((tmp_path / "paused").exists)
+    wait_until(lambda: status_of(master.pid)["State"].startswith("T"), "the master did not pause")
     send(logger, signal.SIGKILL)
     try:
         count = wait_for_more_lines(tmp_path)
@@ -260,7 +269,7 @@ def test_log_returns_with_its_directory(masters, tmp_path, keys):
     master = masters.start(HEAD + daemon(TICKS, keys))
     wait_text(tmp_path / "logs/log", "tick")
     assert not notices(masters)
-    shutil.rmtree(tmp_path / "logs")
+    retry(lambda: shutil.rmtree(tmp_path / "logs"), OSError)  # a deleted log is created again
     (dropping,) = wait_until(lambda: notices(masters))
     assert dropping.startswith("web:")
     with Client(socket_of(masters)) as client:
@@ -279,7 +288,7 @@ def test_reopening_creates_a_deleted_directory(masters, tmp_path, keys, trigger)
     text = HEAD + "touch-logreopen = {T}/reopen\ntouch-settle = 10ms\n" + daemon(TICKS, keys)
     masters.start(text)
     wait_text(tmp_path / "logs/log", "tick")
-    shutil.rmtree(tmp_path / "logs")
+    retry(lambda: shutil.rmtree(tmp_path / "logs"), OSError)  # a deleted log is created again
     wait_until(lambda: notices(masters))
     if trigger == "touch":
         (tmp_path / "reopen").touch()

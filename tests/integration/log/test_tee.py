@@ -188,11 +188,13 @@ def test_no_line_is_lost_when_the_tee_is_killed(masters, out, tmp_path):
 
 def test_tee_that_exits_immediately_is_not_restarted_in_a_busy_loop(masters, out):
     master = begin(masters, out, "attach-daemon2 = name=web,cmd=sleep 1000\n")
-    for _ in range(10):  # retry until a run lasts under a second, even on a busy host
+    for kills in range(10):  # retry until a run lasts under a second, even on a busy host
         pid = wait_until(lambda: find_tee(master), "there is none")
         killed_at = time.monotonic()
         os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: b"exited; restarting it" in out.read_bytes(), "it is not told")
+        wait_until(
+            lambda n=kills: out.read_bytes().count(b"exited; restarting it") > n, "it is not told"
+        )
         if b"restarting it in 1 s" in out.read_bytes():
             break
     wait_until(lambda: find_tee(master), "there is no other")

@@ -18,7 +18,7 @@ from tests.support.control import Client, socket_of
 from tests.support.jails import make_root
 from tests.support.logs import STAMP, TICKS, daemon, logs, without_logger
 from tests.support.masters import children_of, needs_root, wait_child, wait_gone, wait_text
-from tests.support.polling import wait_until
+from tests.support.polling import retry, wait_until
 
 pytestmark = needs_root
 
@@ -162,7 +162,7 @@ def test_deleted_log_is_reopened(open_masters, keys, verb):
     text = daemon(TICKS.replace("tick", "tick $$"), f"log = {log}\n{keys}")
     master = open_masters.start(text)
     wait_text(log, "tick")
-    shutil.rmtree(log.parent)
+    retry(lambda: shutil.rmtree(log.parent), OSError)  # a deleted log is created again
     log.parent.mkdir()
     open_masters.write(text + daemon("sleep 1000", name="added"))
     with Client(socket_of(open_masters)) as client:

@@ -14,6 +14,7 @@ from tests.support.events import exited, killed
 from tests.support.masters import RUNTIME, replace_file, send, wait_gone
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
+from tests.support.tracing import suspended
 
 
 @pytest.fixture
@@ -63,8 +64,9 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
 
     # Changing two files in one deployment restarts both daemons once.
     assert shell.pipe("wait", "--all").returncode == 0
-    for name in ("release", "settings"):
-        (masters.directory / name).touch()
+    with suspended(master.pid):  # or a stall between the changes could exceed touch-settle
+        for name in ("release", "settings"):
+            (masters.directory / name).touch()
     master.wait_event(
         "DaemonStopping",
         name="db",
@@ -87,7 +89,7 @@ def test_apply_fixes_unready_daemon_and_waits(masters, shell):
     master.wait_event("StartupCompleted", count=1, failed=0)
     assert shell.pipe("is-ready", "web").returncode == 0
     masters.write(text + "never\n")
-    done = shell.pipe("apply", "--timeout", "0.5")
+    done = shell.pipe("apply", "--timeout", "3")
     assert done.returncode == 124
     assert done.stdout.startswith("~ web  ready:\n"), "and what it was and is"
     assert "web: up, not ready" in done.stderr

@@ -34,7 +34,7 @@ HELLO = b'{"do":"hello"}\n'
 @pytest.fixture
 def master(masters):
     master = masters.start(CONFIG)
-    environ = read_environ(str(master.pid_of("web")))
+    environ = wait_until(lambda: read_environ(str(master.pid_of("web"))))  # empty during execve(2)
     master.paths = {name: f"{masters.directory}/{name}" for name in ("stats", "metrics", "setns")}
     master.paths["control"] = socket_of(masters)
     master.paths["listen"] = f"{masters.directory}/listen"

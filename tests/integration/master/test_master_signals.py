@@ -137,7 +137,7 @@ def test_exit_on_reload(masters):
 
 
 def test_stop_during_reload_exits(masters):
-    master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
+    master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=3")
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
     master.wait_event("DaemonStopping", name="one", reason="reload", signal=signal.SIGTERM)

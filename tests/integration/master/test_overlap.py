@@ -44,18 +44,19 @@ while not asked:
     connection.close()
 """
 
-# Sends requests until end of file on stdin, then prints the count and the responders.
+# Sends requests until end of file on stdin, and prints each new responder.
 CLIENT = """
 import select, socket, sys
-pids, count = {}, 0
+pids = set()
 while not select.select([sys.stdin], [], [], 0)[0]:
     with socket.socket(socket.AF_UNIX) as made:
         made.settimeout(60)
         made.connect(sys.argv[1])
         made.sendall(b"who")
-        pids[int(made.recv(100))] = None  # b"": an error, as if it was reset
-    count += 1
-print(count, *pids)
+        pid = int(made.recv(100))  # b"": an error, as if it was reset
+    if pid not in pids:
+        pids.add(pid)
+        print(pid, flush=True)
 """
 
 
@@ -80,6 +81,7 @@ def test_no_request_is_lost_over_many_restarts(masters, web):
     with subprocess.Popen(
         words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as asking:
+        assert int(asking.stdout.readline()) == pids[-1]
         for _ in range(RESTARTS):
             with Client(socket_of(masters)) as client:
                 client.done("restart", "web")
@@ -87,11 +89,9 @@ def test_no_request_is_lost_over_many_restarts(masters, web):
             master.wait_event(
                 "DaemonStopped", name=re.compile(r"web~\d+"), pid=pids[-2], status=exited(0)
             )
-        count, *seen = map(int, asking.communicate("")[0].split())
+            assert int(asking.stdout.readline()) == pids[-1]
+        assert not asking.communicate("")[0]
     assert asking.returncode == 0
-    assert count > RESTARTS
-    assert set(seen) <= set(pids)
-    assert len(seen) > RESTARTS // 2
     assert master.stop() == 0
 
 
@@ -157,10 +157,9 @@ NOTIFIER = """
 import os, socket, sys
 notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 notify.connect(os.environ["NOTIFY_SOCKET"])
-while True:
-    with open(f"{sys.argv[1]}.{os.environ['LIFE']}") as words:
-        for line in words:
-            notify.send(line.strip().encode())
+# Closing the FIFO after each writer could discard the input of the next one.
+for line in open(os.open(f"{sys.argv[1]}.{os.environ['LIFE']}", os.O_RDWR)):
+    notify.send(line.strip().encode())
 """
 
 

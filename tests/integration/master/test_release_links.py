@@ -193,7 +193,7 @@ def test_probes_and_commands_stay_in_the_directory_of_the_run(masters, site, opt
         (site / name / "note").write_text(f"echo $1 {name} >>{site}/notes\n")
     commands = "health = exec:sh note health\nhealth_every = 50ms\nstop_command = sh note stop\n"
     other = "[daemon:other]\ncommand = ./app\n" if option else ""
-    master = masters.start(f"[uwsgi]\n{option}\n{APP}{keys}{commands}stop_timeout = 1s\n{other}")
+    master = masters.start(f"[uwsgi]\n{option}\n{APP}{keys}{commands}stop_timeout = 3s\n{other}")
     master.wait_output("ran one")
     notes = wait_file(site / "notes")
     switch(site)

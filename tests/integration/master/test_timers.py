@@ -10,6 +10,7 @@ import time
 
 from tests.support.control import Client, socket_of
 from tests.support.events import exited, killed
+from tests.support.polling import wait_until
 
 BEAT = "[daemon:beat]\nevery = 1s\ncommand = "
 
@@ -22,7 +23,7 @@ def test_periodic_daemon_runs_and_is_reported(masters):
         beat = client.daemon("beat")
         assert abs(beat["next_run"] - time.time()) < 60
         client.done("stop", "beat")
-        assert client.daemon("beat")["state"] == "stopped"
+        wait_until(lambda: client.daemon("beat")["state"] == "stopped", "beat did not stop")
         assert client.done("start", "*")["names"] == ["web"]
     master.wait_started("beat")
     assert master.stop() == 0

@@ -111,11 +111,11 @@ def test_unprivileged_master_can_reexec(masters):
     text = f"uid = nobody\ngid = nogroup\n[daemon:web]\ncommand = {command}\n"
     with make_accessible(sys.prefix, sys.base_prefix, ROOT):
         master = masters.start(text)
+        master.wait_output("^I am nobody$")
         with Client(socket_of(masters)) as client:
             client.done("reexec")
             client.done("restart", "web")
             client.wait("running", "web")
-        master.wait_output("^I am nobody$")
         master.wait_output("^I am nobody$")
         assert master.stop() == 0
 
@@ -206,10 +206,11 @@ log_maxsize = 100M
     }
     assert len(lines["inner"]) == len(lines["smart"]) == 1
     assert len(master.find_events("DaemonStarted", name="asked")) == len(asked) + 1
-    assert lines["crash"] == re.findall(r"crash: started, pid (\d+)", master.text)
-    assert len(lines["crash"]) in (crashes, crashes + 1)  # it may have been about to start again
+    started = re.findall(r"crash: started, pid (\d+)", master.text)
+    assert lines["crash"] in (started, started[:-1])  # the stop may precede the last run's line
+    assert len(started) in (crashes, crashes + 1)  # it may have been about to start again
     ended = re.findall(r"crash: pid (\d+) (?:exited with 3|was killed)", master.text)
-    assert lines["crash"] == ended
+    assert started == ended
     written = (masters.directory / "chatty").read_text().split()
     assert written == [str(number) for number in range(len(written))]
 

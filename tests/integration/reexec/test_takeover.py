@@ -68,14 +68,15 @@ def read_pids(masters, *program: object) -> dict[str, int]:
     return {name: int(pid) for name, pid in re.findall(r"(?m)^(\w+) +running +(\d+)", run.stdout)}
 
 
-def ticks_of(lines: list[bytes]) -> list[int]:
-    return [int(line.split()[1]) for line in lines]
+def ticks_of(lines: list[bytes], was_killed: bool) -> list[int]:
+    """Return the numbers of the lines. What a killed logger was writing may be repeated."""
+    return [int(line.split()[1]) for line in (dict.fromkeys(lines) if was_killed else lines)]
 
 
-def read_ticks(path: Path) -> list[int]:
+def read_ticks(path: Path, was_killed: bool) -> list[int]:
     """Return the content of a log and its backups, or [] if it is incomplete or rotating."""
     try:
-        found = ticks_of(read_all(path))
+        found = ticks_of(read_all(path), was_killed)
     except (FileNotFoundError, AssertionError):
         return []
     return found if found == list(range(1, len(found) + 1)) else []
@@ -114,7 +115,7 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     assert stored <= set((tmp_path / "state").rglob("*"))
     assert read_pids(masters, release.program) == after
     for name in SOLES:
-        assert (tmp_path / f"{name}.journal").read_text().count(" up\n") == 1
+        assert wait_text(tmp_path / f"{name}.journal", " up\n").string.count(" up\n") == 1
     assert re.fullmatch(r"\d+ up\n\d+ up\n", wait_text(journal, r" up\n(?s:.*) up\n").string)
 
     # After more output, no line since the first is missing.
@@ -123,9 +124,11 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
     try:
         size = read_ring(fd)[1]
         wait_until(lambda: read_ring(fd)[1] > size + 100, "nothing comes into the ring")
-        found = ticks_of(read_ring(fd)[0].splitlines())
+        found = ticks_of(read_ring(fd)[0].splitlines(), end_of_logs)
     finally:
         os.close(fd)
     assert found == list(range(1, len(found) + 1))
-    written = wait_until(lambda: read_ticks(tmp_path / "rotated.log"), "a line is missing")
+    written = wait_until(
+        lambda: read_ticks(tmp_path / "rotated.log", end_of_logs), "a line is missing"
+    )
     assert len(written) >= len(found) / 2
