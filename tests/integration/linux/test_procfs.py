@@ -186,6 +186,7 @@ def test_deleted_and_replaced_program_keeps_its_name_and_its_identity(tmp_path):
     path = tmp_path / "sleep"
     shutil.copy(SLEEP, path)
     with running(path, "1000", lines=0) as (program, _):
+        wait_for_argv(program.pid)
         before = inspect_process(program.pid)
         path.unlink()
         assert inspect_process(program.pid).replace(since=0) == before.replace(since=0)

@@ -99,7 +99,7 @@ def test_changing_the_checks_restarts_nothing(masters):
     masters.write("[daemon:web]\ncommand = sleep 1000\n")
     with Client(socket_of(masters)) as client:
         client.done("apply")
-        assert client.daemon("web")["state"] in ("running", "ready", "stopping")
+        client.wait("running", "web")  # another check may have failed before the change
     assert master.stop() == 0
 
 
@@ -118,7 +118,7 @@ def test_http_responses_are_parsed_without_privileges(masters):
 def test_exit_of_the_probe_process_is_not_a_daemon_failure(masters):
     port = free_port()
     text = serve(port) + f"ready = http://127.0.0.1:{port}/\nhealth = http://127.0.0.1:{port}/\n"
-    master = masters.start(text + "health_fails = 1\n")
+    master = masters.start(text + "health_fails = 1\nhealth_every = 2s\n")  # also the timeout
     for _ in range(2):
         helper = wait_child(master.pid, HTTP)
         os.kill(helper, signal.SIGKILL)

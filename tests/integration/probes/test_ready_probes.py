@@ -251,7 +251,7 @@ def test_restarts_before_readiness_leak_nothing(masters, puppet, way):
         master.wait_output("puppet at work")
         assert Path(f"/proc/{pid}").exists()
     # A probe command may be running, which uses a few descriptors.
-    assert min(fds[3:]) <= fds[1] + 1
+    wait_fds(master.pid, lambda now: len(now) <= fds[1] + 1)
     assert master.stop() == 0
 
 

@@ -39,12 +39,14 @@ def server(masters):
     return write
 
 
-def open_connection(address):
+def open_connection(address, previous=None):
     """Return an open connection and the pid of the process that accepted it."""
     family = socket.AF_INET if isinstance(address, tuple) else socket.AF_UNIX
     connection = socket.socket(family)
     connection.settimeout(60)
     connection.connect(address)
+    if previous:
+        previous.close()  # only now, so that the daemon is never idle
     return connection, int(connection.makefile().readline())
 
 
@@ -80,8 +82,7 @@ def reconnect_later(address, first):
     first.settimeout(2.5)
     with pytest.raises(TimeoutError):
         first.recv(1)
-    first.close()
-    return open_connection(address)
+    return open_connection(address, first)
 
 
 @pytest.mark.slow
@@ -241,7 +242,7 @@ def test_restart_repairs_the_socket(masters, server, damage):
     ("delay", "keys", "code"),
     [
         (2, "start_timeout = 30s", 0),
-        (0, "auto_revert = true", 0),
+        (0, "auto_revert = true\nstart_timeout = 30s", 0),
         (1000, "", 1),
         (1000, "auto_revert = true", 1),
         (1000, "overlap = true", 1),

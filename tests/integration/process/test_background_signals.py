@@ -70,6 +70,7 @@ def test_pid_is_not_null_until_a_stop_is_over(masters):
         status = client.daemon("d")
     assert (status["state"], status["pid"]) == ("stopping", pid)
     assert masters.launch("shutdown", "-n", "test", "--kill").wait() == 0
+    master.wait()
 
 
 @pytest.mark.parametrize("step", [1, -1])

@@ -148,7 +148,7 @@ def test_killed_master_leaves_no_children_of_an_exited_daemon(masters, domain_ty
 
 @each_domain_type
 def test_stop_signal_is_delivered_once(masters, domain_type):
-    master = start(masters, domain_type, "say_signals.py USR1", stop_timeout="1")
+    master = start(masters, domain_type, "say_signals.py USR1", stop_timeout="2500ms")
     master.wait_started("web")
     assert master.stop() == 0
     assert sum(line == "got SIGTERM" for line in master.lines) == 1
@@ -434,9 +434,9 @@ def test_empty_cgroup_tree_of_a_killed_master_is_removed_by_any_later_master(mas
     (left,) = masters.cgroups()
     guard = first.guard()
     first.signal(signal.SIGSTOP)  # or it starts another guard
-    send(guard, signal.SIGKILL)
+    kill_all([guard])
     first.kill()
     first.wait_family_gone()
     other = masters.start("attach-daemon = sleep 1000", name="other.ini")
-    assert not left.exists()
+    wait_until(lambda: not left.exists())  # the master of another test may be removing it
     assert other.stop() == 0

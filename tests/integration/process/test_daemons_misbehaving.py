@@ -8,7 +8,9 @@ import resource
 import signal
 import sys
 import time
+from array import array
 from pathlib import Path
+from termios import FIONREAD
 
 import pytest
 
@@ -279,17 +281,20 @@ def fill_pipe(read_fd):
             pass
 
 
+def count_unread(fd):
+    """Return the number of bytes in a pipe."""
+    size = array("i", [0])
+    fcntl.ioctl(fd, FIONREAD, size)
+    return size[0]
+
+
 def wait_full(read_fd, minimum=2048):
     """Wait until a pipe holds more than `minimum` bytes and has stopped growing."""
-    from array import array
-    from termios import FIONREAD
-
     seen, same = -1, 0
     for _ in attempts("the pipe did not fill", interval=0.05):
-        size = array("i", [0])
-        fcntl.ioctl(read_fd, FIONREAD, size)
-        same = same + 1 if size[0] == seen and size[0] > minimum else 0
-        seen = size[0]
+        size = count_unread(read_fd)
+        same = same + 1 if size == seen and size > minimum else 0
+        seen = size
         if same == 5:
             return
 
@@ -311,7 +316,7 @@ def test_dropped_lines_are_counted(masters):
     fifo = os.open(masters.directory / "fifo", os.O_WRONLY)
     for _ in range(120):
         os.write(fifo, b"s")
-        time.sleep(0.005)  # each in a separate loop iteration
+        wait_until(lambda: not count_unread(fifo))  # each in a separate loop iteration
     os.close(fifo)
     text = b""
     while b"did not keep up" not in text:

@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import resource
+import select
 import signal
 import subprocess
 import time
@@ -100,6 +101,7 @@ def later(seconds: float) -> int:
 
 def synchronize(guard: GuardProcess, kill_fd: int) -> None:
     """Wait until the guard has processed all messages, by sending one that gets a response."""
+    wait_for(guard.channel_fd, select.POLLOUT)  # `add` waits only one second
     guard.add(0xFFFFFFFF, kill_fd, deadline=1)
     wait_for(guard.channel_fd)
     assert guard.receive() == KillDeadlineExpired(0xFFFFFFFF)
@@ -241,6 +243,7 @@ def test_guard_when_added_again_replaces(guard, domain, harmless):
 def test_guard_when_full_reports_an_error(guard, harmless):
     resource.prlimit(guard.pid, resource.RLIMIT_NOFILE, (2048, 2048))
     for number in range(MAX_DOMAINS):
+        wait_for(guard.channel_fd, select.POLLOUT)
         guard.add(number, harmless)
     guard.add(5000, harmless)
     wait_for(guard.channel_fd)
@@ -279,14 +282,15 @@ def test_guard_counts_suspended_time(guard):
 
 
 def test_guard_does_not_kill_if_it_reads_a_timely_renewal_late(guard, domain):
-    guard.add(7, domain.kill_fd, deadline=later(0.1), acknowledge=True)
+    deadline = later(2.5)  # must not expire before the guard is suspended
+    guard.add(7, domain.kill_fd, deadline=deadline, acknowledge=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
     with suspended(guard.pid):
         for _ in range(3):  # one message is always read before the timer is checked
-            guard.renew(7, deadline=later(0.1))
+            guard.renew(7, deadline=deadline)
         guard.renew(7, deadline=later(3600), acknowledge=True)
-        assert not poll_fd(guard.channel_fd, timeout_ms=300)
+        assert not poll_fd(guard.channel_fd, timeout_ms=2600)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
     assert domain.is_alive()

@@ -266,7 +266,7 @@ def environ_of(master, name: str = "web") -> dict[str, str]:
     on_its_way = f"{name} is still on its way to its exec"
     wait_until(lambda: name_of(master.pid_of(name)) == "sleep", on_its_way)
     pid = master.pid_of(name)
-    data = read_environ(str(pid))
+    data = wait_until(lambda: read_environ(str(pid)), on_its_way)
     return dict(each.decode().split("=", 1) for each in data.split(b"\0") if each)
 
 

@@ -95,8 +95,8 @@ def test_process_started_after_the_stop_signal_is_signaled(masters, domain_type,
     os.mkfifo(fifo)
     script.write_text(
         f"""#!/bin/sh
+        sleep 1000 &  # before the trap, whose handler would discard a signal in the new child
         trap '{GENTLE} two {fifo} & read line < {fifo}; exit' TERM
-        sleep 1000 &
         echo one settled
         wait
         """

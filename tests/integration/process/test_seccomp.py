@@ -14,7 +14,7 @@ import pytest
 from lowsuper.core.spec import syscalls
 from lowsuper.process.plan import FdSource
 from tests.support.jails import find_jail_init, make_root
-from tests.support.masters import children_of, cmdline_of, needs_root, status_of
+from tests.support.masters import children_of, needs_root, status_of, wait_cmdline
 from tests.support.spawning import NULL, make_plan, run_helper
 
 pytestmark = [
@@ -125,7 +125,7 @@ def test_unprivileged_master_sets_no_new_privs(call_results):
 def daemon_of(master, first, name):
     """Return the pid of a daemon, a child of the shim that the master in the jail has."""
     (found,) = [
-        pid for shim in children_of(first) for pid in children_of(shim) if name in cmdline_of(pid)
+        pid for shim in children_of(first) for pid in children_of(shim) if name in wait_cmdline(pid)
     ]
     return found
 

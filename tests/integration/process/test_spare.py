@@ -60,6 +60,7 @@ def wait_spares(master, *names, besides=()):
 def crash(masters, master, name):
     """Kill a daemon; return the pid and the self-description of the next instance."""
     path = masters.directory / f"{name}.shown"
+    shown(path)
     path.unlink()
     os.kill(master.pid_of(name), signal.SIGKILL)
     return master.wait_started(name), shown(path)

@@ -25,6 +25,7 @@ from tests.support.masters import (
     read_environ,
     status_of,
 )
+from tests.support.polling import wait_until
 from tests.support.puppets import Puppet
 from tests.support.readiness import LINUX, expect_idle, expect_ready, expect_unready
 
@@ -187,6 +188,11 @@ def test_daemon_cannot_notify_for_another_daemon(open_masters, puppet):
         other.close()
 
 
+def wait_environ(pid):
+    """Return the environment of a new daemon, which is empty until execve(2) completes."""
+    return wait_until(lambda: read_environ(str(pid)))
+
+
 def test_socket_is_passed_only_when_configured(open_masters, puppet):
     more = "attach-daemon2 = name=none,cmd=sleep 1000\n"
     more += "attach-daemon2 = name=dog,cmd=sleep 1000,watchdog=1h\n"
@@ -196,11 +202,7 @@ def test_socket_is_passed_only_when_configured(open_masters, puppet):
     master.wait_all(*(Event("DaemonStarted", name=name) for name in ("none", "dog", "puppet")))
     master.wait_ready()
     none, dog, own = (
-        dict(
-            word.split(b"=", 1)
-            for word in read_environ(str(master.pid_of(name))).split(b"\0")
-            if word
-        )
+        dict(word.split(b"=", 1) for word in wait_environ(master.pid_of(name)).split(b"\0") if word)
         for name in ("none", "dog", "puppet")
     )
     assert not {b"NOTIFY_SOCKET", b"WATCHDOG_USEC", b"WATCHDOG_PID"} & none.keys()
@@ -236,7 +238,7 @@ def test_daemon_with_a_private_root_gets_an_abstract_socket(open_masters):
     (root / "bin" / "busybox").chmod(0o755)
     text = f"[daemon:web]\ncommand = /bin/busybox sleep 1000\nroot = {root}\nnotify_access = main\n"
     master = open_masters.start(text)
-    environ = read_environ(str(master.pid_of("web")))
+    environ = wait_environ(master.pid_of("web"))
     assert re.search(rb"NOTIFY_SOCKET=@lowsuper/notify/[0-9a-f]{16}\0", environ + b"\0")
 
 
@@ -318,7 +320,8 @@ def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
     master.wait_started("puppet")
     master.wait_output("puppet at work")
     puppet.send("notify WATCHDOG_USEC=100000")
-    master.wait_event("WatchdogExpired", name="puppet", silence=re.compile("1.*"))
+    at_least_100_ms = re.compile(r"(?:\d{3}\S* ms|\S+ s)")
+    master.wait_event("WatchdogExpired", name="puppet", silence=at_least_100_ms)
 
 
 @pytest.mark.timing  # the daemon must start within the watchdog timeout
