@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from lowsuper.core.base.record import Record
@@ -120,12 +121,11 @@ class Agent:
             message = messages.decode(data, messages.FROM_AGENT)
             self.received.append(message)
             self.times.append(now())
-            if self.answers and isinstance(message, messages.Lease):
-                self.send(messages.BusyReport(message.legion, True, message.until))
-            elif self.answers and isinstance(message, messages.Resign):
-                self.send(
-                    messages.BusyReport(message.legion, False, self.last(messages.Lease).until)
-                )
+            if self.answers and isinstance(message, messages.Lease | messages.Resign):
+                is_busy = isinstance(message, messages.Lease)
+                until = self.last(messages.Lease).until
+                with suppress(ConnectionError):  # the agent may have been killed since it wrote
+                    self.send(messages.BusyReport(message.legion, is_busy, until))
 
     def send(self, message: Record) -> None:
         self.channel.send(messages.encode(message))
