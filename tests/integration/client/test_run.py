@@ -123,7 +123,8 @@ def test_setup_errors_have_distinct_exit_codes(run, tmp_path):
 def test_daemon_output_goes_to_stderr(run):
     text = 'attach-daemon = sh -c "echo daemon; touch {T}/there; exec sleep 1000"\n'
     text += "exec-as-root = echo hook\n"
-    result = run(text + READY.replace("touch {T}/there; ", ""), "echo", "command")
+    text += "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/there\n"
+    result = run(text, "echo", "command")
     assert result.stdout == "command\n"
     assert {"daemon", "hook"} <= set(result.stderr.splitlines())
 
