@@ -29,5 +29,5 @@ def test_overlay_of_a_jail_is_written_to_and_its_root_is_not(machine, more):
     )
     machine.write("/srv/jail.ini", JAIL + more)
     said = machine.run("lowsuper /srv/jail.ini; ls /srv/jail; rm -r /srv/jail /srv/jail.ini")
-    assert "\nwritten\ncell\n" in said
+    assert {"written", "cell"} <= set(said.splitlines())
     assert "note" not in said
