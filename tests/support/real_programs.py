@@ -221,7 +221,7 @@ PLACES = {
     "valor": ":9191 90 ",
     "sidekiq": "= bundle exec sidekiq --timeout 25",
     "redis": "redis://127.0.0.1:6379/0",
-    "backups": "/var/backups/app",
+    "backups": "/var/backups",
     "dump": "= pg_dump",
     "cache": "/var/cache/app",
     "jail": "/srv/guests/:guests",

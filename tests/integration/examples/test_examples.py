@@ -348,7 +348,7 @@ def test_sidekiq_job_interrupted_by_a_restart_is_completed(open_masters):
 @pytest.mark.slow
 def test_scheduled_jobs(open_masters):
     directory = open_masters.directory
-    for name in ("cache", "backups"):
+    for name in ("cache", "backups", "backups/app"):
         (directory / name).mkdir(mode=0o777)
         (directory / name).chmod(0o777)
     old = directory / "cache" / "old"
@@ -366,7 +366,7 @@ def test_scheduled_jobs(open_masters):
         assert client.daemon("backup")["state"] == "scheduled"
         client.done("start", "backup", "tidy")
     wait_file(old, gone=True)
-    wait_text(directory / "backups" / "app.sql", "CREATE TABLE public.notes")
+    wait_text(directory / "backups/app/app.sql", "CREATE TABLE public.notes")
     assert master.stop() == 0, master.text
 
 
