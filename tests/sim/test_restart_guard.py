@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.core.master import trials
+from lowsuper.core.master.watched_files import retry_refused
 from lowsuper.core.report.log_events import RequestIgnored
 from tests.sim.scenario import Control, Operator
 
@@ -86,6 +88,21 @@ def test_refused_change_outlasts_the_reload_of_a_smart_daemon():
     keys = "migrate: restart=never; web: pidfile=/web.pid daemonize=true"
     operator = play(*FAIL, "touch /stamp", "install migrate", keys=keys)
     assert "start web" in operator.play("reload")
+
+
+def test_refused_change_waits_while_the_master_or_its_daemon_is_busy():
+    supervisor = play(*FAIL, "touch /stamp").master.supervisor
+    idle = supervisor.master.replace(failed_oneshots=frozenset())
+
+    def waits(state, *, may_restart=True):
+        result = retry_refused(supervisor.spec, state, supervisor.states, may_restart=may_restart)
+        return result == (state, ())
+
+    assert not waits(idle)
+    assert waits(idle, may_restart=False)
+    assert waits(trials.begin(idle, ["web"]))
+    assert waits(idle.with_order(restarting=frozenset({"web"})))
+    assert waits(idle.with_order(restart_waiting=frozenset({"web"})))
 
 
 def test_oneshot_may_restart_its_dependent_despite_its_earlier_failure():
