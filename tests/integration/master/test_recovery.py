@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 
@@ -138,7 +139,8 @@ def test_auto_revert_restores_the_previous_generation(masters, keys):
         return (
             f"auto-revert = true\nenv = V={version}\n[daemon:web]\nready = fd:4\n{QUICK}{keys}\n"
             f"log = {masters.directory}/{version}.log\nlog_maxsize = 1m\n"
-            'command = echo v$V; [ $V = 1 -o "$REPLICA" = 1 ] && echo >&4 && exec sleep 1000\n'
+            'command = [ $V = 1 -o "$REPLICA" = 1 ] && echo >&4 && '
+            "while echo v$V-$REPLICA; do sleep 0.1; done\n"
         )
 
     masters.start(text(1))
@@ -148,7 +150,14 @@ def test_auto_revert_restores_the_previous_generation(masters, keys):
         apply_badly(client, masters, text(2))
         versions = [b"V=1" in read_environ(pid).split(b"\0") for pid in serving(client).values()]
         assert versions == [True] * count
-        assert "v1" not in (masters.directory / "2.log").read_text()
+        # The logger changes files in its own time, so the first line may reach either of them.
+        # An overlap needs no revert, and its old instance shares the FIFO of the new one.
+        log = masters.directory / ("2.log" if "overlap" in keys else "1.log")
+        size = log.stat().st_size
+        wait_until(
+            lambda: len(set(re.findall("v1-.*\n", log.read_text()[size:]))) == count,
+            f"{log} is not in use",
+        )
         assert len(client.diff()["changed"]) == count
         assert "failed" in {each.rollout for each in client.status().values()}
         assert run(masters, "is-ready", "web") == (0, "ready\n" * count)
