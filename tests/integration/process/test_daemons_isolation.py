@@ -17,6 +17,7 @@ from lowsuper.core.base.units import SECOND
 from tests.support.events import killed
 from tests.support.masters import IS_ROOT, NOBODY, Master, is_alive, need, needs_root
 from tests.support.mounts import MountSnapshot
+from tests.support.polling import wait_until
 
 
 def read_proc(pid, name):
@@ -387,6 +388,9 @@ def test_smart_daemon_in_a_root_is_adopted_by_the_next_master(masters, root, pid
         """
     first = masters.start(text)
     web = first.pid_of("web")
+    if pid:  # the namespace dies with the master until its init has detached; see keeper.c
+        init = int(status_of(web)["PPid"])
+        wait_until(lambda: os.readlink(f"/proc/{init}/fd/2") == os.devnull)
     first.kill()
     second = masters.start(text)
     assert second.pid_of("web") == web
