@@ -60,6 +60,9 @@ if TYPE_CHECKING:
 
         log: MasterLog
 
+        def wait_for_ring(self, spec: DaemonSpec) -> None:
+            """Wait briefly until `tail` includes the output that is on its way to a ring buffer."""
+
         def tail(self, spec: DaemonSpec, lines: int) -> bytes:
             """Return a daemon's last output lines; raise LowsuperError if they are unavailable."""
 
@@ -210,6 +213,7 @@ class OutputReader:
     def mark_failure(self, spec: DaemonSpec, stamp: str) -> FailureMark:
         """Return the present end of a daemon's output."""
         if not _logs_to_file(spec):
+            self._master.wait_for_ring(spec)
             with suppress(LowsuperError):
                 return FailureMark(stamp, self._master.tail(spec, SEARCHED_LINES))
         return FailureMark(stamp, b"")
@@ -237,6 +241,7 @@ class OutputReader:
         if _logs_to_file(spec):
             data = yield from self._workers.gather(connection, lambda _: iter((read(),)), timeout)
         else:
+            self._master.wait_for_ring(spec)
             data = read()
         if not data:
             return [], f"{spec.name}: cannot read the log: {timeout_message(timeout)}"

@@ -1,11 +1,15 @@
-"""Wait for a slow reader of the master's output while the master exits."""
+"""Wait for output in transit: briefly while the master runs, and for longer while it exits."""
 
 from __future__ import annotations
 
-from time import monotonic
+from time import monotonic, sleep
 
 from lowsuper.linux.native import lib
 from lowsuper.linux.primitives import _signal
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 TIMEOUT = 30.0
 """Seconds without progress after which the remaining output is dropped."""
@@ -15,6 +19,7 @@ EXIT_TIMEOUT_MS = 250
 """How long a running master waits for the last output of a daemon that has exited."""
 STALL_SECONDS = 5.0
 """The minimum time between two such waits that expire."""
+POLL_SECONDS = 0.0001
 MIN_SLEEP, MAX_SLEEP = 0.001, 0.05
 STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
 
@@ -22,6 +27,24 @@ STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
 def count_unread(fd: int) -> int:
     """Return the number of bytes in a pipe, or 0 if `fd` does not support FIONREAD."""
     return max(lib.lowsuper_unread_bytes(fd), 0)
+
+
+class BriefWait:
+    """Limits the time for which a running master polls a process that writes logs."""
+
+    _stalled_until = 0.0
+
+    def attempts(self) -> Iterator[None]:
+        """Yield at growing intervals for `EXIT_TIMEOUT_MS`, or only once after a recent timeout."""
+        began = monotonic()
+        while True:
+            yield
+            now = monotonic()
+            if now - began > EXIT_TIMEOUT_MS / 1000:
+                self._stalled_until = now + STALL_SECONDS
+            if now < self._stalled_until:
+                return
+            sleep(max(POLL_SECONDS, (now - began) / 4))
 
 
 class DrainTimeout:

@@ -273,6 +273,11 @@ class LoggerClient:
         path = f"{self._connection.directory}/{name}.ring"
         return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), 0
 
+    def count_incoming(self, name: str) -> int:
+        """Return the number of bytes in a daemon's FIFO, or 0 if no logger reads it."""
+        stream = self._streams.get(name)
+        return count_unread(stream.read_fd) if stream is not None and stream.is_added else 0
+
     def subscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Register a callback for new output; `request_notification` arms it."""
         self._subscribers.setdefault(name, []).append(callback)

@@ -7,12 +7,11 @@ keeps the log with which it started. An immediate restart reuses the FIFO of the
 from __future__ import annotations
 
 import os
-import time
 from contextlib import suppress
 from select import POLLHUP, POLLIN, poll
 from stat import S_ISVTX
 
-from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS
+from lowsuper.log.drain import BriefWait
 from lowsuper.log.streams import RUN_SEPARATOR, STDERR_SUFFIX, daemon_of
 
 TYPE_CHECKING = False
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from lowsuper.log.logger_stream import LoggerStream
     from lowsuper.log.streams import LogStream
 
-POLL_SECONDS = 0.0001
 SERIAL_LIMIT = 16**7  # the longest name leaves seven digits of LOWSUPER_LOG_NAME_SIZE
 
 
@@ -31,7 +29,7 @@ class RunFifos:
     def __init__(self, logger: LoggerClient) -> None:
         self.logger = logger
         self._idle: set[LoggerStream] = set()  # found idle in this loop iteration
-        self._stalled_until = 0.0
+        self._wait = BriefWait()
         self._serial = int.from_bytes(os.urandom(4))  # unlike those of earlier masters
 
     def acquire(self, log: LogStream) -> LoggerStream:
@@ -66,17 +64,14 @@ class RunFifos:
 
     def _wait_idle(self, fd: int) -> bool:
         """Return whether a FIFO has no writer and its lines are in the log; see `fifo.c`."""
-        poller, began = poll(), time.monotonic()
+        poller = poll()
         poller.register(fd, POLLIN)
-        while (events := poller.poll(0)) and events[0][1] & POLLHUP:
-            if not (events[0][1] & POLLIN or os.fstat(fd).st_mode & S_ISVTX):
+        for _ in self._wait.attempts():
+            events = dict(poller.poll(0)).get(fd, 0)
+            if not events & POLLHUP:
+                return False
+            if not (events & POLLIN or os.fstat(fd).st_mode & S_ISVTX):
                 return True
-            now = time.monotonic()
-            if now - began > EXIT_TIMEOUT_MS / 1000:
-                self._stalled_until = now + STALL_SECONDS
-            if now < self._stalled_until:
-                break
-            time.sleep(max(POLL_SECONDS, (now - began) / 4))
         return False
 
     def release_idle(self) -> None:

@@ -193,6 +193,12 @@ def open_unrotated(stream: LogStream) -> int:
         raise pathpolicy.wrap("log", stream.path, error) from None
 
 
+def measure_ring(fd: int, offset: int) -> tuple[int, int]:
+    """Return the total bytes written to a ring buffer, and the most that are being added."""
+    _, reserved, total, _ = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
+    return total, max(reserved - total, 0)
+
+
 def read_ring(fd: int, start: int = 0, offset: int = 0) -> tuple[bytes, int]:
     """Return a ring buffer's data from stream position `start`, and the total bytes written.
 

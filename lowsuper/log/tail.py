@@ -16,7 +16,7 @@ from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import move_high
 from lowsuper.linux.safepath import locate_file
-from lowsuper.log.streams import read_ring, uses_logger
+from lowsuper.log.streams import measure_ring, read_ring, uses_logger
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.paths import PathUse
     from lowsuper.linux.inotify import FileWatcher
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.drain import BriefWait
 
     class RingBufferSource(Protocol):
         """Access to in-memory daemon output, implemented by `log.logger` and `log.tee`."""
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
 
         def open_ring(self, name: str) -> tuple[int, int]:
             """Return a descriptor and offset for a daemon's ring buffer. The caller closes it."""
+
+        def count_incoming(self, name: str) -> int:
+            """Return how many bytes of a daemon's output this source is about to read."""
 
         def subscribe(self, name: str, callback: Callable[[], None]) -> None:
             """Register a callback for new output; `request_notification` arms it."""
@@ -99,6 +103,23 @@ def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int)
         if newlines >= lines or size >= MAX_TAIL_BYTES:
             break
     return _last_lines(b"".join(reversed(parts)), lines)
+
+
+def wait_for_ring(spec: DaemonSpec, rings: RingBufferSource, wait: BriefWait) -> None:
+    """If a daemon has a ring buffer, wait until that has the output so far; see `tail`."""
+    if _find_destination(spec, rings)[0] != "ring":
+        return
+    fd, offset = _open_ring(spec.name, rings)
+    with closing_fd(fd):
+        end = None  # later output must not prolong the wait
+        for _ in wait.attempts():
+            # Measure in the direction of the flow, so that moving bytes are not missed.
+            incoming = rings.count_incoming(spec.name)
+            total, being_added = measure_ring(fd, offset)
+            expected = total + being_added + incoming
+            end = expected if end is None else min(end, expected)
+            if total >= end:
+                return
 
 
 def has_overflowed(spec: DaemonSpec, rings: RingBufferSource | None) -> bool:

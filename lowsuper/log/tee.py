@@ -29,6 +29,7 @@ from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.log.backlog import OUTPUTS, OutputBacklog, measure_blockage, take_loss
+from lowsuper.log.drain import count_unread
 from lowsuper.log.losses import OutputLosses
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
@@ -367,6 +368,12 @@ class TeeClient:
     def open_ring(self, name: str) -> tuple[int, int]:
         """Return a descriptor and offset for a daemon's ring buffer. The caller closes it."""
         return os.dup(self._memory), self._daemon_pipes[name].slot * SLOT_BYTES
+
+    def count_incoming(self, name: str) -> int:
+        """Return the number of bytes in a daemon's pipes, or 0 if the tee is missing or blocked."""
+        if self._channel is None or self.measure_blockage():
+            return 0
+        return sum(count_unread(fd) for _, fd, _ in self._daemon_pipes[name].pipes)
 
     def subscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Register a callback for new output; `request_notification` arms it."""

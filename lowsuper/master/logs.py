@@ -6,11 +6,12 @@ import os
 from contextlib import suppress
 from resource import RLIMIT_NOFILE, getrlimit
 
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.spec.model import is_rotated
 from lowsuper.linux import inotify
 from lowsuper.linux.safepath import locate_file
 from lowsuper.log import streams
-from lowsuper.log.drain import DrainTimeout
+from lowsuper.log.drain import BriefWait, DrainTimeout
 from lowsuper.log.master import find_backup, format_rfc3339
 from lowsuper.log.tee import TeeClient, captured_daemons, muted_daemons
 
@@ -55,6 +56,7 @@ class LogManager:
         self._find_probe_relays = find_probe_relays
         self._runtime, self._log, self._users = runtime, runtime.log, users
         self._drain: DrainTimeout | None = None
+        self._ring_wait = BriefWait()
         self._log.on_redirect = self._on_redirect
         runtime.watch_log(self._reopen_unrotated)
 
@@ -213,6 +215,17 @@ class LogManager:
         """Reopen the moved files of all relays, and return whether any relay has a file."""
         results = [each.reopen() for each in self._list_relays()]
         return any(results)
+
+    def wait_for_ring(self, spec: DaemonSpec) -> None:
+        """Wait briefly until `tail` includes the output that is on its way to a ring buffer.
+
+        Only the report of a failure needs that, so `flush_output` does not delay a restart for it.
+        """
+        from lowsuper.log.tail import wait_for_ring
+
+        if (rings := self.find_rings(spec)) is not None:
+            with suppress(LowsuperError):  # `tail` raises it again
+                wait_for_ring(spec, rings, self._ring_wait)
 
     def tail(self, spec: DaemonSpec, lines: int) -> bytes:
         """Return the last lines of a daemon's output.

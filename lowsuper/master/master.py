@@ -117,6 +117,7 @@ class MasterProcess:
         self.losses = context.report.losses
         self.take_preview = self.reloader.take_preview
         self.tail, self.follow = self.logs.tail, self.logs.follow
+        self.wait_for_ring = self.logs.wait_for_ring
         self.describe_older = self.logs.describe_older
         if not isinstance(config_source, ConfigLoader):
             config_source.post = supervisor.post

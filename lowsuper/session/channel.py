@@ -423,6 +423,7 @@ class RunnerChannel:
             report.append(f"earlier: {conflict}")
         report.append(f"command: {spec.command.text}")
         self._master.logs.flush_output(name)
+        self._master.wait_for_ring(spec)
         try:
             output = split_lines(self._master.tail(spec, SEARCHED_LINES))
         except (LowsuperError, OSError):

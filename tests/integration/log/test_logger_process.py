@@ -23,10 +23,10 @@ from lowsuper.linux.loop import EventLoop
 from lowsuper.log.drain import count_unread
 from lowsuper.log.logger import LoggerClient
 from lowsuper.log.master import MasterLog
-from lowsuper.log.tail import LogFollower, NoOutputError, tail
+from lowsuper.log.tail import LogFollower, NoOutputError, tail, wait_for_ring
 from lowsuper.process.plan import UserIdentity
 from tests.support.effort import times
-from tests.support.masters import children_of, wait_child, wait_gone
+from tests.support.masters import children_of, status_of, wait_child, wait_gone
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("root")
@@ -427,6 +427,36 @@ def test_concurrent_second_master_is_refused(bench, place):
     bench.logger = first
     bench.write("web", b"one\n")
     bench.wait_content(place / "web.log", b"one\n")
+
+
+def test_wait_for_a_late_logger_ends_although_output_continues(bench):
+    spec = daemon("web", OutputTarget("ring", size=4096))
+    bench.use(spec)
+    bench.write("web", b"starting\n")
+    wait_until(lambda: tail(spec, 1, bench.logger, 0))
+    pid = wait_child(os.getpid(), "lowsuper-logger")
+
+    def write_while_stopped(line):
+        wait_until(lambda: status_of(pid)["State"].startswith("S"))  # not in the middle of a read
+        os.kill(pid, signal.SIGSTOP)
+        wait_until(lambda: status_of(pid)["State"].startswith("T"))
+        bench.write("web", line)
+
+    class LateLogger:
+        def attempts(self):
+            yield
+            os.kill(pid, signal.SIGCONT)
+            wait_until(lambda: b"module" in tail(spec, 1, bench.logger, 0))
+            write_while_stopped(b"later\n")
+            yield
+            pytest.fail("later output prolonged the wait")
+
+    try:
+        write_while_stopped(b"no such module\n")
+        wait_for_ring(spec, bench.logger, LateLogger())
+        assert tail(spec, 1, bench.logger, 0) == b"no such module\n"
+    finally:
+        os.kill(pid, signal.SIGCONT)
 
 
 def test_ring_keeps_recent_output_and_notifies_followers(bench, place):
