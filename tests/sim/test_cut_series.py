@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain, cycle, repeat
+
 import pytest
 
 from lowsuper.core.base.units import SECOND
@@ -28,11 +30,11 @@ class Site(SimulatedMaster):
     def _run_check(self, name, check):
         if self.checks.get(name) is check:
             del self.checks[name]
-            detail, cause = self._respond()
+            detail, cause = self._respond(name)
             self.timeouts += cause == TIMED_OUT
             self.post(name, HealthCheckResult(check[1], detail, cause=cause))
 
-    def _respond(self):
+    def _respond(self, _name):
         if sum(self.time - at < 60 * SECOND for at in self.accepted) >= self.limit:
             return "429", RATE_LIMITED
         self.accepted.append(self.time)
@@ -79,3 +81,31 @@ def test_429_counts_again_after_a_minute():
 
 def test_release_without_any_other_response_fails():
     assert Site(0).deploy(GOOD, 40) == {None}
+
+
+OK, ERROR, REFUSED = ("", ""), FAILURES[BROKEN], ("429", RATE_LIMITED)
+
+
+class ScriptedSite(Site):
+    """The probes of a series get these responses, and all other probes succeed."""
+
+    def __init__(self, responses):
+        self.responses = responses
+        super().__init__(limit=None)
+
+    def _respond(self, name):
+        return next(self.responses) if self.supervisor.states[name].series else OK
+
+
+@pytest.mark.parametrize(("response", "result"), [(OK, GOOD), (ERROR, None)])
+def test_limit_without_a_burst_does_not_leave_the_verdict_to_the_old_process(response, result):
+    site = ScriptedSite(chain([OK, REFUSED] * 3, cycle([response, REFUSED])))
+    assert site.deploy(GOOD, 90) == {result}
+    assert not site.supervisor.master.deployment.in_progress
+
+
+def test_one_response_decides_if_no_other_comes_for_a_minute():
+    site = ScriptedSite(chain([OK], repeat(REFUSED)))
+    assert site.deploy(GOOD, 50) == {GOOD, None}
+    assert set(serving(site.run(100 * SECOND)).values()) == {GOOD}
+    assert not site.supervisor.master.deployment.in_progress

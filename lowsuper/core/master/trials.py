@@ -40,6 +40,8 @@ _PER_PROCESS_READINESS = ("notify", "fd", "log", "file")
 _PROBES_PER_PROCESS = 15
 _MAX_PROBES = 100
 _RATE_LIMIT_WINDOW = 60 * SECOND
+# A limit without a burst admits one probe at a time, which an old process may well answer.
+_MIN_RESPONSES = 4
 
 
 def find_names(state: MasterState) -> NameSet:
@@ -220,9 +222,12 @@ def review_probe(
         return (_record_probe(excusing, name, series, event) if series else state), event
     # The trial of the previous replica may have left nothing of the limit.
     earlier = _list_probes(state, index_of(spec).siblings(name))[-series:] if series else []
-    if not earlier:
-        return state, None if now < state.excuse_429_until else event
     failures = [detail for detail in earlier if detail]
+    is_undecided = not failures and len(earlier) < _MIN_RESPONSES
+    if is_undecided and now < state.excuse_429_until:
+        return state, None
+    if not earlier:
+        return state, event
     has_failed = len(failures) / len(earlier) >= SERIES_FAILURES / series
     return excusing, event.replace(detail=failures[-1] if has_failed else "")
 
