@@ -302,6 +302,8 @@ def play(site: Site, seed: int) -> None:
     site.restart()
     site.master.wait_idle()
     fds = list_fds(site.master.pid)
+    # Another configuration may give a log a run FIFO, and a rotated log keeps its last one.
+    fds.update({each for each in fds if each.endswith(".fifo")})
     for number in range(ROUNDS):
         make_noise(site, f"{seed} {number}")
         site.write(site.text)
