@@ -181,7 +181,10 @@ class Machine:
         try:
             self.process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            raise MissingError("timed out waiting for the appliance to power off") from None
+            raise MissingError(
+                "timed out waiting for the appliance to power off; its power button needs the "
+                "modules evdev and button (on ARM, gpio_keys)"
+            ) from None
 
 
 def create_root_disks(output: Path) -> None:
