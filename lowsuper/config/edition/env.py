@@ -64,6 +64,12 @@ def _mark_variable(text: str, follower: str) -> str:
     return VARIABLE + text
 
 
+def close_variable(text: str) -> str:
+    """Put braces around a variable at the end of marked text, so that no text extends its name."""
+    before, sign, name = text.rpartition(VARIABLE)
+    return f"{before}{sign}{{{name}}}" if sign and not name.strip(_NAME_CHARACTERS) else text
+
+
 def hide_files(text: str) -> str:
     """Return a value without the text inside each `@(...)`, which may be a command."""
     offsets = [0, *(offset for span in find_references(text, "@") for offset in span), len(text)]

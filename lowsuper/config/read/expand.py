@@ -94,6 +94,11 @@ def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, 
     return found
 
 
+def is_variable_name(text: str) -> bool:
+    """Return whether the text inside `$(...)` is a name, unlike the shell command in `$(date)`."""
+    return text.isidentifier() and text.isupper()
+
+
 def list_placeholders(value: str) -> list[str]:
     """Return the names and operators inside each `%(...)` in a value."""
     return [word for part in value.split("%(")[1:] for word in part.partition(")")[0].split()]

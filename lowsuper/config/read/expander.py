@@ -46,7 +46,8 @@ class Expander:
     def expand_all(self) -> RequestGenerator[None]:
         """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""
         for index, option in enumerate(self._options.items):
-            self._replace(index, self._expand_references(option, "$", self._find_variable))
+            look_up_variable = self._find_with_default if option.base else self._find_variable
+            self._replace(index, self._expand_references(option, "$", look_up_variable))
         for index, option in enumerate(self._options.items):
             if not option.fixed and "@(" in option.value:
                 self._budget.position = option.origin
@@ -77,10 +78,10 @@ class Expander:
         def look_up(name: str) -> str | None:
             value = self._look_up(name, declared)
             return value and expand.replace_references(
-                value, "$", self._find_variable, self._budget
+                value, "$", self._find_with_default, self._budget
             )
 
-        option = option.replace(value=self._expand_references(option, "$", self._find_variable))
+        option = option.replace(value=self._expand_references(option, "$", self._find_with_default))
         value = self._expand_references(option, "%", lambda key: edition.compute(key, look_up))
         spans = [x for symbol in "%$@" for x in expand.find_references(value, symbol)]
         if spans:
@@ -88,6 +89,11 @@ class Expander:
             advice = "use only placeholders from earlier lines and variables that are set"
             self._report.warn(option.origin, f"{name} is left unexpanded", advice)
         return value
+
+    def _find_with_default(self, reference: str) -> str | None:
+        """Return the value of `$(NAME)` or `$(NAME:-default)` in edition 2."""
+        assert self._edition is not None
+        return self._edition.find_variable(reference, self._find_variable)
 
     def _look_up(self, name: str, indexes: Mapping[str, int]) -> str | None:
         """Return the value of a built-in placeholder, or of an option that `indexes` has."""
@@ -183,10 +189,10 @@ class Expander:
         """Warn once about each unset environment variable that a value references."""
         for begin, end in expand.find_references(value, "$"):
             name = value[begin + 2 : end - 1]
-            # A name that is not uppercase is probably a shell command, as in `$(date)`.
-            if name.isidentifier() and name.isupper() and name not in self._unset:
+            if expand.is_variable_name(name) and name not in self._unset:
                 self._unset.add(name)
-                if not value.endswith(f"=$({name})"):  # it may be part of a password
+                may_be_password = "_" not in name and not value.endswith(f"=$({name})")
+                if may_be_password:
                     name = secrets.quote(option.origin, name)
                 reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
                 alternative = " or with include-env" if option.base else ""  # only in edition 2
