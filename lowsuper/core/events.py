@@ -441,6 +441,7 @@ class SignalReceived(Record):
     signal: int
     is_hangup: bool = False  # the terminal in whose foreground the master ran has hung up
     reason: str = ""  # the request that the outer process of a jail passes on with this signal
+    forced: bool = False  # a stop signal stands for `shutdown --kill`
 
 
 class FifoCommand(Record):

@@ -404,6 +404,13 @@ LINES = [
     ),
     (ShutdownForced("SIGINT"), "SIGINT again: sending SIGKILL to all stopping daemons"),
     (
+        ShutdownForced("SIGINT", ("db",)),
+        (
+            "SIGINT again: sending SIGKILL to all stopping daemons, but stopping these smart "
+            "daemons normally: db; a third signal kills them too"
+        ),
+    ),
+    (
         ReloadStarted("asked for meanwhile", False),
         "deferred request: reloading; restarting all plain daemons",
     ),

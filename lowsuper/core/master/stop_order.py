@@ -18,6 +18,7 @@ from lowsuper.core.master.start_order import drop_waiting, find_stopped_smart
 from lowsuper.core.master.states import NONE, RELOAD, START, STOP
 from lowsuper.core.report.log_events import SmartWaitExpired
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import outlives_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -148,6 +149,15 @@ def expire_smart_wait(spec: MasterSpec, state: MasterState, now: Ns) -> Result:
     smart = tuple(sorted(waiting - state.order.stop_queue))
     plain = tuple(sorted((order.stopping | order.stop_queue) - order.stop_last))
     return state, (Log(SmartWaitExpired(smart, plain, SMART_WAIT)), *stops)
+
+
+def find_queued_smart(spec: MasterSpec, state: MasterState) -> NameSet:
+    """Return the smart daemons that a shutdown is going to stop, but has not signaled yet."""
+    queued = index_of(spec).select(state.order.stop_queue)
+    smart = [each for each in queued if each.pidfile is not None]
+    if state.smart_fate != STOP:
+        smart = [each for each in smart if not outlives_master(each)]
+    return frozenset(each.name for each in smart)
 
 
 def _select_waiting_smart(index: DaemonIndex, order: Ordering, eligible: set[str]) -> NameSet:

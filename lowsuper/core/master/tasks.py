@@ -15,6 +15,7 @@ from lowsuper.core.events import (
     AnnounceReady,
     Broadcast,
     CancelLoad,
+    Dispatch,
     DropPrivileges,
     ExitMaster,
     HookFinished,
@@ -36,7 +37,7 @@ from lowsuper.core.master import (
 )
 from lowsuper.core.master.conditions import is_going_down, is_ready
 from lowsuper.core.master.hooks import EXIT_HOOK
-from lowsuper.core.master.pending import select_autostart
+from lowsuper.core.master.pending import is_stopped, select_autostart
 from lowsuper.core.master.states import (
     BOOTING,
     DRAIN,
@@ -75,7 +76,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
     from lowsuper.core.master.hooks import HookStep
-    from lowsuper.core.master.states import Actions, Daemons, Result, Task
+    from lowsuper.core.master.states import Actions, Daemons, NameSet, Result, Task
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
@@ -242,12 +243,17 @@ def shut_down(
     *,
     requested: bool = True,
     already_down: int = 0,
+    kills_all: bool = False,
 ) -> Result:
     """Start a graceful shutdown or, on the second request, kill the remaining daemons.
+
+    A smart daemon that was still waiting for its turn has had no chance to save its data. The
+    second request therefore stops it normally, and only the third kills it.
 
     Args:
         requested: False if the master initiates the shutdown itself.
         already_down: The number of stopped daemons that `active_count` still includes.
+        kills_all: As a second request, it does not spare the smart daemons that are waiting.
     """
     if state.phase == ENDED:
         if requested:  # a second request also cancels the wait for a slow log reader
@@ -256,7 +262,9 @@ def shut_down(
     hook: Actions = (KillHook(),) if state.hook is not None else ()
     load: Actions = (CancelLoad(),) if state.reload.loading else ()
     if state.phase == STOPPING and state.forced_stop:
-        return state, hook  # each further request kills one hook, since any of them may hang
+        state, kills = _kill_spared(state, reason, daemons)
+        # Each further request kills one hook, since any of them may hang.
+        return state, (*kills, *hook)
     if state.phase == STOPPING and not state.stop_requested:
         # Race: the cause of the shutdown can coincide with the first request, as when an init
         # system signals the whole cgroup.
@@ -264,11 +272,9 @@ def shut_down(
             Log(RequestIgnored(reason, "the master is already shutting down")),
         )
     if state.phase == STOPPING:
-        # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
-        is_waiting = state.order.stop_queue or state.smart_fate == UNDECIDED
-        stop = (Broadcast(Stop()),) if index_of(spec).has_order or is_waiting else ()
-        state = state.replace(forced_stop=True).with_order(stop_queue=NONE)
-        return state, (Log(ShutdownForced(reason)), *stop, Broadcast(Kill()), *hook)
+        spared = NONE if kills_all else stop_order.find_queued_smart(spec, state)
+        state, kills = _kill_daemons(spec, state, reason, spared, daemons)
+        return state, (*kills, *hook)
     surviving = {
         each.name
         for each in spec.daemons
@@ -329,12 +335,37 @@ def _stop_daemons(
     return state, (*lookups, *stops)
 
 
+def _kill_daemons(
+    spec: MasterSpec, state: MasterState, reason: str, spared: NameSet, daemons: Daemons
+) -> Result:
+    """End the stop order, and kill all daemons but the `spared` ones, which stop normally."""
+    actions: list[MasterAction] = [Log(ShutdownForced(reason, tuple(sorted(spared))))]
+    # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
+    is_waiting = state.order.stop_queue or state.smart_fate == UNDECIDED
+    if index_of(spec).has_order or is_waiting:
+        actions.append(Broadcast(Stop()))
+    if spared:
+        killed = [name for name in daemons if name not in spared]
+        actions += (Dispatch(name, Kill()) for name in reversed(killed))
+    else:
+        actions.append(Broadcast(Kill()))
+    state = state.replace(forced_stop=True).with_order(stop_queue=NONE, stop_last=spared)
+    return state, tuple(actions)
+
+
+def _kill_spared(state: MasterState, reason: str, daemons: Daemons) -> Result:
+    """Kill the smart daemons that the second request has spared, if any is still stopping."""
+    if all(is_stopped(state, name, daemons) for name in state.order.stop_last):
+        return state, ()
+    return state.with_order(stop_last=NONE), (Log(ShutdownForced(reason)), Broadcast(Kill()))
+
+
 def force_shutdown(
     spec: MasterSpec, state: MasterState, reason: str, daemons: Daemons, now: Ns
 ) -> Result:
-    """Shut down immediately, as if two shutdown requests had arrived."""
-    state, first = shut_down(spec, state, reason, daemons, now)
+    """Shut down immediately, as if two shutdown requests had arrived, but spare no daemon."""
+    state, first = shut_down(spec, state, reason, daemons, now, kills_all=True)
     if state.forced_stop:
         return state, first
-    state, second = shut_down(spec, state, reason, daemons, now)
+    state, second = shut_down(spec, state, reason, daemons, now, kills_all=True)
     return state, (*first, *second)

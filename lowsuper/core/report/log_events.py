@@ -484,12 +484,13 @@ class SmartWaitExpired(Record):
 
 
 class ShutdownForced(Record):
-    """A second shutdown request made the master kill the remaining daemons."""
+    """A repeated shutdown request made the master kill the remaining daemons."""
 
     wire_name = "MasterKills"
     wire_fields = (("reason", "why"),)
 
     reason: str
+    spared: tuple[str, ...] = ()  # smart daemons that get their normal stop instead
 
 
 class ReloadStarted(Record):

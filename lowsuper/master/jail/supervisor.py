@@ -28,6 +28,7 @@ from lowsuper.core.events import (
     RestoreConfig,
     RunHook,
     SelectFifo,
+    SignalReceived,
     SmartFateChanged,
     WritePidfiles,
 )
@@ -170,7 +171,7 @@ class JailSupervisor:
     def _process_events(self) -> None:
         self._runner.check_remaining()
         while self._queue:
-            event = self._queue.pop(0)
+            event = self._mark_forced(self._queue.pop(0))
             now = self._loop.now()
             if isinstance(event, ConfigReloaded | ConfigRejected):
                 self._is_loading = False
@@ -188,6 +189,13 @@ class JailSupervisor:
         if self._handler is not None:
             self._handler.wake_waiters()
         self._notify_status()
+
+    def _mark_forced(self, event: Event) -> Event:
+        """Treat a second stop signal from `lowsuper run` as the request to kill all daemons."""
+        is_stopping_run = self.relay is not None and self._state.stops > 0
+        if is_stopping_run and isinstance(event, SignalReceived) and event.signal in STOP_SIGNALS:
+            return event.replace(forced=True)
+        return event
 
     def _notify_status(self) -> None:
         if self._state.goal == lifecycle.STOP:
@@ -286,8 +294,8 @@ class JailSupervisor:
                 self._start_jail()
             case lifecycle.StartJailedMaster():
                 self._runner.send_proceed(self._fate)
-            case lifecycle.SignalJail(signal=signal):
-                self._signal(signal)
+            case lifecycle.SignalJail(signal=signal, forced=forced):
+                self._signal(signal, forced=forced)
             case lifecycle.KillJail():
                 self._runner.kill()
             case lifecycle.SetJailTimer(at=None):
@@ -341,12 +349,12 @@ class JailSupervisor:
         self.inherited.disabled = tuple(sorted({*self.inherited.disabled, *stored}))
         self._runner.start()
 
-    def _signal(self, signal: int) -> None:
+    def _signal(self, signal: int, *, forced: bool) -> None:
         if signal in STOP_SIGNALS:
             with suppress(OSError):
                 if self._state.goal == lifecycle.RELOAD:
                     self.send(["fate", LEAVE, ""])
-                self.send(["reason", self._state.reason])
+                self.send(["reason", self._state.reason, str(int(forced))])
         self._runner.signal(signal)
 
     def _load_config(self) -> None:

@@ -286,7 +286,7 @@ def test_fifo_commands():
     assert Play().start().do(FifoCommand("q")) == [SignalJail(SIGTERM)]
     assert Play().start().do(FifoCommand("Q")) == [
         SignalJail(SIGTERM),
-        SignalJail(SIGINT),
+        SignalJail(SIGINT, forced=True),
         SetJailTimer(10 * SECOND),
     ]
 
