@@ -25,6 +25,7 @@ from lowsuper.control.discovery import (
     FLOCK,
     LOCK_TIMEOUT,
     NO_SOCKET,
+    PARENT_VARIABLE,
     POLL_INTERVAL,
     escape,
     find_unresolved_path,
@@ -337,6 +338,19 @@ def find_socket_path(spec: MasterSpec, instance_lock: InstanceLock) -> str:
     if not instance_lock.directory:
         return NO_SOCKET
     return spec.control_socket or f"{instance_lock.directory.rstrip('/')}/{instance_lock.name}.sock"
+
+
+def export_parent(spec: MasterSpec, instance_lock: InstanceLock, *, has_controller: bool) -> None:
+    """Set the variable by which daemons and hooks find this master.
+
+    Call this after `ConfigLoader` has copied the environment, and before `ExecContext` does.
+    """
+    path = find_socket_path(spec, instance_lock)
+    # `run` names its socket in another way, and early daemons start before the path is known.
+    if has_controller or path == NO_SOCKET:
+        os.environ.pop(PARENT_VARIABLE, None)
+    else:
+        os.environ[PARENT_VARIABLE] = f"{os.getpid()}:{os.path.abspath(path)}"
 
 
 def lock_instance(

@@ -6,11 +6,10 @@ import os
 from contextlib import closing
 
 from lowsuper.config.advice import diagnostics
-from lowsuper.control.discovery import NO_SOCKET, PARENT_VARIABLE
 from lowsuper.control.instance_lock import (
     AlreadyRunningError,
     InstanceLock,
-    find_socket_path,
+    export_parent,
     lock_instance,
 )
 from lowsuper.core.events import Boot
@@ -108,11 +107,7 @@ def _run_with_lock(
         instance_lock.write_holder()
         if spec.daemonize2:
             announce = ready
-    # `run` names its socket in another way, and early daemons start before the path is known.
-    if controller is None and (path := find_socket_path(spec, instance_lock)) != NO_SOCKET:
-        os.environ[PARENT_VARIABLE] = f"{os.getpid()}:{os.path.abspath(path)}"
-    else:
-        os.environ.pop(PARENT_VARIABLE, None)
+    export_parent(spec, instance_lock, has_controller=controller is not None)
     log = _open_log(spec, background)
     if instance_lock.problem:
         log.put(instance_lock.problem)
