@@ -134,19 +134,24 @@ class Launched(Client):
         names = [names] if isinstance(names, str) else list(names)
         self.request("signal", names=names, signal=signal, reset_delay=True)
 
-    def override(self, name: str, **keys: Value) -> AbstractContextManager[None]:
+    def override(
+        self, name: str, *, restart_dependents: bool = True, **keys: Value
+    ) -> AbstractContextManager[None]:
         """Return a context manager that runs a daemon with further keys at the end of its section.
 
         The values are those of a dictionary for `launch`. Entering and leaving the block both
         `apply` the configuration and wait until the daemon is ready. If that interrupts the daemon,
-        those that require it are stopped first, and started again afterwards.
+        those that require it are stopped first, and started again afterwards, unless
+        `restart_dependents` is false.
 
         Raises:
             ClientError: The daemon cannot start with these keys. It runs without them again.
             ValueError: A key or value cannot be represented.
         """
         section = write_sections({f"daemon:{name}": keys})
-        return self._overrides.hold(self, self.monitor, name, section, keys)
+        return self._overrides.hold(
+            self, self.monitor, name, section, keys, restart_dependents=restart_dependents
+        )
 
     def expose(self, port: int) -> AbstractContextManager[None]:
         """Return a context manager in which the daemons reach a TCP port of our 127.0.0.1.
