@@ -12,7 +12,7 @@ from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import discard, pathpolicy, safepath
-from lowsuper.linux.files import closing_fd, kernel_errors
+from lowsuper.linux.files import closing_fd, kernel_errors, unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
@@ -182,7 +182,8 @@ class Listener:
         with closing_fd(fd):
             status = os.fstat(fd)
             is_other = self._file_id not in ((0, 0), (status.st_dev, status.st_ino))
-            if is_other or not stat.S_ISSOCK(status.st_mode) or status.st_nlink != 1:
+            own_names = 2 if self._has_spare_name() else 1
+            if is_other or not stat.S_ISSOCK(status.st_mode) or status.st_nlink != own_names:
                 raise KernelError("bind", EADDRINUSE, name, "the socket file has been replaced")
             self._file_id = status.st_dev, status.st_ino
             if owner != (-1, -1):
@@ -216,13 +217,55 @@ class Listener:
 
     def is_file_intact(self) -> bool:
         """Return False if the socket file has been removed or replaced."""
-        if not self._name:
-            return True
+        return not self._name or self._is_named(self._name)
+
+    def _is_named(self, name: str) -> bool:
+        """Return whether a name in the socket's directory refers to the socket file."""
         try:
-            status = os.stat(self._name, dir_fd=self._dir_fd, follow_symlinks=False)
+            status = os.stat(name, dir_fd=self._dir_fd, follow_symlinks=False)
         except FileNotFoundError:
             return False
         return (status.st_dev, status.st_ino) == self._file_id
+
+    @property
+    def _spare_name(self) -> str:
+        return f".{self._name}.lowsuper"
+
+    def _has_spare_name(self) -> bool:
+        try:
+            return self._is_named(self._spare_name)
+        except OSError:  # the name may be too long
+            return False
+
+    def add_spare_name(self) -> None:
+        """Give an intact socket file a hidden second name for `restore_file`, or raise OSError."""
+        if self.is_file_intact() and not self._has_spare_name():
+            unlink_if_exists(self._spare_name, self._dir_fd)  # left by a killed master
+            self._link(self._name, self._spare_name)
+
+    def restore_file(self) -> None:
+        """Recreate a removed socket file from its spare name. Never replace another file.
+
+        Raises:
+            OSError: The file exists, has no spare name, or cannot be created.
+        """
+        self._link(self._spare_name, self._name)
+
+    def remove_spare_name(self) -> None:
+        """Undo `add_spare_name`, or raise OSError."""
+        if self._has_spare_name():
+            os.unlink(self._spare_name, dir_fd=self._dir_fd)
+
+    def _link(self, source: str, target: str) -> None:
+        """Give the socket file the name `target`, provided that it has the name `source`."""
+        # The directory's owner can replace `source` at any moment, so link the verified descriptor.
+        # The inode number cannot be reused, because a bound socket keeps its file in use.
+        fd = os.open(source, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._dir_fd)
+        with closing_fd(fd):
+            status = os.fstat(fd)
+            if (status.st_dev, status.st_ino) != self._file_id:
+                raise KernelError("link", EADDRINUSE, source, "the socket file has been replaced")
+            os.link(f"/proc/self/fd/{fd}", target, dst_dir_fd=self._dir_fd, follow_symlinks=True)
 
     def restore_directory(self) -> None:
         """Recreate the socket file's directory with its old owner and mode, if it is missing.
@@ -257,6 +300,7 @@ class Listener:
         if self._dir_fd < 0:
             return
         try:
+            self.remove_spare_name()
             if remove and self._name and self.is_file_intact():
                 os.unlink(self._name, dir_fd=self._dir_fd)
         except PermissionError:

@@ -18,6 +18,7 @@ from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.linux.listener import Listener, close_each, is_displaced, is_inherited, prebind
 from lowsuper.linux.native import poll_fd
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.socket_files import SocketFileGuard
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Endpoint
+    from lowsuper.linux.inotify import FileWatcher
     from lowsuper.process.plan import UserIdentity
 
 OPTION = "listen"
@@ -59,6 +61,7 @@ class ListenSockets:
         started: Callable[[], Mapping[str, DaemonSpec]],
         find_user: Callable[[DaemonSpec], UserIdentity | None],
         log_line: Callable[[str], None],
+        watcher: Callable[[], FileWatcher],
     ) -> None:
         """`started` returns the specification that each daemon was last started with."""
         self._started, self._find_user, self._log_line = started, find_user, log_line
@@ -67,8 +70,10 @@ class ListenSockets:
         self._displaced: set[Endpoint] = set()  # obsolete; their successors are not bound yet
         self._mode: int | None = None
         self._owners: dict[Endpoint, list[tuple[int, int]]] = {}  # of a socket file's daemons
+        self._guarded: set[Endpoint] = set()  # socket files of daemons with overlap or replicas
+        self._file_guard = SocketFileGuard(watcher, log_line)
 
-    def configure(self, spec: MasterSpec, users: Iterable[DaemonSpec]) -> None:
+    def configure(self, spec: MasterSpec, users: Collection[DaemonSpec]) -> None:
         """Apply a configuration: open new sockets and close those that none of `users` has.
 
         A failure is retried and reported when the daemon starts. The sockets of smart and legion
@@ -76,6 +81,9 @@ class ListenSockets:
         """
         has_new_mode, self._mode = spec.socket_mode != self._mode, spec.socket_mode
         wanted = {each.endpoint for daemon in users for each in daemon.listen}
+        sharing = [daemon for daemon in users if daemon.overlap or daemon.replica]
+        shared = {each.endpoint for daemon in sharing for each in daemon.listen}
+        self._guarded = {each for each in shared if each.kind == "unix"}
         obsolete = self._listeners.keys() - wanted
         close_each(self._close, obsolete)
         for listener in self._listeners.values() if has_new_mode else ():
@@ -115,6 +123,15 @@ class ListenSockets:
             if daemon.pidfile is not None:
                 self._persistent.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)
+
+    def guard_files(self, name: str, *, is_stopping: bool) -> None:
+        """While a daemon is stopping, put back the shared socket files that it removes."""
+        if not is_stopping:
+            self._file_guard.end(name)
+            return
+        endpoints = self._guarded.intersection(x.endpoint for x in self._started()[name].listen)
+        listeners = [self._listeners[each] for each in endpoints if each in self._listeners]
+        self._file_guard.begin(name, listeners)
 
     def _has_old_binder(self, daemon: DaemonSpec, endpoint: Endpoint) -> bool:
         """Return whether an old process that may have bound an address itself is to overlap."""
@@ -211,6 +228,7 @@ class ListenSockets:
             listener = self._listeners.get(each.endpoint)
             if listener is None:
                 continue
+            self._file_guard.catch_up(listener)
             if each.endpoint.port and _is_shut_down(listener):
                 # A TCP socket can listen again, without the privilege that bind(2) may need.
                 with suppress(OSError):

@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.daemon import Stopping
 from lowsuper.core.master import selection
 from lowsuper.core.spec.model import (
     STDIN_PIPE,
@@ -42,6 +43,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from lowsuper.core.daemon import State
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.image.overlays import OverlayManager
@@ -187,6 +189,11 @@ class StartPreparer:
             before_close(fd)
 
         self.listen_sockets.repair(spec, release)
+
+    def guard_socket_files(self, name: str, state: State) -> None:
+        """Follow a daemon's change of state; see `ListenSockets.guard_files`."""
+        if self._sockets is not None:
+            self._sockets.guard_files(name, is_stopping=isinstance(state, Stopping))
 
     def resume_sockets(self, spec: DaemonSpec) -> None:
         """Take over a daemon's listening sockets after a re-exec."""
@@ -342,7 +349,10 @@ class StartPreparer:
 
             context = self._context
             self._sockets = ListenSockets(
-                lambda: context.supervisor.specs, self._users.find, context.log_line
+                lambda: context.supervisor.specs,
+                self._users.find,
+                context.log_line,
+                lambda: context.watcher,
             )
         return self._sockets
 

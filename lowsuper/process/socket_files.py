@@ -1,0 +1,83 @@
+"""Put back a socket file that a stopping process removes while others still serve the socket.
+
+Many servers remove the file as they exit, even if they have inherited the socket. A socket cannot
+be bound again, and a file without a name cannot be linked, so the file has a spare name meanwhile.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from lowsuper.linux.listener import IN_ATTRIB
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.listener import Listener
+
+
+class _GuardedFile:
+    """The state of one socket file while its processes stop."""
+
+    def __init__(self) -> None:
+        self.stopping: set[str] = set()  # the names of these daemons
+        self.watch = 0  # see `FileWatcher.add`
+        self.problem = ""  # why the file has no spare name
+
+
+class SocketFileGuard:
+    """Guards each socket file from the start of a stop until no process with it is stopping."""
+
+    def __init__(self, watcher: Callable[[], FileWatcher], log_line: Callable[[str], None]) -> None:
+        self._watcher = watcher
+        self._log_line = log_line
+        self._files: dict[Listener, _GuardedFile] = {}
+
+    def begin(self, name: str, listeners: Iterable[Listener]) -> None:
+        """Guard a daemon's socket files. Call this before it gets its stop signal."""
+        for listener in listeners:
+            if listener not in self._files:
+                self._files[listener] = self._guard(listener)
+            self._files[listener].stopping.add(name)
+
+    def _guard(self, listener: Listener) -> _GuardedFile:
+        file = _GuardedFile()
+        _restore(listener)  # it may have been removed during a re-exec
+        try:
+            listener.add_spare_name()
+        except OSError as error:
+            file.problem = error.strerror or ""
+            return file
+        with suppress(OSError):  # without a watch, the file returns at the end of the stop
+            # IN_ATTRIB reports a change of the link count.
+            file.watch = self._watcher().add(listener.path, partial(_restore, listener), IN_ATTRIB)
+        return file
+
+    def catch_up(self, listener: Listener) -> None:
+        """Restore a guarded file now, without waiting for the event of its removal."""
+        if listener in self._files:
+            _restore(listener)
+
+    def end(self, name: str) -> None:
+        """Note that a daemon is not stopping."""
+        for listener, file in list(self._files.items()):
+            file.stopping.discard(name)
+            if not file.stopping:
+                self._release(listener)
+
+    def _release(self, listener: Listener) -> None:
+        file = self._files.pop(listener)
+        self._watcher().remove(file.watch)
+        _restore(listener)
+        with suppress(OSError):  # the listener was closed, or the directory is inaccessible
+            if file.problem and not listener.is_file_intact():
+                self._log_line(f"cannot restore the socket file {listener.path}: {file.problem}")
+            listener.remove_spare_name()
+
+
+def _restore(listener: Listener) -> None:
+    with suppress(OSError):  # usually because the file exists
+        listener.restore_file()

@@ -1,0 +1,155 @@
+"""The file of a shared Unix socket returns when a stopping process removes it."""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+from contextlib import closing
+
+import pytest
+
+from lowsuper.core.spec.values import Endpoint
+from lowsuper.linux.listener import Listener
+from tests.support.control import Client, socket_of
+from tests.support.masters import needs_root, wait_file
+
+# On SIGTERM, it removes the socket file, says so, and exits once the test lets it.
+SERVER = """
+drain() {
+    until test -e remove; do sleep 0.02; done
+    rm sockets/web.sock
+    touch removed
+    until test -e leave; do sleep 0.02; done
+    exit
+}
+trap drain TERM
+echo ready >&4
+sleep 1000 & wait
+"""
+WEB = """\
+[daemon:web]
+command = sh server.sh
+listen = {T}/sockets/web.sock
+ready = fd:4
+min_uptime = 50ms
+stop_timeout = 600
+"""
+
+
+@pytest.fixture
+def path(masters):
+    """Return the path of the socket file."""
+    (masters.directory / "server.sh").write_text(SERVER)
+    (masters.directory / "sockets").mkdir()
+    return masters.directory / "sockets" / "web.sock"
+
+
+def remove_while_stopping(masters):
+    (masters.directory / "remove").touch()
+    wait_file(masters.directory / "removed")
+
+
+def connect(path):
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(path))
+
+
+@pytest.mark.parametrize(
+    ("settings", "verb", "name"),
+    [
+        ("overlap = true", "restart", "web"),
+        ("replicas = 2", "stop", "web-1"),
+        pytest.param(
+            "overlap = true\n[uwsgi]\nunshare = fs,pid", "restart", "web", marks=needs_root
+        ),
+    ],
+    ids=["overlap", "replicas", "jail"],
+)
+def test_file_returns_during_the_stop(masters, path, settings, verb, name):
+    master = masters.start(f"{WEB}{settings}\n")
+    with Client(socket_of(masters)) as client:
+        client.done(verb, name)
+    remove_while_stopping(masters)
+    connect(wait_file(path))
+    (masters.directory / "leave").touch()
+    master.wait_event("DaemonStopped")
+    assert os.listdir(path.parent) == [path.name]
+    assert master.stop() == 0
+    assert os.listdir(path.parent) == []
+
+
+@pytest.mark.slow
+def test_file_returns_after_a_reexec_during_the_stop(masters, path):
+    master = masters.start(f"{WEB}replicas = 2\n")
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "web-1")
+        client.done("reexec")
+    remove_while_stopping(masters)
+    connect(wait_file(path))
+    (masters.directory / "leave").touch()
+    assert master.stop() == 0
+
+
+def test_file_of_a_single_process_is_left_alone(masters, path):
+    master = masters.start(WEB)
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "web")
+        remove_while_stopping(masters)
+        (masters.directory / "leave").touch()
+        client.wait("stopped", "web")
+    assert os.listdir(path.parent) == []
+    assert master.stop() == 0
+
+
+@pytest.fixture
+def listener(path):
+    """Return a socket whose file has a spare name."""
+    endpoint = Endpoint(str(path), "unix", str(path))
+    with closing(Listener("listen", endpoint, 0o600, (-1, -1))) as made:
+        made.add_spare_name()
+        yield made
+
+
+def make_other_socket(path):
+    path.unlink()
+    os.mknod(path, stat.S_IFSOCK | 0o600)
+
+
+def test_mode_changes_unless_the_file_has_a_foreign_name(listener, path):
+    listener.set_access(0o660, (-1, -1))
+    os.link(path, path.with_name("foreign"))
+    with pytest.raises(OSError, match="replaced"):
+        listener.set_access(0o666, (-1, -1))
+    listener.remove_spare_name()
+    with pytest.raises(OSError, match="replaced"):
+        listener.set_access(0o666, (-1, -1))
+    assert stat.S_IMODE(path.stat().st_mode) == 0o660
+
+
+def test_replaced_spare_is_not_linked(listener, path):
+    (spare,) = path.parent.glob(".*")
+    make_other_socket(spare)
+    path.unlink()
+    with pytest.raises(OSError, match="replaced"):
+        listener.restore_file()
+    assert not path.exists()
+
+
+def test_file_that_took_the_name_is_neither_replaced_nor_linked(listener, path):
+    make_other_socket(path)
+    with pytest.raises(FileExistsError):
+        listener.restore_file()
+    listener.remove_spare_name()
+    listener.add_spare_name()
+    assert os.listdir(path.parent) == [path.name]
+    assert not listener.is_file_intact()
+
+
+def test_spare_of_a_killed_master_is_replaced(listener, path):
+    (spare,) = path.parent.glob(".*")
+    make_other_socket(spare)
+    listener.add_spare_name()
+    path.unlink()
+    listener.restore_file()
+    connect(path)
