@@ -476,6 +476,8 @@ class Supervisor:
         before = self.master
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
         self.evidence.observe_master(before, event, self.master, self.table, now)
+        if self.master.lord_of != before.lord_of:
+            self.evidence.observe_lead(self.master, self.table, self._effects.time_to_next_run, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
             is_applied = isinstance(event, ConfigApplied)
             names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))

@@ -55,14 +55,7 @@ def cut_off(
     # These must not start if the node is elected again.
     cancelled = {each.name for each in jobs if each.at}
     state = state.with_reload(interrupted=state.reload.interrupted - cancelled)
-    state = state.replace(
-        due=tuple(name for name in state.due if name not in cancelled),
-        lost_runs=tuple(
-            each
-            for each in state.lost_runs
-            if each.legion not in legions or each.cause == "cut-off"
-        ),
-    )
+    state = state.replace(due=tuple(name for name in state.due if name not in cancelled))
     return state, reports
 
 
@@ -74,14 +67,18 @@ def on_run_lost(
     job = index_of(spec).by_name.get(name)
     if job is None or job.legion is None or name in state.manually_stopped:
         return state, ()
-    is_repeated_soon = event.next_in is not None and event.next_in <= TOLERATED_WAIT
-    is_problem = event.cause != "shutdown" and not is_repeated_soon
+    is_problem = event.cause != "shutdown" and not is_repeated_soon(event.next_in)
     facts = name, job.legion, event.cause, event.due, event.node
     if is_problem:
         until = None if event.next_in is None else now + event.next_in
         lost = LostRun(*facts, run=daemons[name].run, since=now, until=until)
         state = state.replace(lost_runs=(*forget(state, (name,)).lost_runs, lost))
     return state, (Log(ScheduledRunLost(*facts, alert=is_problem)),)
+
+
+def is_repeated_soon(next_in: Ns | None) -> bool:
+    """Return whether a job's next run, which is this far away, makes up for a lost one."""
+    return next_in is not None and next_in <= TOLERATED_WAIT
 
 
 def forget(state: MasterState, names: Names) -> MasterState:

@@ -18,6 +18,7 @@ from lowsuper.core.daemon.states import (
 from lowsuper.core.daemon.transitions import DEFAULT_HEALTH_FAILS, DEFAULT_HEALTH_INTERVAL, ONESHOT
 from lowsuper.core.master.conditions import awaits_dependencies, has_failed, is_inactive, is_ready
 from lowsuper.core.master.dependencies import find_unmet
+from lowsuper.core.master.legion_jobs import is_repeated_soon
 from lowsuper.core.master.pending import (
     find_pending,
     find_serving_old_instances,
@@ -105,6 +106,13 @@ class DaemonExaminer:
                 f"{spec.legion}; fix it, then run lowsuper reset-failed {name}"
             )
             yield Problem(name, "failed", symptoms.failing_since or self._since(name), text)
+        elif self._has_left_failure(spec, symptoms):
+            text = (
+                f"{_describe_failure(spec, symptoms)}, before this node lost the lead; "
+                f"see lowsuper logs {name}, then run lowsuper start {name} on the lord "
+                f"and lowsuper reset-failed {name} here"
+            )
+            yield Problem(name, "failed", symptoms.failing_since or self._since(name), text)
         elif is_elected and spec.legion is not None:
             _, since = self._facts.evidence.lords.get(spec.legion, ("", self._now))
             text = f"waiting for the hooks of legion {spec.legion}"
@@ -112,6 +120,13 @@ class DaemonExaminer:
                 yield Note(name, "starting", since, text)
             else:
                 yield Problem(name, "stuck", since, f"{text}; check the legion-lord commands")
+
+    def _has_left_failure(self, spec: DaemonSpec, symptoms: Symptoms) -> bool:
+        """Return whether a former lord must report a failed job, which the new one cannot know."""
+        handover = symptoms.handover
+        if handover is None or symptoms.is_reset or spec.name not in self._master.failed_oneshots:
+            return False
+        return not (is_repeated_soon(handover.next_in) or handover.is_superseded(self._now))
 
     def _find_failure(
         self, spec: DaemonSpec, state: State, symptoms: Symptoms

@@ -18,11 +18,11 @@ from lowsuper.core.spec.backoff import (
     CRASH_LOOP_WINDOW,
     is_completed_batch,
 )
-from lowsuper.core.spec.model import has_succeeded
+from lowsuper.core.spec.model import has_succeeded, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
@@ -67,6 +67,19 @@ class FailedRun(Record):
     is_clean: bool = False  # it exited successfully, but too soon to have done any work
 
 
+class Handover(Record):
+    """The loss of a legion's lead by a node on which the last run of a job had failed."""
+
+    wire_name = "Handover"
+
+    at: Ns
+    next_in: Ns | None  # from then until the job's next run
+
+    def is_superseded(self, now: Ns) -> bool:
+        """Return whether the job has been due since, so that another node answers for it."""
+        return self.next_in is not None and now >= self.at + self.next_in
+
+
 class Symptoms(Record):
     """What has recently gone wrong with one daemon."""
 
@@ -83,6 +96,7 @@ class Symptoms(Record):
     unchecked: Fault | None = None  # its health check cannot be run
     skipped_runs: int = 0
     late: Fault | None = None  # the detail names the dependencies that block the job, if any
+    handover: Handover | None = None  # until this node is the lord again
 
     @property
     def recovery_time(self) -> Ns:
@@ -217,6 +231,26 @@ class Evidence:
             if name in self.symptoms or symptoms != NO_SYMPTOMS:
                 self.symptoms[name] = symptoms
 
+    def observe_lead(
+        self,
+        master: MasterState,
+        table: DaemonTable,
+        time_to_next_run: Callable[[str], Ns | None],
+        now: Ns,
+    ) -> None:
+        """Record that this node has gained or lost the lead of a legion."""
+        for name, spec in table.configured.items():
+            if spec.legion is None:
+                continue
+            old = symptoms = self.symptoms.get(name, NO_SYMPTOMS)
+            is_failed_job = is_scheduled(spec) and name in master.failed_oneshots
+            if spec.legion in master.lord_of:
+                symptoms = _after_election(symptoms, now)
+            elif is_failed_job and symptoms.handover is None:
+                symptoms = symptoms.replace(handover=Handover(now, time_to_next_run(name)))
+            if symptoms is not old:
+                self.symptoms[name] = symptoms
+
     def observe_lords(self, lords: Mapping[str, str], now: Ns) -> None:
         """Record the lord of every legion; "" stands for none."""
         unchanged = {name: each for name, each in self.lords.items() if lords.get(name) == each[0]}
@@ -305,6 +339,14 @@ def _after_reset(symptoms: Symptoms, state: State, has_failed_attempt: bool) -> 
     if is_overrun and is_inactive(state):  # the run that took too long is over
         symptoms = symptoms.replace(skipped_runs=0, late=None)
     return symptoms
+
+
+def _after_election(symptoms: Symptoms, now: Ns) -> Symptoms:
+    if symptoms.handover is None:
+        return symptoms
+    if symptoms.handover.is_superseded(now):
+        symptoms = symptoms.replace(is_reset=True, failing_since=None)
+    return symptoms.replace(handover=None)
 
 
 def _after_end(
