@@ -133,8 +133,9 @@ class DaemonExaminer:
     ) -> Iterator[Problem]:
         name = spec.name
         has_failed_attempt = spec.kind == ONESHOT and name in self._master.failed_oneshots
+        is_dismissed = spec.kind == ONESHOT and symptoms.is_reset
         is_rejected = name in self._master.deployment.rejected
-        if has_failed(state) or is_rejected or (has_failed_attempt and not symptoms.is_reset):
+        if is_rejected or ((has_failed(state) or has_failed_attempt) and not is_dismissed):
             advice = f"see lowsuper logs {name}, then run lowsuper start {name}"
             since = symptoms.failing_since or self._since(name)
             yield Problem(name, "failed", since, f"{_describe_failure(spec, symptoms)}; {advice}")
@@ -219,19 +220,36 @@ class DaemonExaminer:
             text = f"stopped by a signal; run lowsuper signal CONT {name}"
             yield Problem(name, "stuck", self._facts.frozen[name], text)
         elif self._is_waiting(spec, state):
-            yield self._examine_wait(spec)
+            yield self._examine_wait(spec, symptoms)
         elif _is_in_transit(spec, state, symptoms):
-            text = _describe_transit(spec, state, symptoms)
-            if self._has_time(spec):
-                yield Note(name, "stopping" if type(state) is Stopping else "starting", since, text)
-            else:
-                advice = f"see lowsuper logs {name}, or raise start_timeout if it is only slow"
-                text = f"not ready for {_format_age(self._now - since)}: {text}; {advice}"
-                yield Problem(name, "stuck", since, text)
+            yield self._examine_transit(spec, state, symptoms)
         elif symptoms.is_reset and type(state) is Down and _is_permanent(spec):
             text = f"still down after reset-failed; run lowsuper start {name} or stop {name}"
             if self._now - since >= DEFAULT_START_TIMEOUT:
                 yield Problem(name, "stuck", since, text)
+
+    def _examine_transit(
+        self, spec: DaemonSpec, state: State, symptoms: Symptoms
+    ) -> Problem | Note:
+        name = spec.name
+        since = self._since(name)
+        text = _describe_transit(spec, state, symptoms)
+        advice = f"see lowsuper logs {name}"
+        if not self._has_time(spec):
+            advice += ", or raise start_timeout if it is only slow"
+            text = f"not ready for {_format_age(self._now - since)}: {text}; {advice}"
+            return Problem(name, "stuck", since, text)
+        if self._has_failed_restart(name, symptoms):
+            text = f"it has failed to start again: {_describe_failure(spec, symptoms)}; {advice}"
+            return Problem(name, "stuck", since, text)
+        return Note(name, "stopping" if type(state) is Stopping else "starting", since, text)
+
+    def _has_failed_restart(self, name: str, symptoms: Symptoms) -> bool:
+        """Return whether a daemon that has served is down after a failed start."""
+        if not symptoms.has_failed_start or name not in self._facts.evidence.has_served:
+            return False
+        is_reported_as_loop = symptoms.looping_since is not None
+        return not (is_reported_as_loop or name in self._old_instances)
 
     def _has_time(self, spec: DaemonSpec) -> bool:
         deadline = self._since(spec.name) + start_timeout(spec)
@@ -243,7 +261,7 @@ class DaemonExaminer:
         awaits_master = START in self._master.tasks and starts_with_master(spec)
         return awaits_master or spec.name in self._master.order.waiting
 
-    def _examine_wait(self, spec: DaemonSpec) -> Problem | Note:
+    def _examine_wait(self, spec: DaemonSpec, symptoms: Symptoms) -> Problem | Note:
         name = spec.name
         since = self._since(name)
         unmet = self._unmet.get(name)
@@ -255,10 +273,26 @@ class DaemonExaminer:
             obstacle = "other daemons to stop"
         lost = () if unmet is None else unmet.lost
         is_hopeless = any(has_failed(self._states.get(each)) for each in lost)
-        if not is_hopeless and (self._has_time(spec) or (not lost and name in self._excused)):
+        is_urgent = is_hopeless or self._has_failed_restart(name, symptoms)
+        is_excused = not (lost or symptoms.has_exited) and name in self._excused
+        if not is_urgent and (self._has_time(spec) or is_excused):
             return Note(name, "starting", since, f"waiting for {obstacle}")
-        advice = "see the log" if unmet is None else f"restore that, or run lowsuper stop {name}"
+        advice = self._advise_on_wait(spec, symptoms)
         return Problem(name, "stuck", since, f"waiting for {obstacle}; {advice}")
+
+    def _advise_on_wait(self, spec: DaemonSpec, symptoms: Symptoms) -> str:
+        name = spec.name
+        unmet = self._unmet.get(name)
+        if unmet is None:
+            return "see the log"
+        obstacles = index_of(self._facts.spec).expand(unmet.names or spec.after)
+        is_running = any(type(self._states.get(each)) in (Starting, Up) for each in obstacles)
+        if unmet.lost or not (is_running or name in self._excused):
+            return f"restore that, or run lowsuper stop {name}"
+        advice = "let that finish, and watch it with lowsuper why"
+        if symptoms.has_exited and not symptoms.has_failed_start:
+            advice += f"; if {name} may be down for so long after an exit, raise its start_timeout"
+        return advice
 
     @cached_property
     def _unmet(self) -> dict[str, Unmet]:

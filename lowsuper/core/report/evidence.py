@@ -8,9 +8,18 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon.states import AwaitingPidfile, Backoff, Starting, Up
+from lowsuper.core.daemon.states import EXITED, AwaitingPidfile, Backoff, Finished, Starting, Up
 from lowsuper.core.daemon.transitions import ONESHOT
-from lowsuper.core.events import ControlCommand, DeviceChanged, HealthCheckResult, Log, Restart
+from lowsuper.core.events import (
+    ControlCommand,
+    DeviceChanged,
+    HealthCheckResult,
+    Log,
+    Reload,
+    Restart,
+    Stop,
+    Terminate,
+)
 from lowsuper.core.master.conditions import has_failed, is_inactive, is_ready
 from lowsuper.core.report import log_events
 from lowsuper.core.spec.backoff import (
@@ -88,7 +97,9 @@ class Symptoms(Record):
     last_failure: LogEvent | None = None
     failing_since: Ns | None = None  # the first failure after it was last ready or done
     is_retrying: bool = False  # a start has failed, so the next one gets no time of its own
-    is_reset: bool = False  # `reset-failed` has acknowledged that it has failed
+    has_failed_start: bool = False  # since it was last ready; a requested start does not clear it
+    has_exited: bool = False  # a service is down because it has ended by itself
+    is_reset: bool = False  # `reset-failed`, or a run on another node, has settled its failure
     attended_at: Ns = 0  # with `watch`: the last requested start or `reset-failed`
     failed_runs: tuple[FailedRun, ...] = ()  # the latest ones within LOOP_WINDOW
     looping_since: Ns | None = None  # see `recovery_time` for the end
@@ -135,6 +146,7 @@ class Evidence:
     def __init__(self) -> None:
         self.stage_since: dict[str, Ns] = {}  # by daemon; see `_stage_of`
         self.symptoms: dict[str, Symptoms] = {}  # most daemons have no entry
+        self.has_served: set[str] = set()  # the daemons that have once started successfully
         self.devices: dict[str, tuple[bool, Ns]] = {}  # whether it is available, and since when
         self.lords: dict[str, tuple[str, Ns]] = {}  # by legion: its lord or "", and since when
         self.failed_alerts: tuple[FailedAlert, ...] = ()
@@ -146,6 +158,8 @@ class Evidence:
         self, name: str, before: State, event: DaemonEvent, after: State, now: Ns
     ) -> None:
         """Record a daemon's transition. Call `observe_actions` first."""
+        if _shows_service(before, event, after):
+            self.has_served.add(name)
         old = symptoms = self.symptoms.get(name, NO_SYMPTOMS)
         if type(event) is HealthCheckResult and type(after) is Up and event.run == after.run:
             symptoms = _after_check(symptoms, event, after, now)
@@ -167,7 +181,10 @@ class Evidence:
                 )
                 uptime = now - self.stage_since.get(name, now) if was_ready else None
                 symptoms = self.symptoms.get(name, NO_SYMPTOMS)
-                self.symptoms[name] = _after_end(symptoms, spec, action.event, uptime, now)
+                symptoms = _after_end(symptoms, spec, action.event, uptime, now)
+                if _is_failed_start(spec, before, action.event, was_ready=was_ready):
+                    symptoms = symptoms.replace(has_failed_start=True)
+                self.symptoms[name] = symptoms
 
     def reconstruct(
         self, spec: DaemonSpec, state: State, events: Iterable[tuple[Ns, LogEvent]], now: Ns
@@ -207,6 +224,9 @@ class Evidence:
         """Record a transition of the master, before its actions reach the daemons."""
         if after.order.waiting is not before.order.waiting:
             self.stage_since.update(dict.fromkeys(after.order.waiting - before.order.waiting, now))
+        if after.manually_stopped is not before.manually_stopped:
+            for name in self.symptoms.keys() & after.manually_stopped:
+                self.symptoms[name] = _end_outage(self.symptoms[name])
         if not after.deployment.outcomes:
             self.deployment_failed_at = None
         elif self.deployment_failed_at is None:
@@ -248,6 +268,8 @@ class Evidence:
                 symptoms = _after_election(symptoms, now)
             elif is_failed_job and symptoms.handover is None:
                 symptoms = symptoms.replace(handover=Handover(now, time_to_next_run(name)))
+            elif name in self.symptoms:
+                symptoms = _end_outage(symptoms)
             if symptoms is not old:
                 self.symptoms[name] = symptoms
 
@@ -286,6 +308,7 @@ class Evidence:
         """Discard what is known about a removed daemon."""
         self.stage_since.pop(name, None)
         self.symptoms.pop(name, None)
+        self.has_served.discard(name)
 
 
 def _stage_of(state: State) -> object:
@@ -297,6 +320,28 @@ def _stage_of(state: State) -> object:
     if type(state) is Backoff:
         return Backoff, state.awaits_dependencies
     return type(state)
+
+
+def has_ended_by_design(state: State) -> bool:
+    """Return whether a service has exited successfully, and its restart policy leaves it down."""
+    return type(state) is Finished and state.outcome == EXITED
+
+
+def _shows_service(before: State, event: DaemonEvent, after: State) -> bool:
+    """Return whether a transition shows a ready process that has not failed within `min_uptime`."""
+    if type(after) is Up and after.ready:
+        return not after.confirm_at
+    if type(before) is Up and before.ready:
+        return not before.confirm_at or isinstance(event, Reload | Restart | Stop | Terminate)
+    return False
+
+
+def _is_failed_start(spec: DaemonSpec, before: State, end: LogEvent, *, was_ready: bool) -> bool:
+    """Return whether a run has ended before it was ready, or has failed within `min_uptime`."""
+    if not was_ready:
+        return True
+    is_clean = isinstance(end, log_events.DaemonDied) and has_succeeded(spec, end.status)
+    return type(before) is Up and bool(before.confirm_at) and not is_clean
 
 
 def _prolong(fault: Fault | None, detail: str, now: Ns) -> Fault:
@@ -327,6 +372,8 @@ def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> 
         symptoms = _end_loop(symptoms).replace(is_retrying=False)
     if is_ready(after):
         symptoms = symptoms.replace(failing_since=None, is_retrying=False, is_reset=False)
+    if is_ready(after) or has_ended_by_design(after):
+        symptoms = _end_outage(symptoms)
     if type(after) is Starting:
         symptoms = symptoms.replace(skipped_runs=0, late=None)
     return symptoms
@@ -334,11 +381,16 @@ def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> 
 
 def _after_reset(symptoms: Symptoms, state: State, has_failed_attempt: bool) -> Symptoms:
     if has_failed_attempt or has_failed(state):
-        symptoms = symptoms.replace(is_reset=True, failing_since=None)
+        symptoms = _end_outage(symptoms).replace(is_reset=True, failing_since=None)
     is_overrun = symptoms.late is not None and not symptoms.late.detail
     if is_overrun and is_inactive(state):  # the run that took too long is over
         symptoms = symptoms.replace(skipped_runs=0, late=None)
     return symptoms
+
+
+def _end_outage(symptoms: Symptoms) -> Symptoms:
+    """Record that a daemon is ready or not expected to run. Its next start is a planned one."""
+    return symptoms.replace(has_failed_start=False, has_exited=False)
 
 
 def _after_election(symptoms: Symptoms, now: Ns) -> Symptoms:
@@ -353,6 +405,7 @@ def _after_end(
     symptoms: Symptoms, spec: DaemonSpec, event: LogEvent, uptime: Ns | None, now: Ns
 ) -> Symptoms:
     """Record the end of a run that nobody has requested. `uptime` is None if it was never ready."""
+    symptoms = symptoms.replace(has_exited=spec.kind != ONESHOT)
     is_clean = False
     if isinstance(event, log_events.DaemonDied) and has_succeeded(spec, event.status):
         is_clean = uptime is not None
