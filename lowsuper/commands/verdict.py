@@ -1,4 +1,4 @@
-"""The verdict of a bare `lowsuper why`, from the problems and notes of a status response."""
+"""The verdict of a bare `lowsuper why`, from the findings in a status response."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ class Verdict:
         self.is_from_master = "problems" in status  # not up to 1.0.0
         self.problems = _group(status.get("problems", ()))
         self._notes = _group(status.get("notes", ()))
+        self._remarks = status.get("remarks", ())
         self._count = len(status["daemons"])
         self._pending = {x["subject"] for x in status.get("notes", ()) if x["reason"] != "crashed"}
         self._killed = find_recent(status).keys() & (each["name"] for each in status["daemons"])
@@ -60,6 +61,8 @@ class Verdict:
             if name not in self.problems and name not in self._killed:
                 notes = _format_findings("note", self._notes.get(name, ()))
                 sections.append(notes + details.get(name, ""))
+        if self._remarks:
+            sections.append(_format_findings("note", self._remarks))
         return "\n".join(sections)
 
 

@@ -5,7 +5,6 @@ A client that falls behind receives a `lost` event with the amount that it misse
 
 from __future__ import annotations
 
-import os
 from collections import deque
 from contextlib import closing, suppress
 from functools import partial
@@ -387,15 +386,9 @@ class OutputReader:
         return RequestError(NOT_POSSIBLE, f"{error}{hint}")
 
     def _find_master_file(self, spec: DaemonSpec) -> str:
-        """Return the file of the master that receives a daemon's output, or ""."""
-        kind = "stdout" if spec.log is None else spec.log.kind
-        if kind not in ("stdout", "stderr"):
-            return ""
-        target = ""
-        with suppress(OSError):  # unlike stat(2), this cannot block
-            target = os.readlink(f"/proc/self/fd/{1 if kind == 'stdout' else 2}")
-        path = self._master.log.path or self._master.log.outer_path or target
-        return path if path.startswith("/") and not path.startswith("/dev/") else ""
+        from lowsuper.log.tail import find_master_file
+
+        return find_master_file(spec, self._master.log)
 
     def _describe_older(self, spec: DaemonSpec, data: bytes, count: int) -> dict[str, str]:
         """Return the field `older` if the tail `data` lacks some of the `count` requested lines."""

@@ -475,9 +475,7 @@ class Supervisor:
         now, pinned = self._effects.now(), self.master.deployment.pinned
         before = self.master
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
-        self.evidence.observe_master(before, event, self.master, self.table, now)
-        if self.master.lord_of != before.lord_of:
-            self.evidence.observe_lead(self.master, self.table, self._effects.time_to_next_run, now)
+        self._observe_master(before, event, now)
         if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
             is_applied = isinstance(event, ConfigApplied)
             names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
@@ -494,6 +492,11 @@ class Supervisor:
                 if failure is not None:
                     self._followups.append((None, failure))
         self._finish_master_step(event, actions)
+
+    def _observe_master(self, before: master.MasterState, event: MasterEvent, now: Ns) -> None:
+        self.evidence.observe_master(before, event, self.master, self.table, now)
+        if self.master.lord_of != before.lord_of:
+            self.evidence.observe_lead(self.master, self.table, self._effects.time_to_next_run, now)
 
     def _finish_master_step(self, event: MasterEvent, actions: tuple[MasterAction, ...]) -> None:
         """Queue or perform what follows from a step of the master without being an action."""

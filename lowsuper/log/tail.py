@@ -7,6 +7,7 @@ for writing (see `logfile.c`), so a user's link cannot expose root's files to a 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import ENOENT
 from fcntl import F_SETFL, fcntl
 
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.inotify import FileWatcher
     from lowsuper.linux.loop import EventLoop
     from lowsuper.log.drain import BriefWait
+    from lowsuper.log.master import MasterLog
 
     class RingBufferSource(Protocol):
         """Access to in-memory daemon output, implemented by `log.logger` and `log.tee`."""
@@ -132,20 +134,42 @@ def has_overflowed(spec: DaemonSpec, rings: RingBufferSource | None) -> bool:
     return len(data) < total
 
 
+def is_stored(spec: DaemonSpec, rings: RingBufferSource | None) -> bool:
+    """Return whether a daemon's output goes to a file or a ring buffer that `tail` can read."""
+    output = spec.log
+    if output is None or output.is_syslog:
+        return rings is not None and rings.has(spec.name)
+    return output.kind != "null" and output.kind not in OUTPUT_NAMES
+
+
+def name_destination(spec: DaemonSpec) -> str:
+    """Return where output that is not stored goes, or "" if it is discarded."""
+    output = spec.log
+    if output is None:
+        return "the master's standard output and error"
+    return output.address if output.is_syslog else OUTPUT_NAMES.get(output.kind, "")
+
+
+def find_master_file(spec: DaemonSpec, log: MasterLog) -> str:
+    """Return the file of the master that receives a daemon's output, or ""."""
+    kind = "stdout" if spec.log is None else spec.log.kind
+    if kind not in OUTPUT_NAMES:
+        return ""
+    target = ""
+    with suppress(OSError):  # unlike stat(2), this cannot block
+        target = os.readlink(f"/proc/self/fd/{1 if kind == 'stdout' else 2}")
+    path = log.path or log.outer_path or target
+    return path if path.startswith("/") and not path.startswith("/dev/") else ""
+
+
 def _find_destination(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[str, str]:
     output = spec.log
-    if (output is None or output.is_syslog) and rings is not None and rings.has(spec.name):
-        return "ring", ""
-    if output is None:
-        destination = "the master's standard output and error"
-    elif output.is_syslog:
-        destination = output.address
-    elif output.kind == "null":
-        raise NoOutputError(f"{spec.name}: output is discarded (log = null)")
-    elif output.kind in OUTPUT_NAMES:
-        destination = OUTPUT_NAMES[output.kind]
-    else:
+    if is_stored(spec, rings):
+        if output is None or output.is_syslog:
+            return "ring", ""
         return output.kind, locate_file(output.path) if output.path else ""
+    if not (destination := name_destination(spec)):
+        raise NoOutputError(f"{spec.name}: output is discarded (log = null)")
     raise NoOutputError(
         f"{spec.name} writes directly to {destination}; set log = PATH or "
         "log = ring to store its output"

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.report.problem_types import Findings
     from lowsuper.core.spec.devices import DeviceStatus
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.context import MasterContext
 
 MAX_BLOCKED_TIME = 10 * SECOND
@@ -52,6 +52,7 @@ class ProblemFinder:
             devices,
             frozen=self._find_frozen(supervisor.states if names is None else names, now),
             extensions=self._find_extensions(),
+            advise_on_output=self._advise_on_output,
             legions=tuple(LegionFacts(x.legion, x.state == "lord", x.note) for x in views),
             outputs=tuple(self._find_output_faults(now)),
             boot=self._find_boot_fault(),
@@ -96,6 +97,11 @@ class ProblemFinder:
             for name, state in self._supervisor.states.items()
             if type(state) is Up and not state.ready
         }
+
+    def _advise_on_output(self, spec: DaemonSpec) -> str:
+        from lowsuper.master.output_advice import advise_on_output
+
+        return advise_on_output(spec, self._context.logs, self._context.log)
 
     def _find_output_faults(self, now: Ns) -> Iterator[tuple[str, Fault]]:
         logs = self._context.logs

@@ -332,13 +332,16 @@ class Operator:
         return ", ".join(" ".join(filter(None, row)) for row in rows)
 
     def problems(self, names):
-        """Return the subject and reason of each problem, and in parentheses of each note."""
+        """Return the subject and reason of each problem, (note) and [remark]."""
         supervisor = self.master.supervisor
         known = supervisor.spec, supervisor.master, supervisor.table, supervisor.evidence
-        facts = Facts(*known, histories={}, devices=self.devices, frozen={}, extensions={})
+        outside = {"histories": {}, "devices": self.devices, "frozen": {}, "extensions": {}}
+        facts = Facts(*known, **outside, advise_on_output=lambda _: "see the output")
         found = find_problems(facts.replace(**self.faults), self.host.time, names.split() or None)
         problems = (f"{each.subject} {each.reason}" for each in found.problems)
-        return ", ".join((*problems, *(f"({x.subject} {x.reason})" for x in found.notes)))
+        notes = (f"({each.subject} {each.reason})" for each in found.notes)
+        remarks = (f"[{each.subject} {each.reason}]" for each in found.remarks)
+        return ", ".join((*problems, *notes, *remarks))
 
     def summary(self, _):
         """Return the STATUS for systemd."""
@@ -447,6 +450,12 @@ class Operator:
         name, command, *error = text.split()
         evidence = self.master.supervisor.evidence
         evidence.observe_alert(name, command, " ".join(error), self.host.time, is_global=False)
+
+    def reloaded(self, text):
+        """End the `reload_command` of a daemon, with an error if one follows."""
+        name, _, error = text.partition(" ")
+        run = self.master.supervisor.states[name].run
+        self.master.post(name, events.CommandsFinished(run, "reload_command", error))
 
     def unprobed(self, name):
         """Report that a health check could not be run."""

@@ -26,11 +26,12 @@ from lowsuper.core.master.pending import (
 )
 from lowsuper.core.master.states import SKIPPED, START, reuse_latest
 from lowsuper.core.report import log_events
-from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS
+from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS, has_ended_by_design
 from lowsuper.core.report.messages import describe_failed_checks, format_log_event, format_status
 from lowsuper.core.report.problem_types import Note, Problem
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.lifecycle import PRE_START
+from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -91,9 +92,36 @@ class DaemonExaminer:
                 yield from self._examine_deployment(spec, state)
             if not causes:  # which already say why it is not ready
                 yield from self._examine_progress(spec, state, symptoms)
+            yield from self._find_remarks(spec, state, symptoms)
 
     def _since(self, name: str) -> Ns:
         return self._facts.evidence.stage_since.get(name, self._master.since)
+
+    def _advise_on_failure(self, spec: DaemonSpec, symptoms: Symptoms) -> str:
+        """Say where to look for the cause of the last failure."""
+        failure = symptoms.last_failure
+        is_setup_error = isinstance(failure, log_events.StartFailed) and failure.step != PRE_START
+        if is_setup_error:  # the program has not run, so it has no output
+            return "correct that"
+        return self._facts.advise_on_output(spec)
+
+    def _find_remarks(self, spec: DaemonSpec, state: State, symptoms: Symptoms) -> Iterator[Note]:
+        name = spec.name
+        fault = symptoms.failed_reload
+        if fault is not None and not is_inactive(state):
+            text = (
+                f"its reload_command has failed: {fault.detail}; "
+                f"{self._facts.advise_on_output(spec)}, then run lowsuper reload {name}"
+            )
+            yield Note(name, "reload-failed", fault.since, text)
+        is_started_again = spec.start == ON_DEMAND or self._is_waiting(spec, state)
+        if has_ended_by_design(state) and not is_started_again:
+            setting = "no_restart_codes" if spec.restart == "always" else "restart"
+            text = (
+                f"it has exited successfully, and stays down by its {setting} setting; "
+                f"run lowsuper start {name} or stop {name}"
+            )
+            yield Note(name, "exited", self._since(name), text)
 
     # Failures.
 
@@ -109,8 +137,8 @@ class DaemonExaminer:
         elif self._has_left_failure(spec, symptoms):
             text = (
                 f"{_describe_failure(spec, symptoms)}, before this node lost the lead; "
-                f"see lowsuper logs {name}, then run lowsuper start {name} on the lord "
-                f"and lowsuper reset-failed {name} here"
+                f"{self._advise_on_failure(spec, symptoms)}, then run lowsuper start {name} "
+                f"on the lord and lowsuper reset-failed {name} here"
             )
             yield Problem(name, "failed", symptoms.failing_since or self._since(name), text)
         elif is_elected and spec.legion is not None:
@@ -136,7 +164,7 @@ class DaemonExaminer:
         is_dismissed = spec.kind == ONESHOT and symptoms.is_reset
         is_rejected = name in self._master.deployment.rejected
         if is_rejected or ((has_failed(state) or has_failed_attempt) and not is_dismissed):
-            advice = f"see lowsuper logs {name}, then run lowsuper start {name}"
+            advice = f"{self._advise_on_failure(spec, symptoms)}, then run lowsuper start {name}"
             since = symptoms.failing_since or self._since(name)
             yield Problem(name, "failed", since, f"{_describe_failure(spec, symptoms)}; {advice}")
 
@@ -147,7 +175,7 @@ class DaemonExaminer:
             return
         name = spec.name
         if (fault := symptoms.unhealthy) is not None:
-            text = f"its health check fails: {fault.detail}; see lowsuper logs {name}"
+            text = f"its health check fails: {fault.detail}; {self._facts.advise_on_output(spec)}"
             yield Problem(name, "unhealthy", fault.since, text)
         elif isinstance(state, Up) and state.failed_checks:
             text = f"{describe_failed_checks(state.failed_checks)}: {state.detail}"
@@ -176,7 +204,7 @@ class DaemonExaminer:
         uptime = self._now - self._since(name) if is_ready(state) else 0
         if symptoms.looping_since is not None and uptime < symptoms.recovery_time:
             failure = _describe_failure(spec, symptoms)
-            text = f"in a restart loop: {failure}; see lowsuper logs {name}"
+            text = f"in a restart loop: {failure}; {self._advise_on_failure(spec, symptoms)}"
             yield Problem(name, "restarting", symptoms.looping_since, text)
         elif not last.is_clean and self._now - last.at < LOOP_WINDOW:
             text = f"{_describe_failure(spec, symptoms)}, {_format_age(self._now - last.at)} ago"
@@ -234,12 +262,16 @@ class DaemonExaminer:
         name = spec.name
         since = self._since(name)
         text = _describe_transit(spec, state, symptoms)
-        advice = f"see lowsuper logs {name}"
         if not self._has_time(spec):
+            if type(state) is Backoff:
+                advice = self._advise_on_failure(spec, symptoms)
+            else:
+                advice = self._facts.advise_on_output(spec)
             advice += ", or raise start_timeout if it is only slow"
             text = f"not ready for {_format_age(self._now - since)}: {text}; {advice}"
             return Problem(name, "stuck", since, text)
         if self._has_failed_restart(name, symptoms):
+            advice = self._advise_on_failure(spec, symptoms)
             text = f"it has failed to start again: {_describe_failure(spec, symptoms)}; {advice}"
             return Problem(name, "stuck", since, text)
         return Note(name, "stopping" if type(state) is Stopping else "starting", since, text)

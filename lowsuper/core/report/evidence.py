@@ -8,9 +8,18 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon.states import EXITED, AwaitingPidfile, Backoff, Finished, Starting, Up
+from lowsuper.core.daemon.states import (
+    EXITED,
+    AwaitingPidfile,
+    Backoff,
+    CheckingPidfile,
+    Finished,
+    Starting,
+    Up,
+)
 from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import (
+    CommandsFinished,
     ControlCommand,
     DeviceChanged,
     HealthCheckResult,
@@ -27,6 +36,7 @@ from lowsuper.core.spec.backoff import (
     CRASH_LOOP_WINDOW,
     is_completed_batch,
 )
+from lowsuper.core.spec.lifecycle import RELOAD_COMMAND
 from lowsuper.core.spec.model import has_succeeded, is_scheduled
 
 TYPE_CHECKING = False
@@ -108,6 +118,7 @@ class Symptoms(Record):
     skipped_runs: int = 0
     late: Fault | None = None  # the detail names the dependencies that block the job, if any
     handover: Handover | None = None  # until this node is the lord again
+    failed_reload: Fault | None = None  # of its `reload_command`
 
     @property
     def recovery_time(self) -> Ns:
@@ -163,6 +174,10 @@ class Evidence:
         old = symptoms = self.symptoms.get(name, NO_SYMPTOMS)
         if type(event) is HealthCheckResult and type(after) is Up and event.run == after.run:
             symptoms = _after_check(symptoms, event, after, now)
+        if type(event) is CommandsFinished and event.key == RELOAD_COMMAND:
+            symptoms = _after_reload(symptoms, event, after, now)
+        elif symptoms.failed_reload is not None and _completes_start(before, after):
+            symptoms = symptoms.replace(failed_reload=None)
         if symptoms is not NO_SYMPTOMS:
             symptoms = _after_step(symptoms, event, after)
         if symptoms is not old:
@@ -226,7 +241,7 @@ class Evidence:
             self.stage_since.update(dict.fromkeys(after.order.waiting - before.order.waiting, now))
         if after.manually_stopped is not before.manually_stopped:
             for name in self.symptoms.keys() & after.manually_stopped:
-                self.symptoms[name] = _end_outage(self.symptoms[name])
+                self.symptoms[name] = _end_outage(self.symptoms[name]).replace(failed_reload=None)
         if not after.deployment.outcomes:
             self.deployment_failed_at = None
         elif self.deployment_failed_at is None:
@@ -336,6 +351,12 @@ def _shows_service(before: State, event: DaemonEvent, after: State) -> bool:
     return False
 
 
+def _completes_start(before: State, after: State) -> bool:
+    """Return whether a new process has become ready, as opposed to an adopted one."""
+    is_adopted = type(before) is CheckingPidfile
+    return is_ready(after) and _stage_of(before) != _stage_of(after) and not is_adopted
+
+
 def _is_failed_start(spec: DaemonSpec, before: State, end: LogEvent, *, was_ready: bool) -> bool:
     """Return whether a run has ended before it was ready, or has failed within `min_uptime`."""
     if not was_ready:
@@ -367,6 +388,13 @@ def _after_check(symptoms: Symptoms, event: HealthCheckResult, after: Up, now: N
     return symptoms.replace(unhealthy=None) if has_passed and symptoms.unhealthy else symptoms
 
 
+def _after_reload(symptoms: Symptoms, event: CommandsFinished, after: State, now: Ns) -> Symptoms:
+    if not (isinstance(after, Up | AwaitingPidfile) and event.run == after.run):
+        return symptoms  # the end of the run has cancelled the command
+    fault = _prolong(symptoms.failed_reload, event.error, now) if event.error else None
+    return symptoms if fault is symptoms.failed_reload else symptoms.replace(failed_reload=fault)
+
+
 def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> Symptoms:
     if is_inactive(after) or type(event) is Restart:  # the next start is a requested one
         symptoms = _end_loop(symptoms).replace(is_retrying=False)
@@ -380,6 +408,7 @@ def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> 
 
 
 def _after_reset(symptoms: Symptoms, state: State, has_failed_attempt: bool) -> Symptoms:
+    symptoms = symptoms.replace(failed_reload=None)
     if has_failed_attempt or has_failed(state):
         symptoms = _end_outage(symptoms).replace(is_reset=True, failing_since=None)
     is_overrun = symptoms.late is not None and not symptoms.late.detail

@@ -6,7 +6,7 @@ from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from typing import Literal
 
     from lowsuper.core.base.units import Ns
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from lowsuper.core.report.evidence import Evidence, Fault
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.spec.devices import DeviceStatus
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     # These words are stable. PROBLEMS in lowsuper(8) defines them.
     ProblemReason = Literal[
@@ -34,7 +34,12 @@ if TYPE_CHECKING:
         "alert-failed",
         "shutdown",
     ]
-    NoteReason = Literal["starting", "stopping", "deploying", "checking", "crashed"]
+    NoteReason = Literal[
+        "starting", "stopping", "deploying", "checking", "crashed", "reload-failed", "exited"
+    ]
+
+REMARK_REASONS = ("reload-failed", "exited")
+"""The notes that are sent apart, because clients take an unknown one for something undecided."""
 
 MASTER = "(master)"
 """The subject of what concerns no single daemon."""
@@ -50,7 +55,7 @@ class Problem(Record):
 
 
 class Note(Record):
-    """Something that is still within its time, or over."""
+    """Something that is still within its time, is over, or may be intended."""
 
     subject: str
     reason: NoteReason
@@ -59,10 +64,11 @@ class Note(Record):
 
 
 class Findings(Record):
-    """The problems, at most one for each subject and reason, and notes about other subjects."""
+    """The problems, at most one per subject and reason, notes about other subjects, and remarks."""
 
     problems: tuple[Problem, ...]
     notes: tuple[Note, ...]
+    remarks: tuple[Note, ...] = ()  # see REMARK_REASONS
 
 
 class LegionFacts(Record):
@@ -84,6 +90,7 @@ class Facts(Record):
     devices: Mapping[str, DeviceStatus]
     frozen: Mapping[str, Ns]  # the daemons that a signal has stopped, and since when
     extensions: Mapping[str, Ns]  # the start deadlines of EXTEND_TIMEOUT_USEC=
+    advise_on_output: Callable[[DaemonSpec], str]  # says where to read a daemon's output
     legions: tuple[LegionFacts, ...] = ()
     outputs: tuple[tuple[str, Fault], ...] = ()  # that drop lines or block, by subject
     boot: Fault | None = None

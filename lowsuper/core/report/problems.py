@@ -17,7 +17,7 @@ from lowsuper.core.master.states import ENDED, STOPPING
 from lowsuper.core.report.daemon_problems import DaemonExaminer
 from lowsuper.core.report.log_events import ScheduledRunLost
 from lowsuper.core.report.messages import describe_lost_run
-from lowsuper.core.report.problem_types import MASTER, Findings, Note, Problem
+from lowsuper.core.report.problem_types import MASTER, REMARK_REASONS, Findings, Note, Problem
 from lowsuper.core.spec.devices import PENDING, list_devices
 from lowsuper.core.spec.model import MANUAL
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def find_problems(facts: Facts, now: Ns, names: Collection[str] | None = None) -> Findings:
-    """Return all problems and notes, or those of some daemons, their devices and their legions."""
+    """Return all findings, or those of some daemons, their devices and their legions."""
     if facts.master.phase in (STOPPING, ENDED):
         text = "the master is shutting down; start it again when it has exited"
         return Findings((Problem(MASTER, "shutdown", facts.master.since, text),), ())
@@ -49,8 +49,10 @@ def find_problems(facts: Facts, now: Ns, names: Collection[str] | None = None) -
     # A metric must not have two samples with the same labels.
     problems = {(x.subject, x.reason): x for x in found if isinstance(x, Problem)}
     affected = {subject for subject, _ in problems}
-    notes = (x for x in found if isinstance(x, Note) and x.subject not in affected)
-    return Findings(tuple(problems.values()), tuple(notes))
+    others = [x for x in found if isinstance(x, Note)]
+    notes = (x for x in others if x.reason not in REMARK_REASONS and x.subject not in affected)
+    remarks = (x for x in others if x.reason in REMARK_REASONS)
+    return Findings(tuple(problems.values()), tuple(notes), tuple(remarks))
 
 
 def _list_subjects(facts: Facts, names: Collection[str]) -> set[str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from contextlib import closing
 
@@ -24,6 +25,7 @@ HEAD = "[lowsuper]\nedition = 2\ncontrol-socket = {T}/c\n"
 WEB = "[daemon:web]\ncommand = /bin/sleep 1000\n"
 BAD = "[daemon:bad]\ncommand = false\nrestart = never\n"
 CHATTY = "[daemon:web]\ncommand = seq 100000; exec sleep 1000\n"
+COMPLAINING = "[daemon:bad]\ncommand = echo no licence >&2; exit 3\nrestart = never\n"
 
 
 @pytest.fixture
@@ -193,3 +195,61 @@ def test_checksum_of_an_older_master_still_identifies_the_file(tmp_path):
     assert has_checksum(str(path), saved)
     path.write_text("# a comment\n[lowsuper]\nnice = 1\n")
     assert not has_checksum(str(path), saved)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "",
+        "log = ring",
+        "log = {T}/out",
+        "log = {T}/out\nlog_stderr = {T}/errors",
+        "log = null\nlog_stderr = {T}/errors",
+    ],
+)
+def test_advised_logs_command_shows_the_error(masters, shell, keys):
+    masters.start(f"{HEAD}{COMPLAINING}{keys}\n")
+    wait_problems(masters, "bad failed")
+    advice = re.search(r"see lowsuper (logs [^,]*),", list_problems(masters)[0].text)[1]
+    wait_until(lambda: "no licence" in shell.pipe(*advice.split()).stdout, "the error is not shown")
+
+
+@pytest.mark.parametrize(
+    ("keys", "place"),
+    [
+        ("log = stdout", "master.log"),
+        ("stdin = true", "master.log"),
+        ("log = null", "log = null"),
+        ("log = /dev/zero", "/dev/zero"),
+    ],
+)
+def test_output_that_logs_cannot_show_is_located(masters, shell, keys, place):
+    masters.begin(f"{HEAD}logto = {{T}}/master.log\n{COMPLAINING}{keys}\n")
+    assert shell.pipe("wait", "--exited", "bad").returncode == 0
+    wait_problems(masters, "bad failed")
+    text = list_problems(masters)[0].text
+    assert place in text
+    assert "lowsuper logs" not in text
+
+
+def test_program_that_never_ran_has_no_output_to_read(masters):
+    masters.start(f"{HEAD}[daemon:bad]\ncommand = {{T}}/missing\nrestart = never\n")
+    wait_problems(masters, "bad failed")
+    assert "lowsuper logs" not in list_problems(masters)[0].text
+
+
+def test_remarks_leave_the_verdict_and_the_records_alone(masters, shell):
+    once = "[daemon:once]\ncommand = true\nrestart = on-failure\n"
+    masters.start(f"{HEAD}{WEB}reload_command = test -e {{T}}/cert\n{once}")
+    assert shell.pipe("wait", "--exited", "once").returncode == 0
+    assert shell.pipe("reload", "web").returncode == 1
+    verdict, *notes = filter(None, shell.pipe("why").stdout.splitlines())
+    assert verdict.startswith("no problems found")
+    assert [each.partition(":")[0] for each in notes] == ["web", "once"]
+    assert shell.pipe("why", "--json").stdout == ""
+    with connect(masters) as client:
+        assert "notes" not in client.request("status")  # an older client would count them
+    (masters.directory / "cert").touch()
+    assert shell.pipe("reload", "web").returncode == 0
+    assert shell.pipe("reset-failed", "once").returncode == 0
+    assert shell.pipe("why").stdout == f"{verdict}\n"
