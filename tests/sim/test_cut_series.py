@@ -109,3 +109,9 @@ def test_one_response_decides_if_no_other_comes_for_a_minute():
     assert site.deploy(GOOD, 50) == {GOOD, None}
     assert set(serving(site.run(100 * SECOND)).values()) == {GOOD}
     assert not site.supervisor.master.deployment.in_progress
+
+
+def test_failure_among_few_responses_is_judged_without_waiting_for_more():
+    site = ScriptedSite(chain([ERROR], repeat(REFUSED)))
+    assert site.deploy(GOOD, 40) == {None}
+    assert site.logged(HealthCheckFailed)

@@ -15,6 +15,7 @@ from lowsuper.core.daemon.transitions import (
     stop_run,
 )
 from lowsuper.core.events import (
+    RATE_LIMITED,
     CancelTimer,
     CheckHealth,
     FindRunning,
@@ -123,7 +124,10 @@ def _on_health_event(
     if not state.ready or (is_unknown and not state.checked_from):
         return state, ()
     if spec.health is None or isinstance(event, PolicyChanged):
-        return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
+        state = _reset_failed_checks(state).replace(is_rate_limited=False)
+        return state, start_health_checks(spec, state.run, now)
+    if event.cause == RATE_LIMITED and not event.detail:  # see `trials.review_probe`
+        state = state.replace(is_rate_limited=True)
     if not state.series:
         return _on_check_result(spec, state, event.detail, now)
     if event.cause:  # each further probe would take as long, or be refused too

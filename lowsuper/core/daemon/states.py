@@ -213,6 +213,7 @@ class Up(Record):
     series: int = 0  # the number of probes in the requested check; 0: it is a single one
     probes: int = 0  # how many of them have a result
     failed_probes: int = 0
+    is_rate_limited: bool = False  # HTTP status 429 has cut a check of its trial short
 
 
 class Stopping(Record):

@@ -2,6 +2,9 @@
 
 A run passes once it has been ready for `min_uptime` and has then passed a health check. Rolling
 restarts and overlapping restarts both wait for this result.
+
+On a shared socket, an old instance may have answered that check. The trial of an `overlap` daemon
+therefore goes on while the last old instance stops, and ends with a final, ordinary check.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from lowsuper.core.master.conditions import (
 from lowsuper.core.master.pending import has_reversible_trial
 from lowsuper.core.master.states import ProbeResults, Trial
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME, is_connector
+from lowsuper.core.spec.model import OVERLAP_MIN_UPTIME, is_connector, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,6 +45,7 @@ _MAX_PROBES = 100
 _RATE_LIMIT_WINDOW = 60 * SECOND
 # A limit without a burst admits one probe at a time, which an old process may well answer.
 _MIN_RESPONSES = 4
+_STOP_ACCEPTING = 2 * SECOND  # by then, an old process that still drains has left the socket
 
 
 def find_names(state: MasterState) -> NameSet:
@@ -64,6 +68,41 @@ def check_in_place(
     trial = Trial(name, current.since or -1, is_checked=True, run=current.run)
     state = state.with_deployment(trials=(*end(state, (name,)).deployment.trials, trial))
     return state, (_request_check(spec, state, trial, daemons),)
+
+
+def find_unchecked(spec: MasterSpec, state: MasterState, passed: Collection[str]) -> set[str]:
+    """Return those of the daemons that have passed whose trial still needs the final check."""
+    candidates = (each for each in state.deployment.trials if each.name in passed)
+    return {each.name for each in candidates if _needs_final_check(spec, state, each)}
+
+
+def _needs_final_check(spec: MasterSpec, state: MasterState, trial: Trial) -> bool:
+    index = index_of(spec)
+    daemon = index.by_name[trial.name]
+    if not (daemon.overlap and daemon.health and daemon.listen) or is_scheduled(daemon):
+        return False
+    if trial.final_at or trial.name in state.deployment.undone:  # a revert has no way back
+        return False
+    is_last = index.siblings(trial.name).isdisjoint(state.deployment.queued)
+    return is_last and _has_old_instance(spec, state, trial.name)
+
+
+def _has_old_instance(spec: MasterSpec, state: MasterState, name: str) -> bool:
+    """Return whether a daemon or one of its siblings has an old instance, even a stopping one."""
+    siblings = index_of(spec).siblings(name)
+    return any(owner in siblings for owner, _ in state.deployment.old_instances)
+
+
+def begin_final_checks(state: MasterState, names: Collection[str], now: Ns) -> Result:
+    """Extend these trials by the final check. The caller stops their old instances now."""
+    if not names:
+        return state, ()
+    at = now + _STOP_ACCEPTING
+    trials = tuple(
+        each.replace(is_checked=False, final_at=at) if each.name in names else each
+        for each in state.deployment.trials
+    )
+    return throttle.wake_at(state.with_deployment(trials=trials), now, "trial", at)
 
 
 def end(state: MasterState, names: Collection[str]) -> MasterState:
@@ -158,11 +197,13 @@ def judge(
         trial = before if is_same_run else Trial(name, now or -1, run=current.run)
         daemon = specs[name]
         confirm_at = trial.ready_at + _default_uptime(daemon)
-        if now < confirm_at and not trial.is_checked:  # a check in place needs no uptime
+        needs_uptime = not (trial.is_checked or trial.final_at)  # a check in place needs none
+        old_may_answer = now < trial.final_at and _has_old_instance(spec, state, name)
+        if now < confirm_at and needs_uptime:
             if trial is not before:
                 deadlines.add(confirm_at)
-        elif current.confirm_at:
-            pass  # the daemon's own timer measures `min_uptime`
+        elif current.confirm_at or old_may_answer:
+            pass  # a timer is set: the daemon's own for `min_uptime`, or that for the final check
         elif daemon.health is not None and not trial.is_checked:  # the last step, requested once
             trial = trial.replace(is_checked=True)
             actions.append(_request_check(spec, state, trial, daemons))
@@ -178,7 +219,8 @@ def judge(
 def _request_check(
     spec: MasterSpec, state: MasterState, trial: Trial, daemons: Daemons
 ) -> Dispatch:
-    series = _measure_series(spec, state, index_of(spec).by_name[trial.name], daemons)
+    daemon = index_of(spec).by_name[trial.name]
+    series = 0 if trial.final_at else _measure_series(spec, state, daemon, daemons)
     return Dispatch(trial.name, CheckHealth(trial.ready_at, series))
 
 
@@ -220,6 +262,8 @@ def review_probe(
     excusing = state.replace(excuse_429_until=now + _RATE_LIMIT_WINDOW)
     if event.cause != RATE_LIMITED:
         return (_record_probe(excusing, name, series, event) if series else state), event
+    if _is_in_final_check(state, name):  # any stricter rule would reject or delay good releases
+        return state, event.replace(detail="")
     # The trial of the previous replica may have left nothing of the limit.
     earlier = _list_probes(state, index_of(spec).siblings(name))[-series:] if series else []
     failures = [detail for detail in earlier if detail]
@@ -230,6 +274,10 @@ def review_probe(
         return state, event
     has_failed = len(failures) / len(earlier) >= SERIES_FAILURES / series
     return excusing, event.replace(detail=failures[-1] if has_failed else "")
+
+
+def _is_in_final_check(state: MasterState, name: str) -> bool:
+    return any(x.name == name and x.final_at and x.is_checked for x in state.deployment.trials)
 
 
 def _record_probe(

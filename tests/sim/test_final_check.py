@@ -1,0 +1,113 @@
+"""The ordinary check that ends the trial of an `overlap` daemon, once no old process can answer."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Up
+from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, HealthCheckResult
+from tests.sim.scenario import Master, Operator
+
+WEB = "web: v1 overlap=true listen=:80 health=tcp:80 health_every=2 min_uptime=3"
+OK, HANG, REFUSED = ("", ""), ("timed out", TIMED_OUT), ("429", RATE_LIMITED)
+
+
+@pytest.fixture
+def responses(monkeypatch):
+    """Map releases to their responses. An old process that runs answers every probe itself."""
+    by_release = {}
+
+    def run_check(self, name, check):
+        if self.checks.get(name) is not check:
+            return
+        del self.checks[name]
+        states = self.supervisor.states
+        has_old = any("~" in each and isinstance(states[each], Up) for each in states)
+        release = self.supervisor.specs[name].command.argv[1]
+        detail, cause = OK if has_old else by_release.get(release, OK)
+        self.post(name, HealthCheckResult(check[1], detail, cause=cause))
+
+    monkeypatch.setattr(Master, "_run_check", run_check)
+    return by_release
+
+
+def boot(keys=""):
+    operator = Operator()
+    operator.play(f"boot {WEB} {keys}")
+    return operator
+
+
+def measure_trial(operator, step):
+    """Return how many seconds a step keeps a daemon on trial."""
+    began = operator.host.time
+    operator.play(f"{step} (0s)")
+    while operator.master.supervisor.master.deployment.in_progress:
+        assert operator.host.time - began < 60 * SECOND
+        operator.play("wait (0.5s)")
+    return (operator.host.time - began) / SECOND
+
+
+@pytest.mark.parametrize("step", ["apply web: v2", "restart web", "rolling-restart web"])
+@pytest.mark.parametrize(
+    ("keys", "seconds"),
+    [("", 4), ("--stop=7", 5), ("listen=", 3), ("health= health_every=", 3), ("health=exec:ok", 4)],
+)
+def test_trial_lasts_until_the_old_process_exits_but_two_seconds_at_most(step, keys, seconds):
+    assert measure_trial(boot(keys), step) == seconds
+
+
+def test_only_the_last_replica_gets_the_final_check():
+    assert measure_trial(boot("replicas=3"), "apply web: v2") == 3 * 3 + 1
+
+
+def test_successor_without_overlap_gets_no_final_check():
+    assert measure_trial(boot("overlap="), "apply web: replicas=2") == 3
+
+
+@pytest.mark.parametrize("keys", ["", "replicas=2"])
+def test_release_that_the_old_process_has_covered_is_reverted(responses, keys):
+    responses["v2"] = HANG
+    operator = boot(keys)
+    assert "unhealthy web" in operator.play("apply web: v2")
+    specs = operator.master.supervisor.specs
+    assert {each.command.argv[1] for each in specs.values()} == {"v1"}
+    assert "(failed)" in operator.play("status")
+    assert operator.play("wait") == "nothing"
+
+
+def test_without_auto_revert_the_deployment_fails_and_the_daemon_is_retried(responses):
+    responses["v2"] = HANG
+    operator = boot("auto_revert=false")
+    log = operator.play("apply web: v2 (12s)")
+    assert (log.count("start web:v2"), "web:v1" in log) == (2, False)
+    assert "(failed)" in operator.play("status")
+
+
+def test_fewer_failures_than_health_fails_only_delay_the_success(responses):
+    responses["v2"] = HANG
+    operator = boot()
+    operator.play("apply web: v2 (7s)")
+    assert operator.play("status") == "web running (active)"
+    responses.clear()
+    assert operator.play("wait") == "nothing"
+    assert operator.play("status") == "web running"
+
+
+def test_final_check_outlasts_a_reexec(responses):
+    responses["v2"] = HANG
+    operator = boot()
+    operator.play("apply web: v2 (5s)")
+    assert "start web:v1" in operator.play("reexec")
+
+
+def test_429_passes_the_final_check_and_is_recorded_until_the_check_changes(responses):
+    responses["v2"] = REFUSED
+    operator = boot()
+    supervisor = operator.master.supervisor
+    assert not supervisor.states["web"].is_rate_limited
+    assert measure_trial(operator, "apply web: v2") == 4
+    assert supervisor.states["web"].is_rate_limited
+    responses.clear()
+    operator.play("apply web: health=tcp:81")
+    assert not supervisor.states["web"].is_rate_limited
