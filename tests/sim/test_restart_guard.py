@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.master import trials
+from lowsuper.core.master.restart_guard import RestartGuard
 from lowsuper.core.master.watched_files import retry_refused
 from lowsuper.core.report.log_events import RequestIgnored
 from tests.sim.scenario import Control, Operator
@@ -170,3 +171,55 @@ def test_failure_is_recognized_in_a_state_that_did_not_record_it():
     supervisor.master = supervisor.master.replace(failed_oneshots=frozenset())
     operator.play("reexec (0.001s)")
     assert refuses(operator, "restart web")
+
+
+RELEASE = "migrate: restart=never; web: release=/current v1"
+FAILED_RELEASE = "apply migrate: v2 --crash; web: v2"
+
+
+@pytest.mark.parametrize("keys", ["web: nice=1", "web: overlap=true", "proxy: requires=web"])
+@pytest.mark.parametrize("step", ["restart web", "try-restart web", "touch /stamp"])
+def test_daemon_may_restart_in_its_old_release(keys, step):
+    operator = play(FAILED_RELEASE, keys=f"{RELEASE}; {keys}")
+    assert refuses(operator, "rolling-restart web")
+    assert not refuses(operator, "restart web")
+    log = operator.play(step)
+    assert ("start web:v1" in log, "migrate" in log) == (True, False)
+    assert ("start proxy" in log) == ("proxy" in keys)
+
+
+def test_restart_in_the_old_release_does_not_repeat_the_migration_for_a_smoke_test():
+    keys = f"{RELEASE} requires=smoke; smoke: type=oneshot requires=migrate"
+    operator = play(f"{FAILED_RELEASE}; smoke: v2", keys=keys)
+    assert not refuses(operator, "restart web")
+    assert operator.play("restart web") == "stop web, 1s start web:v1"
+
+
+def test_release_is_no_excuse_if_the_daemon_is_up_to_date_or_still_lacks_the_key():
+    assert refuses(play(*FAIL, keys=RELEASE), "restart web")
+    assert refuses(play(f"{FAILED_RELEASE} release=/current"), "restart web")
+
+
+@pytest.mark.parametrize(
+    ("request_", "advice"),
+    [
+        ("restart db", "restart db migrate seed"),
+        ("rolling-restart web", "restart --rolling web migrate seed"),
+    ],
+)
+def test_refusal_names_a_command_that_is_accepted_and_cures(request_, advice):
+    keys = "seed: type=oneshot restart=never; migrate: restart=never; web: requires=migrate,seed,db"
+    failures = "install migrate --crash", "install seed --crash", "start migrate seed"
+    operator = play(*failures, "install migrate", "install seed", keys=keys)
+    supervisor = operator.master.supervisor
+    command, name = request_.split()
+    guard = RestartGuard(supervisor.spec, supervisor.master, supervisor.states, [name])
+    assert f"lowsuper {advice}" in guard.find_refusal([name], in_turn=command != "restart")
+    assert not refuses(operator, f"{request_} migrate seed")
+    log = operator.play(f"{request_} migrate seed")
+    assert log.index("start web") > max(log.index("done migrate"), log.index("done seed"))
+
+
+def test_rolling_restart_with_a_broken_oneshot_stops_no_daemon():
+    operator = play("install migrate --crash", "start migrate", keys="migrate: restart=never")
+    assert "stop web" not in operator.play("rolling-restart web migrate")

@@ -93,6 +93,14 @@ def find_previous(state: MasterState, name: str) -> DaemonSpec | None:
     return replacements_of(state)[name].previous if name in state.deployment.undone else None
 
 
+def keeps_old_release(spec: MasterSpec, state: MasterState, name: str) -> bool:
+    """Return whether a restart runs a daemon in the directory of its earlier `release` again."""
+    change = replacements_of(state).get(name)
+    if change is None or name not in state.deployment.pinned:
+        return False
+    return bool(index_of(spec).by_name[name].release) and not change.gains_release
+
+
 def is_substitute(state: MasterState, name: str) -> bool:
     """Return whether a removed daemon is ready to take the place of this one again."""
     return any(name in each.substitutes for each in state.deployment.removals)

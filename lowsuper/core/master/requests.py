@@ -25,6 +25,7 @@ from lowsuper.core.master.pending import (
     find_predecessors,
     find_waiting,
     is_stopped,
+    keeps_old_release,
     select_autostart,
     select_enabled,
     select_running,
@@ -87,12 +88,21 @@ def handle_command(
                 state = _replace_started_by_hand(spec, state, names, daemons)
                 if not index_of(spec).oneshots.isdisjoint(names):  # they are to wait for it
                     state = state.with_deployment(spared=state.deployment.spared.difference(names))
-                # A oneshot that was reset or interrupted would keep them from starting.
-                needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, names))
-                names += tuple(n for n in sorted(needed - {*names}) if type(daemons[n]) is Down)
+                names += _find_missing_oneshots(spec, state, names, daemons)
             return _restart(spec, state, names, daemons, reason, spared=spared)
         case _:
             return _start(spec, state, names, daemons)
+
+
+def _find_missing_oneshots(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> Names:
+    """Return the reset or interrupted oneshots that would keep these daemons from restarting."""
+    bound = names
+    if state.failed_oneshots:  # an old release must not repeat the migration of the new one
+        bound = tuple(name for name in names if not keeps_old_release(spec, state, name))
+    needed = index_of(spec).oneshots.intersection(_find_needed(spec, state, bound))
+    return tuple(name for name in sorted(needed - {*names}) if type(daemons[name]) is Down)
 
 
 def _replace_started_by_hand(

@@ -3,6 +3,7 @@
 A requested restart may be meant to load new code, whose migration has failed. The daemon would
 either stay down or run on the old schema. Commands and watched files both obey this rule. The
 restarts that follow an exit or a failed health check do not; see `dependencies.applies`.
+Neither does the restart of a daemon that stays in the directory of its old `release`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,11 @@ from lowsuper.core.master.dependencies import (
     find_non_propagating,
     with_dependents,
 )
-from lowsuper.core.master.pending import find_serving_old_instances, replacements_of
+from lowsuper.core.master.pending import (
+    find_serving_old_instances,
+    keeps_old_release,
+    replacements_of,
+)
 from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
@@ -54,29 +59,60 @@ class RestartGuard:
 
     def find_refusal(self, names: Collection[str], *, in_turn: bool = False) -> str:
         """Return why these daemons must not be restarted and what to do, or "" if they may be."""
-        if not self._failed:
+        obstacle = self._find_obstacle(names, in_turn=in_turn)
+        if obstacle is None:
             return ""
+        name, oneshot = obstacle
+        together = " ".join(self._include_failed(names, in_turn=in_turn))
+        text = (
+            f"{name} requires {oneshot}, which has failed; fix it and run lowsuper start {oneshot}"
+        )
+        if in_turn:  # that stops no daemon unless its oneshots have succeeded
+            return f"{text} first, or run lowsuper restart --rolling {together}"
+        risk = f"which can leave {name} down if {oneshot} fails again"
+        return f"{text} first, or run lowsuper restart {together}, {risk}"
+
+    def _include_failed(self, names: Collection[str], *, in_turn: bool) -> list[str]:
+        """Return these daemons, and all failed oneshots without which their restart is refused."""
+        extended = [*names]
+        guard = self
+        while obstacle := guard._find_obstacle(extended, in_turn=in_turn):
+            _, oneshot = obstacle
+            extended.append(oneshot)
+            included = self._included.union(extended)
+            guard = RestartGuard(self._spec, self._state, self._daemons, included)
+        return extended
+
+    def _find_obstacle(self, names: Collection[str], *, in_turn: bool) -> tuple[str, str] | None:
+        """Return a serving daemon that the restart would stop, and its failed oneshot."""
+        if not self._failed:
+            return None
         stopped = find_stopped(self._spec, self._state, names, self._daemons, in_turn=in_turn)
         for name in self._index.in_file_order(stopped.union(names)):
-            if self._is_up(name) and (oneshot := self._find_failed_oneshot(name)):
-                return (
-                    f"{name} requires {oneshot}, which has failed; "
-                    f"fix it and run lowsuper start {oneshot} first, or restart them together"
-                )
-        return ""
+            if not self._is_up(name) or self._stays_behind(name, in_turn=in_turn):
+                continue
+            if oneshot := self._find_failed_oneshot(name, in_turn=in_turn):
+                return name, oneshot
+        return None
+
+    def _stays_behind(self, name: str, *, in_turn: bool) -> bool:
+        """Return whether a daemon returns to its old release, which a rolling restart leaves."""
+        return not in_turn and keeps_old_release(self._spec, self._state, name)
 
     def _is_up(self, name: str) -> bool:
         current = self._daemons.get(name)
         return (isinstance(current, Up) and current.ready) or name in self._covered
 
-    def _find_failed_oneshot(self, name: str) -> str:
+    def _find_failed_oneshot(self, name: str, *, in_turn: bool) -> str:
         """Return a failed oneshot that a daemon requires, other than through a serving daemon."""
         todo = [node for node in self._list_required(name) if self._binds(name, node)]
         for node in todo:
             members = self._index.members(node)
             if failed := members & self._failed:
                 return min(failed)
-            stays_available = self._nodes.is_available(node) and not members <= self._included
+            returns = any(self._stays_behind(each, in_turn=in_turn) for each in members)
+            is_replaced = members <= self._included and not returns
+            stays_available = self._nodes.is_available(node) and not is_replaced
             # A smoke test that passed before the migration failed says nothing about the new code.
             is_stale = name in self._included and members <= self._index.oneshots
             if is_stale or not stays_available:
