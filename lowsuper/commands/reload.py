@@ -139,6 +139,7 @@ def _deploy(call: Invocation, master: Client) -> int:
     if is_verbose:
         rest = len(lines) - MAX_APPLY_LINES
         screen.write("".join(lines[:MAX_APPLY_LINES]) + (f"and {rest} more\n" if rest > 0 else ""))
+        _note_left_out(response.get("left_out", []))
     if not call.has("no-block"):
         try:
             with ProgressLine(call) as progress:
@@ -148,6 +149,8 @@ def _deploy(call: Invocation, master: Client) -> int:
             if error.code not in ("failed", "timeout") or call.has("json"):
                 raise
             return _report_failure(call, master, error, changes)
+        if not call.has("quiet"):
+            _warn_of_rate_limits(call, master, response)
     if is_verbose:
         verb = "applying" if call.has("no-block") else "applied"
         result = f"{verb}: {count_changes(changes.get('plan', {})) or 'no daemon has changed'}"
@@ -155,11 +158,38 @@ def _deploy(call: Invocation, master: Client) -> int:
     return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
 
 
+def _note_left_out(names: list[str]) -> None:
+    if names:
+        print_error(
+            f"{abridge(names)} {'stay' if names[1:] else 'stays'} stopped, because the master "
+            f"was started with --only; use lowsuper start {abridge(names, ' ')}"
+        )
+
+
+def _warn_of_rate_limits(call: Invocation, master: Client, response: dict[str, Any]) -> None:
+    """Warn of the trials that HTTP status 429 has cut short, and add that to the response."""
+    runs = response.get("runs", {})
+    names = []
+    with suppress(ClientError):
+        daemons = master.status().values() if runs else ()
+        names = [x.name for x in daemons if x.name in runs and vars(x).get("rate_limited")]
+    if not names:
+        return
+    warning = (
+        f"warning: {abridge(names)}: HTTP status 429 has cut the trial short, so a bad release "
+        "could have passed; exempt the health URL from the rate limit"
+    )
+    response["warnings"] = [*response.get("warnings", ()), warning]
+    if not call.has("json"):
+        print_error(warning)
+
+
 def _report_failure(
     call: Invocation, master: Client, error: ClientError, changes: dict[str, Any]
 ) -> int:
     """Print the output of the run that has failed, and what the deployment has left behind."""
-    print_last_lines(error.answer.get("lines", []))
+    if not error.answer.get("failed_earlier"):  # old output would look like that of a new run
+        print_last_lines(error.answer.get("lines", []))
     if outlook := error.answer.get("outlook"):
         print_error(outlook)
     result = "apply timed out; the deployment continues"

@@ -21,6 +21,7 @@ from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.master import ENDED, STOPPING, find_pending, is_inactive, may_revert, selection
+from lowsuper.core.master.conditions import has_failed
 from lowsuper.core.master.dependencies import find_manual_needs, find_unblocked_members
 from lowsuper.core.master.disabled import find_blocked
 from lowsuper.core.master.pending import find_held_back
@@ -33,7 +34,7 @@ from lowsuper.linux.procfs import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator
+    from collections.abc import Container, Generator, Iterable
     from typing import NoReturn
 
     from lowsuper.control.commands import CommandHandler
@@ -105,6 +106,7 @@ class ReloadHandler:
                     description[key] = remaining
         variables = describe_variables(self._supervisor.spec, request, connection.peer)
         fields = {**self._describe_needed(runs), **result.warnings, **variables}
+        fields |= self._describe_unstarted(differences.added, dict(result.runs))
         if notices := describe_running_jobs(differences, self._supervisor.table):
             fields["warnings"] = [*result.lines, *notices]
         yield success_response(changes=description, names=names, runs=runs, **fields)
@@ -115,6 +117,20 @@ class ReloadHandler:
         started = index.oneshots.intersection(runs)
         needed = [each.name for each in index.list_dependencies() if each.name in started]
         return {"needed_oneshots": needed} if needed else {}
+
+    def _describe_unstarted(
+        self, added: Iterable[str], started: Container[str]
+    ) -> dict[str, list[str]]:
+        """Return the fields for the daemons that a user may expect an apply to start, in vain."""
+        spec = self._supervisor.spec
+        master = self._supervisor.master
+        states = self._supervisor.states
+        oneshots = sorted(name for name in index_of(spec).oneshots if name not in started)
+        fields = {
+            "left_out": [name for name in added if selection.is_left_out(spec, master, name)],
+            "failed_oneshots": [name for name in oneshots if has_failed(states.get(name))],
+        }
+        return {key: found for key, found in fields.items() if found}
 
     def on_state_change(self, name: str, state: State) -> None:
         """Follow the daemons that an apply has started."""

@@ -1,0 +1,148 @@
+"""Trials with a real server, and what `apply` tells the operator to do."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.deployments import QUICK, SLEEP, command, connect, run, serving
+from tests.support.masters import DEADLINE
+from tests.support.ports import free_port
+
+EDITION = "[lowsuper]\nedition = 2\n"
+SERVER = """
+import contextlib, itertools, os, socket, sys, time
+
+mode = sys.argv[1]
+listener = socket.socket(fileno=3)
+open("hits", "w").close()
+os.write(5, b"\\n")
+while mode == "deaf":
+    time.sleep(1000)
+for count in itertools.count():
+    with listener.accept()[0] as client:
+        client.recv(4096)
+        print(file=open("hits", "a"), flush=True)
+        is_limited = mode == "limited" and os.path.getsize("hits") > 8
+        status = 429 if is_limited else 200
+        time.sleep(1.3 if mode == "slow" and count < 4 else 0)
+        with contextlib.suppress(OSError):
+            client.sendall(b"HTTP/1.0 %d Status\\r\\n\\r\\n" % status)
+"""
+
+
+def start(masters, text, *options):
+    masters.start(EDITION + text, *options)
+    return connect(masters)
+
+
+def apply(masters, text, *options):
+    masters.write(EDITION + text)
+    return run(masters, "apply", *options)
+
+
+@pytest.fixture
+def deploy(masters):
+    """Start a good server, and return a function that applies one of another mode."""
+    port = free_port()
+    (masters.directory / "server.py").write_text(SERVER)
+
+    def text(mode):
+        return (
+            f"[daemon:web]\ncommand = {sys.executable} server.py {mode}\nready = fd:5\n{QUICK}"
+            f"listen = 127.0.0.1:{port}\noverlap = true\nhealth = http://127.0.0.1:{port}/\n"
+            "health_every = 1s\nhealth_fails = 2\n"
+        )
+
+    with start(masters, text("good")) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+    return lambda mode, *options: apply(masters, text(mode), *options)
+
+
+@pytest.mark.slow
+def test_release_whose_probes_the_old_process_answers_is_reverted(masters, deploy):
+    code, output = deploy("deaf", "--json")
+    assert (code, json.loads(output)["result"]["old"]) == (1, ["web"])
+    with connect(masters) as client:
+        assert "good" in client.status()["web"].command
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+def test_late_responses_in_a_series_are_single_failures(masters, deploy):
+    code, output = deploy("slow", "--json")
+    assert (code, "warnings" in json.loads(output)) == (0, False)
+    with connect(masters) as client:
+        assert client.status()["web"].run == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--json",), ("--quiet",)])
+def test_rate_limit_causes_a_warning_unless_quiet(deploy, options):
+    code, output = deploy("limited", *options)
+    assert (code, "429" in output) == (0, "--quiet" not in options)
+
+
+def test_second_apply_does_not_show_the_failure_of_a_oneshot_as_new(masters):
+    def text(version):
+        return (
+            f"[daemon:migrate]\ntype = oneshot\nrestart = never\nenv = V={version}\n"
+            "command = test ! -e locked || { echo lock timeout; exit 1; }\n"
+            f"[daemon:web]\n{SLEEP}{QUICK}env = V={version}\nrequires = migrate\n"
+        )
+
+    with start(masters, text(1)) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+    (masters.directory / "locked").touch()
+    code, output = apply(masters, text(2))
+    assert (code, "lock timeout" in output, "start migrate" in output) == (1, True, False)
+    (masters.directory / "locked").unlink()
+    code, output = apply(masters, text(2))
+    assert (code, "lock timeout" in output, "start migrate" in output) == (1, False, True)
+    assert run(masters, "start", "migrate")[0] == 0
+    assert apply(masters, text(2))[0] == 0
+
+
+def test_failed_apply_names_the_oneshot_whose_stop_ends_its_wait(masters):
+    web = f"[daemon:web]\n{QUICK}"
+    with start(masters, web + SLEEP) as client:
+        client.wait("web", "ready", timeout=DEADLINE)
+        oneshot = "[daemon:long]\ntype = oneshot\ncommand = sleep 2000\n"
+        masters.write(f"{EDITION}{web}command = false\n{oneshot}")
+        argv = command(masters, "apply", "-q", "--timeout", "60")
+        with subprocess.Popen(argv, stderr=subprocess.PIPE, text=True) as process:
+            assert any("lowsuper stop long" in line for line in process.stderr)
+            client.stop("long")
+            assert "lowsuper stop" not in process.communicate(timeout=DEADLINE)[1]
+        assert process.returncode == 1
+
+
+@pytest.mark.parametrize("is_revertible", [True, False])
+def test_failed_revert_names_the_env_file(masters, is_revertible):
+    def text(version):
+        line = f'command = test "$V" = {version} && exec sleep 1000\n'
+        return f"[daemon:web]\n{line}envfile = web.env\nmin_uptime = 1s\n"
+
+    file = masters.directory / "web.env"
+    file.write_text("V=1\n")
+    with start(masters, text(1)) as client:
+        client.start("web", timeout=DEADLINE)
+        file.write_text("V=1\n" if is_revertible else "V=3\n")
+        code, output = apply(masters, text(2), "-q")
+        assert (code, "web.env" in output) == (1, not is_revertible)
+        file.write_text("V=1\n")
+        assert run(masters, "restart", "web")[0] == 0
+        assert "web" in serving(client)
+
+
+def test_apply_names_the_added_daemons_that_only_leaves_out(masters):
+    text = f"[daemon:db]\n{SLEEP}"
+    with start(masters, text, "--only", "db") as client:
+        client.wait("db", "ready", timeout=DEADLINE)
+    text += f"[daemon:mail]\n{SLEEP}"
+    code, output = apply(masters, text)
+    assert (code, "lowsuper start mail" in output) == (0, True)
+    assert apply(masters, f"{text}[daemon:cron]\n{SLEEP}", "-q") == (0, "")
