@@ -10,6 +10,7 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <sys/epoll.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -19,6 +20,7 @@
 
 #define BLOCK (256 * 1024)
 #define RESET_TIMEOUT_MS 30000	/* for a peer that does not read the data before a reset */
+#define PROBE_S 20		/* between probes of a server that has ended its output */
 
 struct side {
 	struct handler handler;
@@ -30,6 +32,8 @@ struct side {
 	int is_full;		/* waiting for EPOLLOUT */
 	int is_drained;		/* all of its input has been read */
 	int awaits_reset;	/* which follows as soon as its output has been sent */
+	int awaits_ack;		/* of its output, which is a complete reply */
+	int has_missed_data;	/* which was meant for it, and was discarded */
 };
 
 struct connection {
@@ -97,6 +101,14 @@ int connection_lift_limits(void)
 	return opened != NULL;
 }
 
+/* Whether a server has closed its socket after a complete reply, and no more was expected of it. */
+static int has_finished(const struct side *side)
+{
+	const int is_server = side == &side->connection->server;
+
+	return is_server && side->is_drained && side->error == EPIPE && !side->has_missed_data;
+}
+
 /* A failed socket is still read to its end, which may hold an early reply to an upload. */
 static void fail(struct side *side, int error)
 {
@@ -104,7 +116,8 @@ static void fail(struct side *side, int error)
 		return;
 	side->error = error;
 	side->is_full = 0;
-	set_tcp_option(side->other->fd, TCP_USER_TIMEOUT, RESET_TIMEOUT_MS);
+	if (!has_finished(side))
+		set_tcp_option(side->other->fd, TCP_USER_TIMEOUT, RESET_TIMEOUT_MS);
 }
 
 static int take_error(int fd)
@@ -114,6 +127,19 @@ static int take_error(int fd)
 
 	getsockopt(fd, SOL_SOCKET, SO_ERROR, &error, &size);
 	return error;
+}
+
+/*
+ * The end of a server's output does not show whether it still reads. A half-closed socket answers
+ * these probes, whereas a closed one resets them after tcp_fin_timeout.
+ */
+static void start_probes(int fd)
+{
+	const int on = 1;
+
+	set_tcp_option(fd, TCP_KEEPIDLE, PROBE_S);
+	set_tcp_option(fd, TCP_KEEPINTVL, PROBE_S);
+	setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
 }
 
 static void end_input(struct side *from)
@@ -126,6 +152,16 @@ static void end_input(struct side *from)
 		return;
 	set_reset_on_close(from->other->fd, 0);
 	shutdown(from->other->fd, SHUT_WR);
+	if (from == &from->connection->server && !from->other->is_drained)
+		start_probes(from->fd);
+}
+
+static size_t discard(struct side *to, size_t size)
+{
+	if (has_finished(to))
+		set_tcp_option(to->other->fd, TCP_USER_TIMEOUT, RESET_TIMEOUT_MS);
+	to->has_missed_data = 1;
+	return size;
 }
 
 /*
@@ -137,11 +173,11 @@ static size_t deliver(struct side *to, size_t size)
 	ssize_t sent;
 
 	if (to->error)
-		return size;
+		return discard(to, size);
 	sent = send(to->fd, block, size, MSG_NOSIGNAL);
 	if (sent < 0 && errno != EAGAIN) {
 		fail(to, errno);
-		return size;
+		return discard(to, size);
 	}
 	to->is_full = sent < (ssize_t)size;
 	return sent < 0 ? 0 : (size_t)sent;
@@ -168,10 +204,22 @@ static int wants_input(const struct side *side)
 	return !side->is_drained && !side->other->is_full;
 }
 
+static int has_unacknowledged_output(int fd)
+{
+	int size = 0;
+
+	ioctl(fd, TIOCOUTQ, &size);
+	return size > 0;
+}
+
 /* Pass on the failure of the other side. A reset discards unsent output, so wait for that. */
 static void schedule_reset(struct side *side)
 {
 	if (side->awaits_reset || !side->other->error || !side->other->is_drained)
+		return;
+	/* The kernel would give up on a paused client some minutes after close(). */
+	side->awaits_ack = has_finished(side->other) && has_unacknowledged_output(side->fd);
+	if (side->awaits_ack)
 		return;
 	side->awaits_reset = 1;
 	side->is_full = 1;
@@ -202,6 +250,9 @@ static int watch(struct side *side)
 		event.events |= EPOLLIN;
 	if (side->is_full)
 		event.events |= EPOLLOUT;
+	/* A half-closed socket is always writable, but the acknowledgement of its end is an edge. */
+	if (side->awaits_ack)
+		event.events |= EPOLLOUT | EPOLLET;
 	/* A hangup cannot be masked, and would otherwise be reported without pause. */
 	if (!event.events)
 		event.events = EPOLLET;
