@@ -13,7 +13,7 @@ from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.published_ports import is_occasional
 from lowsuper.core.spec.model import connector_name, is_connector
-from lowsuper.core.spec.publish import select_udp
+from lowsuper.core.spec.publish import select_for_pasta
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail import resolver
 from lowsuper.linux import proc, procfs, sockdiag
@@ -53,7 +53,7 @@ def list_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem
     return [
         *(ConfigProblem(connector.origin, fault, is_error=False) for fault in faults),
         *_find_shared_ports(ports),
-        *_find_idle_udp_ports(spec, ports),
+        *_find_idle_pasta_ports(spec, ports),
     ]
 
 
@@ -79,14 +79,14 @@ def _find_shared_ports(ports: MemberPorts) -> Iterator[ConfigProblem]:
             yield _report(member, port, reason, "use different inner ports or separate networks")
 
 
-def _find_idle_udp_ports(spec: MasterSpec, ports: MemberPorts) -> Iterator[ConfigProblem]:
-    udp_ports = [(member, port) for member, port in ports if not port.is_tcp]
-    disabled = _read_disabled(spec) if udp_ports else ()
-    for member, port in udp_ports:
+def _find_idle_pasta_ports(spec: MasterSpec, ports: MemberPorts) -> Iterator[ConfigProblem]:
+    pasta_ports = [(member, port) for member, port in ports if not port.is_forwarded]
+    disabled = _read_disabled(spec) if pasta_ports else ()
+    for member, port in pasta_ports:
         if is_occasional(member) or is_disabled(member, disabled):
             reason = (
-                f"UDP port {port.host_port} stays open while the daemon is not running, "
-                f"and leads to any member that uses port {port.port}"
+                f"{port.protocol.upper()} port {port.host_port} stays open while the daemon is "
+                f"not running, and leads to any member that uses port {port.port}"
             )
             yield _report(member, port, reason, "publish it only while it is needed")
 
@@ -112,14 +112,14 @@ def find_obstacles(
     """
     try:
         pasta_command.find_pasta(connector.publish)
-        pasta_command.list_interface_options(select_udp(connector.publish))
+        pasta_command.list_interface_options(select_for_pasta(connector.publish))
     except (UnsupportedError, OSError) as error:
         yield ConfigProblem(connector.origin, str(error))
     for member, port in _list_ports(spec, connector):
         try:
             host_ports.check_bind(port)
         except KernelError as error:
-            is_needed = not (port.is_tcp and is_deferred(member, port))
+            is_needed = not (port.is_forwarded and is_deferred(member, port))
             if error.errno == EADDRNOTAVAIL and member.legion and not is_needed:
                 continue  # a hook of the lord may add the address
             advice = explain_busy(port) if error.errno == EADDRINUSE else ""

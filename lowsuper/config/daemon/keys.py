@@ -430,7 +430,7 @@ KEYS = (
         ("publish",),
         lambda text: networks.parse_publish(text),
         "publish",
-        "[ADDRESS:]HOSTPORT:PORT[/udp]",
+        "[ADDRESS:]HOSTPORT:PORT[/udp|/pasta]",
         adds=True,
     ),
     KeyDefinition(

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 def parse_port(text: str) -> PublishedPort:
-    """Parse `[ADDRESS:]HOSTPORT:PORT[/udp]`."""
-    mapping, slash, protocol = text.partition("/")
-    if slash and protocol not in ("tcp", "udp"):
-        raise ValueError(f"unknown protocol {protocol!r}; expected tcp or udp")
+    """Parse `[ADDRESS:]HOSTPORT:PORT[/udp|/pasta]`."""
+    mapping, slash, suffix = text.partition("/")
+    if slash and suffix not in ("tcp", "udp", "pasta"):
+        raise ValueError(f"unknown protocol {suffix!r}; expected tcp, udp or pasta")
     parts = mapping.rsplit(":", 2)
     try:
         host_port, port = (parse_int(part, 1, 65535) for part in parts[-2:])
@@ -30,7 +30,8 @@ def parse_port(text: str) -> PublishedPort:
             "expected [ADDRESS:]HOSTPORT:PORT[/udp] with ports from 1 to 65535, such as 8080:80"
         ) from None
     address = _parse_address(parts[0]) if len(parts) == 3 else "127.0.0.1"
-    return PublishedPort(address, host_port, port, protocol or "tcp")
+    protocol = "udp" if suffix == "udp" else "tcp"
+    return PublishedPort(address, host_port, port, protocol, via_pasta=suffix == "pasta")
 
 
 def _parse_address(text: str) -> str:

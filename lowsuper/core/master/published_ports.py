@@ -12,6 +12,7 @@ from lowsuper.core.master.pending import find_pending, find_waiting, is_stopped
 from lowsuper.core.master.states import RELOADING
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL, connector_name
+from lowsuper.core.spec.publish import select_for_pasta
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,20 +62,23 @@ def list_publishers(
 
 
 def assign_ports(
-    publishers: Iterable[DaemonSpec], connector: str
+    publishers: Iterable[DaemonSpec], connector: DaemonSpec
 ) -> dict[PublishedPort, DaemonSpec]:
-    """Map the TCP ports of a network to their members.
+    """Map the forwarded ports of a network to their members. `connector` is as it was started.
 
     During a deployment, two members may want the same host port. The first one gets it.
+    While the suffix /pasta is added or removed, pasta comes before them all.
     """
     owners = {}
     by_number: dict[int, list[PublishedPort]] = {}
+    for port in select_for_pasta(connector.publish):
+        by_number.setdefault(port.host_port, []).append(port)
     for member in publishers:
-        if connector_name(member.network or "") != connector:
+        if connector_name(member.network or "") != connector.name:
             continue
         for port in member.publish:
             rivals = by_number.setdefault(port.host_port, [])
-            if port.is_tcp and not any(map(port.conflicts_with, rivals)):
+            if port.is_forwarded and not any(map(port.conflicts_with, rivals)):
                 rivals.append(port)
                 owners[port] = member
     return owners

@@ -26,11 +26,17 @@ class PublishedPort(Record):
     host_port: int
     port: int
     protocol: str = "tcp"  # or "udp"
+    via_pasta: bool = False  # a TCP port with the suffix /pasta
 
     @property
     def is_tcp(self) -> bool:
-        """Whether this is a port for the forwarder, and not for pasta."""
+        """Whether this is a TCP port."""
         return self.protocol == "tcp"
+
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether this is a port for the forwarder, and not for pasta."""
+        return self.is_tcp and not self.via_pasta
 
     @property
     def is_ipv6(self) -> bool:
@@ -48,31 +54,33 @@ class PublishedPort(Record):
         if (self.host_port, self.protocol) != (other.host_port, other.protocol):
             return False
         # pasta identifies a mapping by its port, whatever the address.
-        return not self.is_tcp or self.overlaps(other.address)
+        pasta_has_both = not (self.is_forwarded or other.is_forwarded)
+        return pasta_has_both or self.overlaps(other.address)
 
     def __str__(self) -> str:
         """Return the mapping as in the configuration."""
         address = f"[{self.address}]" if self.is_ipv6 else self.address
-        return f"{address}:{self.host_port}:{self.port}/{self.protocol}".removesuffix("/tcp")
+        suffix = "pasta" if self.via_pasta else self.protocol
+        return f"{address}:{self.host_port}:{self.port}/{suffix}".removesuffix("/tcp")
 
 
-def select_tcp(ports: Sequence[PublishedPort]) -> list[PublishedPort]:
+def select_forwarded(ports: Sequence[PublishedPort]) -> list[PublishedPort]:
     """Return the ports for the forwarder."""
-    return [each for each in ports if each.is_tcp]
+    return [each for each in ports if each.is_forwarded]
 
 
-def select_udp(ports: Sequence[PublishedPort]) -> list[PublishedPort]:
+def select_for_pasta(ports: Sequence[PublishedPort]) -> list[PublishedPort]:
     """Return the ports for pasta."""
-    return [each for each in ports if not each.is_tcp]
+    return [each for each in ports if not each.is_forwarded]
 
 
 def connector_command(ports: Sequence[PublishedPort]) -> Command:
     """Return the command of a network's connector, as `apply` compares it.
 
-    It has only the UDP ports, so that nothing else restarts pasta. `master.daemons.networks` adds
+    It has only pasta's own ports, so that nothing else restarts it. `master.daemons.networks` adds
     the rest at each start.
     """
-    argv = ("pasta", *list_port_options(select_udp(ports)))
+    argv = ("pasta", *list_port_options(select_for_pasta(ports)))
     return Command(" ".join(argv), argv)
 
 

@@ -9,7 +9,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import published_ports
 from lowsuper.core.master.pending import find_held_back
-from lowsuper.core.spec.publish import select_tcp
+from lowsuper.core.spec.publish import select_forwarded
 from lowsuper.network import pasta_command, pasta_faults
 from lowsuper.network.forwarder import Forwarder, describe_fallback
 
@@ -35,6 +35,7 @@ class Forwarders:
         self._warn = warn
         self._forwarders: dict[str, Forwarder] = {}  # by connector
         self._publishers: list[DaemonSpec] | None = None  # as of the last update
+        self._connectors: list[DaemonSpec] = []  # likewise
         self._failures: dict[PublishedPort, tuple[DaemonSpec, OSError]] = {}
         self._reported: set[PublishedPort] = set()  # of the failures
         self._gained: set[PublishedPort] = set()  # by running members, and not bound yet
@@ -45,7 +46,7 @@ class Forwarders:
         if name in self._forwarders:
             return self._forwarders[name]
         forwarder = self._create(name, netns_fd)
-        ports = select_tcp(connector.publish)
+        ports = select_forwarded(connector.publish)
         try:
             forwarder.prepare(ports)
         except OSError as error:
@@ -128,15 +129,18 @@ class Forwarders:
                 self.close(name)
         started = self._supervisor.specs.values()
         publishers = published_ports.list_publishers(spec, state, started, daemons)
-        if publishers != self._publishers or self._failures:
+        connectors = [self._supervisor.specs[name] for name in self._forwarders]
+        if publishers != self._publishers or connectors != self._connectors or self._failures:
             self._publishers = publishers
-            self._bind(publishers)
+            self._connectors = connectors
+            self._bind(publishers, connectors)
 
-    def _bind(self, publishers: list[DaemonSpec]) -> None:
+    def _bind(self, publishers: list[DaemonSpec], connectors: list[DaemonSpec]) -> None:
         missing = []
         # All removals come first, because a port can move from one network to another.
-        for name, forwarder in self._forwarders.items():
-            owners = published_ports.assign_ports(publishers, name)
+        for connector in connectors:
+            forwarder = self._forwarders[connector.name]
+            owners = published_ports.assign_ports(publishers, connector)
             for port in {*forwarder.ports}.difference(owners):
                 forwarder.remove(port)
             missing += [(forwarder, x, owners[x]) for x in owners if x not in forwarder.ports]
@@ -173,7 +177,7 @@ class Forwarders:
         forwarder = self.prepare(connector, netns_fd)
         if forwarder is None:
             return
-        if select_tcp(connector.publish):
+        if select_forwarded(connector.publish):
             self._supervisor.unforwarded.add(name)
             advice = f"to move them to the forwarder, run lowsuper restart {name}"
             self._warn(name, f"the running pasta keeps its TCP ports and connections; {advice}")

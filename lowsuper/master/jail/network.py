@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
-from lowsuper.core.spec.publish import OPTION, select_tcp, select_udp
+from lowsuper.core.spec.publish import OPTION, select_for_pasta, select_forwarded
 from lowsuper.jail.pasta import PastaSupervisor
 from lowsuper.network.forwarder import Forwarder, describe_fallback
 from lowsuper.network.links import LinkManager, open_netns
@@ -59,7 +59,7 @@ class JailNetwork:
 
     def _forward(self, ports: Sequence[PublishedPort]) -> Sequence[PublishedPort]:
         """Publish the TCP ports if the kernel allows it, and return those that remain for pasta."""
-        tcp_ports = select_tcp(ports)
+        tcp_ports = select_forwarded(ports)
         if not tcp_ports:
             return ports
         self._forwarder = Forwarder(self._context, OPTION, self._netns_fd)
@@ -71,7 +71,7 @@ class JailNetwork:
             return ports
         for port in tcp_ports:
             self._forwarder.add(port)
-        return select_udp(ports)
+        return select_for_pasta(ports)
 
     def abort(self) -> None:
         """Make a pending `create` fail."""

@@ -73,6 +73,16 @@ def test_ports_are_published_on_their_addresses(site, extra):
     assert master.stop() == 0
 
 
+def test_suffix_leaves_a_port_to_pasta(site):
+    router = site.add_router()
+    master = site.begin("0.0.0.0:8080:80/pasta", "8081:80").wait_ready()
+    web = site.listen(find_jail_init(master), "", 80)
+    exchange(site.connect(router, "10.9.0.1", 8080), web)
+    exchange(site.connect(site.host.pid, "127.0.0.1", 8081), web)
+    assert f"pid={find_pasta(master)}," in site.host.run("ss", "-ltnp", "sport = 8080")
+    assert f"pid={find_forwarder(master)}," in site.host.run("ss", "-ltnp", "sport = 8081")
+
+
 def test_jail_reaches_the_network_but_not_host_loopback(site):
     host = site.host.pid
     site.listen(host, "127.0.0.1", 7000)

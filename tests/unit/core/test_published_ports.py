@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.check.networks import list_warnings
+from lowsuper.config.instance.publish import parse_port
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import RUNNING, MasterState
 from lowsuper.core.master.published_ports import assign_ports, is_connected, list_publishers
@@ -19,7 +20,7 @@ UP = Up(1, 0, 1, 7)
 
 
 def list_inner_ports(spec, state, started, daemons):
-    owners = assign_ports(list_publishers(spec, state, started, daemons), "net-shop")
+    owners = assign_ports(list_publishers(spec, state, started, daemons), spec.daemons[0])
     return [each.port for each in owners]
 
 
@@ -55,6 +56,35 @@ def test_port_of_a_daemon_that_is_left_out_is_not_bound(selected, ports):
     assert list_inner_ports(spec, state, spec.daemons, {}) == ports
 
 
+@pytest.mark.parametrize(
+    ("connector", "member", "ports"),
+    [
+        ("8080:80/pasta", "8080:80", []),
+        ("8080:80", "8080:80/pasta", []),
+        ("[::]:8080:80/pasta", "8080:80", [80]),
+        ("8080:8080/udp", "8080:80", [80]),
+    ],
+)
+def test_port_is_not_forwarded_while_either_version_gives_it_to_pasta(connector, member, ports):
+    running = load_text(WEB.replace("8080:80", connector)).daemons[0]
+    publisher = load_text(WEB.replace("8080:80", member)).daemons[-1]
+    assert [each.port for each in assign_ports([publisher], running)] == ports
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "conflicts"),
+    [
+        ("8080:80/pasta", "8080:81", True),
+        ("8080:80/pasta", "[::]:8080:80/pasta", True),
+        ("8080:80/pasta", "[::]:8080:80", False),
+        ("8080:80/pasta", "8080:80/udp", False),
+    ],
+)
+def test_pasta_takes_a_host_port_only_once(first, second, conflicts):
+    assert parse_port(first).conflicts_with(parse_port(second)) == conflicts
+    assert parse_port(str(parse_port(first))) == parse_port(first)
+
+
 def test_ports_outlast_a_restart_of_the_connector_but_not_its_stop():
     spec = load_text(WEB)
     restarting = STATE.with_order(restarting=frozenset(["net-shop"]))
@@ -72,6 +102,7 @@ def test_ports_outlast_a_restart_of_the_connector_but_not_its_stop():
         (f"{TOOL}start = manual\npublish = 53:53", []),
         (f"{TOOL}start = manual\npublish = 53:53/udp", ["tool"]),
         (f"{TOOL}legion = l\npublish = 53:53/udp", ["tool"]),
+        (f"{TOOL}start = manual\npublish = 53:53/pasta", ["tool"]),
     ],
 )
 def test_shared_inner_ports_and_idle_udp_ports_get_a_warning(text, daemons):
