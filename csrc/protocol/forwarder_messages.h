@@ -1,6 +1,8 @@
 /*
  * The message from the master to the forwarder of a network. A forwarder survives a re-exec, so
  * this format must not change.
+ *
+ * In the other direction, one byte reports that the forwarder is out of descriptors or memory.
  */
 #ifndef LOWSUPER_FORWARDER_MESSAGES_H
 #define LOWSUPER_FORWARDER_MESSAGES_H

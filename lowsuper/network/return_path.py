@@ -3,25 +3,35 @@
 The forwarder connects from the client's address, so the replies would follow the default route to
 pasta. It therefore marks its packets. The kernel copies that mark to the replies, and one rule
 delivers all marked packets locally. No other traffic is affected, even if it uses the same port.
+
+That rule must precede those of the members, such as a VPN. It cannot have a fixed low priority:
+a rule that names none gets the number below the first rule's, and at 0 their order is reversed.
 """
 
 from __future__ import annotations
 
 import os
 from contextlib import closing
-from errno import EEXIST
+from errno import EEXIST, ENOENT
 from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.publish import ADDRESS
-from lowsuper.linux.files import closing_fd, kernel_errors
-from lowsuper.linux.netlink import NetlinkClient
+from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
+from lowsuper.linux.netlink import DUMP, ROUTE, NetlinkClient, read_attributes
 from lowsuper.linux.primitives import _socket
+from lowsuper.network import change_watch
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 MARK = 0x6C73
+FAMILIES = _socket.AF_INET, _socket.AF_INET6
 _TABLE = 108
 _LOCAL_TABLE = 255  # RT_TABLE_LOCAL
-_RULE_PRIORITY = 1  # before the rules that a daemon, such as a VPN, may add
+_MAIN_PRIORITY = 32766  # of the kernel's rule for the main table
+_MAX_RULES = 1000  # to read, so that a member cannot stall the master
 _METRIC = 1024  # after the kernel's own route to the address of the interface
 _LOOPBACK_INDEX = 1
 
@@ -35,7 +45,8 @@ _SETTINGS = {
 }
 
 # See rtnetlink(7).
-_NEW_ROUTE, _NEW_RULE = 24, 32  # RTM_*
+_NEW_ROUTE, _NEW_RULE, _DELETE_RULE, _GET_RULE = 24, 32, 33, 34  # RTM_*
+_RULE_GROUPS = 1 << 7 | 1 << 18  # RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE
 _CREATE_EXCLUSIVE = 0x600  # NLM_F_CREATE | NLM_F_EXCL
 _ROUTE = Struct("=BB2xBBBB4x")  # struct rtmsg: family, prefix, table, protocol, scope, type
 _RULE = Struct("=B3xB2xB4x")  # struct fib_rule_hdr: family, table, action
@@ -62,12 +73,59 @@ def create(family: int) -> None:
         with kernel_errors("write", path), closing_fd(os.open(path, os.O_WRONLY)) as fd:
             os.write(fd, b"1")
     # The rule comes first: a kernel without rules would put the route into its only table.
-    selector = {_FRA_PRIORITY: _NUMBER.pack(_RULE_PRIORITY), _FRA_FWMARK: _NUMBER.pack(MARK)}
-    _add("a routing rule", _NEW_RULE, _RULE.pack(family, _TABLE, _FR_ACT_TO_TBL), selector)
+    with kernel_errors("add", "a routing rule"):
+        place_rule(family, creates=True)
     _add_local_route(family, _TABLE, b"")
     if family == _socket.AF_INET:
         # Servers must be able to send from this address while pasta and its interface are gone.
         _add_local_route(family, _LOCAL_TABLE, _socket.inet_aton(ADDRESS))
+
+
+def subscribe() -> int:
+    """Return a socket that reports changes to the routing rules of the current namespace."""
+    return change_watch.subscribe(ROUTE, _RULE_GROUPS)
+
+
+def choose_priority(others: Iterable[int]) -> int:
+    """Return the priority of the rule, given those of the other rules. None can precede 0."""
+    return min((_MAIN_PRIORITY, *filter(None, others))) - 1
+
+
+def place_rule(family: int, *, creates: bool) -> None:
+    """Move the rule just ahead of the others, or raise OSError. `creates` adds a missing one."""
+    with closing(NetlinkClient()) as netlink:
+        own, others = _read_priorities(netlink, family)
+    if not (own or creates):
+        return
+    wanted = choose_priority(others)
+    with closing(NetlinkClient()) as netlink:  # the first may be in the middle of its list
+        # The new rule comes first, so that no reply goes astray in between.
+        if wanted not in own:
+            netlink.execute(_NEW_RULE, _CREATE_EXCLUSIVE, *_describe_rule(family, wanted))
+        for priority in own - {wanted}:
+            with suppress_errno(ENOENT):  # a member has deleted it meanwhile
+                netlink.execute(_DELETE_RULE, 0, *_describe_rule(family, priority))
+
+
+def _describe_rule(family: int, priority: int) -> tuple[bytes, dict[int, bytes]]:
+    attributes = {_FRA_PRIORITY: _NUMBER.pack(priority), _FRA_FWMARK: _NUMBER.pack(MARK)}
+    return _RULE.pack(family, _TABLE, _FR_ACT_TO_TBL), attributes
+
+
+def _read_priorities(netlink: NetlinkClient, family: int) -> tuple[set[int], set[int]]:
+    """Return the priorities of our own rules and of the others, among the first rules."""
+    own = set()
+    others = set()
+    header = _RULE.pack(family, _TABLE, _FR_ACT_TO_TBL)
+    rules = netlink.query(_GET_RULE, DUMP, _RULE.pack(family, 0, 0))
+    for _, rule in zip(range(_MAX_RULES), rules, strict=False):
+        attributes = read_attributes(rule[_RULE.size :])
+        (priority,) = _NUMBER.unpack(attributes.get(_FRA_PRIORITY, bytes(_NUMBER.size)))
+        if rule.startswith(header) and attributes.get(_FRA_FWMARK) == _NUMBER.pack(MARK):
+            own.add(priority)
+        else:
+            others.add(priority)
+    return own, others
 
 
 def _add_local_route(family: int, table: int, prefix: bytes) -> None:
@@ -75,13 +133,9 @@ def _add_local_route(family: int, table: int, prefix: bytes) -> None:
     attributes = {_RTA_OIF: _NUMBER.pack(_LOOPBACK_INDEX), _RTA_PRIORITY: _NUMBER.pack(_METRIC)}
     if prefix:
         attributes[_RTA_DST] = prefix
-    _add("a local route", _NEW_ROUTE, route, attributes)
-
-
-def _add(subject: str, kind: int, body: bytes, attributes: dict[int, bytes]) -> None:
     try:
         with closing(NetlinkClient()) as netlink:
-            netlink.execute(kind, _CREATE_EXCLUSIVE, body, attributes)
+            netlink.execute(_NEW_ROUTE, _CREATE_EXCLUSIVE, route, attributes)
     except OSError as error:
         if error.errno != EEXIST:
-            raise KernelError("add", error.errno or 0, subject) from None
+            raise KernelError("add", error.errno or 0, "a local route") from None

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
 import socket
 import struct
+import subprocess
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,12 +16,14 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from lowsuper.client import Client, ClientError
+from lowsuper.network import firewall
+from lowsuper.process.namespaces import visit_netns
 from tests.support import releases
 from tests.support.control import wait_listening
-from tests.support.conversations import fill, greet, half_close, reject_upload
-from tests.support.masters import DEADLINE, ROOT, needs_root, send, status_of, wait_gone
+from tests.support.conversations import BLOCK, fill, greet, half_close, reject_upload, transfer
+from tests.support.masters import DEADLINE, ROOT, need, needs_root, send, status_of, wait_gone
 from tests.support.polling import retry, wait_until
-from tests.support.sites import ROUTER, TCP, Stack, find_forwarder
+from tests.support.sites import ROUTER, TCP, Stack, exchange, find_forwarder
 
 pytestmark = needs_root
 
@@ -48,6 +52,15 @@ class Shop(Stack):
     def pair(self, port=8080, address="127.0.0.1", pid=None):
         """Return both ends of a new connection."""
         return self.connect(pid or self.host.pid, address, port), self.accept()
+
+    def shell(self, script):
+        """Run commands in the network, as a member would, and return their output."""
+        return self.host.run("nsenter", "--net", f"--target={self.inside}", "sh", "-ec", script)
+
+    def list_rules(self, family=4):
+        """Return the priority and the table of each routing rule, apart from the kernel's."""
+        rules = json.loads(self.shell(f"ip -{family} -json rule"))
+        return [(x["priority"], x["table"]) for x in rules if 0 < x["priority"] < 32766]
 
     def wait_closed(self, port):
         wait_until(lambda: f":{port} " not in self.host.busybox("netstat", "-ltn"))
@@ -149,6 +162,7 @@ def test_clients_and_new_ports_wait_for_free_descriptors(site):
     )
     clients = [site.connect(site.host.pid, "127.0.0.1", 8080) for _ in range(12)]
     wait_until(lambda: count_fds(forwarder) >= 16)
+    site.master.wait_line("out of descriptors")
     site.write(WEB + TUNNEL)
     control.apply(wait=True)
     greet(*first)
@@ -157,6 +171,141 @@ def test_clients_and_new_ports_wait_for_free_descriptors(site):
             greet(client, server)
     greet(*site.pair(8081))
     assert find_forwarder(site.master) == forwarder
+    assert site.master.text.count("out of descriptors") == 1
+
+
+def test_member_can_listen_on_the_source_port_of_a_connection(site):
+    site.start(WEB)
+    client, server = site.pair()
+    other = site.open(site.inside, "", TCP)
+    other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    other.bind(("", server.getpeername()[1]))
+    other.listen()
+    greet(client, server)
+
+
+@pytest.mark.slow
+def test_connection_is_released_once_its_server_has_closed_and_nothing_is_lost(site):
+    site.start(WEB)
+    site.shell("echo 1 >/proc/sys/net/ipv4/tcp_fin_timeout")
+    uploader, reader = site.pair()
+    reader.shutdown(socket.SHUT_WR)
+    assert not uploader.recv(1)
+    paused, sender = site.pair()
+    with sender:
+        sender.sendall(bytes(BLOCK))
+    idle, server = site.pair()
+    forwarder = find_forwarder(site.master)
+    before = count_fds(forwarder)
+    server.close()
+    assert not idle.recv(1)
+
+    # The other two connections have had their first probe before this one.
+    wait_until(lambda: count_fds(forwarder) < before - 1, timeout=3 * DEADLINE)
+    transfer(uploader, reader, 3)
+    wait_until(lambda: count_fds(forwarder) == before - 4)
+    assert sum(map(len, iter(lambda: paused.recv(BLOCK), b""))) == BLOCK
+    wait_until(lambda: count_fds(forwarder) == before - 6)
+
+
+@pytest.mark.parametrize("family", [4, 6])
+def test_routing_rules_of_a_vpn_keep_their_order_behind_the_return_path(site, family):
+    router = site.add_router()
+    site.start(f"{WEB}publish = [::]:8080:80\n")
+    pair = site.pair(8080, "10.9.0.1", router)
+    site.shell(
+        f"ip -{family} route add blackhole default table 500;"
+        f"ip -{family} rule add not fwmark 500 table 500;"
+        f"ip -{family} rule add table main suppress_prefixlength 0"
+    )
+    wait_until(lambda: [x for _, x in site.list_rules(family)] == ["108", "main", "500"])
+    site.shell(f"ip -{family} rule add priority 100 table 500")
+    wait_until(lambda: site.list_rules(family)[0] == (99, "108"))
+    greet(*pair)
+    greet(*site.pair(8080, "10.9.0.1", router))
+    site.shell(f"ip -{family} rule flush")
+    wait_until(lambda: site.list_rules(family) == [(32765, "108")])
+
+
+@pytest.mark.slow
+def test_member_cannot_keep_the_master_busy_with_routing_rules(site):
+    def read_cpu_seconds():
+        return int(Path(f"/proc/{site.master.pid}/schedstat").read_text().split()[0]) / 1e9
+
+    site.start(WEB)
+    site.shell("seq -f 'rule add priority %g table 7' 1000 4000 | ip -batch -")
+    before = read_cpu_seconds()
+    churn = "yes 'rule add priority 50 table 7\nrule del priority 50' | timeout 3 ip -batch -"
+    with pytest.raises(subprocess.CalledProcessError, match="124"):
+        site.shell(churn)
+    assert read_cpu_seconds() - before < 0.3
+    site.shell("ip rule add priority 20 table 7")
+    wait_until(lambda: site.list_rules()[0] == (19, "108"))
+
+
+def load_firewall(site, rules):
+    need(shutil.which("nft") is not None, "nftables")
+    chain = f"chain ssl {{ type filter hook input priority 0; policy drop; {rules}; }}"
+    site.shell(f"echo 'flush ruleset; table inet filter {{ {chain}; }}' | nft -f -")
+
+
+@pytest.mark.slow
+def test_firewall_that_overlooks_the_forwarder_gets_one_warning(site):
+    control = site.start(WEB)
+    load_firewall(site, "iif lo accept")
+    site.master.wait_line("net-shop: the firewall")
+    load_firewall(site, "iif lo counter accept")
+    control.reexec()
+    site.write(WEB + TUNNEL.replace("shop", "far"))
+    control.apply(wait=True)
+    site.inside = control.status()["tunnel"].pid
+    load_firewall(site, "iif lo accept")
+    site.master.wait_line("net-far: the firewall")
+    assert site.master.text.count("net-shop: the firewall") == 1
+
+
+@pytest.mark.parametrize(
+    ("script", "is_overlooked"),
+    [
+        ("true", False),
+        ("iptables-nft -A INPUT -i lo -j ACCEPT", True),
+        ("iptables-nft -N ssl; iptables-nft -A ssl -m comment --comment ssl -j ACCEPT", True),
+        ("iptables-nft -A INPUT -i lo -m mark ! --mark 0x6c73 -j ACCEPT", False),
+        ("nft 'add table t; add chain t c; add rule t c iif lo meta mark != 0x6c73 accept'", False),
+    ],
+)
+def test_rule_that_names_the_mark_is_recognized(site, script, is_overlooked):
+    need(shutil.which("nft") is not None, "nftables")
+    need(shutil.which("iptables-nft") is not None, "iptables")
+    site.host.run("sh", "-ec", script)
+    with visit_netns(site.host.path):
+        assert firewall.needs_warning() == is_overlooked
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+def test_apply_moves_a_port_to_pasta_and_back(site, restarts):
+    def change(suffix, seconds):
+        text = WEB.replace(":80\n", f":80{suffix}\n") + "auto_revert = true\nmin_uptime = 100ms\n"
+        site.write((text.replace("1000", seconds) if restarts else text) + TUNNEL)
+        plan = control.diff()["plan"]["daemons"]["net-shop"]
+        control.apply(wait=True)
+        site.inside = control.status()["web"].pid
+        return plan["cuts"], plan.get("cut_ports")
+
+    router = site.add_router()
+    control = site.start(WEB + TUNNEL)
+    pairs = [site.pair(8080, "10.9.0.1", router), site.pair(8081)]
+    assert change("/pasta", "1002") == ("outbound", None)
+    control.reexec()
+    load_firewall(site, 'iif lo accept; iifname "tap0" counter accept')
+    exchange(site.connect(router, "10.9.0.1", 8080), site.server)
+    assert "counter packets 0" not in site.shell("nft list ruleset")
+    assert change("", "1003") == ("all", [8080])
+    load_firewall(site, "iif lo accept")
+    for pair in (*pairs, site.pair(8080, "10.9.0.1", router)):
+        greet(*pair)
+    assert "cannot" not in site.master.text
 
 
 @pytest.mark.slow
@@ -260,18 +409,43 @@ def test_pasta_carries_the_ports_if_the_forwarder_cannot(site, monkeypatch):
     greet(*site.pair(8081))
 
 
-@pytest.mark.slow
-def test_live_upgrade_leaves_pasta_its_ports_until_it_restarts(site, tmp_path_factory):
+def start_release(site, version, tmp_path_factory):
+    """Start the master of a release, and install the code under test for its next re-exec."""
     place = releases.find_place(tmp_path_factory.getbasetemp())
-    source = releases.find_source(releases.RELEASES["1.0.0"], place)
+    source = releases.find_source(releases.RELEASES[version], place)
     release = releases.install_release(source, site.directory / "release")
     master = release.master(str(site.write(WEB)), cwd=site.directory, prefix=site.prefix)
     site.masters.adopt(master).wait_ready()
+    shutil.rmtree(release.packages / "lowsuper")
+    shutil.copytree(ROOT / "lowsuper", release.packages / "lowsuper")
+    return master
+
+
+@pytest.mark.slow
+def test_live_upgrade_keeps_the_forwarder_and_moves_its_rule(site, tmp_path_factory):
+    router = site.add_router()
+    master = start_release(site, "1.1.0", tmp_path_factory)
+    with Client(wait_listening(site.directory / "control")) as control:
+        site.serve(control)
+        pair = site.pair(8080, "10.9.0.1", router)
+        forwarder = find_forwarder(master)
+        assert site.list_rules() == [(1, "108")]
+        control.reexec()
+        wait_until(lambda: site.list_rules() == [(32765, "108")])
+        assert not control.diff()["changed"]
+        site.write(WEB + TUNNEL)
+        control.apply(wait=True)
+        greet(*pair)
+        greet(*site.pair(8081))
+        assert find_forwarder(master) == forwarder
+
+
+@pytest.mark.slow
+def test_live_upgrade_leaves_pasta_its_ports_until_it_restarts(site, tmp_path_factory):
+    master = start_release(site, "1.0.0", tmp_path_factory)
     with Client(wait_listening(site.directory / "control")) as control:
         site.serve(control)
         pair = site.pair()
-        shutil.rmtree(release.packages / "lowsuper")
-        shutil.copytree(ROOT / "lowsuper", release.packages / "lowsuper")
         control.reexec()
         master.wait_line("restart net-shop")
         assert not control.diff()["changed"]
