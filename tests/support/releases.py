@@ -34,6 +34,7 @@ RELEASES = {
     "0.5.0": "d323444e",
     "0.6.0": "9f2e0f3f",
     "1.0.0": "61bbb510",
+    "1.1.0": "d54c4468",
 }
 """The commit of each supported release, oldest first."""
 
