@@ -11,6 +11,7 @@ import os
 from lowsuper.config.advice.diagnostics import format_error_lines
 from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError, LowsuperError
 from lowsuper.core.spec.machine import DEGRADED, FALLBACK
+from lowsuper.core.spec.model import is_dhcp_client
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.init.boot import (
     RebootRequiredError,
@@ -58,7 +59,7 @@ def require_daemons(spec: MasterSpec) -> None:
     Raises:
         ConfigError: There are no daemons other than the generated DHCP clients.
     """
-    if all(each.origin.key == "link" for each in spec.daemons) and has_alternative():
+    if all(map(is_dhcp_client, spec.daemons)) and has_alternative():
         origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
         advice = "check whether the file is empty or truncated"
         raise ConfigError([ConfigProblem(origin, "no daemons are defined", advice=advice)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.spec.devices import LINK, MOUNT
+from lowsuper.core.spec.model import is_dhcp_client
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def mark_devices(daemons: tuple[DaemonSpec, ...]) -> tuple[DaemonSpec, ...]:
     def mark(daemon: DaemonSpec) -> DaemonSpec:
         others = dict.fromkeys((*daemon.requires, *daemon.wants, *daemon.after))
         devices = tuple(x for x in others if x.startswith((MOUNT, LINK)) and x not in names)
-        if daemon.origin.key == "link":  # a generated DHCP client never depends on a daemon
+        if is_dhcp_client(daemon):  # it never depends on a daemon
             daemon = daemon.replace(requires=devices)
         return daemon.replace(devices=devices) if devices else daemon
 
