@@ -15,7 +15,7 @@ from lowsuper.commands.output import print_json
 from lowsuper.commands.plan import count_changes, format_plan
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import exit_code, print_error
-from lowsuper.commands.variables import reporting_variables
+from lowsuper.commands.variables import note_overridden, reporting_variables
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.images import DIGEST_PREFIX, SHORT_DIGEST_SIZE
@@ -106,6 +106,7 @@ def diff(call: Invocation) -> int:
     """Print what has changed in the configuration, and what `apply` would do."""
     with call.connect() as master, reporting_variables(master):
         changes = master.diff()
+    note_overridden(call, master)
     if call.has("json"):
         print_json({"changes": changes})
     elif not call.has("quiet"):
@@ -132,6 +133,7 @@ def _deploy(call: Invocation, master: Client) -> int:
     deadline, is_verbose = call.deadline, not (call.has("json") or call.has("quiet"))
     with reporting_variables(master), ProgressLine(call) as progress:
         response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
+    note_overridden(call, master)
     _report_warnings(call, response)
     changes = response.get("changes", {})
     color = screen.wants_color(call.options.get("color", "auto"))

@@ -1,4 +1,4 @@
-"""Tell the caller of `apply`, `diff` or `reload` that its variables do not reach the master."""
+"""Tell the caller of `apply`, `diff` or `reload` which variables have no effect."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from lowsuper.client import Client
+    from lowsuper.commands.subcommands import Invocation
 
 
 @contextmanager
@@ -26,6 +27,17 @@ def reporting_variables(master: Client) -> Iterator[None]:
         _warn({name: None for name in os.environ if _is_quoted(name, error.message)})
         raise
     _warn(master.used_variables)
+
+
+def note_overridden(call: Invocation, master: Client) -> None:
+    """Name the variables of `include-env` that the latest diff or apply could not use."""
+    if call.has("quiet"):
+        return
+    for name, path in master.overridden_variables.items():
+        print_error(
+            f"note: the master's environment overrides {name} of {path} with another value; "
+            f"to use the file's, restart the master without {name}"
+        )
 
 
 def _is_quoted(name: str, message: str) -> bool:

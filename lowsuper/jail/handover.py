@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def encode_daemons(spec: MasterSpec) -> bytes:
     """Serialize the daemons and warnings of a configuration for `decode_daemons`."""
-    return marshal.dumps(to_plain((spec.daemons, spec.notices, spec.variables)))
+    return marshal.dumps(to_plain((spec.daemons, spec.notices, spec.variables, spec.overridden)))
 
 
 def decode_daemons(spec: MasterSpec, data: bytes) -> MasterSpec:
