@@ -34,6 +34,7 @@ _DEPENDENT_FIELDS = {
     **dict.fromkeys(
         ("kind", "ready", "pidfile", "pre_start", "reload_command"), ("start_timeout",)
     ),
+    **dict.fromkeys(("requires", "wants", "after"), ("start_timeout",)),
     **dict.fromkeys(("at", "every"), ("start_timeout", "timezone", "jitter")),
     **dict.fromkeys(("log", "log_stderr"), ("log_maxsize", "log_max_age", "log_backups")),
     "health": ("health_every", "health_fails", "health_grace"),

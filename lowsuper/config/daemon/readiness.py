@@ -241,11 +241,16 @@ def _check_type(daemon: DaemonSpec) -> Iterator[Finding]:
             if value is not None:
                 reason = "conflicts with type = oneshot, which is ready when it exits successfully"
                 yield daemon.name, key, reason, "remove one of them", True
-    elif daemon.start_timeout is not None and not (
-        daemon.ready or daemon.pidfile or daemon.pre_start or daemon.reload_command
-    ):
+    elif daemon.start_timeout is not None and not _uses_start_timeout(daemon):
         reason = "has no effect without a readiness probe"
         yield daemon.name, "start_timeout", reason, f"add ready = {_READY_SYNTAX}", True
+
+
+def _uses_start_timeout(daemon: DaemonSpec) -> bool:
+    """Return whether a service has a step that `start_timeout` limits, or reports as stuck."""
+    has_commands = daemon.pre_start or daemon.reload_command
+    has_dependencies = daemon.requires or daemon.wants or daemon.after
+    return bool(daemon.ready or daemon.pidfile or has_commands or has_dependencies)
 
 
 def _check_health(daemon: DaemonSpec) -> Iterator[Finding]:

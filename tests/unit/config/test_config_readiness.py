@@ -271,6 +271,12 @@ def test_two_cycles_are_both_named():
     assert [each.reason.rpartition(": ")[2] for each in found] == ["a -> b -> a", "c -> d -> c"]
 
 
+@pytest.mark.parametrize("key", ["requires", "wants", "after"])
+def test_daemon_that_can_wait_for_another_may_have_a_start_timeout(key):
+    worker = f"attach-daemon2 = name=worker,cmd=x,start_timeout=3600,{key}=db"
+    assert load_lines(worker, "attach-daemon2 = name=db,cmd=x").daemons
+
+
 def test_invalid_daemon_is_not_reported_as_unknown():
     problems = problems_of("attach-daemon2 = name=web,cmd=x,after=db", "[daemon:db]", "control = 1")
     assert [each.reason for each in problems] == ["missing command"]
