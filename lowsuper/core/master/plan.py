@@ -73,6 +73,13 @@ def make_plan(  # noqa: PLR0917
     jobs = {each.name for each in before.daemons if is_scheduled(each)}
     due = select_enabled(state, (x for x in after.daemons if x.every and x.name not in jobs))
     stopped = (each.name for each in replacements.values() if each.method == STOP_FIRST)
+    disconnected = tuple(x for x in stopped if x in index_of(after).connectors)
+    cut_ports = (
+        (name, port.host_port)
+        for name in disconnected
+        for port in started[name].publish
+        if port.via_pasta
+    )
     return diff.replace(
         replacements=tuple(replacements.values()),
         removals=tuple(planner.removals.values()),
@@ -81,7 +88,8 @@ def make_plan(  # noqa: PLR0917
         due=tuple(each.name for each in due),
         surviving=tuple(filter(planner.survives, planner.removals)),
         revertible=tuple(planner.revertible),
-        disconnected=tuple(x for x in stopped if x in index_of(after).connectors),
+        disconnected=disconnected,
+        cut_ports=tuple(cut_ports),
     )
 
 
