@@ -9,7 +9,7 @@ from lowsuper.config import secrets
 from lowsuper.config.daemon import ports
 from lowsuper.config.instance import options
 from lowsuper.config.read import expand
-from lowsuper.config.read.requests import within
+from lowsuper.config.read.requests import GetHostInfo, make_literal, within
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,6 +41,7 @@ class Expander:
         self._find_variable = find_variable
         self._budget, self._edition, self._doubled = all_options.budget, edition, doubled
         self._ports: dict[str, str] = {}  # see `ports.look_up`
+        self._start_directory: str | None = None  # only if a value refers to it
         self._unset: set[str] = set()  # unset environment variables already reported
 
     def expand_all(self) -> RequestGenerator[None]:
@@ -61,6 +62,8 @@ class Expander:
         def look_up(name: str) -> str | None:
             return self._look_up(name, indexes)
 
+        if self._edition and any("%(start-dir)" in each.value for each in self._options.items):
+            self._start_directory = make_literal(str((yield GetHostInfo("directory"))))
         yield from self._find_ports(look_up)
         if self._options.replicate(look_up):
             indexes = self._index_names()
@@ -141,8 +144,8 @@ class Expander:
         def look_up(name: str) -> str | None:
             if option.replica and name == "replica":
                 return str(option.replica)
-            if edition is not None and name == "daemon" and name not in declared:
-                return edition.name_daemon(option)
+            if edition is not None and name in ("daemon", "start-dir") and name not in declared:
+                return edition.name_daemon(option) if name == "daemon" else self._start_directory
             return self._look_up(name, indexes if edition is None else declared)
 
         def find(key: str) -> str | None:
