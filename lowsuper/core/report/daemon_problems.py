@@ -26,7 +26,7 @@ from lowsuper.core.master.pending import (
 )
 from lowsuper.core.master.states import SKIPPED, START, reuse_latest
 from lowsuper.core.report import log_events
-from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS, has_ended_by_design
+from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS, stays_down
 from lowsuper.core.report.messages import describe_failed_checks, format_log_event, format_status
 from lowsuper.core.report.problem_types import Note, Problem
 from lowsuper.core.spec.index import index_of
@@ -92,20 +92,16 @@ class DaemonExaminer:
                 yield from self._examine_deployment(spec, state)
             if not causes:  # which already say why it is not ready
                 yield from self._examine_progress(spec, state, symptoms)
-            yield from self._find_remarks(spec, state, symptoms)
+            yield from self._examine_reload(spec, state, symptoms)
 
     def _since(self, name: str) -> Ns:
         return self._facts.evidence.stage_since.get(name, self._master.since)
 
     def _advise_on_failure(self, spec: DaemonSpec, symptoms: Symptoms) -> str:
         """Say where to look for the cause of the last failure."""
-        failure = symptoms.last_failure
-        is_setup_error = isinstance(failure, log_events.StartFailed) and failure.step != PRE_START
-        if is_setup_error:  # the program has not run, so it has no output
-            return "correct that"
-        return self._facts.advise_on_output(spec)
+        return "correct that" if _is_setup_error(symptoms) else self._facts.advise_on_output(spec)
 
-    def _find_remarks(self, spec: DaemonSpec, state: State, symptoms: Symptoms) -> Iterator[Note]:
+    def _examine_reload(self, spec: DaemonSpec, state: State, symptoms: Symptoms) -> Iterator[Note]:
         name = spec.name
         fault = symptoms.failed_reload
         if fault is not None and not is_inactive(state):
@@ -114,14 +110,18 @@ class DaemonExaminer:
                 f"{self._facts.advise_on_output(spec)}, then run lowsuper reload {name}"
             )
             yield Note(name, "reload-failed", fault.since, text)
-        is_started_again = spec.start == ON_DEMAND or self._is_waiting(spec, state)
-        if has_ended_by_design(state) and not is_started_again:
-            setting = "no_restart_codes" if spec.restart == "always" else "restart"
-            text = (
-                f"it has exited successfully, and stays down by its {setting} setting; "
-                f"run lowsuper start {name} or stop {name}"
-            )
-            yield Note(name, "exited", self._since(name), text)
+
+    def _examine_exit(self, spec: DaemonSpec, symptoms: Symptoms) -> Problem | Note:
+        name = spec.name
+        setting = "no_restart_codes" if spec.restart == "always" else "restart"
+        outcome = f"stays down by its {setting} setting"
+        if self._has_failed_restart(name, symptoms):
+            advice = f"{self._facts.advise_on_output(spec)}, then run lowsuper start {name}"
+            text = f"it has exited before it was ready again, and {outcome}; {advice}"
+            return Problem(name, "stuck", self._since(name), text)
+        advice = f"run lowsuper start {name} or stop {name}"
+        text = f"it has exited successfully, and {outcome}; {advice}"
+        return Note(name, "exited", self._since(name), text)
 
     # Failures.
 
@@ -251,6 +251,8 @@ class DaemonExaminer:
             yield self._examine_wait(spec, symptoms)
         elif _is_in_transit(spec, state, symptoms):
             yield self._examine_transit(spec, state, symptoms)
+        elif stays_down(state) and spec.start != ON_DEMAND:
+            yield self._examine_exit(spec, symptoms)
         elif symptoms.is_reset and type(state) is Down and _is_permanent(spec):
             text = f"still down after reset-failed; run lowsuper start {name} or stop {name}"
             if self._now - since >= DEFAULT_START_TIMEOUT:
@@ -263,11 +265,10 @@ class DaemonExaminer:
         since = self._since(name)
         text = _describe_transit(spec, state, symptoms)
         if not self._has_time(spec):
-            if type(state) is Backoff:
-                advice = self._advise_on_failure(spec, symptoms)
-            else:
-                advice = self._facts.advise_on_output(spec)
+            advice = self._facts.advise_on_output(spec)
             advice += ", or raise start_timeout if it is only slow"
+            if type(state) is Backoff and _is_setup_error(symptoms):
+                advice = self._advise_on_failure(spec, symptoms)
             text = f"not ready for {_format_age(self._now - since)}: {text}; {advice}"
             return Problem(name, "stuck", since, text)
         if self._has_failed_restart(name, symptoms):
@@ -370,6 +371,12 @@ def _find_late_run(name: str, symptoms: Symptoms) -> Iterator[Problem]:
             f"run lowsuper restart {name}, and limit its runs with start_timeout"
         )
     yield Problem(name, "job-late", fault.since, text)
+
+
+def _is_setup_error(symptoms: Symptoms) -> bool:
+    """Return whether the last failure came before any program ran, so that there is no output."""
+    failure = symptoms.last_failure
+    return isinstance(failure, log_events.StartFailed) and failure.step != PRE_START
 
 
 def _is_permanent(spec: DaemonSpec) -> bool:
