@@ -1,0 +1,39 @@
+"""`example development` with PostgreSQL, in two checkouts that have the same ports."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.guides import Shell, Step
+from tests.support.masters import find_program, needs_root
+
+LONG = "d" * 120  # more than the path of a Unix socket can have
+COUNT = (
+    """lowsuper exec migrate -- sh -c 'psql -XAtc "select count(*) from notes" "$DATABASE_URL"'"""
+)
+
+
+@pytest.mark.slow
+@needs_root
+def test_second_checkout_never_migrates_the_database_of_the_first(open_masters):
+    find_program("pg_isready")
+    steps = (
+        Step(f"mkdir -p {LONG}/one {LONG}/two && cd {LONG}/one"),
+        Step("lowsuper example development | tee ../two/lowsuper.ini >lowsuper.ini"),
+        Step("touch app.py worker.py ../two/app.py ../two/worker.py"),
+        Step("echo 'create table notes (x int)' >schema.sql"),
+        Step("echo 'drop table if exists notes' >../two/schema.sql"),
+        Step("lowsuper run -d master.log --only migrate && lowsuper wait -q migrate"),
+        Step("cd ../two && lowsuper run -d master.log --only migrate"),
+        Step("grep -q 'Address already in use' master.log", retry=True),
+        # The probe is what matters, since it need not win the race against the failing server.
+        Step("probe=$(sed -n 's/^ready = exec://p' lowsuper.ini | sed 's/%(db-port)/5433/')"),
+        Step("! $probe && cd ../one && $probe"),
+        Step(COUNT, "0"),
+        Step("cd ../two && echo DB_PORT=5434 >.env && lowsuper apply -q", "..."),
+        Step("lowsuper wait -q migrate && cd ../one"),
+        Step(COUNT, "0"),
+    )
+    with Shell(open_masters.directory) as shell:
+        for step in steps:
+            shell.check(step)
