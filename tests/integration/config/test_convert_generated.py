@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from lowsuper.convert.command import convert
+from lowsuper.convert.command import convert_with_losses
 from tests.support.convert_inputs import (
     ENVIRONMENT,
     RECORDER,
@@ -23,7 +23,8 @@ from tests.support.masters import DEADLINE, IS_ROOT, needs_root, wait_text
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(times(1)))
-def test_generated_programs_run_as_under_supervisord(open_masters, seed):
+@pytest.mark.parametrize("edition_2", [False, True])
+def test_generated_programs_run_as_under_supervisord(open_masters, seed, edition_2):
     directory, rng = open_masters.directory, random.Random(seed)
     user = "nobody" if IS_ROOT else os.getuid()
     programs = {f"p{n}": supervisord_program(rng, f"p{n}", directory, user) for n in range(25)}
@@ -56,7 +57,7 @@ def test_generated_programs_run_as_under_supervisord(open_masters, seed):
             process.terminate()
             process.wait(DEADLINE)
     expected = take_records()
-    text = convert(str(file))
+    text, _ = convert_with_losses(str(file), edition_2=edition_2)
     assert "y z" not in text
     master = open_masters.start(text + "[daemon:idle]\ncommand = sleep 1000\n", env=ENVIRONMENT)
     for name, runs in expected.items():
