@@ -16,6 +16,7 @@ from lowsuper.commands.devices import (
     split_names,
 )
 from lowsuper.commands.losses import find_recent
+from lowsuper.commands.operator_stops import make_wait_reporter
 from lowsuper.commands.output import (
     add_old_instances,
     format_notices,
@@ -294,7 +295,8 @@ def wait(call: Invocation) -> int:
         names, devices = split_names(master, call.names)
         if devices and target_state in ("stopped", "exited"):
             raise UsageError(f"--{target_state} does not apply to the device {devices[0]}")
-        deadline, tell = call.deadline, progress.show_daemons
+        deadline = call.deadline
+        tell = make_wait_reporter(call, master, progress)
         if call.has("stable"):
             period = float(call.options["stable"])
             daemons = wait_stable(master, names, devices, period, deadline, on_progress=tell)
