@@ -220,6 +220,24 @@ def test_override_expose_and_fetch(project, where):
     project.run(tests, "--lowsuper-on-crash=fail", "--basetemp=../temporary", where=where)
 
 
+@pytest.mark.slow
+def test_override_explains_its_wait_and_can_leave_dependents_alone(project):
+    app = "[daemon:app]\ncommand = sleep 1000\nrequires = web\npost_stop = sleep 3\n"
+    project.write("services.ini", f"[lowsuper]\nedition = 2\n{WEB}{app}".replace('"%d"', "."))
+    tests = """
+        def test_override(services, capsys, monkeypatch):
+            monkeypatch.setattr("lowsuper.client.dependents.NOTICE_DELAY", 0)
+            pid = services.status()["app"].pid
+            with services.override("web", env="A=b", restart_dependents=False):
+                pass
+            assert services.status()["app"].pid == pid
+            with services.override("web", env="A=b"):
+                assert services.status()["app"].pid != pid
+            assert capsys.readouterr().err.count("restart_dependents=False") == 1
+        """
+    project.run(tests)
+
+
 def test_exec_bypasses_the_login_shell(project):
     shell = """printf '#!/bin/sh\\necho noise; exec sh "$@"\\n' >/run/guest/shell"""
     project.guest.run(f"{shell}; chmod 755 /run/guest/shell; chsh -s /run/guest/shell vagrant")
