@@ -55,4 +55,25 @@ def describe_rule_test(series, value):
             {"eval_time": "8m", "alertname": "LowsuperDown", "exp_alerts": [down]},
         ],
     }
-    return {"rule_files": ["lowsuper.rules.yml"], "tests": [test]}
+    return {"rule_files": ["lowsuper.rules.yml"], "tests": [test, describe_restart_test()]}
+
+
+def describe_restart_test():
+    """Return a test in which one daemon is `restarting` for 90 seconds, and another for good."""
+    series = 'lowsuper_problem{{subject="{}",reason="restarting"}}'
+    lasting = {
+        "exp_labels": {"subject": "lasting", "reason": "restarting"},
+        "exp_annotations": {"summary": "lasting: restarting"},
+    }
+    return {
+        "interval": "30s",
+        "input_series": [
+            {"series": series.format("brief"), "values": "1 1 1 stale"},
+            {"series": series.format("lasting"), "values": "1+0x14"},
+        ],
+        "alert_rule_test": [
+            {"eval_time": "1m", "alertname": "LowsuperProblem", "exp_alerts": []},
+            {"eval_time": "1m", "alertname": "LowsuperRestarting", "exp_alerts": []},
+            {"eval_time": "6m", "alertname": "LowsuperRestarting", "exp_alerts": [lasting]},
+        ],
+    }
