@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.events import DaemonFileTouched
+from lowsuper.core.master.watch_loops import Streak, add_change, is_early
 from lowsuper.core.report.log_events import WatchLoopDetected
 from lowsuper.core.spec.patterns import select, split_lists
 from lowsuper.linux.safepath import absolute_path, canonical_path
@@ -18,21 +17,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from lowsuper.core.base.units import RunId
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.linux.tree_watcher import TreeKey
     from lowsuper.master.context import MasterContext
-
-LOOP_RUNS = 3  # consecutive runs with a change that count as a loop
-LOOP_PERIOD = 30 * SECOND  # the longest time between the changes of a loop
-
-
-class _Streak(Record):
-    """The consecutive runs of a daemon during which a watched file has changed."""
-
-    count: int
-    run: RunId  # the latest one
-    at: Ns  # of the first change in that run
 
 
 class DaemonWatches:
@@ -44,7 +32,7 @@ class DaemonWatches:
         # The directories of each log's name. A process may still write to that of an earlier
         # configuration, so none is forgotten.
         self._logs: dict[str, set[str]] = {}
-        self._streaks: dict[str, _Streak] = {}
+        self._streaks: dict[str, Streak] = {}
 
     def configure(self, spec: MasterSpec, directory: str, since: Ns) -> None:
         """Watch the patterns of a configuration. Relative ones start at `directory`.
@@ -96,16 +84,18 @@ class DaemonWatches:
 
     def _count_change(self, name: str, path: str) -> None:
         """Report a daemon that seems to cause its own restarts."""
-        state, streak = self._context.supervisor.states.get(name), self._streaks.get(name)
-        if state is None or (streak is not None and streak.run == state.run):
+        state = self._context.supervisor.states.get(name)
+        history = self._context.report.histories.get(name)
+        if state is None or history is None:
             return
         now = self._context.loop.now()
-        if streak is None or streak.run + 1 != state.run or now - streak.at > LOOP_PERIOD:
-            streak = _Streak(0, state.run, now)
-        count = streak.count + 1
-        self._streaks[name] = _Streak(count, state.run, now)
-        if count >= LOOP_RUNS:
-            self._context.log_event(WatchLoopDetected(name, path, count, now - streak.at))
+        has_just_started = is_early(state, history.events, now)
+        streak, is_loop = add_change(
+            self._streaks.get(name), state.run, path, now, is_early=has_just_started
+        )
+        self._streaks[name] = streak
+        if is_loop:
+            self._context.log_event(WatchLoopDetected(name, path, streak.loop_runs, streak.period))
 
 
 def _list_logs(spec: MasterSpec) -> Iterator[str]:

@@ -1,0 +1,66 @@
+"""Which changes of watched files count as a restart loop."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Finished, Starting, Up
+from lowsuper.core.master.watch_loops import MAX_PATHS, add_change, is_early
+from lowsuper.core.report.log_events import DaemonCompleted, DaemonReady, DaemonStarted
+
+EARLY = "early"
+
+
+def list_reports(runs, *, interval=10, step=1):
+    """Return the runs, counted from 1, that are reported. A run lists its files, and `EARLY`."""
+    streak = None
+    reports = []
+    for number, text in enumerate(runs, 1):
+        now = number * interval * SECOND
+        for path in text.removeprefix(EARLY).split():
+            streak, is_loop = add_change(streak, number * step, path, now, is_early=EARLY in text)
+            assert len(streak.runs_by_path) <= MAX_PATHS
+            if is_loop:
+                reports.append(number)
+    return reports
+
+
+@pytest.mark.parametrize(
+    ("runs", "reports"),
+    [
+        (["early a", "early b", "early c d", "early e"], [3, 4]),
+        (["early a", "early a", "a", "early a", "early a"], []),
+        (["a"] * 9, []),
+        (["a a"] * 11, [10, 11]),
+        (["a", "b"] * 10, []),
+        (["a"] * 9 + ["b"] + ["a"] * 9, []),
+        ([f"temporary{number} a" for number in range(10)], [10]),
+        ([" ".join(map(str, range(2 * MAX_PATHS)))], []),
+    ],
+)
+def test_three_early_changes_or_ten_of_one_file_are_a_loop(runs, reports):
+    assert list_reports(runs) == reports
+
+
+def test_pause_or_run_without_a_change_ends_the_streak():
+    assert list_reports(["early a"] * 12, interval=31) == []
+    assert list_reports(["early a"] * 12, step=2) == []
+
+
+def test_change_is_early_until_three_seconds_after_the_start_has_finished():
+    started = [(0, DaemonStarted("web", 5, 0, 0, "shim"))]
+    ready = [*started, (20 * SECOND, DaemonReady("web", 5, 20 * SECOND))]
+    up = Up(1, 0, 1, 5)
+    assert is_early(Starting(1, 0, 1), [], 9 * SECOND)
+    assert is_early(up, started, 3 * SECOND)
+    assert not is_early(up, started, 4 * SECOND)
+    assert is_early(up.replace(ready=False), started, 19 * SECOND)
+    assert is_early(up, ready, 23 * SECOND)
+    assert not is_early(up, ready, 24 * SECOND)
+    assert not is_early(Finished(1, "failed", 256), started, 4 * SECOND)
+
+
+def test_last_write_of_a_oneshot_is_early():
+    completed = [(9 * SECOND, DaemonCompleted("build", 5, 0, 9 * SECOND, oneshot=True))]
+    assert is_early(Finished(1, "done", 0), completed, 10 * SECOND)
