@@ -25,6 +25,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+INSTANCE_VARIABLE = "LOWSUPER_INSTANCE"
 STARTUP_GRACE = 3.0  # seconds during which a new master may not have a control socket yet
 QUERY_TIMEOUT = 2.0  # seconds
 RETRY_INTERVAL = 0.03  # seconds between connection attempts
@@ -77,7 +78,7 @@ def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[R
     path = os.environ.get(SOCKET_VARIABLE)
     # An empty target overrides the environment, but never leads away from `lowsuper run`.
     if target is None or (not target and path and _find_run_master(path)):
-        target = os.environ.get("LOWSUPER_INSTANCE")
+        target = os.environ.get(INSTANCE_VARIABLE)
         if path == NO_SOCKET:
             text = f"the master has no control socket ({SOCKET_VARIABLE}={NO_SOCKET})"
             raise NoMasterError("no-master", text)
@@ -95,6 +96,28 @@ def find_masters(target: str | None = None, names: Sequence[str] = ()) -> list[R
     if not named:
         raise _report_absence(f"master {target} is not running", name=target)
     return named[:1]
+
+
+def find_substitute(master: Client, target: str | None) -> RunningMaster | None:
+    """Identify the result of `connect`, if a search inside a project has led to another file."""
+    variables = (SOCKET_VARIABLE, INSTANCE_VARIABLE) if target is None else ()
+    is_selected = target or any(map(os.environ.get, variables)) or _find_run_master(master.path)
+    if is_selected or not (path := discovery.find_project_file()):
+        return None
+    listed = next((each for each in list_instances() if each.socket == master.path), None)
+    if listed is None or (found := _add_file(listed)) is None:
+        return None
+    parent = _find_parent()
+    is_parent = parent is not None and _is_same(found, parent)
+    return None if is_parent or _runs_file(found, path) else found
+
+
+def _runs_file(master: RunningMaster, path: str) -> bool:
+    """Return whether a master runs a file, under any of its names."""
+    with suppress(OSError):  # the master's file may have been deleted
+        if os.path.samefile(master.file, path):
+            return True
+    return bool(discovery.select([master], path))
 
 
 def list_instances() -> list[RunningMaster]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from lowsuper.client import Client, ClientError, WaitTimeoutError, list_instances
+from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
 from lowsuper.commands.dependents import Dependents
 from lowsuper.commands.losses import reporting_kills, warn_of_kills
@@ -15,7 +16,7 @@ from lowsuper.core.base.signals import parse_signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from lowsuper.client import Daemon
     from lowsuper.commands.subcommands import Invocation
@@ -54,14 +55,29 @@ def change_state(call: Invocation) -> int:
                 dependents.report_stopped()
         if not call.has("quiet"):
             try:
-                print_daemons(call, _query_remaining(master, call.names).values())
+                daemons = _query_remaining(master, call.names).values()
             except ClientError as error:
                 if error.code != "not-permitted":
                     raise
                 return report_success(call, {"names": list(call.names)})
+            print_daemons(call, daemons)
+            if call.subcommand in ("stop", "disable") and not call.has("json"):
+                _note_other_nodes(call.subcommand, daemons)
         if dependents is not None and wait and call.subcommand.endswith("restart"):
             dependents.report_return()
     return 0
+
+
+def _note_other_nodes(subcommand: str, daemons: Iterable[Daemon]) -> None:
+    """Say that the next lord of a legion will run these daemons all the same."""
+    # An older master names the legion only on a follower.
+    names = [each.name for each in daemons if each.legion or each.standby]
+    if names:
+        with suppress(OSError):  # the command has succeeded, even if standard error is unusable
+            print_error(
+                f"{abridge(names)}: {subcommand} affects only this node; "
+                "repeat it on the other nodes of the legion"
+            )
 
 
 def _query_remaining(master: Client, names: Sequence[str]) -> dict[str, Daemon]:

@@ -176,12 +176,13 @@ class LogPrinter:
         self.notes_omission = not (is_explicit or self._is_terminal)  # as in `logs | grep`
         self._has_omitted = False
         self._count = int(call.options["lines"]) if call.has("lines") else None
+        self._is_quiet = call.has("quiet")
         self._notices: set[str] = set()
 
     def add(self, log: Log, response: dict[str, Any]) -> bool:
         """Store a response; return False if it is from a file that another log shows already."""
         is_first, log.has_responded = not log.has_responded, True
-        if is_first and response.get("file") not in self._files:
+        if is_first and not self._is_quiet and response.get("file") not in self._files:
             self._report_missing(log, response)
         if "ok" in response and not self._is_json:
             self._begin(log, response)

@@ -167,7 +167,8 @@ def _select_by_file(call: Invocation) -> Invocation:
         return call
     if "/" not in path:
         try:
-            with call.connect() as master:
+            query = call.replace(subcommand="status")  # this is not yet the master to change
+            with query.connect() as master:
                 master.request("status", names=[path])
         except ClientError as error:
             if error.code not in ("unknown-name", "no-master"):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from time import monotonic
 
 from lowsuper.client import connect
-from lowsuper.commands.screen import escape, write
+from lowsuper.client.discovery import find_substitute
+from lowsuper.commands.screen import escape, is_terminal, write
+from lowsuper.control.discovery import DEFAULT_FILE
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.options import HELP, OptionSpec
 from lowsuper.core.base.record import Record
-from lowsuper.core.verbs import SUBCOMMANDS
+from lowsuper.core.verbs import OWNER, SUBCOMMANDS, WRITE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -106,7 +109,11 @@ class Invocation(Record):
         """
         daemon_names = self.names if names is None else names
         target = self.options.get("instance")
-        return connect(target, daemon_names, patience=timeout, end=self.response_deadline)
+        master = connect(target, daemon_names, patience=timeout, end=self.response_deadline)
+        if _needs_right_master(self.subcommand) and is_terminal(2):
+            with suppress(LowsuperError, OSError):  # the command matters more
+                _note_substitute(master, target)
+        return master
 
     @property
     def timeout(self) -> float | None:
@@ -122,6 +129,19 @@ class Invocation(Record):
     def response_deadline(self) -> float | None:
         """The deadline plus one second, which lets the master report the timeout in detail."""
         return None if self.deadline is None else self.deadline + 1
+
+
+def _needs_right_master(subcommand: str) -> bool:
+    """Return whether a subcommand can do harm, or reassure falsely, with the wrong master."""
+    may_change = SUBCOMMANDS[subcommand].access in (WRITE, OWNER) and subcommand != "diff"
+    return may_change or subcommand == "is-healthy"
+
+
+def _note_substitute(master: Client, target: str | None) -> None:
+    """Name the file of a master that was chosen in place of that of the project."""
+    if other := find_substitute(master, target):
+        source = f"which runs {other.file}, not" if other.file else "not that of"
+        print_error(f"using master {other.name}, {source} this project's {DEFAULT_FILE}")
 
 
 def list_options(subcommand: str) -> tuple[OptionSpec, ...]:
