@@ -28,7 +28,7 @@ from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import find_hooks, has_releases, uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import capabilities, stdio
-from lowsuper.process import exposure
+from lowsuper.process import exposure, variables
 from lowsuper.process.namespaces import current_directory
 from lowsuper.process.plan import build_environment
 from lowsuper.process.release import resolve_releases
@@ -98,7 +98,11 @@ def read_and_check(
     inputs: list[InputFile] = []
     try:
         spec: MasterSpec | None = load_config(
-            args, os.environ, runs_commands=runs_commands, inputs=inputs
+            args,
+            os.environ,
+            runs_commands=runs_commands,
+            inputs=inputs,
+            read_variables=variables.preview_files,
         )
         problems = list(spec.notices if spec else ())
     except ConfigError as error:

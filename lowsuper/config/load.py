@@ -37,7 +37,10 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> RequestGenerat
     command_line = parse_command_line(arguments)
     initial_options = (*parse_environment(environ), *command_line.options)
     config = yield from ConfigReader(environ).read(initial_options)
-    spec = yield from _complete(config)
+    if _may_mix_sources(config):
+        spec = yield from _complete_with_advice(config)
+    else:
+        spec = yield from _complete(config)
     is_reload = (yield GetHostInfo("reload")) == "1"
     if is_reload and _may_use_variables(config):
         from lowsuper.config.used_variables import add_used_variables  # lazy for fast startup
@@ -53,6 +56,25 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> RequestGenerat
 def _may_use_variables(config: RawConfig) -> bool:
     has_templates = any("$" in each.value or "env" in each.name for each in config.options)
     return has_templates or bool(config.variables)
+
+
+def _may_mix_sources(config: RawConfig) -> bool:
+    """Return whether a setting may expect a variable from another source than it has."""
+    if config.included.exclusive:
+        return True
+    with_variables = {each.name for each in config.options if each.inserted}
+    return not with_variables.isdisjoint(("ready", "health", "attach-daemon2"))
+
+
+def _complete_with_advice(config: RawConfig) -> RequestGenerator[MasterSpec]:
+    from lowsuper.config.advice import variable_sources  # lazy for fast startup
+
+    try:
+        spec = yield from _complete(config)
+    except ConfigError as error:
+        problems = variable_sources.advise_on_errors(error.problems, config)
+        raise ConfigError(problems, error.spec) from None
+    return (yield from variable_sources.add_warnings(spec, config))
 
 
 def _complete(config: RawConfig) -> RequestGenerator[MasterSpec]:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from lowsuper.config.edition.env import VARIABLE
+from lowsuper.config.edition.env import list_marked
 from lowsuper.core.spec import template
 from lowsuper.core.spec.fingerprints import UNSET, fingerprint
 
@@ -20,21 +20,20 @@ if TYPE_CHECKING:
 def add_used_variables(
     spec: MasterSpec, config: RawConfig, environ: Mapping[str, str]
 ) -> MasterSpec:
-    """Return a specification with its `variables`."""
+    """Return a specification with its `variables` and `overridden`."""
     names = {name for daemon in spec.daemons for name in _find_inherited(daemon)}
     names.difference_update(each.name for each in spec.env)
     for option in config.options:
         # The specification has these only in their expanded form.
         if option.name == "env" and not option.daemon:
-            text = option.value.replace("$", "$$").replace(VARIABLE, "$")
-            names.update(template.list_variables(text))
+            names.update(list_marked(option.value))
     values = {name: environ.get(name) for name in names} | dict(config.variables)
     variables = (
         (name, UNSET if value is None else fingerprint(value))
         for name, value in values.items()
         if name.isidentifier()  # otherwise $(...) is a command for the shell
     )
-    return spec.replace(variables=tuple(sorted(variables)))
+    return spec.replace(variables=tuple(sorted(variables)), overridden=config.included.overridden)
 
 
 def _find_inherited(daemon: DaemonSpec) -> set[str]:

@@ -20,7 +20,7 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import listener, passwd, pathpolicy, safepath
-from lowsuper.process import release
+from lowsuper.process import release, variables
 from lowsuper.process.environment import enter_working_directory
 from lowsuper.process.user import resolve, resolve_master
 
@@ -230,6 +230,8 @@ class ConfigLoader:
             inputs=inputs,
             directory=directory,
             running=running,
+            # A lambda, so that the module is loaded only if it is needed.
+            read_variables=lambda request, environ: variables.preview_files(request, environ),  # noqa: PLW0108
         )
         # A jailed master never learns of later versions of the files.
         spec = spec.replace(checksums=() if spec.jail else tuple(map(find_checksum, spec.files)))

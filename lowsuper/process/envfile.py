@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import EFBIG, EINVAL, ENOENT, EPERM
+from stat import S_ISDIR
 from zlib import crc32
 
 from lowsuper.core.base.errors import KernelError
@@ -55,7 +56,8 @@ def read_envfile(path: str, uid: int) -> list[EnvChange]:
 def read_bytes(path: str, uid: int) -> bytes:
     """Read a file for a daemon that runs as `uid`.
 
-    A leading "-" marks the path as optional: a missing file is then treated as empty.
+    A leading "-" marks the path as optional: a missing file is then treated as empty. So is a
+    directory, because a virtual environment is often named .env.
 
     Raises:
         KernelError: The file is unreadable, untrusted or not a regular file.
@@ -64,7 +66,7 @@ def read_bytes(path: str, uid: int) -> bytes:
     try:
         fd = pathpolicy.open_log(path, "input", uid)
     except OSError as error:
-        if error.errno == ENOENT and is_optional:
+        if is_optional and (error.errno == ENOENT or os.path.isdir(path)):
             return b""
         raise pathpolicy.wrap(CALL, path, error) from None
     with closing_fd(fd):
@@ -125,7 +127,8 @@ def require_protected(path: str, exposed: bytes, *, is_other_user: bool) -> bool
         return True
     try:
         with pathpolicy.ResolvedPath(path, "input") as file:
-            exists, is_shared = file.fd >= 0, file.trust != lib.LOWSUPER_PATH_TRUSTED
+            exists = file.fd >= 0 and not S_ISDIR(os.fstat(file.fd).st_mode)
+            is_shared = file.trust != lib.LOWSUPER_PATH_TRUSTED
             if exists and is_mounted:
                 raise pathpolicy.PathRefusedError(EPERM, IN_CONTAINER)
             if exists and (is_shared or os.fstat(file.fd).st_uid not in (0, os.geteuid())):

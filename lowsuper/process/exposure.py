@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _WRITE_CAPS = lib.LOWSUPER_FILE_CAPS & ~(1 << CAPABILITIES.index("dac_read_search"))
 _CONFINED_KEYS = ("command", "entrypoint", "env")
+_CONFIGURES_HOST = "root in a container can modify this file, and so run commands on the host"
 _MOVE_ADVICE = "move it out of the container's writable mounts"
 
 
@@ -118,9 +119,8 @@ def check_files(spec: MasterSpec) -> list[ConfigProblem]:
     """Return a warning for each of the host's files and directories in a container's reach."""
     if not (exposed := pack(spec)):
         return []
-    reason = "root in a container can modify this file, and so run commands on the host"
     found = [
-        (ConfigOrigin(x, 0, "", ""), reason)
+        (ConfigOrigin(x, 0, "", ""), _CONFIGURES_HOST)
         for x in spec.files
         if envfile.is_in_container(x, exposed)
     ]
@@ -131,7 +131,7 @@ def check_files(spec: MasterSpec) -> list[ConfigProblem]:
     )
     untrusted = pack_for_daemons(spec)
     found += (
-        (daemon.origin.of_key(key, path), reason)
+        (daemon.origin.of_key(key, path), _CONFIGURES_HOST)
         for daemon in (spec.daemons if untrusted else ())
         for key, files in (("envfile", daemon.envfile), ("expand_file", daemon.expand_file))
         for path in (files if daemon.image is None else ())
@@ -157,6 +157,11 @@ def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigPr
     problems = []
     for each in dict.fromkeys(inputs) if exposed else ():
         path = each.path.removesuffix("/.")
+        if each.is_expected:  # unlike `spec.files`, it does not make its mount trusted
+            if envfile.is_in_container(path, pack(spec)):
+                place = ConfigOrigin(path, 0, "", "")
+                problems.append(ConfigProblem(place, _CONFIGURES_HOST, "", _MOVE_ADVICE, False))
+            continue
         is_untrusted = any(envfile.is_in_container(x, untrusted) for x in {each.path, each.target})
         if directory := _find_left_by_input(each.path, each.target, exposed):
             reason = f"{path}: {LEADS_OUT.format(path=directory)}"

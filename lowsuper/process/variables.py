@@ -7,17 +7,20 @@ import re
 import shlex
 from errno import EINVAL
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.config.read.requests import RequestFailure
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.dotenv import parse_dotenv
 from lowsuper.core.spec.template import expand, split_compose, split_value
 from lowsuper.core.spec.values import EnvChange
 from lowsuper.process import envfile, systemd_envfile
-from lowsuper.process.plan import Environment, encode
+from lowsuper.process.plan import Environment, build_environment, encode
+from lowsuper.process.user import resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from lowsuper.config.read.requests import ReadDaemonVariables, Response
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import SpawnPlan
 
@@ -110,6 +113,31 @@ def read_env_changes(
         *spec.env,
         *expand_assignments("env_expand", spec.env_expand, variables),
     )
+
+
+def preview_files(request: ReadDaemonVariables, environ: Mapping[str, str]) -> Response:
+    """Answer a request of the configuration reader, before the master has changed directory."""
+    spec = request.spec
+    daemon = request.daemon
+    if spec.jail is not None and spec.jail.has_separate_root:
+        return RequestFailure("the files are in the jail")
+
+    def locate(paths: Sequence[str]) -> tuple[str, ...]:
+        return tuple(
+            "-" * each.startswith("-") + os.path.join(spec.chdir or ".", each.removeprefix("-"))
+            for each in paths
+        )
+
+    daemon = daemon.replace(envfile=locate(daemon.envfile), expand_file=locate(daemon.expand_file))
+    try:
+        user = daemon.user or spec.user
+        uid = os.geteuid() if user is None else resolve_uid(user)
+        variables = read_variables(daemon, build_environment(environ, spec.env).variables, uid)
+        changes = read_dotenvs(daemon, variables, uid)
+    except (LowsuperError, OSError) as error:  # `check` and the start report it
+        return RequestFailure(str(error))
+    names = ((name, "") for name in variables if name not in environ)
+    return (*names, *((each.name, each.value or "") for each in changes))
 
 
 def expand_arguments(mode: str, text: str, variables: Mapping[str, str]) -> list[str]:

@@ -15,6 +15,7 @@ from lowsuper.config.read.requests import (
     FindPort,
     GetHostInfo,
     ListGlob,
+    ReadDaemonVariables,
     ReadDirectory,
     ReadFile,
     RequestFailure,
@@ -22,6 +23,7 @@ from lowsuper.config.read.requests import (
     RunCommand,
 )
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.dotenv import parse_dotenv
 
 CWD = "/srv/app/conf"
 MAIN = f"{CWD}/main.ini"
@@ -68,6 +70,10 @@ class FakeEnvironment:
                 if isinstance(found, dict):
                     return tuple(found.items())
                 return RequestFailure("No such file or directory")
+            case ReadDaemonVariables(_, daemon):
+                paths = (posixpath.join(CWD, each.removeprefix("-")) for each in daemon.envfile)
+                text = "\n".join(self.files.get(each, "") for each in paths)
+                return tuple(parse_dotenv(text, "", self.environ).items())
             case GetHostInfo(name):
                 return self.facts[name]
             case FindPort(key, host):

@@ -158,7 +158,7 @@ def _parse_tcp(target: str) -> str:
     if "$(" in target:
         raise ValueError(UNSET_VARIABLE)
     if "$" in target:
-        raise ValueError("a daemon's variables expand only in an exec: probe; write the value here")
+        raise ValueError("a daemon's variables expand only in an exec: probe, unlike $(NAME)")
     host, colon, port = target.rpartition(":")
     if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
         raise ValueError("expected HOST:PORT with a port from 1 to 65535")

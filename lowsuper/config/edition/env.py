@@ -64,6 +64,11 @@ def _mark_variable(text: str, follower: str) -> str:
     return VARIABLE + text
 
 
+def list_marked(text: str) -> list[str]:
+    """Return the names of the variables that `mark` has marked in a text."""
+    return template.list_variables(text.replace("$", "$$").replace(VARIABLE, "$"))
+
+
 def close_variable(text: str) -> str:
     """Put braces around a variable at the end of marked text, so that no text extends its name."""
     before, sign, name = text.rpartition(VARIABLE)

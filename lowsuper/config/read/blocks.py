@@ -53,6 +53,7 @@ class ControlBlock(Record):
 
     items: tuple[str | None, ...]
     is_loop: bool
+    absent: str = ""  # the file for lack of which the block is skipped
 
 
 class BlockState:
@@ -198,6 +199,8 @@ def open_block(
     response = yield from _evaluate(positive, value)
     if isinstance(response, RequestFailure):
         return response
+    if wanted and not response and positive in ("exists", "file"):
+        return ControlBlock((), is_loop=False, absent=value)
     item = None if positive == "reload" else value
     return ControlBlock((item,) if response is wanted else (), is_loop=False)
 

@@ -43,12 +43,13 @@ class Expander:
         self._ports: dict[str, str] = {}  # see `ports.look_up`
         self._start_directory: str | None = None  # only if a value refers to it
         self._unset: set[str] = set()  # unset environment variables already reported
+        self._inserted: dict[str, str] = {}  # for the value that is being expanded; see `Option`
 
     def expand_all(self) -> RequestGenerator[None]:
         """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""
         for index, option in enumerate(self._options.items):
-            look_up_variable = self._find_with_default if option.base else self._find_variable
-            self._replace(index, self._expand_references(option, "$", look_up_variable))
+            self._inserted.clear()
+            self._replace(index, self._expand_variables(option), self._inserted)
         for index, option in enumerate(self._options.items):
             if not option.fixed and "@(" in option.value:
                 self._budget.position = option.origin
@@ -69,7 +70,9 @@ class Expander:
             indexes = self._index_names()
         declared = self._edition.index_placeholders(self._options.items) if self._edition else {}
         for index, option in enumerate(self._options.items):
-            self._replace(index, self._expand_placeholders(option, indexes, declared))
+            self._inserted.clear()
+            value = self._expand_placeholders(option, indexes, declared)
+            self._replace(index, value, self._inserted)
 
     def expand_path(self, option: Option) -> str:
         """Expand the path of a condition or loop in edition 2, with what is known at its line."""
@@ -93,6 +96,20 @@ class Expander:
             self._report.warn(option.origin, f"{name} is left unexpanded", advice)
         return value
 
+    def _expand_variables(self, option: Option) -> str:
+        """Expand each `$(...)` in a value, and note what it inserts."""
+        if "$(" not in option.value:
+            return option.value
+        find = self._find_with_default if option.base else self._find_variable
+
+        def look_up(reference: str) -> str | None:
+            value = find(reference)
+            if value is not None and "(" not in value:  # otherwise it may be expanded further
+                self._inserted[reference.partition(":-")[0]] = value
+            return value
+
+        return self._expand_references(option, "$", look_up)
+
     def _find_with_default(self, reference: str) -> str | None:
         """Return the value of `$(NAME)` or `$(NAME:-default)` in edition 2."""
         assert self._edition is not None
@@ -107,6 +124,7 @@ class Expander:
             self._options.used.update({name} & ports.RUN_DEFAULTS.keys())
             return ports.look_up(name, self._ports)
         self._options.used.add(self._options.items[position].name)
+        self._inserted.update(self._options.items[position].inserted)
         return self._options.items[position].value
 
     def _find_ports(self, look_up: expand.LookUp) -> RequestGenerator[None]:
@@ -225,9 +243,11 @@ class Expander:
             self._report_expansion(option, error)
             return option.value
 
-    def _replace(self, index: int, value: str) -> None:
+    def _replace(self, index: int, value: str, inserted: Mapping[str, str] | None = None) -> None:
         option = self._options.items[index]
         if value != option.value:
+            if inserted:
+                option = option.replace(inserted=(*option.inserted, *inserted.items()))
             # Messages show an unresolved value as it was written.
             shown = option.origin.value if expand.has_unknown(value) else value
             origin = option.origin.replace(value=shown)

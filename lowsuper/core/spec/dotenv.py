@@ -6,22 +6,25 @@ import re
 from errno import EINVAL
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.template import expand, list_variables
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.template import expand, list_unset, list_variables
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from lowsuper.core.spec.values import EnvChange
 
 _MAX_TOTAL_LENGTH = 1 << 21
-_DOTENV_ENTRY = re.compile(
+# It ends at an opening quote, because a repeated group needs 200 bytes for each repetition.
+_ENTRY = re.compile(
     r"""\s+|\#.*|(?:export[ \t]+)?(?P<name>[\w.\[\]-]+)[ \t]*(?:$|[=:][ \t]*
-    (?:'(?P<single>(?:\\[\s\S]|[^'\\])*)'|"(?P<double>(?:\\[\s\S]|[^"\\])*)"
-    |(?![ \t"'])(?P<plain>.*)))""",
+    (?:(?P<quote>['"])|(?![ \t])(?P<plain>.*)))""",
     re.VERBOSE | re.MULTILINE,
 )
-_DOTENV_ESCAPES = dict(zip('abfnrtv\\"', '\a\b\f\n\r\t\v\\"', strict=True)) | {"$": "$$"}
+_QUOTE_OR_ESCAPE = re.compile(r"""['"]|\\.""", re.DOTALL)
+_ESCAPES = dict(zip('abfnrtv"', '\a\b\f\n\r\t\v"', strict=True)) | {"$": "$$"}
+_MALFORMED = "expected NAME=value"
 
 
 class DotenvError(KernelError):
@@ -32,9 +35,26 @@ class DotenvError(KernelError):
         self.line = line
 
 
+class Definition(Record):
+    """One assignment in a .env file."""
+
+    name: str
+    value: str
+    line: int  # on which it starts
+    references: tuple[str, ...] = ()  # the variables that its value uses
+    has_unset: bool = False  # one of them has become empty because it is not set
+
+
 def parse_dotenv(
     text: str, path: str, inherited: Mapping[str, str] | None, earlier: Sequence[EnvChange] = ()
 ) -> dict[str, str]:
+    """Return the variables of a .env file; see `read_definitions`."""
+    return {each.name: each.value for each in read_definitions(text, path, inherited, earlier)}
+
+
+def read_definitions(
+    text: str, path: str, inherited: Mapping[str, str] | None, earlier: Sequence[EnvChange] = ()
+) -> Iterator[Definition]:
     """Parse a .env file as Compose does; in references, `inherited` takes precedence.
 
     The file's own variables override those of `earlier` files. If `inherited` is None, references
@@ -44,40 +64,67 @@ def parse_dotenv(
         DotenvError: It has the line number but never the line's contents.
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
-    values: dict[str, str] = {}
     visible = {each.name: each.value or "" for each in earlier} | dict(inherited or {})
     variables = None if inherited is None else visible
     position = total = 0
+    line = 1
     while position < len(text):
-        entry = _DOTENV_ENTRY.match(text, position)
-        reason = "expected NAME=value" if entry is None or "\0" in entry[0] else ""
         try:
-            if entry and (value := _dotenv_value(entry, variables)) is not None:
-                values[entry["name"]] = value
-                visible[entry["name"]] = (inherited or {}).get(entry["name"], value)
-                total += len(value)
+            entry, end = _match_entry(text, position)
+            definition = _evaluate(entry, end, line, variables)
         except ValueError as error:
-            reason = str(error)
-        if entry is None or reason or total > _MAX_TOTAL_LENGTH:
-            line = text.count("\n", 0, position) + 1
-            reason = reason or f"values exceed {_MAX_TOTAL_LENGTH >> 20} MiB after expansion"
-            raise DotenvError(path, line, reason)
-        position = entry.end()
-    return values
+            raise DotenvError(path, line, str(error)) from None
+        if definition is not None:
+            total += len(definition.value)
+            if total > _MAX_TOTAL_LENGTH:
+                reason = f"values exceed {_MAX_TOTAL_LENGTH >> 20} MiB after expansion"
+                raise DotenvError(path, line, reason)
+            visible[definition.name] = (inherited or {}).get(definition.name, definition.value)
+            yield definition
+        line += text.count("\n", position, end)
+        position = end
 
 
-def _dotenv_value(entry: re.Match[str], variables: Mapping[str, str] | None) -> str | None:
-    if entry["single"] is not None:
-        return entry["single"].replace("\\'", "'")
-    if entry["double"] is not None:
-        text = re.sub(r"\\(.)", lambda each: _DOTENV_ESCAPES.get(each[1], each[0]), entry["double"])
-        return expand(text, variables)
-    if entry["plain"] is not None:
-        return expand(entry["plain"].partition(" #")[0].rstrip(), variables)
-    return variables.get(entry["name"]) if variables and entry["name"] else None
+def _match_entry(text: str, position: int) -> tuple[re.Match[str], int]:
+    """Return the entry at an offset, and its end after any closing quote; or raise ValueError."""
+    entry = _ENTRY.match(text, position)
+    if entry is None:
+        raise ValueError(_MALFORMED)
+    end = entry.end()
+    if quote := entry["quote"]:
+        tokens = _QUOTE_OR_ESCAPE.finditer(text, end)
+        end = next((each.end() for each in tokens if each[0] == quote), 0)
+    if not end or text.find("\0", position, end) >= 0:
+        raise ValueError(_MALFORMED)
+    return entry, end
 
 
-def list_references(text: str) -> tuple[str, ...]:
-    """Return the variables that the values of a valid .env file refer to."""
-    values = (each["double"] or each["plain"] or "" for each in _DOTENV_ENTRY.finditer(text))
-    return tuple(name for value in values for name in list_variables(value.replace("\\$", "")))
+def _evaluate(
+    entry: re.Match[str], end: int, line: int, variables: Mapping[str, str] | None
+) -> Definition | None:
+    """Return what an entry defines, or raise ValueError."""
+    name = entry["name"]
+    quoted = entry.string[entry.end() : end - 1]
+    if entry["quote"] == "'":
+        return Definition(name, quoted.replace("\\'", "'"), line)
+    if entry["quote"]:
+        template = _unescape(quoted)
+    elif entry["plain"] is not None:
+        template = entry["plain"].partition(" #")[0].rstrip()
+    elif variables and name in variables:  # a name alone keeps its value
+        return Definition(name, variables[name], line)
+    else:
+        return None
+    value = expand(template, variables)
+    if "$" not in template:
+        return Definition(name, value, line)
+    has_unset = variables is not None and bool(list_unset(template, variables))
+    return Definition(name, value, line, tuple(list_variables(template)), has_unset)
+
+
+def _unescape(text: str) -> str:
+    """Resolve the escapes in double quotes, without creating an object for each of them."""
+    text = text.replace("\\\\", "\0")  # an entry has no NUL of its own
+    for char, replacement in _ESCAPES.items():
+        text = text.replace(f"\\{char}", replacement)
+    return text.replace("\0", "\\")

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
 MAX_LENGTH = 1 << 17  # the per-argument limit of execve(2)
 MAX_DEPTH = 32
+_MAX_UNSET = 100  # further names would only take memory
 _UNSET_ADVICE = "set it with env or in the master's environment, or write $$ for a dollar sign"
 _TOKEN = re.compile(
     r"\$(?:\$|\{#(?P<code>[1-9]\d{0,4})\}|(?P<bare>[A-Za-z_]\w*)"
@@ -28,24 +29,26 @@ def expand(text: str, variables: Mapping[str, str] | None, *, strict: bool = Fal
         ValueError: The template is malformed or too large, or a required variable is not set. The
             message never contains the value of a variable.
     """
-    unset: list[re.Match[str]] = []
+    unset: dict[str, re.Match[str]] = {}
     result, _ = _expand(text, 0, variables, 0, unset)
     if strict and unset:
-        raise ValueError(f"{_describe(unset[0])} is not set; {_UNSET_ADVICE}")
+        first = next(iter(unset.values()))
+        raise ValueError(f"{_describe(first)} is not set; {_UNSET_ADVICE}")
     return result
 
 
 def list_unset(text: str, variables: Mapping[str, str]) -> list[str]:
     """Return the names that have neither a value nor a default, up to any error in a template."""
-    unset: list[re.Match[str]] = []
+    unset: dict[str, re.Match[str]] = {}
     with suppress(ValueError):
         _expand(text, 0, variables, 0, unset)
-    return list(dict.fromkeys(token["bare"] or token["name"] for token in unset))
+    return list(unset)
 
 
 def list_variables(text: str) -> list[str]:
-    """Return the names of the variables that a template refers to."""
-    return [name for token in _TOKEN.finditer(text) if (name := token["bare"] or token["name"])]
+    """Return the names of the variables that a template refers to, each once."""
+    names = (token["bare"] or token["name"] for token in _TOKEN.finditer(text))
+    return list(dict.fromkeys(filter(None, names)))
 
 
 def _expand(
@@ -53,7 +56,7 @@ def _expand(
     position: int,
     variables: Mapping[str, str] | None,
     depth: int,
-    unset: list[re.Match[str]],
+    unset: dict[str, re.Match[str]],
 ) -> tuple[str, int]:
     """Expand up to the closing brace of this depth; return the result and the end offset."""
     if depth > MAX_DEPTH:
@@ -69,9 +72,8 @@ def _expand(
         if token["operator"]:
             value, position = _apply_operator(token, variables, depth, unset)
             result += value
-        elif name := token["bare"] or token["name"]:
-            result += (variables or {}).get(name, "")
-            unset += [] if variables is None or name in variables else [token]
+        elif token["bare"] or token["name"]:
+            result += "" if variables is None else _look_up(token, variables, unset)
         else:
             result += chr(int(token["code"])) if token["code"] else token[0][0]
         if len(result) > MAX_LENGTH:
@@ -84,6 +86,15 @@ def _expand(
     except UnicodeError:
         raise ValueError("invalid character code") from None
     return result, len(text)
+
+
+def _look_up(
+    token: re.Match[str], variables: Mapping[str, str], unset: dict[str, re.Match[str]]
+) -> str:
+    name = token["bare"] or token["name"]
+    if name not in variables and len(unset) < _MAX_UNSET:
+        unset.setdefault(name, token)
+    return variables.get(name, "")
 
 
 def _describe(token: re.Match[str]) -> str:
@@ -99,7 +110,7 @@ def _apply_operator(
     token: re.Match[str],
     variables: Mapping[str, str] | None,
     depth: int,
-    unset: list[re.Match[str]],
+    unset: dict[str, re.Match[str]],
 ) -> tuple[str, int]:
     name, operator = token["name"], token["operator"]
     value = (variables or {}).get(name)

@@ -209,6 +209,19 @@ def test_check_warns_about_a_configuration_file_that_a_container_can_modify(host
     assert "a container can modify" in host.output("lowsuper check /run/out/app.ini")
 
 
+@pytest.mark.parametrize(
+    "lines",
+    ["include-env = -/run/out/new/file", "if-file = /run/out/new/file\nini = %(_)\nendif ="],
+)
+def test_optional_file_causes_a_warning_but_no_trust_before_it_exists(host, lines):
+    host.output("echo 1 >/run/out/A")
+    head = f"[lowsuper]\nedition = 2\n{lines}\nenv = A=@(/run/out/A)\n"
+    host.output(f"cat >own.ini <<'END'\n{head}{DAEMON}END\n")
+    output = host.output(f"lowsuper check own.ini --image-dir {CACHE}")
+    assert "/run/out/new/file: warning: root in a container" in output
+    assert "/run/out/A: root in a container" in output
+
+
 def test_container_that_can_modify_the_files_of_root_counts_as_root(host):
     redirect(host)
     host.output("ln -s $PWD/app.tar /run/out")

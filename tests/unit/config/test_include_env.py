@@ -50,9 +50,10 @@ def test_values_are_not_expanded_again(value, reference):
 
 
 @pytest.mark.parametrize(
-    ("path", "is_valid"), [("-absent", True), ("absent", False), ("-.", False), ("-~/.env", False)]
+    ("path", "is_valid"),
+    [("-absent", True), ("absent", False), ("-.", True), (".", False), ("-~/.env", False)],
 )
-def test_only_a_missing_file_is_optional(tmp_path, path, is_valid):
+def test_only_a_missing_file_or_a_directory_is_optional(tmp_path, path, is_valid):
     (tmp_path / "a.ini").write_text(f"{HEAD}include-env = {path}\n{WEB}")
     try:
         problems = load_config([f"{tmp_path}/a.ini"], {"VALUE": "1"}).notices

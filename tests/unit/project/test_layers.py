@@ -67,6 +67,7 @@ STDLIB_OF_PURE_BY_MODULE = {
     "config.read.blocks": {"re"},
     "config.read.shared": {"itertools"},
     "config.advice.variables": {"re"},
+    "config.advice.variable_sources": {"re"},
     "config.instance.network": {"ipaddress"},
     "config.instance.publish": {"ipaddress"},
     "config.daemon.hosts": {"ipaddress"},
