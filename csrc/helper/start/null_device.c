@@ -27,12 +27,55 @@
 #define NULL_DEVICE makedev(1, 3)
 #define DIRECTORY "dev"
 #define NODE DIRECTORY "/null" /* so that /proc/PID/fd shows the usual name */
+#define APPARMOR_SWITCH "/sys/module/apparmor/parameters/enabled"
 
 static int is_null(int fd)
 {
 	struct stat status;
 
 	return !fstat(fd, &status) && S_ISCHR(status.st_mode) && status.st_rdev == NULL_DEVICE;
+}
+
+static int is_container(const struct task *task)
+{
+	return task->root || task_joins(task, CLONE_NEWNS);
+}
+
+static int is_apparmor_enabled(void)
+{
+	const int fd = open(APPARMOR_SWITCH, O_RDONLY | O_CLOEXEC);
+	char answer = 'N';
+
+	if (fd < 0)
+		return 0;
+	const ssize_t size = read(fd, &answer, 1);
+
+	close(fd);
+	return size == 1 && answer == 'Y';
+}
+
+/* In a jail, the master passes on a detached node, which no path leads to. */
+static int is_host_node(int fd)
+{
+	struct stat ours, named;
+
+	if (fstat(fd, &ours) || stat("/dev/null", &named))
+		return 0;
+	return ours.st_dev == named.st_dev && ours.st_ino == named.st_ino;
+}
+
+/*
+ * AppArmor denies a file without a path unless the profile has the flag attach_disconnected, and
+ * some programs abort without a standard input. They seldom change its owner, unlike the output's.
+ */
+static int keeps_input(const struct task *task)
+{
+	return !is_container(task) && is_apparmor_enabled() && is_host_node(STDIN_FILENO);
+}
+
+static int needs_node(const struct task *task, int fd)
+{
+	return is_null(fd) && !(fd == STDIN_FILENO && keeps_input(task));
 }
 
 /* Return a detached tmpfs, which disappears with its last open file, or -1. See fsopen(2). */
@@ -71,7 +114,7 @@ static void replace_null_descriptors(const struct task *task)
 	if (fd < 0)
 		return;
 	for (uint32_t i = 0; i < task->plan->fds; i++)
-		if (is_null(task->fds[i].target))
+		if (needs_node(task, task->fds[i].target))
 			dup2(fd, task->fds[i].target);
 	close(fd);
 }
@@ -110,16 +153,15 @@ static int may_change_node(const struct task *task)
 {
 	const struct lowsuper_plan *const plan = task->plan;
 	const int is_root = !(plan->flags & LOWSUPER_HAS_UID) || !plan->uid;
-	/* An image can bring its own set-user-ID programs. */
-	const int is_container = task->root || task_joins(task, CLONE_NEWNS);
 
-	return is_root || is_container || plan->caps[0] & LOWSUPER_FILE_CAPS;
+	/* An image can bring its own set-user-ID programs. */
+	return is_root || is_container(task) || plan->caps[0] & LOWSUPER_FILE_CAPS;
 }
 
-static int has_null_descriptor(const struct task *task)
+static int needs_any_node(const struct task *task)
 {
 	for (uint32_t i = 0; i < task->plan->fds; i++)
-		if (is_null(task->fds[i].target))
+		if (needs_node(task, task->fds[i].target))
 			return 1;
 	return 0;
 }
@@ -128,7 +170,7 @@ static int has_null_descriptor(const struct task *task)
 int step_null_device(struct task *task, int32_t *arg)
 {
 	(void)arg;
-	if (!may_change_node(task) || !has_null_descriptor(task) || !can_create_node())
+	if (!may_change_node(task) || !can_create_node() || !needs_any_node(task))
 		return 0;
 	if (prctl(PR_GET_SECCOMP, 0, 0, 0, 0) > 0)
 		replace_in_child(task);

@@ -14,13 +14,16 @@ import pytest
 from lowsuper.check.users import check_idmapped_mount
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
+from lowsuper.process.signals import list_descendants
 from lowsuper.process.spawn import Spawner
 from tests.support.jails import make_root, own_mounts
-from tests.support.masters import RUNTIME, needs_root, wait_text
+from tests.support.masters import RUNTIME, name_of, needs_root, wait_text
+from tests.support.polling import wait_until
 from tests.support.spawning import SpawnedChild, make_plan
 
 pytestmark = needs_root
 
+MODULES = "/sys/module"
 FSOPEN = 430
 FSPICK = 433  # not used by lowsuper
 STREAMS = "/proc/self/fd/0 /proc/self/fd/1 /proc/self/fd/2"
@@ -28,9 +31,16 @@ CHANGE = f"sh -ec 'chown 999 {STREAMS}; chmod 600 {STREAMS}'"
 DISCARD_OUTPUT = ("sh", "-c", 'exec "$@" </dev/null >/dev/null 2>&1', "sh")
 
 
+def pretend_apparmor(answer: str) -> None:
+    """Write the kernel's switch for AppArmor, which `node` has covered."""
+    switch = Path(MODULES, "apparmor/parameters/enabled")
+    switch.parent.mkdir(parents=True)
+    switch.write_text(f"{answer}\n")
+
+
 @pytest.fixture
 def node(tmp_path):
-    """Cover /dev/null with a node that a failing test may damage."""
+    """Cover /dev/null with a node that a failing test may damage, and hide AppArmor."""
     path = tmp_path / "dev/null"
     path.parent.mkdir()
     with own_mounts():
@@ -40,7 +50,10 @@ def node(tmp_path):
         path.chmod(0o666)
         with closing_fd(mount.clone_tree(str(path))) as tree_fd:
             mount.attach_at(tree_fd, os.devnull)
+        with closing_fd(mount.create_filesystem("tmpfs")) as tree_fd:
+            mount.attach_at(tree_fd, MODULES)
         yield path
+        mount.detach(MODULES)
         mount.detach(os.devnull)
         mount.detach(str(path.parent))
 
@@ -80,6 +93,29 @@ def run_after_change(masters, tmp_path, options, keys):
 def test_change_succeeds_and_stays_private(masters, tmp_path, node, options, keys):
     assert run_after_change(masters, tmp_path, options, keys) == "0:666"
     assert access_of(node) == (0, 0o666)
+
+
+@pytest.mark.parametrize(
+    ("answer", "options", "keys", "shared"),
+    [
+        ("Y", "", "", [True, False, False]),
+        ("N", "", "", [False, False, False]),
+        ("Y", "", "root = {T}/root\nns_pid = true", [False, False, False]),
+        ("Y", "namespace = {T}/root\nnamespace-keep-mount = /sys/module", "", [False] * 3),
+    ],
+    ids=["enabled", "disabled", "root", "jail"],
+)
+def test_apparmor_leaves_only_the_input_of_a_daemon_on_the_host_shared(
+    masters, tmp_path, node, answer, options, keys, shared
+):
+    pretend_apparmor(answer)
+    (make_root(tmp_path / "root") / "proc").mkdir()
+    master = masters.start(
+        f"[uwsgi]\n{options}\n[daemon:app]\ncommand = sleep 1000\nlog = null\n{keys}\n"
+    )
+    (pid,) = wait_until(lambda: [x for x in list_descendants(master.pid) if name_of(x) == "sleep"])
+    assert [node.samefile(f"/proc/{pid}/fd/{fd}") for fd in range(3)] == shared
+    assert master.stop() == 0
 
 
 def test_jail_whose_master_drops_its_privileges_spares_the_host(masters, tmp_path, node):
