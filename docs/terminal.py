@@ -19,6 +19,7 @@ from rich.text import Text
 
 DOCS = Path(__file__).resolve().parent
 WIDTH = 100
+ERROR = r"\*\*\* FATAL.*|>>> .*|Bad directive.*"  # as Redis words it
 
 
 def run(command: str) -> str:
@@ -33,7 +34,9 @@ def record(console: Console) -> None:
     run("while lowsuper is-healthy; do sleep 1; done; sleep 5")
     for command in ("lowsuper status", "lowsuper why redis"):
         console.print(Text(f"# {command}", style="bold"))
-        console.print(Text.from_ansi(run(command)), end="")
+        output = Text.from_ansi(run(command))
+        output.highlight_regex(ERROR, "bold #000000 on #ffd75f")
+        console.print(output, end="")
 
 
 def main() -> None:
