@@ -195,6 +195,7 @@ def test_connection_is_released_once_its_server_has_closed_and_nothing_is_lost(s
     with sender:
         sender.sendall(bytes(BLOCK))
     idle, server = site.pair()
+    greet(idle, server)  # by now, the forwarder has the socket for its next client
     forwarder = find_forwarder(site.master)
     before = count_fds(forwarder)
     server.close()
