@@ -197,8 +197,10 @@ def test_design_lists_every_private_module():
 
 def test_only_the_configuration_reader_knows_about_editions():
     """An edition is translated into settings. Other code may name it only in text for people."""
+    writers = ("convert.command", "convert.edition")  # of a configuration file
     for name, path in MODULES.items():
-        if layer(name) != "config" and "edition" in (text := path.read_text(encoding="utf-8")):
+        may_know = layer(name) == "config" or name in writers
+        if not may_know and "edition" in (text := path.read_text(encoding="utf-8")):
             fields = (
                 each for node in ast.walk(ast.parse(text)) for _, each in ast.iter_fields(node)
             )
