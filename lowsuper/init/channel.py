@@ -25,6 +25,7 @@ from lowsuper.core.spec.machine import (
     SHUTDOWN_MODES,
     MachineSpec,
 )
+from lowsuper.core.spec.model import is_dhcp_client
 from lowsuper.init import dhcp_names, recovery
 from lowsuper.init.clock import save_seed
 from lowsuper.init.devices import open_buttons, open_watchdog
@@ -409,8 +410,10 @@ class InitChannel:
             (name for name, number in SHUTDOWN_MODES.items() if number == kind), str(kind)
         )
         master.log_line(f"{INIT_NAME}: {kind_name}: stopping all daemons")
+        # A client gives up its address when it stops, and any daemon may still need the network.
+        clients = {name for name, each in self._supervisor.specs.items() if is_dhcp_client(each)}
         self._ordered_shutdown = OrderedShutdown(
-            master.loop, self._supervisor, f"{INIT_NAME}: {kind_name}"
+            master.loop, self._supervisor, f"{INIT_NAME}: {kind_name}", stop_last=clients
         )
 
     def _kill(self) -> None:

@@ -8,7 +8,7 @@ from lowsuper.core.master.states import STOP
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Container
 
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.linux.loop import EventLoop
@@ -25,34 +25,43 @@ class OrderedShutdown:
         supervisor: Supervisor,
         requester: str,
         *,
-        keep_running: Iterable[str] = (),
+        keep_running: Container[str] = (),
+        stop_last: Container[str] = (),
     ) -> None:
         """Start the shutdown. Call `poll` after each event loop iteration.
 
         Args:
             requester: The origin of the request, for log messages.
             keep_running: The names of smart daemons that must not be stopped.
+            stop_last: The names of daemons that are stopped only after all the others.
         """
-        self._loop, self._supervisor, self._requester = loop, supervisor, requester
-        specs, excluded = supervisor.specs, {*keep_running}
-        self._names = tuple(name for name in specs if name not in excluded)
-        self._is_finished = False
-        has_smart = any(specs[name].pidfile is not None for name in self._names)
+        self._loop = loop
+        self._supervisor = supervisor
+        self._requester = requester
+        self._stages: list[tuple[str, ...]] = []  # the groups of daemons that are yet to be stopped
+        self._stopping: tuple[str, ...] = ()
+        specs = supervisor.specs
+        names = [name for name in specs if name not in keep_running]
+        has_smart = any(specs[name].pidfile is not None for name in names)
         # When a container ends, the shutdown itself stops smart daemons, after the plain ones.
         if has_smart and supervisor.master.smart_fate != STOP:
-            supervisor.post(ControlCommand("stop", self._names, requester))
-        else:
-            self._finish()
+            first = tuple(name for name in names if name not in stop_last)
+            last = tuple(name for name in names if name in stop_last)
+            self._stages = [stage for stage in (first, last) if stage]
+        self._advance()
 
     def poll(self) -> None:
-        """Stop the master once all selected daemons have stopped."""
+        """Continue once the daemons of the current stage have stopped."""
         states = self._supervisor.states
-        if not self._is_finished and all(
-            name not in states or is_inactive(states[name]) for name in self._names
-        ):
+        if self._stopping and all(is_inactive(states.get(name)) for name in self._stopping):
             # This iteration's events are already processed, so use a timer to force another.
-            self._loop.set_timer(TIMER, self._loop.now(), self._finish)
+            self._loop.set_timer(TIMER, self._loop.now(), self._advance)
 
-    def _finish(self) -> None:
-        self._is_finished = True
-        self._supervisor.post(ControlCommand("shutdown", (), self._requester))
+    def _advance(self) -> None:
+        """Stop the daemons of the next stage or, after the last one, the master."""
+        if self._stages:
+            self._stopping = self._stages.pop(0)
+            self._supervisor.post(ControlCommand("stop", self._stopping, self._requester))
+        else:
+            self._stopping = ()
+            self._supervisor.post(ControlCommand("shutdown", (), self._requester))

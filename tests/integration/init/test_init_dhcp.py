@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.spec.machine import LEASE_SCRIPT
+from lowsuper.core.spec.machine import LEASE_SCRIPT, POWEROFF
+from lowsuper.init.channel import DOWN, SHUTDOWN
 from lowsuper.network.dhcp import HANDLER
 from tests.support.machines import Machine
 from tests.support.masters import needs_root
@@ -211,3 +212,37 @@ def test_every_static_gateway_has_a_route_and_the_last_takes_priority(start):
     machine.run("sh", "-c", "ip link set far-eth1 up; ip link set eth1 up")
     wait_until(machine, "ip -6 route show default | grep -q eth1")
     assert list_gateways() == everything
+
+
+SLOW_TO_STOP = """
+[machine]
+link = eth0,dhcp
+[daemon:slow]
+command = sh -c 'mkfifo /run/go; trap "read _ </run/go; exit" TERM; touch /run/up; sleep 999 & wait'
+ready = file:/run/up
+stop_timeout = 10m
+"""
+
+
+@pytest.mark.parametrize("keys", ["", "pidfile = /run/slow.pid\ndaemonize = true\n"])
+def test_address_outlasts_the_other_daemons_at_a_power_off(start, keys):
+    machine = start(SLOW_TO_STOP + keys + "[daemon:server]\ncommand = unshare --net sh /etc/serve")
+    # Without its namespace, the server would take the cable with it.
+    namespace = f"/proc/{machine.pid_of('server')}/ns/net"
+    machine.run("sh", "-c", f"touch /run/far; mount --bind {namespace} /run/far")
+    machine.send(SHUTDOWN, POWEROFF, 600_000)
+    machine.wait_event("DaemonStopped", name="server")
+    machine.expect_no_event("DaemonStopping", name="dhcp-eth0")
+    assert "10.0.0.5/24" in machine.run("ip", "address")
+    machine.run("sh", "-c", "echo >/run/go")
+    machine.wait_event("DaemonStopped", name="dhcp-eth0")
+    assert machine.receive(DOWN) == (POWEROFF, 0)
+    assert machine.wait() == 0
+
+
+def test_own_client_does_not_wait_at_a_power_off(start):
+    machine = start(SLOW_TO_STOP + IDLE_CLIENT)
+    machine.send(SHUTDOWN, POWEROFF, 600_000)
+    machine.wait_event("DaemonStopped", name="dhcp-eth0")
+    machine.run("sh", "-c", "echo >/run/go")
+    assert machine.wait() == 0
