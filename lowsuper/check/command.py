@@ -102,7 +102,8 @@ def read_and_check(
             os.environ,
             runs_commands=runs_commands,
             inputs=inputs,
-            read_variables=variables.preview_files,
+            # A lambda, so that the module is loaded only if it is needed.
+            read_variables=lambda request, environ: variables.preview_files(request, environ),  # noqa: PLW0108
         )
         problems = list(spec.notices if spec else ())
     except ConfigError as error:
