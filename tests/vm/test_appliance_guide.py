@@ -7,7 +7,7 @@ import subprocess
 import sys
 import textwrap
 
-from built_appliances import CONFIG, build, run
+from built_appliances import CONFIG, build, call, run
 from machine import on_demand
 from target import ARCHITECTURES, Target
 
@@ -56,6 +56,48 @@ def test_mdev_and_waiting_for_the_clock(images, tmp_path):
     lowsuper is-active upload && exit 1
     lowsuper start server
     lowsuper wait upload --timeout 200
+    """
+    run(tmp_path, script)
+
+
+HTTPS = """#!/usr/bin/python3
+import http.server, ssl, threading, urllib.request
+
+server = http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("/srv/tls/certificate", "/srv/tls/key")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+urllib.request.urlopen(f"https://localhost:{server.server_port}/")
+"""
+
+
+@on_demand
+def test_certificates_time_zones_and_ring_buffer(images, tmp_path):
+    (tls := tmp_path / "tls").mkdir()
+    request = ("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=localhost")
+    call(*request, "-keyout", tls / "key", "-out", tls / "certificate")
+    (tls / "fetch").write_text(HTTPS)
+    (tls / "fetch").chmod(0o755)
+    (app := tmp_path / "app").write_text("#!/bin/sh\necho no sensor >&2\nexit 1\n")
+    app.chmod(0o755)
+    additions = [f"{tls}:/srv/tls", f"{app}:/usr/bin/app"]
+    guide = GUIDE.read_text()
+    for argument in re.findall(r"(?m)^ +--add (/\S+)", guide):
+        source, _, target = argument.partition(":")
+        if source.endswith(".crt"):  # the server's certificate stands in for the public ones
+            additions.append(f"{tls}/certificate:{target or source}")
+        else:
+            additions.append(argument)
+    ring = re.search(r"(?m)^    \[daemon:app]\n.*\n    log = ring\n", guide)[0]
+    config = CONFIG.replace("logto = /data/log\nlog-maxsize = 1000000\n", "")
+    config = config.partition("[daemon:app]")[0]
+    build(tmp_path, config + textwrap.dedent(ring), *(f"--add={each}" for each in additions))
+    script = """
+    /srv/tls/fetch
+    test "$(date -d @0 +%H) $(TZ=Asia/Tokyo date -d @0 +%H)" = '01 09'
+    lowsuper logs app | grep 'no sensor'
+    lowsuper why app | grep 'no sensor'
     """
     run(tmp_path, script)
 
