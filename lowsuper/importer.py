@@ -89,7 +89,10 @@ class BytecodeLoader(SourceFileLoader):
     """Loads a module from the contents of a .pyc file that has already been validated."""
 
     def __init__(self, name: str, path: str, data: bytes | memoryview, header: bytes) -> None:
-        self.name, self.path, self.data, self._header = name, path, data, header
+        self.name = name
+        self.path = path
+        self.data = data
+        self._header = header
         self._is_deferred = False
 
     def get_code(self, fullname: str) -> CodeType | None:
@@ -241,7 +244,8 @@ def cache_path(source: str) -> str:
 
 def expected_header(source: os.stat_result) -> bytes:
     """Return the header of a .pyc file that is up to date with its source file."""
-    mtime, size = int(source.st_mtime) & UINT32_MASK, source.st_size & UINT32_MASK
+    mtime = int(source.st_mtime) & UINT32_MASK
+    size = source.st_size & UINT32_MASK
     return MAGIC_NUMBER + (mtime << 32 | size << 64).to_bytes(12, "little")  # flags are 0
 
 

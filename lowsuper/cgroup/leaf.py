@@ -62,10 +62,13 @@ class LeafCgroup:
                 this object also owns `parent_fd`.
         """
         self.path: Final = path
-        self.directory_fd, self._parent_fd = directory_fd, parent_fd
-        self._controllers, self._on_removed = controllers, on_removed
+        self.directory_fd = directory_fd
+        self._parent_fd = parent_fd
+        self._controllers = controllers
+        self._on_removed = on_removed
         self._events_fd = -1
-        self._oom_baseline, self._oom_reported = (0, 0), 0
+        self._oom_baseline = (0, 0)
+        self._oom_reported = 0
         self.is_removed = False  # set by `remove_if_empty`
         self.limited = False  # if true, the next run must not reuse this cgroup
         # Sets a deadline at which the cgroup is killed; None if that is unsupported.

@@ -45,7 +45,8 @@ SUBTREE = "cgroup.subtree_control"
 CREATED_XATTR = "user.lowsuper"  # extended attribute of a cgroup created for the `cgroup` option
 MAX_LISTED = 3  # processes listed in an error message
 MAX_MOVE_PASSES = 10  # children may fork while they are being moved
-EXIT_WAIT, EXIT_POLL = 1.0, 0.005  # seconds; see `_add_controllers_when_empty`
+EXIT_WAIT = 1.0  # seconds; see `_add_controllers_when_empty`
+EXIT_POLL = 0.005  # seconds; see `_add_controllers_when_empty`
 
 _SCOPE = "systemd-run --scope -p Delegate=yes lowsuper ..."
 _DELEGATE = f"use lowsuper@.service, set Delegate=yes in the unit, or run {_SCOPE}"
@@ -366,7 +367,9 @@ class MasterCgroup:
             KernelError: The cgroup cannot be set up or entered.
         """
         assert spec.cgroup is not None
-        self.path, self._instance, self._settings = spec.cgroup, instance, spec.cgroup_settings
+        self.path = spec.cgroup
+        self._instance = instance
+        self._settings = spec.cgroup_settings
         if origin is not None:
             self.origin = origin
             return
@@ -461,7 +464,8 @@ class MasterCgroup:
 def require_master_cgroup(spec: MasterSpec, wanted: set[str]) -> None:
     """Raise KernelError unless the `cgroup` option provides its own controllers and `wanted`."""
     assert spec.cgroup is not None
-    own, parent = find_controllers(spec.cgroup_settings), os.path.dirname(spec.cgroup)
+    own = find_controllers(spec.cgroup_settings)
+    parent = os.path.dirname(spec.cgroup)
     available = own.intersection(_read(f"{parent}/cgroup.controllers").split())
     available.update(_read(f"{parent}/{SUBTREE}").split())
     for controller in sorted((own | wanted) - available):

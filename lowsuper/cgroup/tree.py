@@ -222,7 +222,8 @@ def _lock_directory(name: str, parent_fd: int, timeout: float, lock: Callable[[i
         LockedError: A running master holds the lock, or the timeout expired.
     """
     now = time.monotonic()
-    deadline, sweep_deadline = now + timeout, now + min(timeout, SWEEP_LOCK_TIMEOUT)
+    deadline = now + timeout
+    sweep_deadline = now + min(timeout, SWEEP_LOCK_TIMEOUT)
     while True:
         _make_directory(name, parent_fd, INSTANCE_MODE)
         try:
@@ -309,6 +310,7 @@ def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:
 
 def _wait_until_empty(leaf: LeafCgroup, seconds: float = 5.0) -> None:
     """Wait for killed processes to exit, giving up on any that are stuck in the kernel."""
-    events_fd, deadline = leaf.events_fd(), monotonic() + seconds
+    events_fd = leaf.events_fd()
+    deadline = monotonic() + seconds
     while leaf.is_populated() and (remaining := deadline - monotonic()) > 0:
         poll_fd(events_fd, select.POLLPRI, remaining * 1000)

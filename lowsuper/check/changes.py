@@ -56,7 +56,8 @@ def judge_change(
     previous = index_of(old.spec).by_name
     has_moved = (old.directory, old.spec.env) != (new.directory, new.spec.env)
     for daemon in new.spec.daemons:
-        before, is_vital = previous.get(daemon.name), daemon.name in vital
+        before = previous.get(daemon.name)
+        is_vital = daemon.name in vital
         is_same = before is not None and before.replace(origin=daemon.origin) == daemon
         if is_same and not (is_vital or has_moved):
             continue

@@ -140,7 +140,8 @@ def print_errors(spec: MasterSpec, left_out: Container[str] = ()) -> None:
 
 def _check_host(spec: MasterSpec) -> list[ConfigProblem]:
     """Return the problems that a master would have if this process started it now."""
-    directory, environment = current_directory(), build_environment(os.environ, spec.env)
+    directory = current_directory()
+    environment = build_environment(os.environ, spec.env)
     if spec.jail is None:
         hooks = find_hooks(spec, *START_PHASES)
         found = find_problems(StartConditions(spec, FileTree(), directory, environment, hooks))

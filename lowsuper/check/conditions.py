@@ -58,8 +58,10 @@ class StartConditions:
         hooks: Sequence[Hook],
     ) -> None:
         """`hooks` are those that run before the daemons start. The rest describes the present."""
-        self.spec, self.start_directory = spec, start_directory
-        self.present, self.files = files, files.copy()
+        self.spec = spec
+        self.start_directory = start_directory
+        self.present = files
+        self.files = files.copy()
         self.base = self.directory = os.path.join(start_directory, spec.chdir or "")
         self.environment = environment
         self.untrusted = exposure.pack_for_daemons(spec)
@@ -151,7 +153,8 @@ class StartConditions:
         def resolve(path: str) -> str:
             return files.resolve(self.locate(path))
 
-        missing, first = list[str](), log
+        missing = list[str]()
+        first = log
         while self.spec.log_mkdir and files.lacks(up := os.path.dirname(first)) and up != first:
             missing.insert(0, first := up)
         reserved = missing and find_reserved(self.spec, writer, missing, resolve)
@@ -181,7 +184,8 @@ def find_refusal(
             return path_refusals.find_refusal(configured, uid, 0)
     if configured.root is None:  # the policy applies within the mount that contains the path
         target, source = files.find_mount(os.path.dirname(os.path.normpath(configured.path)))
-        root, path = source.host, configured.path.removeprefix(target.rstrip("/"))
+        root = source.host
+        path = configured.path.removeprefix(target.rstrip("/"))
     else:
         try:
             root, path = files.find(configured.root).host, configured.path
@@ -222,7 +226,8 @@ class Findings:
     """Collects the problems of one daemon, or those of the master's options."""
 
     def __init__(self, conditions: StartConditions, daemon: str = "") -> None:
-        self._daemon, self._is_master = daemon, conditions.is_master
+        self._daemon = daemon
+        self._is_master = conditions.is_master
         self.problems: list[ConfigProblem] = []
 
     def warn(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:
@@ -252,11 +257,13 @@ class Findings:
         self, error: UnusableError | OSError, origin: ConfigOrigin, repair: str, *, is_vital: bool
     ) -> None:
         if isinstance(error, UnusableError):
-            reason, advice = error.reason, error.advice
+            reason = error.reason
+            advice = error.advice
             is_vital &= self._is_master or not isinstance(error, TemplateError)
             is_vital &= not isinstance(error, ShellSyntaxError)
         else:
-            reason, advice = str(error if isinstance(error, KernelError) else error.strerror), ""
+            reason = str(error if isinstance(error, KernelError) else error.strerror)
+            advice = ""
             if error.errno == EACCES and os.geteuid() and not self._is_master:
                 advice = "run the check as the user that starts the master"
                 self.warn(origin, f"not checked: {reason}", advice)

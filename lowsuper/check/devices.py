@@ -17,7 +17,8 @@ def device_warnings(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProb
     """Warn about the absent devices that a daemon requires."""
     for name in daemon.devices:
         if name in daemon.requires and (reason := _explain_absence(name, spec)):
-            origin, advice = daemon.origin.of_key("requires", name), "the daemon will wait for it"
+            origin = daemon.origin.of_key("requires", name)
+            advice = "the daemon will wait for it"
             yield ConfigProblem(origin, reason, daemon.name, advice, is_error=False)
 
 

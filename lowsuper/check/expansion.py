@@ -36,7 +36,8 @@ def variable_warnings(
         inherited: The master's environment.
         own: The daemon's environment.
     """
-    visible, findings = dict(inherited), list["Finding"]()
+    visible = dict(inherited)
+    findings = list["Finding"]()
     for file in (each for each in files if each[0] == "expand_file"):
         findings += _check_file(*file, visible, expands=True)
     findings += _check_commands(daemon, visible, own)
@@ -84,7 +85,8 @@ def _check_file(
 def _check_commands(
     daemon: DaemonSpec, visible: Mapping[str, str], own: Mapping[str, str]
 ) -> Iterator[Finding]:
-    mode, commands = daemon.expand_command, [("command", daemon.command.text)]
+    mode = daemon.expand_command
+    commands = [("command", daemon.command.text)]
     uses_own = mode == "systemd"
     if not mode or (uses_own and daemon.root == IMAGE_ROOT):  # the image's variables are unknown
         return

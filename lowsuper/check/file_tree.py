@@ -25,7 +25,8 @@ class UnusableError(Exception):
     """A file cannot serve its purpose."""
 
     def __init__(self, reason: str, advice: str = "") -> None:
-        self.reason, self.advice = reason, advice
+        self.reason = reason
+        self.advice = advice
 
 
 class File(Record):
@@ -42,7 +43,8 @@ class File(Record):
         return stat.S_ISDIR(self.mode) or not self.mode
 
 
-UNKNOWN, EMPTY = File(), File(mode=stat.S_IFDIR)
+UNKNOWN = File()
+EMPTY = File(mode=stat.S_IFDIR)
 
 
 class FileTree:
@@ -67,7 +69,8 @@ class FileTree:
 
     def mount(self, target: str, source: File, origin: FileTree | None = None) -> None:
         """Attach a file at a canonical path, with the mounts below it in the tree `origin`."""
-        prefix, inner = target.rstrip("/"), source.path.rstrip("/")
+        prefix = target.rstrip("/")
+        inner = source.path.rstrip("/")
         mounts = {x: each for x, each in self._mounts.items() if not x.startswith(f"{prefix}/")}
         for path, each in origin._mounts.items() if origin else ():
             if path.startswith(f"{inner}/"):
@@ -176,7 +179,8 @@ def acting_as(user: UserIdentity | None) -> Iterator[None]:
     if user is None or os.geteuid():
         yield
         return
-    gid, groups = os.getegid(), os.getgroups()
+    gid = os.getegid()
+    groups = os.getgroups()
     with suppress(OSError):  # `doctor` reports a missing capability
         os.setgroups(user.groups)
         os.setegid(user.gid)

@@ -32,5 +32,6 @@ def check_tools() -> Iterator[ReportRow]:
         if path := shutil.which(name):
             yield ReportRow(f"program {name}", OK, path)
         else:
-            effect, advice = "only cached images can be run", f"apt install {name}"
+            effect = "only cached images can be run"
+            advice = f"apt install {name}"
             yield ReportRow(f"program {name}", DEGRADED, "not installed", effect, advice)

@@ -48,7 +48,8 @@ def _check_compound(daemon: DaemonSpec) -> Iterator[Finding]:
     if daemon.listen and not daemon.daemonize:
         return  # `_check_listen` has more to say
     if not ends_with_exec(daemon.command):
-        reason, advice = "compound command: the daemon's main process will be a shell", ""
+        reason = "compound command: the daemon's main process will be a shell"
+        advice = ""
         if daemon.daemonize:
             reason += ", and the pidfile will contain the shell's pid"
             advice = "use a single command"
@@ -131,7 +132,8 @@ def _check_watch(daemon: DaemonSpec, conditions: StartConditions) -> Iterator[Fi
 
     if daemon.watch_ignore and not daemon.watch:
         yield "watch_ignore", daemon.watch_ignore[0], "ignored without watch", "remove it"
-    watched, ignored = split_lists(daemon.watch, exists), split_lists(daemon.watch_ignore, exists)
+    watched = split_lists(daemon.watch, exists)
+    ignored = split_lists(daemon.watch_ignore, exists)
     for key, patterns in (("watch", watched), ("watch_ignore", ignored)):
         for value in patterns:
             root = split_pattern(value)[0]

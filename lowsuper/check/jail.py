@@ -109,7 +109,8 @@ def _look_inside(
     spec: MasterSpec, outer: StartConditions
 ) -> tuple[StartConditions | None, list[ConfigProblem]]:
     """Return the jailed master's conditions, unless it is unknown, and the problems of the jail."""
-    jail, found = spec.jail, Findings(outer)
+    jail = spec.jail
+    found = Findings(outer)
     assert jail is not None
     _check_sources(spec, outer, found)
     files, problems = build_jail_tree(spec, outer.files)

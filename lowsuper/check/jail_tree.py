@@ -36,7 +36,8 @@ def build_jail_tree(
         return host, []
     if jail.root is None or not os.path.isdir(jail.root):
         return None, []
-    root, files = host.find(os.path.abspath(jail.root)), host.copy()
+    root = host.find(os.path.abspath(jail.root))
+    files = host.copy()
     files.mount("/", root, host)
     for path in _list_unknown(jail, root.path):
         files.mount(path, UNKNOWN)
@@ -111,9 +112,11 @@ def _find_origin(spec: MasterSpec, root: str, target: str) -> ConfigOrigin:
 
 def _find_mount_point(files: FileTree, jail: JailSpec, target: str, *, is_directory: bool) -> str:
     """Return the canonical path of a mount point, or raise UnusableError."""
-    path, names = "/", [name for name in target.split("/") if name]
+    path = "/"
+    names = [name for name in target.split("/") if name]
     for count, name in enumerate(names, 1):
-        entry, needs_directory = os.path.join(path, name), is_directory or count < len(names)
+        entry = os.path.join(path, name)
+        needs_directory = is_directory or count < len(names)
         try:
             file = files.find(entry)
         except OSError as error:

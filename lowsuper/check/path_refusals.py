@@ -35,7 +35,8 @@ def find_refusal(configured: ConfiguredPath, uid: int, master_uid: int) -> tuple
 
     `uid` is the daemon's user, and `master_uid` the user that opens the path.
     """
-    is_resolved, path = False, configured.path
+    is_resolved = False
+    path = configured.path
     if configured.use.endswith("log") or configured.use == "input":
         path = locate_file(path)  # as the master does
     root_fd = -1

@@ -91,7 +91,8 @@ def deduplicate(
 
 def check_options(conditions: StartConditions) -> list[ConfigProblem]:
     """Return the problems of the master's options and hooks."""
-    spec, found = conditions.spec, Findings(conditions)
+    spec = conditions.spec
+    found = Findings(conditions)
     _check_users(conditions, found)
     _check_master_policy(conditions, found)
     _check_master_files(conditions, found)
@@ -151,10 +152,8 @@ def _check_master_files(conditions: StartConditions, found: Findings) -> None:
     for field in _FILES:
         if (path := getattr(spec, field)) is None:
             continue
-        origin, is_early = (
-            find_origin(spec, (field.replace("_", "-"),), path),
-            field in _EARLY_FILES,
-        )
+        origin = find_origin(spec, (field.replace("_", "-"),), path)
+        is_early = field in _EARLY_FILES
         path = conditions.locate_output(
             os.path.join(conditions.start_directory, path) if is_early else path
         )
@@ -249,7 +248,9 @@ def check_settings(conditions: StartConditions, daemon: DaemonSpec) -> list[Conf
     if is_connector(daemon):  # for a running master, see `check.preflight`
         obstacles = [] if conditions.is_master else networks.host_warnings(conditions.spec, daemon)
         return obstacles + networks.list_warnings(conditions.spec, daemon)
-    found, at, jail = Findings(conditions, daemon.name), daemon.origin.of_key, conditions.spec.jail
+    found = Findings(conditions, daemon.name)
+    at = daemon.origin.of_key
+    jail = conditions.spec.jail
     repair = conditions.find_late_repair(daemon)
     identity = _check_identity(conditions, daemon, found)
     has_host_caps = daemon.caps != conditions.spec.caps and (jail is None or jail.users is None)

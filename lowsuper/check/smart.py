@@ -27,8 +27,10 @@ def check_pidfile(
 ) -> None:
     """Check the pidfile of a daemon that runs as `identity`."""
     assert daemon.pidfile is not None
-    files, path = conditions.files, conditions.locate_output(daemon.pidfile)
-    origin, parent = daemon.origin.of_key("pidfile", daemon.pidfile), os.path.dirname(path)
+    files = conditions.files
+    path = conditions.locate_output(daemon.pidfile)
+    origin = daemon.origin.of_key("pidfile", daemon.pidfile)
+    parent = os.path.dirname(path)
     with found.about(origin):
         _require_file_type(files, path)
     repair = conditions.find_late_repair(daemon)

@@ -54,7 +54,8 @@ def _check_restart_limit(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
             f"failures, the restart delays add up to {format_duration(delays)}"
         )
         minutes = (delays + limit * QUICK_EXIT) // (60 * SECOND) + 1  # the runs take time too
-        origin, advice = daemon.origin.of_key("max_restarts", str(limit)), f"{limit}/{minutes}m"
+        origin = daemon.origin.of_key("max_restarts", str(limit))
+        advice = f"{limit}/{minutes}m"
         yield ConfigProblem(
             origin, reason, daemon.name, f"use max_restarts = {advice}", is_error=False
         )

@@ -40,7 +40,9 @@ class ClientError(LowsuperError):
     def __init__(self, code: str, message: str, answer: Fields | None = None) -> None:
         """Store the error code, the message and the response."""
         super().__init__(message)
-        self.code, self.message, self.answer = code, message, answer or {}
+        self.code = code
+        self.message = message
+        self.answer = answer or {}
 
 
 class NoMasterError(ClientError):
@@ -135,7 +137,8 @@ class ControlConnection:
 
     def hang_up(self, timeout: float) -> None:
         """Send end of file and wait for that of the master. Raises ClientError on a timeout."""
-        self._is_last, self._timeout = True, timeout
+        self._is_last = True
+        self._timeout = timeout
         self.socket.settimeout(timeout)
         self.socket.shutdown(_socket.SHUT_WR)
         while self.read() is not None:
@@ -257,7 +260,8 @@ class ControlConnection:
                 "bad-answer", f"invalid response from {self._peer_label}: expected a JSON object"
             )
         if response.get("ok", True) is not True:
-            code, message = str(response.get("error")), str(response.get("message"))
+            code = str(response.get("error"))
+            message = str(response.get("message"))
             if code == "unknown-verb":
                 message += f"; if lowsuper was upgraded, restart {self._peer_label}"
             raise _ERRORS.get(code, ClientError)(code, message, response)

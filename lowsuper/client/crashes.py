@@ -106,7 +106,8 @@ class CrashMonitor:
             self._synchronize()
             if not self._read(self._events):
                 break
-        crashes, self._crashes = self._crashes, []
+        crashes = self._crashes
+        self._crashes = []
         return crashes
 
     @contextmanager

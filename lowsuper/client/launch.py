@@ -277,7 +277,8 @@ class Launched(Client):
         try:
             with self.open_another() as connection:
                 for name in connection.status():
-                    why, texts = connection.why(name), []
+                    why = connection.why(name)
+                    texts = []
                     with suppress(ClientError):  # the output is not stored
                         texts = self._select_new(why, connection.logs(name, MARK_CONTEXT))
                     if texts or why.state in FAILED_STATES or (why.state == "stopped" and why.run):
@@ -292,7 +293,8 @@ class Launched(Client):
 
     def _select_new(self, daemon: Daemon, texts: list[str]) -> list[str]:
         """Return the lines since the mark, or all lines after a failed start."""
-        before, last = self._marks.get(daemon.name, []), daemon.exit
+        before = self._marks.get(daemon.name, [])
+        last = daemon.exit
         if daemon.state in FAILED_STATES and last and last.code and (last.after or 0) < 1:
             return texts  # without a `ready` key, the launch has not noticed it
         if texts == before and count_old_lines(before[1:], texts) >= MARK_CONTEXT // 2:
@@ -372,7 +374,8 @@ class LauncherProcess:
 
     def __init__(self, configuration: Configuration, options: Sequence[str]) -> None:
         """Record what every start needs, since a test may change its directory and variables."""
-        self._text, self._path = None, "-"
+        self._text = None
+        self._path = "-"
         if isinstance(configuration, str) and "\n" in configuration:
             self._text = configuration
         elif isinstance(configuration, str | os.PathLike):
@@ -380,7 +383,8 @@ class LauncherProcess:
             self._path = path if path.startswith("/") else f"./{path}"  # may start with a dash
         else:
             self._text = write_sections(configuration)
-        self._options, self._cwd = options, None
+        self._options = options
+        self._cwd = None
         with suppress(FileNotFoundError):  # the master reports that
             self._cwd = os.getcwd()
         self._project = os.path.normpath(os.path.join(self._cwd or "/", self._path, ".."))
@@ -395,7 +399,8 @@ class LauncherProcess:
 
     def start(self, state: RunState, timeout: float | None) -> None:
         """Start the subprocess."""
-        self._state, self.failed = {"ports": [], **state}, {}
+        self._state = {"ports": [], **state}
+        self.failed = {}
         self._log = tempfile.TemporaryFile(prefix="lowsuper-")  # noqa: SIM115  # see close()
         self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.settimeout(None)  # override socket.setdefaulttimeout()
@@ -455,7 +460,8 @@ class LauncherProcess:
         with suppress(ConnectionResetError):  # the subprocess has exited without reading
             if path := self._receive():
                 return path
-        code, directory = self._process.wait(), self._state.get("directory", "")
+        code = self._process.wait()
+        directory = self._state.get("directory", "")
         kept = f"\nrun directory kept: {directory}" if os.path.isdir(directory) else ""
         kept = kept if KEEP_FAILED in self._options else ""
         if self.failed:
@@ -497,7 +503,8 @@ class LauncherProcess:
     def restart(self, crash: bool, timeout: float | None, *, is_fresh: bool = False) -> None:
         """Replace the subprocess and, with `is_fresh`, the run directory; see `Launched.reboot`."""
         assert self.master is not None
-        began, state = monotonic(), self.save_state()
+        began = monotonic()
+        state = self.save_state()
         self._is_between_runs = True
         self._finish(b"crash" if crash else b"keep")  # what is left behind fails the next start
         if is_fresh:

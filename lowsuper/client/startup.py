@@ -56,7 +56,8 @@ _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
 _YOUNG = 1.0  # seconds
-_MANY, _PAUSE_PER_DAEMON = 32, 0.005  # seconds
+_MANY = 32
+_PAUSE_PER_DAEMON = 0.005  # seconds
 _CHECK_TIMEOUT = 15.0  # seconds; a probe takes up to 10, but that of a paused daemon is postponed
 _OUTAGE = "the health check fails without it too; lowsuper will retry when that passes again"
 
@@ -172,7 +173,8 @@ def await_up(
                 known = set(master.status())
                 if known.isdisjoint(runs) or known.issuperset((*pending, *young)):
                     raise
-                pending, young = [name for name in pending if name in known], []
+                pending = [name for name in pending if name in known]
+                young = []
 
 
 def _pause(count: int, began: float, end: float | None) -> None:
@@ -218,8 +220,11 @@ class EventWaiter:
         deadline_text: str,
     ) -> None:
         """Subscribe to events. `deadline_text` describes the deadline in the timeout error."""
-        self._master, self._deadline, self._deadline_text = master, end, deadline_text
-        self._on_progress, self._next_report = on_progress, monotonic() + PROGRESS_INTERVAL
+        self._master = master
+        self._deadline = end
+        self._deadline_text = deadline_text
+        self._on_progress = on_progress
+        self._next_report = monotonic() + PROGRESS_INTERVAL
         self._subscribe()
 
     def __enter__(self) -> Self:
@@ -295,7 +300,9 @@ class _StartTracker:
             on_trial: The daemons whose `rollout` field concerns this request; None for all.
             rejoins: A daemon that is on standby at first waits for an election.
         """
-        self._master, self._runs, self._on_trial = master, runs, on_trial
+        self._master = master
+        self._runs = runs
+        self._on_trial = on_trial
         self._needs_new_run = needs_new_run
         # The runs seen waiting for `min_uptime`. A later run means that the start failed, even if
         # the restart delay was too short to observe.
@@ -326,7 +333,8 @@ class _StartTracker:
         elif name in self._allowed and daemon.state != "failed":
             reason = f"this node is no longer the lord of legion {daemon.standby}"
             raise ClientError("failed", f"{name}: start cancelled: {reason}", vars(daemon))
-        stage, has_run = daemon.rollout, daemon.run > self._runs.get(name, 0)
+        stage = daemon.rollout
+        has_run = daemon.run > self._runs.get(name, 0)
         if self._on_trial is not None and (name not in self._on_trial or stage == "skipped"):
             stage = None
         if stage in ("failed", "skipped"):

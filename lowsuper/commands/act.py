@@ -95,7 +95,8 @@ def _query_remaining(master: Client, names: Sequence[str]) -> dict[str, Daemon]:
 
 def signal(call: Invocation) -> int:
     """Send a signal: `signal HUP web`, `signal web HUP`, `signal -HUP web`, `signal -s HUP web`."""
-    signal_name, names = call.options.get("signal"), list(call.names)
+    signal_name = call.options.get("signal")
+    names = list(call.names)
     if signal_name is None:
         signal_name, names = _find_signal(names)
     if call.has("all"):
@@ -153,7 +154,8 @@ def adopt(call: Invocation) -> int:
     """Adopt a running process as a smart daemon: `adopt NAME PID`."""
     if len(call.names) != 2 or not call.names[1].isdecimal():
         raise UsageError("adopt: expected a name and a pid; usage: lowsuper adopt NAME PID")
-    name, pid = call.names[0], int(call.names[1])
+    name = call.names[0]
+    pid = int(call.names[1])
     with call.connect((name,)) as master:
         master.adopt(name, pid)
         if not call.has("quiet"):

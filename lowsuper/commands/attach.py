@@ -44,8 +44,11 @@ class AttachedSession:
     _exit: Client  # becomes readable when the run or the master has exited
 
     def __init__(self, call: Invocation, master: Client, stack: ExitStack) -> None:
-        self._master, self._stack, self._name = master, stack, call.names[0]
-        self._deadline, self._is_quiet = call.deadline, call.has("quiet")
+        self._master = master
+        self._stack = stack
+        self._name = call.names[0]
+        self._deadline = call.deadline
+        self._is_quiet = call.has("quiet")
         self._is_terminal = screen.is_terminal()
         self._is_colored = screen.wants_color(call.options.get("color", "auto"))
         self._outputs: dict[Client, bool] = {}  # whether each stream is standard error
@@ -167,7 +170,8 @@ class AttachedSession:
 
 def _writes_to_log_of(pid: int | None) -> bool:
     """Return whether our standard output leads to the log of the daemon with this main process."""
-    own, paths = os.fstat(1), [f"/proc/{pid}/fd/1", f"/proc/{pid}/fd/2"]
+    own = os.fstat(1)
+    paths = [f"/proc/{pid}/fd/1", f"/proc/{pid}/fd/2"]
     if os.environ.get("MAINPID") == str(pid) and S_ISFIFO(own.st_mode):
         paths.append(f"/proc/{os.getsid(0)}/fd/1")  # a lifecycle command may have its own relay
     for path in paths:

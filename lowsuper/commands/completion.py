@@ -231,7 +231,8 @@ def make_zsh() -> str:
         " " * 8 + _quote(f"{name}:{text.replace(':', ',')}")
         for name, text in describe_subcommands().items()
     )
-    named, cases = _subcommands_with_names(), []
+    named = _subcommands_with_names()
+    cases = []
     for name in SUBCOMMANDS:
         options = " ".join(_zsh_options(name))
         rest = _quote("*:daemon:{_lowsuper_names $master}") if name in named else ""

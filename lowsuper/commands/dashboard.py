@@ -12,7 +12,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-UP, DOWN, PAGE_UP, PAGE_DOWN, ESCAPE, ENTER = "up", "down", "page up", "page down", "esc", "enter"
+UP = "up"
+DOWN = "down"
+PAGE_UP = "page up"
+PAGE_DOWN = "page down"
+ESCAPE = "esc"
+ENTER = "enter"
 SEQUENCES = {
     "\x1b[A": UP,
     "\x1bOA": UP,
@@ -32,7 +37,8 @@ ACTION_KEYS = {"r": "restart", "s": "stop", "a": "start"}
 PAGE_KEYS = {"w": "why", ENTER: "why", "l": "logs"}
 HELP = "up/down select  w why  l logs  r restart  s stop  a start  q quit"
 PAGE_HELP = "up/down scroll  esc back  r restart  s stop  a start  q quit"
-REVERSE, RESET = "\x1b[7m", "\x1b[m"
+REVERSE = "\x1b[7m"
+RESET = "\x1b[m"
 
 
 def split_keys(text: str) -> Iterator[str]:
@@ -84,7 +90,8 @@ class DashboardState:
             height: The page height in lines.
         """
         if self.unconfirmed is not None:
-            request, self.unconfirmed = self.unconfirmed, None
+            request = self.unconfirmed
+            self.unconfirmed = None
             return request if key == "y" else None
         self.message = ""
         rows = len(self.rows)
@@ -96,9 +103,11 @@ class DashboardState:
         elif key == "q":
             self.should_quit = True
         elif key == ESCAPE:
-            self.page, self.top = "", 0
+            self.page = ""
+            self.top = 0
         elif key in PAGE_KEYS and rows:
-            self.page, self.top = PAGE_KEYS[key], 0
+            self.page = PAGE_KEYS[key]
+            self.top = 0
         elif key == "a" and rows:
             return DaemonRequest(ACTION_KEYS[key], self.rows[self.selected])
         elif key in ACTION_KEYS and rows:

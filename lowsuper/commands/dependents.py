@@ -29,7 +29,9 @@ class Dependents:
 
     def __init__(self, call: Invocation, master: Client) -> None:
         """Record the dependents that are running. Call this before the request."""
-        self._call, self._master, self._deadline = call, master, call.deadline
+        self._call = call
+        self._master = master
+        self._deadline = call.deadline
         self._before: dict[str, Daemon] = {}
         self._stopped: list[str] = []
         try:

@@ -78,8 +78,10 @@ class StreamRelay:
 
     def __init__(self, channel_fd: int, streams: list[str], fds: list[int]) -> None:
         """`fds` holds our end of each distinct stream."""
-        self._channel_fd, self._streams = channel_fd, streams
-        self._input_fd, self._pty_fd = fds[0], -1
+        self._channel_fd = channel_fd
+        self._streams = streams
+        self._input_fd = fds[0]
+        self._pty_fd = -1
         self._outputs: dict[int, int] = {}  # our descriptor for each one of the command
         for target, kind in enumerate(streams):
             if kind == "stdout" or (kind == "terminal" and self._pty_fd >= 0):
@@ -169,7 +171,8 @@ class StreamRelay:
             if fd != self._pty_fd:  # closing the terminal would send SIGHUP
                 os.close(fd)
             elif fd == self._input_fd:
-                self._pending, self._has_input = b"", False
+                self._pending = b""
+                self._has_input = False
         return bool(data)
 
     def _read_input(self) -> None:
@@ -193,7 +196,8 @@ class StreamRelay:
         except BlockingIOError:
             return
         except OSError:  # the command has closed its input
-            self._pending, self._has_input = b"", False
+            self._pending = b""
+            self._has_input = False
 
     def _require_closed(self, call: str, fd: int, error: OSError) -> None:
         """Raise KernelError unless an error only means that a standard stream has been closed.
@@ -225,7 +229,8 @@ class StreamRelay:
 
     def restore_terminal(self) -> None:
         """Leave raw mode."""
-        modes, self._modes = self._modes, None
+        modes = self._modes
+        self._modes = None
         if modes is not None:
             with suppress(termios.error):
                 termios.tcsetattr(0, termios.TCSADRAIN, modes)
@@ -245,5 +250,6 @@ def _make_raw(modes: list[Any]) -> list[Any]:
     inputs &= ~(termios.BRKINT | termios.ICRNL | termios.IGNCR | termios.INLCR | termios.IXON)
     local &= ~(termios.ECHO | termios.ECHONL | termios.ICANON | termios.IEXTEN | termios.ISIG)
     characters = [*characters]
-    characters[termios.VMIN], characters[termios.VTIME] = 1, 0
+    characters[termios.VMIN] = 1
+    characters[termios.VTIME] = 0
     return [inputs, outputs & ~termios.OPOST, control, local, *speeds, characters]

@@ -54,7 +54,8 @@ def load_entries() -> list[HelpEntry]:
 
 def main(args: Sequence[str]) -> int:
     """Print the help for each word; return 1 if any word is unknown."""
-    status, separator = 0, ""
+    status = 0
+    separator = ""
     for word in args:
         found = list(describe(word))
         if found:

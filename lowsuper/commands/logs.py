@@ -96,7 +96,8 @@ def _find_log_files(call: Invocation) -> list[str]:
 def _select_logs(call: Invocation, daemons: Iterable[Daemon]) -> list[Log]:
     """Return the requested streams. On a terminal, point out that standard error is missing."""
     has_both = call.has("both")
-    logs, omitted = [], []
+    logs = []
+    omitted = []
     for each in daemons:
         logs.append(Log(each.name, is_stderr=call.has("stderr") and not has_both))
         if each.has_stderr_log and has_both:
@@ -168,7 +169,8 @@ class LogPrinter:
         since = call.options.get("since")
         self.since = "" if since is None else parse_since(since, datetime.now().astimezone())
         self.status = 0
-        self._is_json, self._is_terminal = call.has("json"), screen.is_terminal()
+        self._is_json = call.has("json")
+        self._is_terminal = screen.is_terminal()
         self._is_colored = screen.wants_color(call.options.get("color", "auto"))
         self._files: dict[str, Log] = {}
         self._wants_hint = bool(call.names) and not (self._is_json or call.has("quiet"))
@@ -181,7 +183,8 @@ class LogPrinter:
 
     def add(self, log: Log, response: dict[str, Any]) -> bool:
         """Store a response; return False if it is from a file that another log shows already."""
-        is_first, log.has_responded = not log.has_responded, True
+        is_first = not log.has_responded
+        log.has_responded = True
         if is_first and not self._is_quiet and response.get("file") not in self._files:
             self._report_missing(log, response)
         if "ok" in response and not self._is_json:
@@ -341,13 +344,16 @@ class LogStreams:
     """The connections on which logs are followed."""
 
     def __init__(self, master: Client, printer: LogPrinter, fields: dict[str, Any]) -> None:
-        self._master, self._printer, self._fields = master, printer, fields
+        self._master = master
+        self._printer = printer
+        self._fields = fields
         self._poller = WatchPoller()
         self.connections: dict[int, tuple[Client, dict[str, Log]]] = {}
 
     def open(self, logs: list[Log]) -> None:
         """Follow the same stream of several daemons."""
-        stream, named = self._master.open_another(), {log.request["name"]: log for log in logs}
+        stream = self._master.open_another()
+        named = {log.request["name"]: log for log in logs}
         self.connections[stream.fileno()] = stream, named
         self._poller.register(stream.fileno())
         names = [*named] if len(logs) > 1 else None
@@ -368,7 +374,8 @@ class LogStreams:
 
     def _read(self, fd: int) -> None:
         stream, named = self.connections[fd]
-        lines, first = stream.take_lines(), next(iter(named))
+        lines = stream.take_lines()
+        first = next(iter(named))
         for line in lines or ():
             try:
                 response = stream.parse(line)

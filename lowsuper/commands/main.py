@@ -222,7 +222,8 @@ def _parse_seconds(option: str, text: str) -> str:
 
 
 def _require_names(call: Invocation) -> None:
-    subcommand, count = SUBCOMMANDS[call.subcommand], len(call.names)
+    subcommand = SUBCOMMANDS[call.subcommand]
+    count = len(call.names)
     synopsis = _synopsis(call.subcommand)
     if subcommand.operands == NONE and count:
         raise UsageError(f"{call.subcommand}: unexpected argument; usage: {synopsis}")

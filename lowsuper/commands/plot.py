@@ -26,9 +26,13 @@ MAX_START_GAP = 60.0
 MAX_DEPENDENCY_GAP = 0.5
 """A daemon that starts this many seconds after a dependency is ready was not waiting for it."""
 
-WIDTH, ROW_HEIGHT, TOP, MARGIN = 960, 24, 64, 16
+WIDTH = 960
+ROW_HEIGHT = 24
+TOP = 64
+MARGIN = 16
 CHAR_WIDTH = 6.8  # approximate character width in pixels, for a 12 px font
-MAX_NAME_LENGTH, NOTE_WIDTH = 24, 230  # name length in characters; annotation width in pixels
+MAX_NAME_LENGTH = 24  # characters
+NOTE_WIDTH = 230  # pixels
 
 COLORS = {  # CSS class: (light theme, dark theme)
     "paper": ("#ffffff", "#0d1117"),
@@ -190,7 +194,8 @@ def _draw_axis(left: float, scale: float, end: float, bottom: int) -> list[str]:
 
 def _draw_legend(y: int) -> list[str]:
     """Return a row that explains the colors and line styles."""
-    lines, x = ['<g class="legend">'], float(MARGIN)
+    lines = ['<g class="legend">']
+    x = float(MARGIN)
     for kind, label in LEGEND.items():
         shape = f"{y - 4}h18" if kind in ("wait", "link") else f"{y - 10}h18v12h-18z"
         lines += [f'<path class="{kind}" d="M{x:.1f} {shape}"/>', _text(x + 24, y, label, "soft")]
@@ -205,7 +210,8 @@ def _draw_links(starts: Sequence[StartTiming], left: float, scale: float) -> lis
     for index, each in enumerate(starts):
         if each.blocker in rows:
             x = left + each.unblocked * scale
-            y, down = TOP + ROW_HEIGHT * rows[each.blocker] + 12, TOP + ROW_HEIGHT * index + 12
+            y = TOP + ROW_HEIGHT * rows[each.blocker] + 12
+            down = TOP + ROW_HEIGHT * index + 12
             lines.append(f'<path class="link" d="M{x:.1f} {y}V{down}"/>')
     return lines
 
@@ -214,7 +220,8 @@ def _draw_row(
     start: StartTiming, y: int, left: float, scale: float, *, end: float, is_critical: bool
 ) -> list[str]:
     duration = (end if start.ready is None else start.ready) - start.started
-    x, width = left + start.started * scale, max(3.0, duration * scale)
+    x = left + start.started * scale
+    width = max(3.0, duration * scale)
     kind = "bad" if start.ready is None else "slow" if is_critical else "bar"
     if start.ready is None:
         note = "not ready" + (f": {start.failure}" if start.failure else "")

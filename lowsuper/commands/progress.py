@@ -35,7 +35,8 @@ class ProgressLine:
         self._is_quiet = call.has("quiet") or call.has("json")
         self.is_terminal = screen.is_terminal(2)
         self._started_at = monotonic()
-        self._last_text, self._last_printed_at = "", 0.0
+        self._last_text = ""
+        self._last_printed_at = 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -95,7 +96,9 @@ class ShutdownReporter:
 
     def __init__(self, call: Invocation, progress: ProgressLine, *, pids_visible: bool) -> None:
         """Start timing. `pids_visible` says whether the master's pids are valid here."""
-        self._call, self._progress, self._started_at = call, progress, monotonic()
+        self._call = call
+        self._progress = progress
+        self._started_at = monotonic()
         self._pids_visible = pids_visible
         self._names: list[str] = []
         self._last_printed_at = 0.0
@@ -137,7 +140,8 @@ def describe_waiting(fields: dict[str, Any], *, pids_visible: bool) -> str:
         fields: An entry of the `waiting` list in the master's report.
         pids_visible: The pid is valid in this pid namespace.
     """
-    pid, state = fields.get("pid"), str(fields.get("process_state") or "")
+    pid = fields.get("pid")
+    state = str(fields.get("process_state") or "")
     text = f"{_WAITING_FOR}{screen.escape(str(fields.get('name')))}"
     if pid:
         text += f", pid {pid}"

@@ -55,7 +55,8 @@ def reload(call: Invocation) -> int:
         if call.names:
             return _reload_daemons(call, master)
         changes: dict[str, Any] = {}
-        is_valid, restarts = True, ""
+        is_valid = True
+        restarts = ""
         try:
             with reporting_variables(master):
                 changes = master.diff()
@@ -130,7 +131,8 @@ def apply(call: Invocation) -> int:
 
 
 def _deploy(call: Invocation, master: Client) -> int:
-    deadline, is_verbose = call.deadline, not (call.has("json") or call.has("quiet"))
+    deadline = call.deadline
+    is_verbose = not (call.has("json") or call.has("quiet"))
     with reporting_variables(master), ProgressLine(call) as progress:
         response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
     note_overridden(call, master)
@@ -195,7 +197,8 @@ def _report_failure(
     if outlook := error.answer.get("outlook"):
         print_error(outlook)
     result = "apply timed out; the deployment continues"
-    removed, plan = changes.get("removed", ()), changes.get("plan", {}).get("daemons", {})
+    removed = changes.get("removed", ())
+    plan = changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
         _warn_of_links(master, error, plan)
         name = error.answer.get("failed") or error.answer.get("name")
@@ -303,11 +306,14 @@ def _add_time_unit(name: str, text: str | None) -> str | None:
 
 def _format_value(fields: dict[str, Any]) -> str:
     """Format a field's old and new value, or just its name if the master withholds them."""
-    key, old, new = fields["key"], fields["old"], fields["new"]
+    key = fields["key"]
+    old = fields["old"]
+    new = fields["new"]
     if old is None and new is None:
         return f"{key} {fields.get('variable', '')}".rstrip()
     if key in ("root", "namespace-image") and f"{new or old}".startswith(DIGEST_PREFIX):
-        key, size = key.replace("root", "image"), len(DIGEST_PREFIX) + SHORT_DIGEST_SIZE
+        key = key.replace("root", "image")
+        size = len(DIGEST_PREFIX) + SHORT_DIGEST_SIZE
         old, new = (x[:size] if x and x.startswith(DIGEST_PREFIX) else x for x in (old, new))
     old, new = _add_time_unit(key, old), _add_time_unit(key, new)
     old, new = (repr(x)[1:-1] if x and "\n" in x else x or "(not set)" for x in (old, new))

@@ -11,7 +11,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-RED, GREEN, YELLOW, DIM = "31", "32", "33", "2"
+RED = "31"
+GREEN = "32"
+YELLOW = "33"
+DIM = "2"
 
 write = stdio.write
 
@@ -63,7 +66,9 @@ def width(fd: int = 1) -> int:
 
 def fold(line: str, start: int, columns: int = 80) -> str:
     """Wrap the part of a line that begins at column `start`, with a hanging indent."""
-    size, folded, text = max(1, columns - start), line[:start], line[start:]
+    size = max(1, columns - start)
+    folded = line[:start]
+    text = line[start:]
     while len(text) > size:
         end = text.rfind(" ", 0, size + 1)
         end = size if end <= 0 else end

@@ -225,7 +225,8 @@ def _ago(timestamp: float | None, now: float) -> str:
 
 
 def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
-    last, next_try = "", ""
+    last = ""
+    next_try = ""
     if (last_exit := reasons.exit) is not None:
         last = last_exit.status
         if last_exit.after is not None:

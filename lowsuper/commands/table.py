@@ -32,7 +32,8 @@ COLORS = {
 }
 EMPTY_CELL = "-"
 UNREADY = "not ready"
-FLAPPING_RESTARTS, FLAPPING_UPTIME = 3, 60
+FLAPPING_RESTARTS = 3
+FLAPPING_UPTIME = 60
 """A restart loop is noted after this many restarts, if the uptime is below this many seconds."""
 STABLE_UPTIME = 30  # seconds, as in `core.spec.backoff`
 _STATE = HEADERS.index("STATE")
@@ -64,11 +65,13 @@ def format_size(size: int | None) -> str:
     """Format a byte count with a binary unit: `812K`, `3.4M`, `12G`."""
     if size is None:
         return EMPTY_CELL
-    amount, unit = size / 1024, "K"
+    amount = size / 1024
+    unit = "K"
     for larger in "MGT":
         if amount < 999.5:
             break
-        amount, unit = amount / 1024, larger
+        amount = amount / 1024
+        unit = larger
     return f"{amount:.1f}{unit}" if amount < 9.95 and unit != "K" else f"{amount:.0f}{unit}"
 
 
@@ -197,7 +200,8 @@ def format_table(
             and then lines are truncated.
         wrap: Wrap the notes instead of truncating them, if necessary below their rows.
     """
-    sizes, has_notes_below = _measure(rows, headers), False
+    sizes = _measure(rows, headers)
+    has_notes_below = False
     if width:
         has_notes_below = _drop_columns(sizes, width, wrap=wrap)
         rows = _shorten_names(rows, sizes, width) if len(sizes) > 1 else rows
@@ -241,7 +245,8 @@ def _drop_columns(sizes: dict[str, int], width: int, *, wrap: bool) -> bool:
     With `wrap`, the notes move below their rows if that leaves room for the uptime and the memory.
     """
     for header in OPTIONAL_COLUMNS:
-        total, last = _total(sizes), sizes[next(reversed(sizes))]
+        total = _total(sizes)
+        last = sizes[next(reversed(sizes))]
         if total - max(0, last - LAST_COLUMN_WIDTH) <= width:
             break
         if wrap and header == "MEMORY" and "NOTE" in sizes and total - last - 2 <= width:

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
 
-ENTER_SCREEN, LEAVE_SCREEN, HOME = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l", "\x1b[H\x1b[J"
+ENTER_SCREEN = "\x1b[?1049h\x1b[?25l"
+LEAVE_SCREEN = "\x1b[?25h\x1b[?1049l"
+HOME = "\x1b[H\x1b[J"
 MIN_REFRESH_INTERVAL = 0.1
 """Minimum number of seconds between status requests."""
 
@@ -79,7 +81,9 @@ class _WatchedMaster:
 
     def __init__(self, call: Invocation, master: Client, heading: str) -> None:
         """Subscribe to events. `heading` labels the table when there are several masters."""
-        self._call, self.master, self.heading = call, master, heading
+        self._call = call
+        self.master = master
+        self.heading = heading
         self.events = master.open_another()
         try:
             self.events.listen(() if may_name_device(call.names) else call.names)
@@ -103,7 +107,8 @@ class _WatchedMaster:
         if full_screen:
             fresh["monotonic"] = clock_gettime(CLOCK_MONOTONIC)
         instance = self.response.get("instance")
-        pids_visible, jail = self.master.sees(instance), self.master.find_jail(instance)
+        pids_visible = self.master.sees(instance)
+        jail = self.master.find_jail(instance)
         return render_status(
             self._call, fresh, MemoryUsageReader(pids_visible=pids_visible, jail=jail)
         )
@@ -115,7 +120,9 @@ class _WatchLoop:
     def __init__(
         self, call: Invocation, sources: list[_WatchedMaster], terminal: _FullScreenTerminal
     ) -> None:
-        self._call, self._sources, self._terminal = call, sources, terminal
+        self._call = call
+        self._sources = sources
+        self._terminal = terminal
         self._full_screen = terminal.is_terminal and not call.has("json")
         self._last_text = ""
         self._board = DashboardState()
@@ -296,7 +303,8 @@ class _FullScreenTerminal:
         """Restore the terminal. Safe to call more than once."""
         if self._modes is None:
             return
-        modes, self._modes = self._modes, None
+        modes = self._modes
+        self._modes = None
         screen.write(LEAVE_SCREEN)
         if modes:
             termios.tcsetattr(0, termios.TCSANOW, modes)

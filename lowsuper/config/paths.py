@@ -116,7 +116,8 @@ def list_daemon_paths(daemon: DaemonSpec, *, is_root: bool) -> Iterator[Configur
     # A start uses the directory of a release, not its link.
     daemon = daemon.replace(release=daemon.chdir, chdir=None) if daemon.release else daemon
     for key in (each for each in _PATH_KEYS if getattr(daemon, each.field)):
-        name, use = key.names[0], _as_use(key.path)
+        name = key.names[0]
+        use = _as_use(key.path)
         if use is None or name == "seccomp" or (name == "root" and daemon.image):
             continue  # a seccomp file has been read with the configuration
         value = getattr(daemon, key.field)

@@ -27,12 +27,10 @@ class SpecValidator:
         on_ignored: Callable[[str, ConfigOrigin], None],
         problems: list[ConfigProblem],
     ) -> None:
-        self._spec, self._daemons, self._on_ignored, self._problems = (
-            spec,
-            daemons,
-            on_ignored,
-            problems,
-        )
+        self._spec = spec
+        self._daemons = daemons
+        self._on_ignored = on_ignored
+        self._problems = problems
 
     def validate(self) -> None:
         """Run all checks and append the results to the problem list."""
@@ -98,13 +96,12 @@ class SpecValidator:
         for daemon in self._spec.daemons:
             if not daemon.credentials:
                 continue
-            reason, advice = "", "use envfile"
+            reason = ""
+            advice = "use envfile"
             names = [each.name for each in daemon.credentials]
             if len(set(names)) < len(names):
-                reason, advice = (
-                    "duplicate credential name",
-                    "use a unique name for each credential",
-                )
+                reason = "duplicate credential name"
+                advice = "use a unique name for each credential"
             elif self._spec.jail is not None:
                 reason = "credentials are not supported in a jail"
             elif daemon.root is not None:
@@ -120,15 +117,11 @@ class SpecValidator:
         """Reject cgroup limits when daemons do not run in separate cgroups."""
         jail = self._spec.jail
         if jail is not None and not jail.has_cgroups and "pid" not in jail.namespaces:
-            reason, advice = (
-                "per-daemon cgroups are unavailable in a jail without a PID namespace",
-                "add unshare = pid",
-            )
+            reason = "per-daemon cgroups are unavailable in a jail without a PID namespace"
+            advice = "add unshare = pid"
         elif self._spec.kill_domain == "shim":
-            reason, advice = (
-                "cgroup limits are unavailable with kill-domain = shim",
-                "use kill-domain = auto",
-            )
+            reason = "cgroup limits are unavailable with kill-domain = shim"
+            advice = "use kill-domain = auto"
         else:
             return
         for daemon in self._spec.daemons:

@@ -37,8 +37,10 @@ def adopt(
         RequestError: The process was not adopted.
     """
     context.require_running()
-    supervisor, runs = context.supervisor, context.master.runs
-    name, peer = request.name, connection.peer
+    supervisor = context.supervisor
+    runs = context.master.runs
+    name = request.name
+    peer = connection.peer
     if peer.commands is not None:
         raise RequestError(NOT_PERMITTED, "only root and the master's owner may adopt a process")
     spec = supervisor.specs.get(name)
@@ -73,7 +75,9 @@ def adopt(
 
 def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -> None:
     """Raise RequestError unless the daemon is stopped and could start immediately."""
-    master, states, name = supervisor.master, supervisor.states, spec.name
+    master = supervisor.master
+    states = supervisor.states
+    name = spec.name
     reason = ""
     if master.phase != RUNNING:
         reason = f"the master is {master.phase}; try again"

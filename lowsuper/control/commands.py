@@ -56,8 +56,11 @@ class CommandHandler:
     def __init__(
         self, context: RequestContext, waiters: WaitingClients, workers: WorkerPool
     ) -> None:
-        self._context, self._supervisor, self._master = context, context.supervisor, context.master
-        self._waiters, self._workers = waiters, workers
+        self._context = context
+        self._supervisor = context.supervisor
+        self._master = context.master
+        self._waiters = waiters
+        self._workers = workers
 
     def change_state(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Pass a command such as start or stop to the state machine of the master."""
@@ -74,7 +77,8 @@ class CommandHandler:
                 self._context.post(
                     connection, "allow", *(each for each in eligible if each not in names)
                 )
-        command, warnings = request.command, []
+        command = request.command
+        warnings = []
         if command == "restart" and request.rolling:
             command = "rolling-restart"
         if request.command in ("restart", "try-restart"):
@@ -90,7 +94,8 @@ class CommandHandler:
                 if self._context.is_named(n, request) or not has_finished(states.get(n))
             ]
         if command == "restart":  # the lookup of a process that was started by hand counts as a run
-            spec, master = self._supervisor.spec, self._supervisor.master
+            spec = self._supervisor.spec
+            master = self._supervisor.master
             for each in find_stopped_smart(spec, master, names, states):
                 runs[each.name] += 1
         elif command == "reset-failed":  # "*" also covers removed daemons and shared logs
@@ -133,7 +138,9 @@ class CommandHandler:
 
     def _find_interrupted(self, names: list[str], *, in_turn: bool) -> list[DaemonSpec]:
         """Return the settings for the next start of each serving daemon that a restart stops."""
-        spec, master, table = self._supervisor.spec, self._supervisor.master, self._supervisor.table
+        spec = self._supervisor.spec
+        master = self._supervisor.master
+        table = self._supervisor.table
         stopped = find_stopped(spec, master, names, table.states, in_turn=in_turn)
         pinned = () if in_turn else master.deployment.pinned
         return [
@@ -320,7 +327,8 @@ class CommandHandler:
         Raises:
             RequestError: The request has no effect on this node.
         """
-        specs, lordships = self._supervisor.specs, self._supervisor.master.lord_of
+        specs = self._supervisor.specs
+        lordships = self._supervisor.master.lord_of
         eligible = [name for name in names if specs[name].legion in (None, *lordships)]
         stopped = {*self._supervisor.master.manually_stopped}.difference(eligible)
         if resumed := [name for name in names if name in stopped]:
@@ -346,7 +354,8 @@ class CommandHandler:
                 yield b""
             if name not in specs:
                 continue  # removed by a concurrent reload
-            state, number = self._supervisor.states.get(name), signal_for(specs[name])
+            state = self._supervisor.states.get(name)
+            number = signal_for(specs[name])
             if number is None:
                 raise RequestError(
                     NOT_POSSIBLE,

@@ -84,12 +84,14 @@ class DisableHandler:
     """Disables and enables daemons."""
 
     def __init__(self, context: RequestContext, workers: WorkerPool) -> None:
-        self._context, self._supervisor = context, context.supervisor
+        self._context = context
+        self._supervisor = context.supervisor
         self._writer = RecordWriter(workers)
 
     def change(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Record the change, then stop or start the selected daemons."""
-        context, supervisor = self._context, self._supervisor
+        context = self._context
+        supervisor = self._supervisor
         context.require_running()
         names = context.exclude_old_instances((yield from context.resolve(request.names)))
         change = change_names(supervisor.spec, request, names)
@@ -127,5 +129,6 @@ class DisableHandler:
     def _starts_when_enabled(self, name: str) -> bool:
         """Return whether a new master would start the daemon, and it has not completed."""
         supervisor = self._supervisor
-        spec, is_done = supervisor.specs[name], has_finished(supervisor.states[name])
+        spec = supervisor.specs[name]
+        is_done = has_finished(supervisor.states[name])
         return starts_with_master(spec) and not (is_done or is_disallowed(supervisor.master, spec))

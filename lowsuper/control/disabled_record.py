@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.process.plan import UserIdentity
 
-HEADER, END = "lowsuper-disabled 1", "end"
+HEADER = "lowsuper-disabled 1"
+END = "end"
 SYSTEM_DIRECTORY = "/var/lib/lowsuper/disabled"
 MAX_BYTES = 1 << 20
 FILE_MODE = 0o600

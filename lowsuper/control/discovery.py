@@ -272,7 +272,8 @@ def is_locked(fd: int) -> bool:
 def select(found: Iterable[RunningMaster], path: str) -> list[RunningMaster]:
     """Select the masters that use a configuration file, or else read it through a switched link."""
     found = list(found)
-    file, unresolved_path = normalize_config_path(path), find_unresolved_path(path)
+    file = normalize_config_path(path)
+    unresolved_path = find_unresolved_path(path)
     return [each for each in found if each.file == file] or [
         each
         for each in found

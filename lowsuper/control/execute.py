@@ -56,7 +56,8 @@ def execute(
 
 def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpec:
     """Return the selected daemon or, for a replica set, preferably a running replica."""
-    specs, states = supervisor.specs, supervisor.states
+    specs = supervisor.specs
+    states = supervisor.states
     if len(names) != 1 and {replica_set_of(specs[name]) for name in names} != {pattern}:
         raise RequestError(NOT_POSSIBLE, f"{quote(pattern)} must select exactly one daemon")
     for name in names:

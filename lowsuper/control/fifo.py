@@ -35,7 +35,9 @@ class MasterFifo:
         self, loop: EventLoop, callback: Callable[[str], None], log_line: Callable[[str], None]
     ) -> None:
         """Register `callback`, which receives each command byte as a character."""
-        self._loop, self._callback, self._log_line = loop, callback, log_line
+        self._loop = loop
+        self._callback = callback
+        self._log_line = log_line
         self._slots: tuple[str, ...] = ()
         self._fd = -1
         self._path: str | None = None
@@ -77,7 +79,8 @@ class MasterFifo:
     def _select(self, path: str) -> None:
         fd = self._open(path)
         self._close_fd()
-        self._fd, self._path = fd, path
+        self._fd = fd
+        self._path = path
         self._loop.watch(fd, READ, self._on_bytes, run_last=True)
 
     def save_state(self) -> SavedFifo:
@@ -125,7 +128,8 @@ class MasterFifo:
     def _close_fd(self) -> None:
         if self._fd >= 0:
             self._loop.close_fd(self._fd)
-            self._fd, self._path = -1, None
+            self._fd = -1
+            self._path = None
 
     def _on_bytes(self) -> None:
         fd = self._fd

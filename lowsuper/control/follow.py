@@ -74,7 +74,8 @@ if TYPE_CHECKING:
             """Return a reader for the daemon's future output."""
 
 
-MARK_BYTES, LATE_LINES = 256, 10  # see `FailureMark`
+MARK_BYTES = 256  # see `FailureMark`
+LATE_LINES = 10  # see `FailureMark`
 MAX_BUFFERED_EVENTS = 2000
 CHUNK_SIZE = 16 * 1024
 MAX_LINE_SIZE = 1024 * 1024  # a longer line is split, as in a rotated log
@@ -93,7 +94,10 @@ class BufferedEvent:
 
     def __init__(self, at: Ns, name: str | None, note: LogEvent | None, line: bytes) -> None:
         """Store either a log event or an already serialized `line`."""
-        self.at, self.name, self.note, self.line = at, name, note, line
+        self.at = at
+        self.name = name
+        self.note = note
+        self.line = line
 
     def render(self) -> bytes:
         """Return the event as a JSON line."""
@@ -195,7 +199,8 @@ class OutputReader:
     """Reads daemon output for clients. Log files may block, so a worker reads them."""
 
     def __init__(self, master: OutputSource, workers: WorkerPool) -> None:
-        self._master, self._workers = master, workers
+        self._master = master
+        self._workers = workers
         self._followed: dict[ClientConnection, DaemonSpec] = {}  # as it was last started
         self._start_callbacks: dict[ClientConnection, Callable[[DaemonSpec], None]] = {}
         self._buffer_count = 0  # that `follow_many` holds open
@@ -269,7 +274,8 @@ class OutputReader:
         self, specs: dict[str, DaemonSpec], request: ControlRequest, connection: ClientConnection
     ) -> ResponseJob:
         """Follow several daemons, with one worker for their files. A later log is added to them."""
-        jobs, sources = MergedJobs(connection.wake), set[object]()
+        jobs = MergedJobs(connection.wake)
+        sources = set[object]()
 
         def add(*daemons: DaemonSpec) -> None:
             files = {}
@@ -311,7 +317,8 @@ class OutputReader:
         self, specs: Collection[DaemonSpec], request: ControlRequest, loop: EventLoop
     ) -> ResponseJob:
         """Follow log files in a worker."""
-        jobs, seen = MergedJobs(_noop), set[str]()
+        jobs = MergedJobs(_noop)
+        seen = set[str]()
         for spec in specs:
             path = canonical_path(spec.log.path if spec.log else "")
             is_repeated = request.unique and path in seen
@@ -325,7 +332,8 @@ class OutputReader:
     ) -> Generator[bytes | int, None, bool]:
         """Yield the output of one log; return True if the daemon has moved to another."""
         spec = _select_stream(self._followed[connection], request)
-        job, is_complete = self._open(spec, request, connection), False
+        job = self._open(spec, request, connection)
+        is_complete = False
         with closing(job):
             for chunk in job:
                 if isinstance(chunk, bytes):
@@ -417,18 +425,22 @@ class OutputReader:
         if older := self._describe_older(spec, data, count):
             fields += f',"older":{encode(older)}'
         yield f'{{"schema":1,"ok":true,{fields},"lines":['.encode()
-        start, comma = 0, ""
+        start = 0
+        comma = ""
         while start < len(data):
             end = data.find(b"\n", start + CHUNK_SIZE)
             end = len(data) if end < 0 else end + 1
             texts = split_lines(data[start:end])
             yield (comma + encode(texts)[1:-1]).encode()
-            start, comma = end, ","
+            start = end
+            comma = ","
         yield b"]}\n"
 
 
 def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
-    name, rest, skipped = spec.name.removesuffix(STDERR_SUFFIX), b"", 0
+    name = spec.name.removesuffix(STDERR_SUFFIX)
+    rest = b""
+    skipped = 0
     while True:
         data = follower.read(CHUNK_SIZE)
         if follower.skipped > skipped:

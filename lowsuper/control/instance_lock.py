@@ -48,7 +48,9 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedInstance
     from lowsuper.core.spec.model import MasterSpec
 
-DIRECTORY_MODE, PRIVATE_MODE, LOCK_MODE = 0o755, 0o700, 0o600
+DIRECTORY_MODE = 0o755
+PRIVATE_MODE = 0o700
+LOCK_MODE = 0o600
 
 DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 LOCK_FLAGS = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
@@ -87,12 +89,10 @@ class InstanceLock:
             has_explicit_name: The name was set with `instance`.
             unresolved_path: The path before symlink resolution, or "" if it equals `file`.
         """
-        self.name, self._file, self._has_explicit_name, self._unresolved_path = (
-            name,
-            file,
-            has_explicit_name,
-            unresolved_path,
-        )
+        self.name = name
+        self._file = file
+        self._has_explicit_name = has_explicit_name
+        self._unresolved_path = unresolved_path
         self.directory = ""  # the runtime directory, or "" if unavailable
         self.directory_fd = -1
         self.problem = ""  # a message to log, such as why the directory is unavailable

@@ -25,7 +25,8 @@ class MergedJobs:
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._jobs: list[ResponseJob] = []
-        self._due, self._polled = set[int](), set[int]()  # by index
+        self._due = set[int]()  # by index
+        self._polled = set[int]()  # by index
 
     def add(self, names: list[str], create: JobFactory, *, is_polled: bool = False) -> None:
         """Add the job of some daemons. A polled job is resumed whenever the connection is."""
@@ -46,7 +47,8 @@ class MergedJobs:
             while True:
                 due, self._due = self._due | self._polled, set()
                 if (count := count + len(due)) >= SWEEP_INTERVAL:
-                    due, count = set(range(len(self._jobs))), 0
+                    due = set(range(len(self._jobs)))
+                    count = 0
                 for index in sorted(due):
                     yield from self._send_line(index)
                 if not self._due:

@@ -29,7 +29,8 @@ class PauseHandler:
     """Tracks the clients that keep each daemon suspended."""
 
     def __init__(self, context: RequestContext, loop: EventLoop) -> None:
-        self._context, self._loop = context, loop
+        self._context = context
+        self._loop = loop
         self._pauses: dict[str, tuple[RunId, set[ClientConnection]]] = {}
 
     def pause(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
@@ -37,7 +38,8 @@ class PauseHandler:
         names = yield from self._context.resolve(request.names)
         self._context.require_running()
         runs = {name: self._require_ready(name) for name in names}
-        timer, deadline = ("pause", connection.fd), self._loop.now() + STOP_TIMEOUT
+        timer = ("pause", connection.fd)
+        deadline = self._loop.now() + STOP_TIMEOUT
         try:
             for name, run in runs.items():
                 self._pauses.setdefault(name, (run, set()))[1].add(connection)

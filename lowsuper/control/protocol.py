@@ -71,7 +71,8 @@ class RequestError(Exception):
 
     def __init__(self, code: ErrorCode, message: str) -> None:
         super().__init__(message)
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 class ControlRequest(Record):
@@ -165,8 +166,10 @@ def _invalid_field(key: str, reason: str) -> RequestError:
 
 
 def _parse_exec(request: ControlRequest, fields: dict[str, object]) -> ControlRequest:
-    argv, streams = fields.get("argv", []), fields.get("streams", ["pipe"] * 3)
-    term, user = _parse_string(fields, "term"), _parse_string(fields, "user")
+    argv = fields.get("argv", [])
+    streams = fields.get("streams", ["pipe"] * 3)
+    term = _parse_string(fields, "term")
+    user = _parse_string(fields, "user")
     if user and (user.startswith(":") or len(user) > MAX_USER_LENGTH or not user.isprintable()):
         raise _invalid_field("user", "expected USER or USER:GROUP")
     if not isinstance(argv, list) or not all(isinstance(word, str) for word in argv):

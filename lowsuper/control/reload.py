@@ -53,8 +53,11 @@ class ReloadHandler:
     def __init__(
         self, context: RequestContext, workers: WorkerPool, commands: CommandHandler
     ) -> None:
-        self._context, self._supervisor, self._master = context, context.supervisor, context.master
-        self._workers, self._commands = workers, commands
+        self._context = context
+        self._supervisor = context.supervisor
+        self._master = context.master
+        self._workers = workers
+        self._commands = commands
         self._waiters = ReloadWaiters()
         self._hook_run: HookRun | None = None  # of the latest reload, until it is over
         self._unbound: dict[str, RunId] = {}  # the old runs of daemons that displace a socket
@@ -138,7 +141,8 @@ class ReloadHandler:
 
     def _find_on_trial(self, differences: changes.ConfigDiff) -> list[str]:
         """Return the daemons that decide the result of an apply although they need no restart."""
-        master, index = self._supervisor.master, index_of(self._supervisor.spec)
+        master = self._supervisor.master
+        index = index_of(self._supervisor.spec)
         owners = (
             name for name, old in master.deployment.old_instances if old in differences.removed
         )
@@ -152,10 +156,12 @@ class ReloadHandler:
         if read is None:
             self._reject_in_jail(request)
         previews = self._master.previews
-        check_change, check_files = previews.check_change(), previews.check_files() or dict
+        check_change = previews.check_change()
+        check_files = previews.check_files() or dict
 
         def compare() -> bytes:
-            active, started = self._supervisor.spec, self._supervisor.specs
+            active = self._supervisor.spec
+            started = self._supervisor.specs
             result = preview(lambda: changes.reject_emptied_files(active, read()))
             new = names.keep_names(active, started, result)
             differences = self._supervisor.add_plan(changes.compare(active, started, new), new)
@@ -228,7 +234,8 @@ class ReloadHandler:
 
     def on_settled(self) -> None:
         """Respond to the clients of a reload once it can no longer fail. No event is queued."""
-        run, state = self._hook_run, self._supervisor.master
+        run = self._hook_run
+        state = self._supervisor.master
         if run is None or may_revert(state) or (not run.failure and self._awaits_address()):
             return
         is_stopping = state.phase in (STOPPING, ENDED)

@@ -77,7 +77,10 @@ if TYPE_CHECKING:
             """
 
 
-PARK, LATER, FORWARD, HOLD = 0, 1, 2, 3
+PARK = 0
+LATER = 1
+FORWARD = 2
+HOLD = 3
 """Values that a job can yield instead of a chunk.
 
 `PARK` suspends the job until `wake` is called. `LATER` suspends it until the supervisor has
@@ -91,7 +94,8 @@ MAX_CONNECTIONS_PER_USER = 32  # does not apply to root
 TIME_BUDGET: Ns = 500_000  # per loop iteration; at most half is spent on reading
 READ_BYTES = 16 * 1024
 CHUNK_SIZE = 64 * 1024  # bytes sent to one client before serving the others
-OUT, HANGUP = select.EPOLLOUT, select.EPOLLHUP | select.EPOLLERR
+OUT = select.EPOLLOUT
+HANGUP = select.EPOLLHUP | select.EPOLLERR
 SEND_FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
 HELLO = b'{"do":"hello"}\n'  # replaces a pending `reexec` request after the exec
 
@@ -125,7 +129,9 @@ class ClientConnection:
     ) -> None:
         """Wrap a client socket. `data` is input that has already been read."""
         self._server = server
-        self.socket, self.fd, self.peer = socket, socket.fileno(), peer
+        self.socket = socket
+        self.fd = socket.fileno()
+        self.peer = peer
         self.rules: ControlPermissions | None = None  # those that `peer` reflects; None: forwarded
         self.data = bytearray(data)
         self.line = b""  # the current request
@@ -175,7 +181,9 @@ class ControlServer:
         permissions: Callable[[], ControlPermissions],
     ) -> None:
         """Register with the event loop. `permissions` returns the current access rules."""
-        self._loop, self._dispatcher, self._permissions = loop, dispatcher, permissions
+        self._loop = loop
+        self._dispatcher = dispatcher
+        self._permissions = permissions
         self._connections: dict[int, ClientConnection] = {}
         self._users: dict[int, int] = {}  # connection count by uid
         self._run_queue: deque[ClientConnection] = deque()  # jobs that are ready to run
@@ -436,7 +444,8 @@ class ControlServer:
         rules = self._permissions()
         if rules is connection.rules:
             return
-        connection.peer, connection.rules = identify(connection.socket, rules), rules
+        connection.peer = identify(connection.socket, rules)
+        connection.rules = rules
         request = parse_request(connection.line)
         if request.follow or request.command == "events":
             _authorize(connection.peer, request)
@@ -552,7 +561,8 @@ def _save_client(connection: ClientConnection) -> SavedClient | None:
     if connection.job is not None:
         if not connection.is_parked and connection.pending is None:
             return None
-        line, request = connection.line, parse_request(connection.line)
+        line = connection.line
+        request = parse_request(connection.line)
         if request.command == "reexec":
             line = HELLO
         elif request.command == "events":

@@ -53,7 +53,8 @@ class UnprovenStarts:
             del self._old_runs[name]
 
     def _is_unresolved(self, name: str) -> bool:
-        pending, state = find_pending(self._supervisor.master, name), self._supervisor.states[name]
+        pending = find_pending(self._supervisor.master, name)
+        state = self._supervisor.states[name]
         if (
             pending.start
             or name in self._supervisor.master.deployment.pinned

@@ -52,7 +52,8 @@ class WaitingClients:
     """Tracks waiting clients and wakes them when a daemon changes state."""
 
     def __init__(self, loop: EventLoop, supervisor: Supervisor) -> None:
-        self._loop, self._supervisor = loop, supervisor
+        self._loop = loop
+        self._supervisor = supervisor
         self._waiters: dict[ClientConnection, tuple[dict[str, RunId], set[str]]] = {}
         """For each client, its pending daemons and those among them that have changed state."""
         self._watchers: set[ClientConnection] = set()  # clients that follow the shutdown
@@ -74,7 +75,8 @@ class WaitingClients:
         Raises:
             RequestError: A daemon can no longer reach that state.
         """
-        states, past = self._supervisor.states, dict(request.past)
+        states = self._supervisor.states
+        past = dict(request.past)
         pending = connection.pending  # set if the wait began before a re-exec
         if pending is None:
             pending = {name: describe.run_of(states[name]) for name in names if name in states}
@@ -114,7 +116,8 @@ class WaitingClients:
         """Remove a daemon from `pending` if it has reached the requested state."""
         if name not in pending:
             return
-        states, process = self._supervisor.states, name
+        states = self._supervisor.states
+        process = name
         if request.goal in (RUNNING, READY) and name not in past:
             process = find_stand_in(self._supervisor.master, name, states)
         state = states.get(process)
@@ -144,13 +147,16 @@ class WaitingClients:
         """
         self._watchers.add(connection)
         connection.is_subscribed = True
-        since, last, reported = monotonic_ns(), 0, list[str]()
+        since = monotonic_ns()
+        last = 0
+        reported = list[str]()
         try:
             while True:
                 now = monotonic_ns()
                 killed = [x for (x, why), (at, _) in losses.items() if why == "stop" and at > since]
                 if now - last >= MIN_REPORT_INTERVAL or killed != reported:
-                    last, reported = now, killed
+                    last = now
+                    reported = killed
                     self._loop.set_timer(
                         _timer_key(connection), now + MAX_REPORT_INTERVAL, connection.wake
                     )

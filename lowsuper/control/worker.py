@@ -123,7 +123,8 @@ class WorkerPool:
         yield from self._wait_for_slot(connection, lambda: self._count, MAX_WORKERS)
         worker = start_task(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
-        key, deadline = _timer_key(connection), self._loop.now() + timeout
+        key = _timer_key(connection)
+        deadline = self._loop.now() + timeout
         self._loop.set_timer(key, deadline, connection.wake)
         parts: list[bytes] = []
         size = 0
@@ -155,7 +156,8 @@ class WorkerPool:
     def _wait_for_slot(
         self, connection: ClientConnection, count_workers: Callable[[], int], limit: int
     ) -> ResponseJob:
-        key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT
+        key = _timer_key(connection)
+        deadline = self._loop.now() + TIMEOUT
         try:
             while count_workers() >= limit:
                 if self._loop.now() >= deadline:
@@ -168,7 +170,8 @@ class WorkerPool:
 
     def _relay_output(self, worker: Worker, connection: ClientConnection) -> ResponseJob:
         """Yield a worker's output. The timeout applies only to the first chunk."""
-        key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT
+        key = _timer_key(connection)
+        deadline = self._loop.now() + TIMEOUT
         self._loop.set_timer(key, deadline, connection.wake)
         last = b""
         try:
@@ -198,7 +201,8 @@ class WorkerPool:
         self._wake_slot_waiters()
 
     def _wake_slot_waiters(self) -> None:
-        waiters, self._slot_waiters = self._slot_waiters, []
+        waiters = self._slot_waiters
+        self._slot_waiters = []
         for wake in waiters:
             wake()
 
@@ -219,7 +223,8 @@ class HookRun:
     """The hooks and the jail setup of one reload, and the clients that wait for them."""
 
     def __init__(self) -> None:
-        self._is_over, self.failure = False, ""
+        self._is_over = False
+        self.failure = ""
         self._waiters: set[ClientConnection] = set()
 
     def wait(self, connection: ClientConnection) -> ResponseJob:

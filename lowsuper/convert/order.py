@@ -32,7 +32,8 @@ def _add_indirect(config: ConvertedConfig, *, with_disabled: bool) -> None:
     may_exit = {each.name for each in config.daemons if each.find("restart", "start")}
     for daemon in config.daemons:
         seen = {daemon.name, *direct[daemon.name]}
-        pending, added = list(direct[daemon.name]), []
+        pending = list(direct[daemon.name])
+        added = []
         expanded: set[tuple[str, ...]] = set()  # replicas share their dependencies
         for name in pending:
             if name in may_exit and (others := tuple(direct[name])) not in expanded:

@@ -52,7 +52,8 @@ def join_templates(words: list[str]) -> str:
     """Join arguments with variable markers for the `words` or `systemd` mode of expand_command."""
     quoted: list[str] = []
     for word in words:
-        variable, text = REFERENCE.fullmatch(word), template(word)
+        variable = REFERENCE.fullmatch(word)
+        text = template(word)
         if variable and variable[1] == "~":
             quoted.append(f"${variable[2]}")
         elif _SAFE.fullmatch(text):
@@ -165,7 +166,8 @@ def _break_placeholders(text: str) -> str:
     quoted = ""
     position = 0
     while position < len(text):
-        char, next_char = text[position], text[position + 1 : position + 2]
+        char = text[position]
+        next_char = text[position + 1 : position + 2]
         position += 1
         parts.append(char)
         if char == "\\" and quoted != "'":

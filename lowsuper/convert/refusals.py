@@ -84,7 +84,8 @@ def _check_files(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem
 
 def _is_installed(origin: ConfigOrigin) -> bool:
     """Return whether a problem of a setting has another cause than something that is missing."""
-    key, value = origin.key, origin.value
+    key = origin.key
+    value = origin.value
     if key == "uid":
         return value.isdecimal() and not find_user(value)
     if key in _LOG_KEYS:

@@ -134,7 +134,8 @@ def _to_ini(text: str, kind: str, selected: str) -> list[tuple[int, str]]:
         )
     if not parsed.lines:
         raise ConvertError("no uWSGI options found")
-    lines, section = [], None
+    lines = []
+    section = None
     for line in parsed.lines:
         if line.section != section:
             section = line.section
@@ -282,7 +283,8 @@ class _UwsgiConverter:
     def _add_inherited_settings(self) -> None:
         """Prepend what Debian or an Emperor provides, so that the file can still override it."""
         config = self._config
-        converted, config.lines = config.lines, []
+        converted = config.lines
+        config.lines = []
         config.at(1)
         is_vassal = os.path.basename(self._base_dir) == "vassals"
         missing = [key for key in ("uid", "gid") if key not in self._unconditional]
@@ -303,11 +305,14 @@ class _UwsgiConverter:
     def _convert_option(self, line: str, *, is_server: bool) -> None:
         """Convert one option line and emit the comments that precede it."""
         key, _, value = (part.strip() for part in line.partition("="))
-        reader, row, config = options.find_reader_option(key), options.find_row(key), self._config
+        reader = options.find_reader_option(key)
+        row = options.find_row(key)
+        config = self._config
         is_daemon = row is not None and row.target == options.DAEMON and not self._in_block
         if row and is_daemon and self._add_daemon(row, value):
             return
-        comments, self._comments = self._comments, []
+        comments = self._comments
+        self._comments = []
         if reader in blocks.END_MARKERS:
             self._in_block = False
             if config.lines and config.lines[-1] is self._opener:  # the block has become empty
@@ -326,7 +331,8 @@ class _UwsgiConverter:
 
     def _remove_ignored_option(self, key: str, value: str) -> bool:
         """Return whether an option that lowsuper lacks is removed, and report it if it matters."""
-        refusal, category = options.explain_unsupported(key), options.ignored_category(key)
+        refusal = options.explain_unsupported(key)
+        category = options.ignored_category(key)
         # A refused option would make the result invalid, so keep it only for a known use.
         if key in self._used or (self._keeps_all and refusal is None):
             return False

@@ -67,7 +67,8 @@ def write(
     writer.add_text(*config.verbatim_lines)
     lines, losses = writer.finish(find_refusals(writer.format_settings()), on_note)
     header = f"; Generated from {os.path.basename(path)} ({kind}) by lowsuper convert."
-    text, directory = "\n".join(lines) + "\n", escape_value(config.directory)
+    text = "\n".join(lines) + "\n"
+    directory = escape_value(config.directory)
     parent = escape_value(destination.rstrip("/")) + "/"
     if destination and f"{directory}/".startswith(parent) and RELATIVE_MARK in text:
         header += " Paths with %d are relative to this file."
@@ -90,7 +91,8 @@ class _Writer:
     """Formats the settings, and merges the comments that have the same text."""
 
     def __init__(self, path: str, directory: str) -> None:
-        self._path, self._directory = path, directory
+        self._path = path
+        self._directory = directory
         self._lines: list[tuple[str, str, str]] = []  # text, location in the input, daemon
         self._comments: list[tuple[int, Comment, str]] = []  # index of the next line, daemon
         self._daemon = ""

@@ -231,7 +231,8 @@ class Supervisor:
         Args:
             until: The time at which to leave the rest for the next call; None for no limit.
         """
-        queue, followups = self._queue, self._followups
+        queue = self._queue
+        followups = self._followups
         while (self._activation or followups or queue) and (
             until is None or self._effects.now() < until
         ):
@@ -295,12 +296,14 @@ class Supervisor:
 
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table
-        spec, before = table.specs[name], table.states[name]
+        spec = table.specs[name]
+        before = table.states[name]
         if spec.legion is not None and (
             stop := legion.stop_before(self.master, spec, before, event)
         ):
             self._step_daemon(name, stop)
-            spec, before = table.specs[name], table.states[name]
+            spec = table.specs[name]
+            before = table.states[name]
         has_trials = self.master.deployment.trials  # otherwise that module need not be loaded
         limited = trials.limit_start(self.spec, self.master, spec) if has_trials else spec
         now = self._effects.now()
@@ -472,7 +475,8 @@ class Supervisor:
             event = event.replace(next_in=self._effects.time_to_next_run(event.name))
         if not _is_basic_event(self.spec, event):
             self._effects.load_state_machines()
-        now, pinned = self._effects.now(), self.master.deployment.pinned
+        now = self._effects.now()
+        pinned = self.master.deployment.pinned
         before = self.master
         self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
         self._observe_master(before, event, now)
@@ -509,7 +513,8 @@ class Supervisor:
         elif master.awaits_state_changes(self.master) and master.has_dispatch(actions):
             self._queue_state_change()
         if self._skipped_starts and self.master.phase == master.STOPPING:
-            skipped, self._skipped_starts = self._skipped_starts, []
+            skipped = self._skipped_starts
+            self._skipped_starts = []
             self._followups.extend((None, DaemonDown(name)) for name in skipped)
 
     def _perform_master(self, action: MasterAction) -> None:  # noqa: C901, PLR0912
@@ -576,14 +581,16 @@ class Supervisor:
 
     def _postpone_check(self, name: str) -> None:
         """Schedule the next health check of a process, which keeps its latest result."""
-        spec, run = self.table.specs[name], self.table.states[name].run
+        spec = self.table.specs[name]
+        run = self.table.states[name].run
         if spec.health is not None:
             at = self._effects.now() + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
             self._perform_daemon(name, spec, ScheduleHealthCheck(run, at))
 
     def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
         """Do not leave a smart daemon running if nothing can adopt it."""
-        pidfile, configured = self.table.specs[name].pidfile, self.table.configured.get(name)
+        pidfile = self.table.specs[name].pidfile
+        configured = self.table.configured.get(name)
         is_last = self.master.phase == master.STOPPING and self.master.smart_fate == STOP
         if is_last and pidfile is not None and isinstance(event, Stop):
             return Terminate()

@@ -46,7 +46,8 @@ RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 
 MS_REC = 0x4000
 MS_PROPAGATION = 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20  # unbindable, private, slave, shared
-MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
+MNT_DETACH = 2
+UMOUNT_NOFOLLOW = 8
 ATTRIBUTES = 0xF  # ro, nosuid, nodev, noexec: the same bits in mount(2) and mount_setattr(2)
 
 
@@ -55,11 +56,14 @@ def run_in_worker(action: FileAction, *, is_repeated: bool = False) -> int:
     if is_repeated and _is_done(action):
         return 0
     try:
-        text, status = perform_action(action), 0
+        text = perform_action(action)
+        status = 0
     except LowsuperError as error:
-        text, status = str(error), 1
+        text = str(error)
+        status = 1
     except Exception as error:  # a bug: report it as the hook's failure
-        text, status = f"{type(error).__name__}: {error}", 1
+        text = f"{type(error).__name__}: {error}"
+        status = 1
     if text:
         os.write(CHANNEL_FD, text.encode("utf-8", "surrogateescape")[:RESULT_BYTES])
     return status
@@ -246,7 +250,8 @@ def _mount(action: Mount) -> None:
 
 def _call_mount(action: Mount, source: str, target: str) -> None:
     paths = os.fsencode(source), os.fsencode(target)
-    fstype, data = os.fsencode(action.fstype), os.fsencode(action.data)
+    fstype = os.fsencode(action.fstype)
+    data = os.fsencode(action.data)
     _check_result(lib.lowsuper_mount(*paths, fstype, action.flags, data), "mount", action.target)
 
 

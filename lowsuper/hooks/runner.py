@@ -43,7 +43,8 @@ class HookRunner:
 
     def __init__(self, context: ProcessContext, on_result: Callable[[HookFinished], None]) -> None:
         """Create an idle runner. Commands write to the output of this process."""
-        self._context, self._on_result = context, on_result
+        self._context = context
+        self._on_result = on_result
         self._timer = TIMER, id(self)
         self._title = ""
         self._command: CommandRun | None = None
@@ -124,7 +125,8 @@ class HookRunner:
         return plan
 
     def _close_relays(self) -> None:
-        relays, self._relays = self._relays, None
+        relays = self._relays
+        self._relays = None
         if relays is not None:
             relays.release_used()  # by background processes
             relays.close()

@@ -33,7 +33,8 @@ def fill_layer(layer: str, root: str) -> None:
     copies: dict[int, str] = {}  # by inode number in the root
     for source_directory, target_directory, _ in directories:
         for name in os.listdir(source_directory):
-            source, target = f"{source_directory}/{name}", f"{target_directory}/{name}"
+            source = f"{source_directory}/{name}"
+            target = f"{target_directory}/{name}"
             status = os.lstat(source)
             if stat.S_ISDIR(status.st_mode):
                 os.mkdir(target)

@@ -59,7 +59,8 @@ def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str, *, shares
     """Create an image's root. With `shares`, use snapshots, and leave new ones for `store`."""
     layers = layout.layers
     interval = SNAPSHOT_INTERVAL * sum(each.size for each in layers)
-    pending, size = [], 0
+    pending = []
+    size = 0
     for layer in layers[_restore_snapshot(cache, layers if shares else (), root) :]:
         pending.append(layer)
         size += layer.size
@@ -71,7 +72,8 @@ def unpack(cache: ImageCache, layout: Layout, root: str, scratch: str, *, shares
                 raise
             if shares and size >= interval:
                 _link_tree(root, f"{scratch}/{_snapshot_of(layer)}")
-            pending, size = [], 0
+            pending = []
+            size = 0
 
 
 def _snapshot_of(layer: Layer) -> str:
@@ -109,7 +111,8 @@ def _apply(layers: Sequence[Layer], root: str, scratch: str) -> None:
     if any("zstd" in each.media_type for each in layers):  # umoci before 0.5 cannot read these
         # The signature policy has accepted the source; these are private copies of it.
         copy = ["skopeo", "--insecure-policy", "--tmpdir", scratch, "copy", "--quiet"]
-        image, advice = "decompressed:image", "the image's zstd layers are damaged"
+        image = "decompressed:image"
+        advice = "the image's zstd layers are damaged"
         run_tool([*copy, "--dest-decompress", "oci:layout:image", "dir:plain"], scratch, advice)
         copy.append("--dest-oci-accept-uncompressed-layers")
         run_tool([*copy, "dir:plain", f"oci:{image}"], scratch, advice)

@@ -34,7 +34,8 @@ class Usage(Record):
 
 def record_usage(spec: MasterSpec) -> None:
     """Replace the record of a master's configuration if it has changed, or raise OSError."""
-    images, tagged = set[str](), set[str]()
+    images = set[str]()
+    tagged = set[str]()
     cache = ImageCache(spec.image_dir)
     for each in (*spec.daemons, spec.jail):
         if each is not None and each.image and each.root:

@@ -88,7 +88,8 @@ class BootRunner:
 
     def __init__(self, log_line: Callable[[str], None], channel: InitChannel) -> None:
         """Initialize the runner; shutdown requests from lowsuper-init arrive on `channel`."""
-        self._log_line, self.channel = log_line, channel
+        self._log_line = log_line
+        self.channel = channel
         self.is_debug = False
         self.failures: list[str] = []  # logged error messages
         self._machine = MachineSpec()
@@ -126,7 +127,8 @@ class BootRunner:
             LowsuperError: An essential step failed.
         """
         for step in steps:
-            started, outcome = monotonic_ns(), FAILED
+            started = monotonic_ns()
+            outcome = FAILED
             try:
                 detail = self._execute(step.action)
             except (RebootRequiredError, BootInterruptedError):

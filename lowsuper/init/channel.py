@@ -164,7 +164,8 @@ class InitChannel:
         channel.setblocking(False)
         restored = cls(channel)
         restored._machine = from_plain(saved["machine"], find_classes(MODULES))
-        restored._is_up, restored._is_configured = bool(saved["is_up"]), True
+        restored._is_up = bool(saved["is_up"])
+        restored._is_configured = True
         restored._reaped, restored._watchdog = dict(saved["reaped"]), saved["watchdog"]
         restored._log_settings = saved.get("log_settings", {})
         restored.notices = saved.get("notices", [])
@@ -254,7 +255,8 @@ class InitChannel:
 
     def attach(self, master: MasterProcess, supervisor: Supervisor, _jail_fd: int = -1) -> None:
         """Register with the master's event loop and send the system settings to lowsuper-init."""
-        self._master, self._supervisor = master, supervisor
+        self._master = master
+        self._supervisor = supervisor
         master.observer = self._check_progress
         master.context.exit_source = master.context.init_channel = self
         master.loop.watch(self.fd, READ, self.receive, run_last=True)
@@ -294,7 +296,8 @@ class InitChannel:
 
     def on_state_change(self, name: str, state: State) -> None:
         """Record the state of a daemon for the next master."""
-        master, daemon = self._master, self._supervisor.specs.get(name)
+        master = self._master
+        daemon = self._supervisor.specs.get(name)
         if master is not None and daemon is not None and not master.context.dropped:
             exiting = self._supervisor.master.phase in (STOPPING, ENDED)
             master.context.attempt(lambda: recovery.record_state(daemon, state, is_exiting=exiting))
@@ -396,7 +399,8 @@ class InitChannel:
 
     def _shut_down(self, kind: int, remaining: Ns) -> None:
         """Stop all daemons, including smart daemons, before lowsuper-init's deadline."""
-        is_first, self._shutdown_kind = not self._shutdown_kind, kind
+        is_first = not self._shutdown_kind
+        self._shutdown_kind = kind
         master = self._master
         if master is None:
             return  # no daemons have been started yet

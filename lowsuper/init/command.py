@@ -154,7 +154,8 @@ def boot_system(
         prepare(arguments, boot)
         if not os.path.exists(FALLBACK):
             boot.finish_disks()
-        channel.failures, channel.validate_startup = boot.failures, require_daemons
+        channel.failures = boot.failures
+        channel.validate_startup = require_daemons
         channel.has_alternative = has_alternative()
     except RebootRequiredError as error:
         log_line(f"boot: {error}; rebooting")

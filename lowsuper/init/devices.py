@@ -15,7 +15,11 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
 
 WATCHDOG = "/dev/watchdog"
-SET_TIMEOUT, GET_TIMEOUT = 0xC0045706, 0x80045707  # WDIOC_*, see the kernel's watchdog-api
+
+# WDIOC_*, see the kernel's watchdog-api.
+SET_TIMEOUT = 0xC0045706
+GET_TIMEOUT = 0x80045707
+
 _NUMBER = Struct("i")
 INPUTS = "/sys/class/input"
 KEY_POWER = 116

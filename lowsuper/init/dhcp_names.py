@@ -44,7 +44,8 @@ def replace_clients(spec: MasterSpec, machine: MachineSpec) -> MasterSpec:
     def replace(client: DaemonSpec) -> DaemonSpec:
         if (link := static.get(client.name)) is None:
             return client
-        ready, devices = ProbeSpec("exec", f"test -s {_path(link)}"), (LINK + link.name,)
+        ready = ProbeSpec("exec", f"test -s {_path(link)}")
+        devices = (LINK + link.name,)
         daemon = DaemonSpec(name=client.name, command=_IDLE, origin=client.origin, ready=ready)
         daemon = daemon.replace(groups=client.groups, requires=devices, devices=devices)
         return apply_defaults(spec.replace(daemons=(daemon,))).daemons[0]

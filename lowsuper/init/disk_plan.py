@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     AnyMount = Mount | FstabMount
 
 # Outcomes of a job, in addition to DONE and FAILED.
-DEFERRED, RUNNING, DAMAGED, NEEDS_REBOOT = "deferred", "running", "damaged", "reboot"
+DEFERRED = "deferred"
+RUNNING = "running"
+DAMAGED = "damaged"
+NEEDS_REBOOT = "reboot"
 ALL_DEVICES = "*"
 _TAGS = ("UUID=", "LABEL=", "PARTUUID=", "PARTLABEL=")
 
@@ -120,7 +123,8 @@ class DiskState(Record):
 
     def is_format_due(self, action: FormatDisk) -> bool:
         """Return whether the device of an mkfs key has appeared since the last attempt."""
-        job, media = self.jobs[format_key(action)], self.media_of_format(action)
+        job = self.jobs[format_key(action)]
+        media = self.media_of_format(action)
         return job.outcome not in ("", RUNNING) and media not in ("", job.media)
 
     def find_formats(self, devices: Collection[str]) -> list[FormatDisk]:
@@ -209,7 +213,8 @@ class DiskState(Record):
 
     def is_removed(self, mount: AnyMount) -> bool:
         """Return whether a file system is still mounted although its medium is gone."""
-        found, job = self.mounted.get(mount.target), self.job_of(mount)
+        found = self.mounted.get(mount.target)
+        job = self.job_of(mount)
         if found is None or mount.target == "/" or job.outcome not in (DONE, DAMAGED):
             return False
         number = job.media.partition("@")[0]
@@ -231,7 +236,8 @@ class DiskState(Record):
         return next((each for each in self.find_checks(mount) if self._is_due(each, mount)), None)
 
     def _is_due(self, check: Command, mount: AnyMount) -> bool:
-        job, devices = self.jobs[check_key(check)], self.checked_devices(check)
+        job = self.jobs[check_key(check)]
+        devices = self.checked_devices(check)
         if job.outcome in ("", RUNNING) or not self.busy.isdisjoint(devices):
             return False
         if ALL_DEVICES in devices and mount.source not in check.text:
@@ -240,7 +246,8 @@ class DiskState(Record):
 
     def describe(self, mount: AnyMount) -> DeviceStatus:
         """Return the state of a mount."""
-        job, found = self.job_of(mount), self.find_mounted(mount)
+        job = self.job_of(mount)
+        found = self.find_mounted(mount)
         if self.is_removed(mount):
             return _absent(mount)
         if job.outcome == RUNNING:

@@ -41,7 +41,11 @@ if TYPE_CHECKING:
     from lowsuper.init.disk_plan import AnyMount
 
 SHELL_ERRORS = (126, 127)  # the shell could not execute the program
-FSCK_CORRECTED, FSCK_REBOOT, FSCK_UNCORRECTED = 1, 2, 4  # bits of the exit status of fsck(8)
+
+# Bits of the exit status of fsck(8).
+FSCK_CORRECTED = 1
+FSCK_REBOOT = 2
+FSCK_UNCORRECTED = 4
 
 
 def read_fstab(machine: MachineSpec) -> tuple[FstabMount, ...]:
@@ -58,7 +62,8 @@ class DiskManager:
 
     def read_state(self) -> DiskState:
         """Take a snapshot. Jobs are read first, so that a finished job's mount is included."""
-        formats, checks = self._machine.mkfs, self._machine.fsck
+        formats = self._machine.mkfs
+        checks = self._machine.fsck
         keys = (*map(format_key, formats), *map(check_key, checks), *map(mount_key, self.mounts))
         states = {key: jobs.read(key) for key in keys}
         mounts = list(map(mount_points.describe_mount, proc.mounts()))
@@ -154,7 +159,8 @@ class DiskManager:
 
     def _mount(self, mount: AnyMount, state: DiskState) -> JobState:
         """Mount a file system; make it read-only if it has uncorrected errors."""
-        damaged, device = state.find_damaged(), state.device_of(mount)
+        damaged = state.find_damaged()
+        device = state.device_of(mount)
         if damaged and not device and is_tagged(mount):
             device = _find_tagged(mount.source) or min(damaged)  # if in doubt, assume the worst
         is_damaged = bool(device and damaged & {device, ALL_DEVICES})

@@ -27,12 +27,14 @@ if TYPE_CHECKING:
     from lowsuper.init.disk_plan import DiskState
     from lowsuper.master.master import MasterProcess
 
-TIMER, RETRY_TIMER = "hotplug", "hotplug retry"
+TIMER = "hotplug"
+RETRY_TIMER = "hotplug retry"
 
 
 def configure_link(link: NetworkLink, machine: MachineSpec, *, waits: bool) -> JobState:
     """Configure an interface, and record its index so that a replacement can be recognized."""
-    index, job = 0, JobState(DONE, ", ".join((*link.addresses, *link.gateways)) or "up")
+    index = 0
+    job = JobState(DONE, ", ".join((*link.addresses, *link.gateways)) or "up")
     try:
         index = find_index(link.name, TIMEOUT if waits else 0)
         configure(link, [each.link for each in machine.links])
@@ -56,8 +58,11 @@ class HotplugManager:
         on_mounts: Callable[[dict[str, DeviceStatus]], None],
     ) -> None:
         """Store the settings. `on_mounts` receives the mounts that have changed, by target."""
-        self._machine, self._master, self._loop = machine, master, master.loop
-        self._is_stopping, self._on_mounts = is_stopping, on_mounts
+        self._machine = machine
+        self._master = master
+        self._loop = master.loop
+        self._is_stopping = is_stopping
+        self._on_mounts = on_mounts
         self._disks = DiskManager(machine, ())
         self._is_started = False
         self._watched_jobs: set[str] = set()
@@ -74,7 +79,8 @@ class HotplugManager:
     def update(self, on_change: Callable[[], None]) -> dict[str, DeviceStatus]:
         """Set up new devices and return the state of all devices."""
         if not self._is_started:
-            self._is_started, self._on_change = True, on_change
+            self._is_started = True
+            self._on_change = on_change
             if self._disks.mounts or self._machine.mkfs:
                 self._loop.call_guarded(self._subscribe)
         links = {each.link.name: each.link for each in self._machine.links}
@@ -107,7 +113,8 @@ class HotplugManager:
 
     def _update_link(self, link: NetworkLink) -> DeviceStatus:
         key = LINK + link.name
-        job, (index, _) = jobs.read(key), devices.query_link(link.name)
+        job = jobs.read(key)
+        (index, _) = devices.query_link(link.name)
         if self._may_set_up and job.outcome and job.media != str(index):
             if os.path.exists(lease := f"{LEASE_SCRIPT}.{link.name}"):
                 os.unlink(lease)  # the address was lost with the old interface
@@ -129,7 +136,8 @@ class HotplugManager:
         The interface may have been down, or the cable may lead to another network.
         """
         current = state, devices.count_carrier_changes(link.name)  # reveals a brief interruption
-        previous, self._carriers[link.name] = self._carriers.get(link.name, current), current
+        previous = self._carriers.get(link.name, current)
+        self._carriers[link.name] = current
         if state != "up" or current == previous:
             return
         for each in self._list_settings(link.name) if self._may_set_up else ():
@@ -137,7 +145,8 @@ class HotplugManager:
                 restore(each, [entry.link for entry in self._machine.links])
             except OSError as error:
                 self._master.log_line(f"{LINK}{link.name}: cannot restore the routes: {error}")
-        name, supervisor = dhcp_daemon_name(link), self._master.supervisor
+        name = dhcp_daemon_name(link)
+        supervisor = self._master.supervisor
         client = supervisor.states.get(name)
         # SIGUSR1 could kill a client that is still starting, or one other than udhcpc.
         if (

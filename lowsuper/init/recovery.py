@@ -90,7 +90,8 @@ def _find_outdated(spec: MasterSpec, completed: set[str]) -> set[str]:
     Their work may have been lost with that daemon, and their dependents must wait for it. Smart
     daemons survive a crash of the master.
     """
-    index, outdated = index_of(spec), set[str]()
+    index = index_of(spec)
+    outdated = set[str]()
     starting = [x.name for x in spec.daemons if x.pidfile is None and x.name not in completed]
     while starting:
         for node in index.nodes_of(starting.pop()):

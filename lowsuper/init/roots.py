@@ -9,7 +9,12 @@ from lowsuper.linux.devices import boot_record_path
 from lowsuper.linux.proc import read_optional
 
 SECTOR_BYTES = 512
-STATE, FAILURES, REASON = 0, 1, 2  # the sectors; see csrc/init/record.c
+
+# The sectors; see csrc/init/record.c.
+STATE = 0
+FAILURES = 1
+REASON = 2
+
 MAX_FAILURES = "3"
 _NO_REASON = "a reboot, kernel panic, watchdog reset or power failure preceded its confirmation"
 

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigOrigin
     from lowsuper.master.master import MasterProcess
 
-UP_TIMER, HOOK_TIMER = "up", "startup hook"
+UP_TIMER = "up"
+HOOK_TIMER = "startup hook"
 STABLE_UPTIME: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop
 HOOK_TIMEOUT: Ns = 300 * SECOND  # the default if there is a fallback configuration or an old root
 
@@ -40,7 +41,9 @@ class StartupMonitor:
         """
         if hook_timeout is None and has_alternative:
             hook_timeout = HOOK_TIMEOUT
-        self._master, self._hook_timeout, self._on_started = master, hook_timeout, on_started
+        self._master = master
+        self._hook_timeout = hook_timeout
+        self._on_started = on_started
         self._on_hook = on_hook
         self._remaining_tasks = -1  # identifies the running hook
         self._counts_uptime = False
@@ -52,7 +55,8 @@ class StartupMonitor:
 
     def poll(self) -> None:
         """Update the timers for the master's current state."""
-        state, loop = self._master.supervisor.master, self._master.loop
+        state = self._master.supervisor.master
+        loop = self._master.loop
         if state.phase != BOOTING or state.hook is None:
             loop.cancel_timer(HOOK_TIMER)
         if state.phase in (STOPPING, ENDED):
@@ -62,18 +66,22 @@ class StartupMonitor:
             loop.cancel_timer(UP_TIMER)
             self._on_started()
         elif STARTED in state.tasks:  # a daemon that never becomes ready is no failed start
-            self._last_hook, self.has_timed_out = None, False
+            self._last_hook = None
+            self.has_timed_out = False
             self._count_uptime()
         elif state.hook is not None and len(state.tasks) != self._remaining_tasks:
             self._remaining_tasks = len(state.tasks)
-            self._last_hook, self.has_timed_out = state.hook.origin, False
+            self._last_hook = state.hook.origin
+            self.has_timed_out = False
             if self._hook_timeout is not None:
                 loop.set_timer(HOOK_TIMER, Ns(loop.now() + self._hook_timeout), self._kill_hook)
                 self._on_hook(self._hook_timeout)
 
     def describe_failure(self) -> list[str]:
         """Return what is known about a failed start."""
-        spec, hook, lines = self._master.spec, self._last_hook, []
+        spec = self._master.spec
+        hook = self._last_hook
+        lines = []
         if hook is not None:
             outcome = "timed out" if self.has_timed_out else "was the last hook that ran"
             lines.append(f"{hook.file}:{hook.line}: {hook.key} {outcome}")

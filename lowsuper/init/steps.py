@@ -29,7 +29,13 @@ BOOT_RECORD = f"{RUNTIME_DIR}/booted"
 """Path of the boot record, which lists the steps attempted so far; see `parse_progress`."""
 
 CGROUPS = "/sys/fs/cgroup"
-READ_ONLY, NOSUID, NODEV, NOEXEC, REMOUNT = 0x1, 0x2, 0x4, 0x8, 0x20  # MS_*, see mount(2)
+
+# MS_*, see mount(2).
+READ_ONLY = 0x1
+NOSUID = 0x2
+NODEV = 0x4
+NOEXEC = 0x8
+REMOUNT = 0x20
 
 
 # Boot actions, in addition to those shared with hooks. The boot record stores their type and field
@@ -137,7 +143,10 @@ class BootStep(Record):
     key: str = ""  # identifier in the boot record; empty if not recorded
 
 
-DONE, FAILED, AGAIN, OVER = "done", "failed", "again", "over"
+DONE = "done"
+FAILED = "failed"
+AGAIN = "again"
+OVER = "over"
 
 
 class BootProgress(Record):
@@ -322,7 +331,8 @@ def _record_key(value: object) -> str:
 
 def _was_attempted(step: BootStep, system: SystemState) -> bool:
     """Return whether a step was already attempted; a mount that was undone does not count."""
-    action, progress = step.action, system.progress
+    action = step.action
+    progress = system.progress
     if isinstance(action, Mount | FstabMount) and all(
         entry.target != action.target for entry in system.mounts
     ):

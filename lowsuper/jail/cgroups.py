@@ -66,7 +66,8 @@ class OuterCgroups(KillDomainManager):
 
     def release(self) -> None:
         """Remove the cgroup of a jail that has exited."""
-        leaf, self._leaf = self._leaf, None
+        leaf = self._leaf
+        self._leaf = None
         if self.mount_fd >= 0:
             os.close(self.mount_fd)
             self.mount_fd = -1

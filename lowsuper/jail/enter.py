@@ -289,7 +289,8 @@ def _compare_namespaces(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
 
     Return the CLONE_NEW* flags of those that differ, and the device and inode of every namespace.
     """
-    flags, namespace_ids = 0, []
+    flags = 0
+    namespace_ids = []
     for name, flag in CLONE_FLAGS:
         try:
             ours = os.stat(f"/proc/self/ns/{name}")
@@ -326,7 +327,8 @@ def prepare(
         else:
             # This user chooses the program and the user database. Even without capabilities, root
             # could create a set-user-ID file.
-            account, groups = passwd.User(str(target.owner[0]), *target.owner, "/"), ()
+            account = passwd.User(str(target.owner[0]), *target.owner, "/")
+            groups = ()
     finally:
         passwd.use_files(None)
     shell = account.pw_shell or DEFAULT_SHELL
@@ -490,7 +492,8 @@ def _build_filter(dropped_caps: int) -> bytes:
     remaining = int(proc.status()["CapBnd"], 16) & ~dropped_caps
     policy = SECCOMP_DEFAULT
     if remaining == CONTAINER_MASK:
-        policy, caps = SECCOMP_STRICT, [*CONTAINER_CAPS]
+        policy = SECCOMP_STRICT
+        caps = [*CONTAINER_CAPS]
     try:
         return build_filter((policy,), caps, os.uname().machine)
     except ValueError:
@@ -546,7 +549,8 @@ def _drop_privileges(target: TargetProcess, invocation: EnterCommand) -> None:
 
 def _execute(invocation: EnterCommand) -> Never:
     """Execute the command, or print an error and exit with the status env(1) would use."""
-    code, reason = EXIT_NOT_FOUND, os.strerror(ENOENT)
+    code = EXIT_NOT_FOUND
+    reason = os.strerror(ENOENT)
     for path in invocation.programs:
         try:
             os.execve(path, invocation.argv, invocation.environment)  # noqa: S606  # deliberately no shell

@@ -65,7 +65,8 @@ def main(args: Sequence[str]) -> int:
             return EXIT_FAILED
     except OptionError as error:
         return _usage_error(str(error))
-    target, command = value, parser.remaining
+    target = value
+    command = parser.remaining
     if target.startswith("-"):
         return _usage_error(f"unknown option {target}")
     if command[:1] == ["--"]:

@@ -28,8 +28,10 @@ if TYPE_CHECKING:
 
     IdRange = tuple[int, int]  # first ID and count
 
-DIRECTORY, NAME = "/run/lowsuper", "ids"
-FIRST, END = 0x2400_0000, 0x7000_0000
+DIRECTORY = "/run/lowsuper"
+NAME = "ids"
+FIRST = 0x2400_0000
+END = 0x7000_0000
 """Bounds for automatic ID allocation.
 
 useradd(8) and subuid(5) stay below this range. Higher IDs break old programs or are reserved by

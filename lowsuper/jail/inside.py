@@ -89,9 +89,11 @@ def run_jail(
     except LowsuperError as error:
         text, code = str(error) and f"jail: {error}", error.exit_code
     except OSError as error:
-        text, code = f"jail: {error}", EXIT_FAILED
+        text = f"jail: {error}"
+        code = EXIT_FAILED
     except Exception as error:  # a bug
-        text, code = f"jail: {format_traceback(error)}", EXIT_FAILED
+        text = f"jail: {format_traceback(error)}"
+        code = EXIT_FAILED
     else:
         channel.send("finished", str(code))
         os._exit(code)

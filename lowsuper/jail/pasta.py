@@ -45,7 +45,8 @@ class PastaSupervisor:
     """Runs pasta for one jail at a time, and restarts it without disturbing the daemons."""
 
     def __init__(self, context: ProcessContext) -> None:
-        self._loop, self._log_line = context.loop, context.log_line
+        self._loop = context.loop
+        self._log_line = context.log_line
         self._children = context.children
         self._ports: Sequence[PublishedPort] = ()
         self._should_run = False
@@ -61,7 +62,10 @@ class PastaSupervisor:
 
         `netns_fd` is borrowed until `stop`.
         """
-        self._ports, self._netns_fd, self._on_done, self._delay = ports, netns_fd, on_done, 0
+        self._ports = ports
+        self._netns_fd = netns_fd
+        self._on_done = on_done
+        self._delay = 0
         self._should_run = True
         self._spawn()
 
@@ -98,7 +102,8 @@ class PastaSupervisor:
             self.kill()
 
     def _spawn(self) -> None:
-        self._started_at, self._output = self._loop.now(), b""
+        self._started_at = self._loop.now()
+        self._output = b""
         try:
             self._name_server = forwarded_server()
             argv = build_command(self._ports, forwards_dns=bool(self._name_server))
@@ -154,7 +159,8 @@ class PastaSupervisor:
         self._loop.set_timer(TIMER, Ns(now + self._delay), self._spawn)
 
     def _finish(self, problem: str) -> None:
-        on_done, self._on_done = self._on_done, None
+        on_done = self._on_done
+        self._on_done = None
         if on_done is not None:
             on_done(problem)
 

@@ -93,7 +93,9 @@ class ResolverFile:
         on_change: Callable[[], None],
     ) -> None:
         """Fill the file that the borrowed descriptor `fd` refers to with the result of `build`."""
-        self._build, self._fd, self._log_line = build, fd, log_line
+        self._build = build
+        self._fd = fd
+        self._log_line = log_line
         self._watcher = FileWatcher(loop)
         self._size = 0
         self._on_change = on_change

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.paths import PathUse
     from lowsuper.core.spec.values import BindMount
 
-DEV_PTS, PTMX = "/dev/pts", "/dev/ptmx"
+DEV_PTS = "/dev/pts"
+PTMX = "/dev/ptmx"
 _PATH_FLAGS = os.O_PATH | os.O_CLOEXEC
 _LAYER_FD_UNSUPPORTED = (EINVAL, EBADF, EOPNOTSUPP)
 """Errors from fsconfig(2) before Linux 6.13 when an overlay layer is a descriptor.
@@ -375,7 +376,8 @@ class _MountPoints:
         self, on_created: Callable[[CreatedMountPoint], None], hold_lock: Callable[[int], None]
     ) -> None:
         """Store the callbacks. Setting `own_mount_ids` restricts creation to those mounts."""
-        self._on_created, self._hold_lock = on_created, hold_lock
+        self._on_created = on_created
+        self._hold_lock = hold_lock
         self.own_mount_ids: frozenset[int] | None = None
         self.is_image = False
         self.root_id = 0  # the host UID of the jail's root user

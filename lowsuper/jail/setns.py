@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 MAGIC = b"uwsgi-setns"
 MAX_FDS = 64  # descriptors, as in uWSGI
-OPTION, MODE = "setns-socket", 0o600
+OPTION = "setns-socket"
+MODE = 0o600
 TIMER = "setns"
 RETRY_DELAY = 1 * SECOND  # as in uWSGI
 TIMEOUT = 10 * SECOND  # from connecting until the response arrives
@@ -87,8 +88,10 @@ class NamespaceServer:
         Raises:
             KernelError: The path is in use or cannot be bound.
         """
-        self.path, self.skip = path, skip
-        self._get_pid, self._log_line = get_pid, log_line
+        self.path = path
+        self.skip = skip
+        self._get_pid = get_pid
+        self._log_line = log_line
         endpoint = Endpoint(path, "unix", path)
         self._acceptor = ConnectionAcceptor(
             loop,
@@ -154,7 +157,8 @@ def update_server(
     Raises:
         KernelError: The new socket cannot be bound. The previous one is already closed.
     """
-    path, skip = spec.setns_socket, spec.setns_skip
+    path = spec.setns_socket
+    skip = spec.setns_skip
     if previous is not None:
         if (previous.path, previous.skip) == (path, skip):
             return previous
@@ -187,8 +191,12 @@ class NamespaceClient:
         itself. `on_error` receives a message if the peer or its response is invalid.
         """
         assert jail.joins is not None
-        self._loop, self._path, self._unshare_flags = loop, jail.joins, unshare_flags(jail)
-        self._on_received, self._on_error, self._log_line = on_received, on_error, log_line
+        self._loop = loop
+        self._path = jail.joins
+        self._unshare_flags = unshare_flags(jail)
+        self._on_received = on_received
+        self._on_error = on_error
+        self._log_line = log_line
         self._socket: _socket.socket | None = None
         self._last_reason = ""
         self._loop.set_timer(TIMER, self._loop.now(), self._connect)

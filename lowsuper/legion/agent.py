@@ -131,7 +131,8 @@ class Agent:
 
     def __init__(self, channel: MasterChannel, drivers: dict[str, ElectionDriver]) -> None:
         """Create the epoll and timer descriptors; `drivers` is keyed by legion name."""
-        self._channel, self._drivers = channel, drivers
+        self._channel = channel
+        self._drivers = drivers
         self._epoll = select.epoll()
         self._timer = native.timerfd_create(CLOCK_BOOTTIME)
         self._epoll.register(self._timer, select.EPOLLIN)

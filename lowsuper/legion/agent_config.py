@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.units import Ns
 
-CHANNEL_FD, CONFIG_FD, PROMISE_FD = 3, 4, 5
+CHANNEL_FD = 3
+CONFIG_FD = 4
+PROMISE_FD = 5
 """Descriptors inherited by the agent: master socket, configuration, optional promise file."""
 
 

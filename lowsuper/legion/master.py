@@ -72,11 +72,13 @@ if TYPE_CHECKING:
             """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
 
 
-MIN_RESTART_DELAY, MAX_RESTART_DELAY = Ns(SECOND), Ns(30 * SECOND)
+MIN_RESTART_DELAY = Ns(SECOND)
+MAX_RESTART_DELAY = Ns(30 * SECOND)
 STABLE_UPTIME = Ns(30 * SECOND)
 SHUTDOWN_TIMEOUT = Ns(3 * SECOND)  # time for the agent to exit and the final hooks to run
 SLACK = Ns(SECOND // 10)  # makes the agent resign shortly before the master's own timer fires
-_LEASE_TIMER, _RETRY_TIMER = "legion lease", "legion agent"
+_LEASE_TIMER = "legion lease"
+_RETRY_TIMER = "legion agent"
 _SHUTDOWN_TIMER = "legion shutdown"
 
 
@@ -90,7 +92,9 @@ class LegionManager:
 
     def __init__(self, context: ProcessContext, owner: LegionOwner) -> None:
         """Initialize the manager without starting an agent."""
-        self._context, self._loop, self._owner = context, context.loop, owner
+        self._context = context
+        self._loop = context.loop
+        self._owner = owner
         self._legions: dict[str, LegionSpec] = {}
         # The legions of the current agent, which leaves them as they were when it joined them.
         self._joined: dict[str, LegionSpec] = {}
@@ -126,7 +130,9 @@ class LegionManager:
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration, restarting the agent if the legion settings have changed."""
         legions = {legion.name: legion for legion in spec.legions}
-        previous, self._spec, self._legions = self._spec, spec, legions
+        previous = self._spec
+        self._spec = spec
+        self._legions = legions
         if previous is not None and not changes_legions(previous, spec):
             for name in legions:
                 self._update_stop_timeout(name)
@@ -143,7 +149,8 @@ class LegionManager:
 
         An arbiter still votes, so the other nodes keep their quorum.
         """
-        changed, self._resigned = legions ^ self._resigned, legions
+        changed = legions ^ self._resigned
+        self._resigned = legions
         for name in sorted(changed & self._legions.keys()):
             reason = "a daemon has failed (on_give_up = resign)"
             if name not in legions:
@@ -205,7 +212,8 @@ class LegionManager:
 
         An agent with a different protocol version is restarted, and this node resigns as lord.
         """
-        snapshot, agent = load_snapshot(saved["standing"]), saved["agent"]
+        snapshot = load_snapshot(saved["standing"])
+        agent = saved["agent"]
         self._spec, self._legions = spec, {legion.name: legion for legion in spec.legions}
         self._joined = self._legions
         self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in self._legions}
@@ -255,7 +263,8 @@ class LegionManager:
                 self._awaits_join = False
                 self._agent.send(messages.Join())
             return
-        self._stopping, self._restart_pending = True, False
+        self._stopping = True
+        self._restart_pending = False
         self._loop.cancel_timer(_RETRY_TIMER)
         if phase == "ended" or not any(map(self._owner.is_busy, self._leases)):
             self._quit("the master is stopping")
@@ -332,7 +341,9 @@ class LegionManager:
     def _start(self) -> None:
         """Start the agent; on failure, log the error and schedule a retry."""
         assert self._spec is not None
-        self._quitting, self._can_rejoin, self._awaits_join = False, True, True
+        self._quitting = False
+        self._can_rejoin = True
+        self._awaits_join = True
         self._started, self._joined = monotonic_ns(), self._legions
         self._unlord_pending &= self._joined.keys()
         legions = (each.replace(valor=self._valor(each.name)) for each in self._spec.legions)
@@ -346,7 +357,8 @@ class LegionManager:
         except SpawnPlanError as error:
             self._fail(error.problem.reason)
             return
-        self._busy, self._received_expiry = {}, {}
+        self._busy = {}
+        self._received_expiry = {}
         for name in self._legions:
             self.on_daemon_changed(name)
 

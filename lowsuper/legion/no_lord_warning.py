@@ -22,7 +22,8 @@ class NoLordWarning:
             ignored_prefix: Prefix of the status notes that the election logs itself.
             now: CLOCK_BOOTTIME in nanoseconds.
         """
-        self._timeout, self._ignored_prefix = timeout, ignored_prefix
+        self._timeout = timeout
+        self._ignored_prefix = ignored_prefix
         self._since = now  # advanced after each warning
 
     def check(self, status: LegionStatus, now: Ns) -> str:

@@ -57,9 +57,11 @@ class AgentProcess:
             on_message: Called with each message from the agent.
             on_exit: Called with the wait status, after the last message.
         """
-        self._context, self._loop = context, context.loop
+        self._context = context
+        self._loop = context.loop
         self._open_promise_file = open_promise_file
-        self._on_message, self._on_exit = on_message, on_exit
+        self._on_message = on_message
+        self._on_exit = on_exit
         self._run: DaemonRun | None = None
         self._user_key: tuple[str | None, str] | None = None  # cache key for `_user`
         self._user = 0, 0
@@ -83,7 +85,8 @@ class AgentProcess:
             OSError: The process cannot be spawned.
             PlanError: The configured user does not exist.
         """
-        self.has_started, self._is_compatible = False, True
+        self.has_started = False
+        self._is_compatible = True
         self._track(*self._spawn(spec, stop_timeouts))
 
     def _track(self, plan: SpawnPlan, child: ChildProcess) -> DaemonRun:
@@ -105,7 +108,8 @@ class AgentProcess:
 
         If `is_compatible` is false, the agent's messages are discarded.
         """
-        self.has_started, self._is_compatible = True, is_compatible
+        self.has_started = True
+        self._is_compatible = is_compatible
         plan = SpawnPlan(name=NAME, role=EXEC, programs=(), argv=(), envp=(), fds=())
         self._track(plan, ChildProcess(*saved["life"]["child"])).resume(saved["life"])
         if saved["channel"] >= 0:
@@ -118,7 +122,8 @@ class AgentProcess:
     ) -> tuple[SpawnPlan, ChildProcess]:
         user_key = spec.legion_user, spec.name
         if user_key != self._user_key:  # cached, because a user lookup may need the network
-            self._user, self._user_key = find_agent_user(spec), user_key
+            self._user = find_agent_user(spec)
+            self._user_key = user_key
         uid, gid = self._user
         config = encode_config(
             spec.legions,
@@ -176,7 +181,8 @@ class AgentProcess:
                 while self._channel is not None and self._receive_one():
                     pass
                 self.close_channel()
-                daemon_run, self._run = self._run, None
+                daemon_run = self._run
+                self._run = None
                 assert daemon_run is not None, "the agent must have been started"
                 self._context.defer_release(daemon_run)
                 self._on_exit(status or 0)
@@ -201,7 +207,8 @@ class AgentProcess:
 
     def close_channel(self) -> None:
         """Close the socket to the agent."""
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         if channel is not None:
             self._loop.unwatch(channel.fileno())
             channel.close()

@@ -56,7 +56,9 @@ clock_getres_time64 clock_nanosleep_time64
 _MACHINES_32 = {"aarch64": "armv8l", "x86_64": "i686"}
 """The machine whose system calls a 32-bit program uses under a 64-bit kernel."""
 
-_CLONE_THREAD, _PROT_EXEC, _ACCESS_MODE = 0x10000, 4, 3
+_CLONE_THREAD = 0x10000
+_PROT_EXEC = 4
+_ACCESS_MODE = 3
 _SIOCGIFINDEX = 0x8933  # looks up the index of a link that was re-created
 
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import Ns
 
-FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED = (
-    "follower",
-    "lord",
-    "resigning",
-    "suspended",
-    "ended",
-)
+FOLLOWER = "follower"
+LORD = "lord"
+RESIGNING = "resigning"
+SUSPENDED = "suspended"
+ENDED = "ended"
 
 
 class LordSign(Record):

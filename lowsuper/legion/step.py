@@ -223,7 +223,8 @@ class ElectionStep:
         node = self.node
         if not node.out or node.quits:
             return
-        wait, suspended = "until the master responds", 0
+        wait = "until the master responds"
+        suspended = 0
         if node.out == "hook":
             wait = f"for {format_duration(self.config.suspension)}"
             suspended = self.now + self.config.suspension

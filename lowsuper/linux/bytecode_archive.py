@@ -76,7 +76,9 @@ class Archive:
             return False
         finally:
             os.close(fd)
-        self._tag, self._entries, self.uncompiled = tag, entries, uncompiled
+        self._tag = tag
+        self._entries = entries
+        self.uncompiled = uncompiled
         importer.FINDER.find_archived = self._find
         return True
 
@@ -130,7 +132,9 @@ def _write_modules(file: BinaryIO) -> None:
     watched = {*files.values(), *map(os.path.dirname, files.values())}
     paths = os.fsencode("".join(f"{each}\0" for each in sorted(watched)))
     digest = native.digest_status(paths)  # first, so that any later change is noticed
-    tag, entries, uncompiled = os.urandom(PYC_HEADER_SIZE), {}, {}
+    tag = os.urandom(PYC_HEADER_SIZE)
+    entries = {}
+    uncompiled = {}
     for name, path in files.items():
         if path.endswith(".py") and (data := importer.read_bytecode(path)):
             entries[name] = path, file.tell()

@@ -22,12 +22,18 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
 UEVENT = 15  # NETLINK_KOBJECT_UEVENT
-IFF_UP, IFF_RUNNING = 0x1, 0x40
+IFF_UP = 0x1
+IFF_RUNNING = 0x40
 BLOCK_DEVICES = "/sys/dev/block"
 INTERFACES = "/sys/class/net"
 _GROUP = 1  # RTMGRP_LINK, and also the group of the kernel's uevents
-_GET_FLAGS, _GET_INDEX = 0x8913, 0x8933  # SIOCGIF*, see netdevice(7)
-_FLAGS, _INDEX = Struct("16sH22x"), Struct("16si20x")  # struct ifreq
+
+# SIOCGIF*, see netdevice(7).
+_GET_FLAGS = 0x8913
+_GET_INDEX = 0x8933
+
+_FLAGS = Struct("16sH22x")  # struct ifreq
+_INDEX = Struct("16si20x")  # struct ifreq
 _MAX_MESSAGES = 256
 _ABORTING_TYPES = ("btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "msdos", "ubifs", "vfat")
 
@@ -134,12 +140,17 @@ def _attribute(number: str, name: str) -> str:
 
 def resolve_mount_point(path: str, mount_points: Container[str]) -> str:
     """Resolve the symbolic links in an absolute path that are on the root file system."""
-    resolved, parts, links = "/", path.split("/"), 0
+    resolved = "/"
+    parts = path.split("/")
+    links = 0
     while parts and links < MAX_LINKS:
-        parent, resolved = resolved, os.path.normpath(os.path.join(resolved, parts.pop(0)))
+        parent = resolved
+        resolved = os.path.normpath(os.path.join(resolved, parts.pop(0)))
         if resolved != "/" and resolved in mount_points:
             break
         if os.path.islink(resolved):
             target = os.path.join(parent, os.readlink(resolved))
-            resolved, parts, links = "/", [*target.split("/"), *parts], links + 1
+            resolved = "/"
+            parts = [*target.split("/"), *parts]
+            links = links + 1
     return os.path.normpath(os.path.join(resolved, *parts))

@@ -29,11 +29,18 @@ if TYPE_CHECKING:
 
 MAX_CHILDREN = 64  # that are blocked while they exit
 EXIT_TIMEOUT_MS = 100
-EMPTY, PLAIN, WITH_FDS = 0, 1, 2
+EMPTY = 0
+PLAIN = 1
+WITH_FDS = 2
 SCM_MAX_FD = 253
-SO_PASSPIDFD, SCM_PIDFD = 76, 4  # from linux/socket.h; Linux 6.5
 
-_UCRED, _FD = Struct("iII"), Struct("i")
+# From linux/socket.h; Linux 6.5.
+SO_PASSPIDFD = 76
+SCM_PIDFD = 4
+
+
+_UCRED = Struct("iII")
+_FD = Struct("i")
 _UCRED_SPACE = _socket.CMSG_SPACE(_UCRED.size)
 _PEEK = _socket.MSG_PEEK | _socket.MSG_DONTWAIT
 

@@ -45,11 +45,21 @@ if TYPE_CHECKING:
     Watches = dict[int, bytes | None]  # the name filter of each kernel watch; None matches all
     Routes = dict[str, tuple[Watches, str, str]]  # by directory: its watches; see `_follow`
 
-IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE = 0x2, 0x4, 0x8
-IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x40, 0x80, 0x100, 0x200
-IN_DELETE_SELF, IN_MOVE_SELF, IN_ONLYDIR = 0x400, 0x800, 0x1000000
-IN_UNMOUNT, IN_Q_OVERFLOW, IN_IGNORED = 0x2000, 0x4000, 0x8000
-IN_DONT_FOLLOW, IN_MASK_ADD = 0x2000000, 0x20000000
+IN_MODIFY = 0x2
+IN_ATTRIB = 0x4
+IN_CLOSE_WRITE = 0x8
+IN_MOVED_FROM = 0x40
+IN_MOVED_TO = 0x80
+IN_CREATE = 0x100
+IN_DELETE = 0x200
+IN_DELETE_SELF = 0x400
+IN_MOVE_SELF = 0x800
+IN_ONLYDIR = 0x1000000
+IN_UNMOUNT = 0x2000
+IN_Q_OVERFLOW = 0x4000
+IN_IGNORED = 0x8000
+IN_DONT_FOLLOW = 0x2000000
+IN_MASK_ADD = 0x20000000
 
 IN_DIRECTORY = (
     IN_ATTRIB | IN_CLOSE_WRITE | IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE
@@ -59,7 +69,9 @@ IN_FILE = IN_ATTRIB | IN_CLOSE_WRITE | IN_DELETE_SELF | IN_MOVE_SELF
 IN_COMPONENT = IN_DELETE_SELF | IN_MOVE_SELF | IN_DONT_FOLLOW
 IN_GONE = IN_DELETE_SELF | IN_MOVE_SELF | IN_UNMOUNT | IN_IGNORED
 
-TOUCH, PIDFILE, PLAIN = 1, 2, 3
+TOUCH = 1
+PIDFILE = 2
+PLAIN = 3
 """Watch types: a touch file, a pidfile, or a file with a caller-supplied event mask."""
 
 READ_BYTES = 64 * 1024
@@ -157,7 +169,10 @@ class WatchedFile:
         self, entry_id: int, path: str, callback: Callable[[], None], kind: int, mask: int
     ) -> None:
         """Create an entry whose file counts as missing until `refresh` is called."""
-        self.entry_id, self.path, self.callback, self.kind = entry_id, path, callback, kind
+        self.entry_id = entry_id
+        self.path = path
+        self.callback = callback
+        self.kind = kind
         self.mask = mask | IN_GONE  # the kernel watch may be shared and have a wider mask
         self.signature: FileSignature = None
         self.is_recent = False  # a second change in the same tick would be invisible
@@ -353,7 +368,8 @@ class FileWatcher:
         self._unwatched.clear()
         self._remote.clear()
         self._fd = self._loop.close_fd(self._fd)
-        self._entries, self._subscribers = {}, {}
+        self._entries = {}
+        self._subscribers = {}
         self._is_paused = self._events_dropped = False
         self._wakes = 0
 
@@ -460,7 +476,8 @@ class FileWatcher:
         Returns:
             The resolved path and "", or the last directory and the name that it lacks.
         """
-        names, links = path.split("/")[::-1], 0
+        names = path.split("/")[::-1]
+        links = 0
         while names:
             name = names.pop()
             candidate = os.path.normpath(os.path.join(directory, name))
@@ -527,7 +544,8 @@ class FileWatcher:
     def _on_wake(self) -> None:
         now = self._loop.now()
         if now - self._window_start > SECOND:
-            self._window_start, self._wakes = now, 0
+            self._window_start = now
+            self._wakes = 0
         self._wakes += 1
         self._process_events()
         if self._wakes > MAX_WAKES and self._fd >= 0:
@@ -542,7 +560,8 @@ class FileWatcher:
                 at = self._loop.now() + THROTTLE_INTERVAL
                 self._loop.set_timer(self._key, at, self._on_pause_end)
             return
-        self._is_paused, self._wakes = False, 0
+        self._is_paused = False
+        self._wakes = 0
         self._loop.watch(self._fd, READ, self._on_wake)
         if self._events_dropped:
             # The discarded events may have included the removal of a watch (IN_IGNORED).
@@ -656,5 +675,6 @@ class FileWatcher:
             self._loop.set_timer((*self._key, entry.entry_id), at, lambda: self._on_due(entry))
 
     def _on_due(self, entry: WatchedFile) -> None:
-        entry.last_called, entry.is_due = self._loop.now(), False
+        entry.last_called = self._loop.now()
+        entry.is_due = False
         entry.callback()

@@ -48,7 +48,8 @@ MAX_ACCEPTS = 8  # per event loop iteration
 ACCEPT_RETRY_DELAY: Ns = 1_000_000_000  # after running out of descriptors
 RECHECK_DELAY: Ns = 50_000_000  # when a file is removed again before it can be watched
 RECREATE_RETRY_DELAY: Ns = 10_000_000_000  # after a failure to recreate the socket file
-IN_ATTRIB, IN_MOVE_SELF = 0x4, 0x800
+IN_ATTRIB = 0x4
+IN_MOVE_SELF = 0x800
 
 
 class Listener:
@@ -85,7 +86,9 @@ class Listener:
         Raises:
             KernelError: The address cannot be bound.
         """
-        self._dir_fd, self._name, self._file_id = -1, "", (0, 0)
+        self._dir_fd = -1
+        self._name = ""
+        self._file_id = (0, 0)
         self.path = endpoint.host if endpoint.kind == "unix" else ""  # the socket file
         self._key = _key_of(endpoint)
         if self._key in _unclaimed:
@@ -115,7 +118,8 @@ class Listener:
                 advice = "another process is listening on this address"
             errno = error.errno or 0
             if isinstance(error, _socket.gaierror):
-                errno, advice = EINVAL, "cannot resolve the address"
+                errno = EINVAL
+                advice = "cannot resolve the address"
             raise KernelError(option, errno, endpoint.text, advice) from None
         _open[self._key] = self
 
@@ -385,7 +389,8 @@ def open_directory_of(
     Raises:
         OSError: The directory is inaccessible or unsafe.
     """
-    exposed, is_trusted = pathpolicy.find_exposed(socket_path or path), False
+    exposed = pathpolicy.find_exposed(socket_path or path)
+    is_trusted = False
     try:
         fd = safepath.open_trusted(os.path.dirname(path) or "/", sticky=True)
         if not exposed:
@@ -502,8 +507,12 @@ class ConnectionAcceptor:
         Raises:
             KernelError: `listen` failed.
         """
-        self._loop, self._watcher, self._log_line = loop, watcher, log_line
-        self._listen, self._on_client, self._is_full = listen, on_client, is_full
+        self._loop = loop
+        self._watcher = watcher
+        self._log_line = log_line
+        self._listen = listen
+        self._on_client = on_client
+        self._is_full = is_full
         self._companions = companions
         self._keys = (key, "rest"), (key, "file")
         self._watch_ids: list[int] = []

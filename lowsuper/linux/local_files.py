@@ -23,7 +23,8 @@ class LocalFiles:
     """Keeps a copy of the mount table, which is read again only after a change."""
 
     def __init__(self) -> None:
-        self._fd, self._changes = -1, poll()
+        self._fd = -1
+        self._changes = poll()
         self._other_mounts: set[str] | None = None
         self._recent = "", "", 0.0  # a directory, its canonical path, and the time of expiry
 
@@ -33,14 +34,20 @@ class LocalFiles:
         Raises:
             OSError: The lookup failed; EREMOTE if the path leaves the local file systems.
         """
-        parts, directory, links, status = path.split("/")[::-1], "/", 0, None
-        parent, recent = path.rpartition("/")[0], self._recent
+        parts = path.split("/")[::-1]
+        directory = "/"
+        links = 0
+        status = None
+        parent = path.rpartition("/")[0]
+        recent = self._recent
         if is_known := (parent == recent[0] and monotonic() < recent[2]):
-            parts, directory = parts[:1], recent[1]
+            parts = parts[:1]
+            directory = recent[1]
         other_mounts = (is_known and self._other_mounts) or self._find_other_mounts()
         while parts:
             if len(parts) == 1 and not is_known:
-                self._recent, is_known = (parent, directory, monotonic() + CACHE_SECONDS), True
+                self._recent = (parent, directory, monotonic() + CACHE_SECONDS)
+                is_known = True
             current = os.path.normpath(f"{directory.rstrip('/')}/{parts.pop()}")
             if current in other_mounts:
                 raise OSError(EREMOTE, os.strerror(EREMOTE), path)
@@ -72,4 +79,5 @@ class LocalFiles:
         if self._fd >= 0:
             self._changes.unregister(self._fd)
             os.close(self._fd)
-            self._fd, self._other_mounts = -1, None
+            self._fd = -1
+            self._other_mounts = None

@@ -30,7 +30,8 @@ from time import sleep
 
 from lowsuper.linux import proc
 
-SHARED_ATTEMPTS, RETRY_DELAY = 10, 0.01  # seconds
+SHARED_ATTEMPTS = 10
+RETRY_DELAY = 0.01  # seconds
 _FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
@@ -71,7 +72,8 @@ def try_lock(fd: int) -> None:
         _mark(fd)  # before the search, so that at least one of two contenders sees the other
     else:
         raise LockedError(find_lock_holder(fd))
-    locker, users = find_lock_holder(fd), (0, status.st_uid, os.geteuid())
+    locker = find_lock_holder(fd)
+    users = (0, status.st_uid, os.geteuid())
     holders = [
         pid
         for pid in map(int, filter(str.isdigit, os.listdir("/proc")))

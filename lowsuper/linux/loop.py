@@ -42,7 +42,10 @@ if TYPE_CHECKING:
     TimerKey = str | tuple[str | int, ...]
     """The name of a timer, or a tuple of that name and the daemon or object that owns it."""
 
-READ, WRITE, URGENT, HANGUP = select.EPOLLIN, select.EPOLLOUT, select.EPOLLPRI, 0
+READ = select.EPOLLIN
+WRITE = select.EPOLLOUT
+URGENT = select.EPOLLPRI
+HANGUP = 0
 """Event masks for `watch`. HANGUP is empty because epoll always reports hangups."""
 
 MAX_EVENTS = 128  # per iteration; the rest are reported in the next one
@@ -270,7 +273,8 @@ class EventLoop:
 
     def _arm(self) -> None:
         """Arm the timerfd for the earliest timer that has not been cancelled."""
-        heap, timers = self._heap, self._timers
+        heap = self._heap
+        timers = self._timers
         while heap:
             at, _, key = heap[0]
             timer = timers.get(key)
@@ -294,7 +298,8 @@ class EventLoop:
             due = self._postponed
         native.timerfd_read(self._timer_fd)
         self._armed = self._postponed = 0
-        heap, timers = self._heap, self._timers
+        heap = self._heap
+        timers = self._timers
         fired = 0
         while heap and heap[0][0] <= due and fired != self.max_timers:
             at, _, key = heappop(heap)

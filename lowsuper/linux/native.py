@@ -29,17 +29,22 @@ except ImportError as error:
         "vagrant/provision.sh"
     ) from error
 
-ffi, lib = _native.ffi, _native.lib
+ffi = _native.ffi
+lib = _native.lib
 
 HIGH_FD = lib.LOWSUPER_HIGH_FD
 """Descriptors from this number up are not copied to spawned children."""
-_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
+_F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
 _SEALS = 0xF  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_WRITE
 SIGNALS_PER_READ = 16
 MAX_GROUPS = 1 << 16  # NGROUPS_MAX, see credentials(7)
 # The flags of openat2(2), and the two combinations for directories that others can write to.
-RESOLVE_NO_XDEV, RESOLVE_NO_MAGICLINKS, RESOLVE_NO_SYMLINKS = 0x01, 0x02, 0x04
-RESOLVE_BENEATH, RESOLVE_IN_ROOT = 0x08, 0x10
+RESOLVE_NO_XDEV = 0x01
+RESOLVE_NO_MAGICLINKS = 0x02
+RESOLVE_NO_SYMLINKS = 0x04
+RESOLVE_BENEATH = 0x08
+RESOLVE_IN_ROOT = 0x10
 WITHIN_ROOT = RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 WITHOUT_LINKS = RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS
 _signals = ffi.new("struct lowsuper_signal[]", SIGNALS_PER_READ)

@@ -17,9 +17,19 @@ _ATTRIBUTE = Struct("=HH")  # struct nlattr: length, type
 _ERROR = Struct("=i")
 
 NETLINK = 16  # AF_NETLINK
-ROUTE, SOCK_DIAG = 0, 4  # NETLINK_*
-REQUEST, ACK, DUMP = 1, 4, 0x300  # NLM_F_*
-ERROR, DONE = 2, 3
+
+# NETLINK_*.
+ROUTE = 0
+SOCK_DIAG = 4
+
+
+# NLM_F_*.
+REQUEST = 1
+ACK = 4
+DUMP = 0x300
+
+ERROR = 2
+DONE = 3
 
 
 class NetlinkClient:
@@ -58,7 +68,8 @@ class NetlinkClient:
             data = self._socket.recv(1 << 16)
             while data:
                 length, response_type, _, sequence, _ = _HEADER.unpack_from(data)
-                payload, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
+                payload = data[_HEADER.size : length]
+                data = data[(length + 3) & ~3 :]
                 if sequence != self._sequence:
                     continue
                 if response_type == DONE:

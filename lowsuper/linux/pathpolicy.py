@@ -22,8 +22,10 @@ if TYPE_CHECKING:
     from lowsuper._native import Path, Refusal
     from lowsuper.core.spec.paths import PathUse
 
-_READ, _WRITE = lib.LOWSUPER_PATH_READ, lib.LOWSUPER_PATH_WRITE
-_ENTRY, _STRICT = lib.LOWSUPER_PATH_ENTRY, lib.LOWSUPER_PATH_STRICT
+_READ = lib.LOWSUPER_PATH_READ
+_WRITE = lib.LOWSUPER_PATH_WRITE
+_ENTRY = lib.LOWSUPER_PATH_ENTRY
+_STRICT = lib.LOWSUPER_PATH_STRICT
 _USES: dict[PathUse, int] = {
     "enter": lib.LOWSUPER_PATH_SEARCH,
     "read": _READ,
@@ -124,8 +126,10 @@ def find_left(path: str, use: PathUse, exposed: bytes) -> str:
 
 def _probe(path: str, bits: int, exposed: bytes) -> Path | None:
     """Resolve a path, and return the result only if an exposed directory causes a refusal."""
-    found, directories = ffi.new("struct lowsuper_path *"), ffi.new("char[]", exposed)
-    found.root_fd, found.exposed = -1, directories
+    found = ffi.new("struct lowsuper_path *")
+    directories = ffi.new("char[]", exposed)
+    found.root_fd = -1
+    found.exposed = directories
     with suppress(OSError):
         lib.lowsuper_path_resolve(_encode(path), bits, found)
         close_all({found.fd, found.dir_fd} - {-1})
@@ -166,15 +170,19 @@ class ResolvedPath:
             exposed = b"" if confined or root_fd >= 0 else find_exposed(path)
         self._exposed = exposed
         found = self._found = ffi.new("struct lowsuper_path *")
-        found.root_fd, found.trusted_uid = root_fd, trusted_uid
+        found.root_fd = root_fd
+        found.trusted_uid = trusted_uid
         if exposed:
             found.exposed = directories = ffi.new("char[]", exposed)  # noqa: F841  # keeps it alive
         bits = _USES[use] | (lib.LOWSUPER_PATH_PARENTS if parents else 0)
         bits |= lib.LOWSUPER_PATH_NO_MAGIC if confined else 0
         bits |= lib.LOWSUPER_PATH_FRESH_ROOT if is_image else 0
         _check(lib.lowsuper_path_resolve(_encode(path), bits, found), path, found.refusal)
-        self._path, self._use, self.trust = path, use, found.trust
-        self.dir_fd, self.name = found.dir_fd, os.fsdecode(ffi.string(found.name))
+        self._path = path
+        self._use = use
+        self.trust = found.trust
+        self.dir_fd = found.dir_fd
+        self.name = os.fsdecode(ffi.string(found.name))
         self.fd = found.fd  # opened with O_PATH; -1 if the file does not exist
 
     def __enter__(self) -> ResolvedPath:
@@ -211,12 +219,14 @@ class ResolvedPath:
     def check_log(self, uid: int) -> None:
         """Raise OSError if the further checks of `logfile.c` apply and would refuse the file."""
         if self._use in _LOG_ACCESS:
-            refusal, access = ffi.new("struct lowsuper_refusal *"), _LOG_ACCESS[self._use]
+            refusal = ffi.new("struct lowsuper_refusal *")
+            access = _LOG_ACCESS[self._use]
             _check(lib.lowsuper_log_check(self._found, uid, access, refusal), self._path, refusal)
 
     def open_log(self, uid: int) -> int:
         """Open the file as the function `open_log` does."""
-        refusal, access = ffi.new("struct lowsuper_refusal *"), _LOG_ACCESS[self._use]
+        refusal = ffi.new("struct lowsuper_refusal *")
+        access = _LOG_ACCESS[self._use]
         fd = lib.lowsuper_log_file(self.dir_fd, self._found.name, self.trust, uid, access, refusal)
         return _check(fd, self._path, refusal)
 
@@ -284,7 +294,8 @@ def describe_refusal(record: bytes) -> str:
 
 
 def _describe(refusal: Refusal) -> str:
-    user, name = f"uid {refusal.id}", os.fsdecode(ffi.string(refusal.user))
+    user = f"uid {refusal.id}"
+    name = os.fsdecode(ffi.string(refusal.user))
     if refusal.is_group:
         user = "any user" if refusal.id == _NO_ID else f"any member of gid {refusal.id}"
     elif name:

@@ -43,7 +43,8 @@ class _Pinner:
     def pin(self) -> None:
         """Pin every module that a master may need, and release the pages of imported modules."""
         if not self._is_done:
-            self._is_done, FINDER.before_search = True, None
+            self._is_done = True
+            FINDER.before_search = None
             if self._reserved_fd >= 0:
                 os.close(self._reserved_fd)
             _map_unarchived()
@@ -63,4 +64,5 @@ def _map_unarchived() -> None:
 
 
 _pinner = _Pinner()
-reserve_descriptor, pin_modules = _pinner.reserve, _pinner.pin
+reserve_descriptor = _pinner.reserve
+pin_modules = _pinner.pin

@@ -116,7 +116,8 @@ def save_state() -> list[tuple[str, str, int, int]]:
 def resume(saved: Iterable[tuple[str, str, int, int]]) -> None:
     """Take over the reservations returned by `save_state`."""
     for key, host, port, fd in saved:
-        _reserved[key, host], _sockets[port] = port, fd
+        _reserved[key, host] = port
+        _sockets[port] = fd
 
 
 def assume_selected(daemons: Iterable[DaemonSpec]) -> None:

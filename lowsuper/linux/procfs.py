@@ -73,7 +73,8 @@ def open_process(pid: int) -> tuple[int, ProcessInfo] | None:
     try:
         process = _read_process(pid, pidfd)
         if process is not None and not has_exited(pidfd):
-            pinned, pidfd = pidfd, -1
+            pinned = pidfd
+            pidfd = -1
             return pinned, process
     finally:
         if pidfd >= 0:
@@ -269,7 +270,8 @@ def ancestors_of(pid: int) -> Iterator[int]:
     If an ancestor exits meanwhile, the walk continues with the new ones, so a PID may repeat. To
     rule out PID reuse, each parent PID is read again after the parent's /proc directory is opened.
     """
-    child, child_fd = pid, _open_directory(pid)
+    child = pid
+    child_fd = _open_directory(pid)
     try:
         while child_fd >= 0:
             parent = _read_parent(child_fd)
@@ -283,7 +285,8 @@ def ancestors_of(pid: int) -> Iterator[int]:
             parent_fd = _open_directory(parent)
             if _read_parent(child_fd) == parent:
                 os.close(child_fd)
-                child, child_fd = parent, parent_fd
+                child = parent
+                child_fd = parent_fd
             else:  # the child was reparented or has exited; retry
                 _close(parent_fd)
     finally:
@@ -328,7 +331,8 @@ def translate_pid(inner_pid: int, init_pid: int) -> int:
     init_pids = _read_namespace_pids(str(init_pid))
     if len(init_pids) < 2 or init_pids[-1] != 1:
         return 0
-    depth, path = len(init_pids), f"/proc/{init_pid}/ns/pid"
+    depth = len(init_pids)
+    path = f"/proc/{init_pid}/ns/pid"
     try:
         if os.readlink(path) != os.readlink(f"{path}_for_children"):
             depth += 1

@@ -168,7 +168,8 @@ class _PathResolver:
     __slots__ = ("_create", "_is_shared", "_links", "_sticky", "fd")
 
     def __init__(self, sticky: bool, create: bool) -> None:
-        self._sticky, self._create = sticky, create
+        self._sticky = sticky
+        self._create = create
         self._is_shared = False  # other users can create entries in the current directory
         self._links = 0
         self.fd = os.open("/", PATH_FLAGS)

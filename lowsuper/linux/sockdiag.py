@@ -17,8 +17,13 @@ if TYPE_CHECKING:
     from lowsuper.linux.netlink import NetlinkClient
 
 _BY_FAMILY = 20  # SOCK_DIAG_BY_FAMILY
-_TCP, _UDP = 6, 17
-_CLOSE, _LISTEN = 1 << 7, 1 << 10  # TCPF_*, which unix sockets have, too
+_TCP = 6
+_UDP = 17
+
+# TCPF_*, which unix sockets have, too.
+_CLOSE = 1 << 7
+_LISTEN = 1 << 10
+
 _CONNECTED = 1 << 1 | 1 << 3 | 1 << 8  # established, being established, or closed by the other side
 _PORT = Struct("!H")
 _NUMBER = Struct("=I")
@@ -29,7 +34,11 @@ _INET_REQUEST = Struct("=BBBxI2s46x")
 # struct inet_diag_msg: family, local address, interface, UID, inode.
 _INET_RESPONSE = Struct("=B3x4x16s16xI8x12xII")
 _COOKIE_OFFSET = 44  # of idiag_cookie in struct inet_diag_msg
-_CGROUP_ID, _V6_ONLY = 21, 11  # INET_DIAG_*
+
+# INET_DIAG_*.
+_CGROUP_ID = 21
+_V6_ONLY = 11
+
 
 # struct unix_diag_req: family, ..., states, inode, show, cookie.
 _UNIX_REQUEST = Struct("=BBHIIIII")
@@ -37,7 +46,12 @@ _UNIX_RESPONSE = Struct("=BBBxI8x")  # struct unix_diag_msg: family, type, state
 _ANY_COOKIE = (0xFFFFFFFF, 0xFFFFFFFF)  # INET_DIAG_NOCOOKIE
 _SHOW = 3  # UDIAG_SHOW_NAME | UDIAG_SHOW_VFS
 _SHOW_ICONS = 8  # UDIAG_SHOW_ICONS: the connections that have not been accepted
-_NAME, _VFS, _ICONS = 0, 1, 3  # UNIX_DIAG_*
+
+# UNIX_DIAG_*.
+_NAME = 0
+_VFS = 1
+_ICONS = 3
+
 _FILE = Struct("=II")  # struct unix_diag_vfs: inode, device
 
 _LOOPBACK = 1  # index of the loopback interface

@@ -29,7 +29,8 @@ def recover(endpoint: Endpoint, pid: int, pidfd: int) -> bool:
     Return whether that has succeeded. It needs the permission to trace the process.
     """
     with suppress(OSError), ExitStack() as stack:
-        dir_fd, file = -1, None
+        dir_fd = -1
+        file = None
         if endpoint.kind == "unix":
             dir_fd = listener.open_directory_of(endpoint.host)[0]
             stack.callback(os.close, dir_fd)

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 DEFAULT_DIRECTORY = "/run/lowsuper/state"
-TMP, SHM = "/tmp", "/dev/shm"  # noqa: S108  # the owner of each entry is checked
+TMP = "/tmp"  # noqa: S108  # the owner of each entry is checked
+SHM = "/dev/shm"  # noqa: S108  # the owner of each entry is checked
 DIRECTORY_MODE = 0o700
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 

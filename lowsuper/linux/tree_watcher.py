@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     TreeKey = tuple[str, Selection]  # the root, and the selection below it
     Task = tuple[Callable[["Directory", str], Iterator[None]], "Directory", str]
 
-TIMER, POLL_TIMER = "trees", "trees poll"
+TIMER = "trees"
+POLL_TIMER = "trees poll"
 TIME_SLICE: Ns = SECOND // 250
 OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 LIMITS = {ENOSPC: "fs.inotify.max_user_watches", EMFILE: "fs.inotify.max_user_instances"}
@@ -42,7 +43,8 @@ class Tree:
 
     def __init__(self, root: str, selection: Selection, since: Ns) -> None:
         """Create a tree that is yet to be scanned. `since` is a CLOCK_REALTIME value."""
-        self.root, self.selection = root, selection
+        self.root = root
+        self.selection = selection
         self.callback: Callable[[str], None] | None = None  # None once it is no longer watched
         self.top = Directory(self, "", selection, since)  # has the root as its only entry
         self.has_warned = False
@@ -54,7 +56,9 @@ class Directory:
     __slots__ = ("directories", "files", "identity", "path", "selection", "since", "tree", "watch")
 
     def __init__(self, tree: Tree, path: str, selection: Selection, since: Ns) -> None:
-        self.tree, self.path, self.selection = tree, path, selection
+        self.tree = tree
+        self.path = path
+        self.selection = selection
         self.since = since  # the first scan takes older files as given; 0: every new file counts
         self.identity: tuple[int, int] | None = None  # device and inode; None once it is removed
         self.watch = 0
@@ -72,7 +76,9 @@ class TreeWatcher:
         is_excluded: Callable[[str], bool] = lambda _: False,
     ) -> None:
         """`is_excluded` says whether a file, or a directory below a root, is irrelevant."""
-        self._loop, self._log_line, self._is_excluded = loop, log_line, is_excluded
+        self._loop = loop
+        self._log_line = log_line
+        self._is_excluded = is_excluded
         self._roots = FileWatcher(loop)
         self._fd = -1
         self._trees: dict[TreeKey, Tree] = {}
@@ -121,7 +127,8 @@ class TreeWatcher:
     def _continue(self) -> None:
         """Work for one time slice, or wait for events if no work remains."""
         assert self._work is not None
-        deadline, at = self._loop.now() + TIME_SLICE, 0
+        deadline = self._loop.now() + TIME_SLICE
+        at = 0
         try:
             for pause in self._work:
                 if pause or self._loop.now() >= deadline:
@@ -132,7 +139,8 @@ class TreeWatcher:
                 self._loop.set_timer(TIMER, at, self._continue)
             else:
                 self._rest()
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for tree, path in changed.items():
             if tree.callback is not None:
                 tree.callback(path)
@@ -288,7 +296,8 @@ class TreeWatcher:
         if status is not None and is_directory and may_enter:
             if name not in parent.directories:
                 parent.directories[name] = Directory(parent.tree, path, selection, parent.since)
-            directory, identity = parent.directories[name], (status.st_dev, status.st_ino)
+            directory = parent.directories[name]
+            identity = (status.st_dev, status.st_ino)
             if directory.identity != identity or not directory.watch:
                 directory.identity = identity
                 self._queue(self._scan, directory)
@@ -336,7 +345,8 @@ class TreeWatcher:
                 self._warn(tree, f"watch {tree.root}: {problem}")
 
     def _set_watch(self, directory: Directory, watch: int) -> None:
-        previous, directory.watch = directory.watch, watch
+        previous = directory.watch
+        directory.watch = watch
         if watch:
             self._watches.setdefault(watch, set()).add(directory)
         if previous and previous != watch:

@@ -34,7 +34,8 @@ class OutputBacklog:
 
     def __init__(self, memory_fd: int, pipes: Mapping[int, Sequence[int]]) -> None:
         """Measure the backlog from the tee's shared memory and each ring's input pipes."""
-        self._memory_fd, self._pipes = memory_fd, pipes
+        self._memory_fd = memory_fd
+        self._pipes = pipes
         poller = poll()
         for fds in pipes.values():
             for fd in fds:
@@ -79,7 +80,8 @@ class OutputBacklog:
         lines = 0
         for slot, fds in self._pipes.items():
             _, total, sent = self._read_offsets(slot)
-            offset, start = slot * SLOT_BYTES, sent % RING_BYTES
+            offset = slot * SLOT_BYTES
+            start = sent % RING_BYTES
             ring = os.pread(self._memory_fd, RING_BYTES, offset + lib.LOWSUPER_RING_HEAD)
             os.pwrite(self._memory_fd, bytes(_RING.size), offset)
             data = (ring[start:] + ring[:start])[: max(total - sent, 0)]

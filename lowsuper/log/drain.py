@@ -20,7 +20,8 @@ EXIT_TIMEOUT_MS = 250
 STALL_SECONDS = 5.0
 """The minimum time between two such waits that expire."""
 POLL_SECONDS = 0.0001
-MIN_SLEEP, MAX_SLEEP = 0.001, 0.05
+MIN_SLEEP = 0.001
+MAX_SLEEP = 0.05
 STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
 
 
@@ -52,7 +53,8 @@ class DrainTimeout:
 
     def __init__(self, stop_requests: int, timeout: float = TIMEOUT) -> None:
         """Start the timeout; `stop_requests` is how many the master has received so far."""
-        self.stop_requests, self._timeout = stop_requests, timeout
+        self.stop_requests = stop_requests
+        self._timeout = timeout
         self._deadline = monotonic() + (GRACE if self._is_forced else timeout)
         self._sleep = MIN_SLEEP
         self._position: object = None
@@ -81,7 +83,8 @@ class DrainTimeout:
             position: any value that changes when the reader makes progress.
         """
         if position != self._position:
-            self._position, self._sleep = position, MIN_SLEEP
+            self._position = position
+            self._sleep = MIN_SLEEP
             if not self._is_forced and not self._has_expired:
                 self._deadline = monotonic() + self._timeout
         self._has_expired = monotonic() >= self._deadline

@@ -57,7 +57,9 @@ class LoggerClient:
         self, loop: EventLoop, spawner: Spawner, log: MasterLog, log_line: Callable[[str], None]
     ) -> None:
         """Create a disconnected client. `log` is the master's log, which may also be rotated."""
-        self._loop, self._log, self._log_line = loop, log, log_line
+        self._loop = loop
+        self._log = log
+        self._log_line = log_line
         self._connection = LoggerConnection(loop, spawner, log_line, self._handle, self._on_exit)
         self._spec: MasterSpec | None = None
         self._identities: Mapping[str, UserIdentity] = {}
@@ -77,7 +79,8 @@ class LoggerClient:
 
         An error in a daemon's log makes its next start fail. Other errors are logged.
         """
-        self._spec, self._identities = spec, identities
+        self._spec = spec
+        self._identities = identities
         needed = sum(map(_estimate_fds, spec.daemons))
         self._spare_fds = getrlimit(RLIMIT_NOFILE)[0] - OWN_FDS - needed
         self.replace_if_deleted()
@@ -89,7 +92,8 @@ class LoggerClient:
         for name, settings in wanted.items():
             stream = self._streams.get(name) or self._insert(settings)
             if stream.settings != settings:
-                stream.settings, stream.is_added = settings, False
+                stream.settings = settings
+                stream.is_added = False
             self._reopen_if_moved(stream)
         # A smart daemon may already be running, so no failed start would report its log error.
         smart = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
@@ -315,7 +319,8 @@ class LoggerClient:
                 self._log_line(f"cannot connect to the logger: {error}; retrying in 1 s")
                 self._retry_later()
             return True
-        has_all, files = True, os.listdir(self._connection.dir_fd)
+        has_all = True
+        files = os.listdir(self._connection.dir_fd)
         existing = {each.removesuffix(".fifo") for each in files if each.endswith(".fifo")}
         if is_new:
             self._adopt_runs(existing)
@@ -442,7 +447,9 @@ class LoggerClient:
                     callback()
 
     def _report_loss(self, name: str, subject: str, err: int, lines: int) -> None:
-        log, reason, stream = _label(name), os.strerror(err), self._streams.get(name)
+        log = _label(name)
+        reason = os.strerror(err)
+        stream = self._streams.get(name)
         if err and lines:
             self.losses.report(log, f"{subject}: {lines} lines were lost: {reason}")
         elif err and stream:

@@ -38,14 +38,16 @@ TIMEOUT_MS = 2000  # for a new logger to report that it is ready
 SHORT_TIMEOUT_MS = 100  # for a running logger, which may be blocked on disk I/O
 MESSAGE_SIZE = ffi.sizeof("struct lowsuper_log_msg")
 BLOCKED = "the logger may be blocked on disk I/O"
-_message, _passed_fd = ffi.new("struct lowsuper_log_msg *"), ffi.new("int32_t *")
+_message = ffi.new("struct lowsuper_log_msg *")
+_passed_fd = ffi.new("int32_t *")
 
 
 class LoggerConnection:
     """The channel to the logger, and the directory of its FIFOs."""
 
     _channel: _socket.socket | None = None
-    directory, dir_fd = "", -1
+    directory = ""
+    dir_fd = -1
     capacity = 0  # streams; 0 for the logger of an earlier release, -1 until READY arrives
     is_inherited = False  # the logger was already running
     opened_at = _stalled_until = 0.0
@@ -59,8 +61,11 @@ class LoggerConnection:
         on_exit: Callable[[], None],
     ) -> None:
         """`on_message` receives the operation, the stream's name, an errno and a value."""
-        self._loop, self._spawner, self._log_line = loop, spawner, log_line
-        self._on_message, self._on_exit = on_message, on_exit
+        self._loop = loop
+        self._spawner = spawner
+        self._log_line = log_line
+        self._on_message = on_message
+        self._on_exit = on_exit
 
     @property
     def is_open(self) -> bool:
@@ -69,7 +74,8 @@ class LoggerConnection:
 
     def open(self, directory: str, attempts: int) -> None:
         """Connect to the logger, starting it if necessary, or raise OSError."""
-        self.opened_at, self.directory = time.monotonic(), directory
+        self.opened_at = time.monotonic()
+        self.directory = directory
         base, name = os.path.split(directory)
         for _ in range(attempts):
             with ExitStack() as stack:
@@ -78,7 +84,8 @@ class LoggerConnection:
                 # Use a separate open file description for the lock, which the logger inherits.
                 stack.callback(os.close, lock_fd := _open_directory(name, parent_fd))
                 if channel := self._try_connect(name, (dir_fd, lock_fd, parent_fd)):
-                    self.dir_fd, self._channel = move_high(os.dup(dir_fd)), channel
+                    self.dir_fd = move_high(os.dup(dir_fd))
+                    self._channel = channel
                     self._loop.watch(channel.fileno(), READ, self._on_readable)
                     return
             time.sleep(RETRY_DELAY)  # the previous logger is exiting
@@ -90,13 +97,15 @@ class LoggerConnection:
         try:
             flock(lock_fd, LOCK_EX | LOCK_NB)
         except BlockingIOError:
-            channel, timeout = _connect_existing(dir_fd), SHORT_TIMEOUT_MS
+            channel = _connect_existing(dir_fd)
+            timeout = SHORT_TIMEOUT_MS
             self.is_inherited = True
         else:
             dir_stat, lock_stat = os.fstat(dir_fd), os.fstat(lock_fd)
             if not dir_stat.st_nlink or not os.path.samestat(dir_stat, lock_stat):
                 return None  # the previous logger removed the directory as it exited
-            channel, timeout = _start(self._spawner, name, fds), TIMEOUT_MS
+            channel = _start(self._spawner, name, fds)
+            timeout = TIMEOUT_MS
             self.is_inherited = False
         if channel is None:
             return None
@@ -172,7 +181,8 @@ class LoggerConnection:
             self._loop.unwatch(self._channel.fileno())
             self._channel.close()
             os.close(self.dir_fd)
-            self._channel, self.dir_fd = None, -1
+            self._channel = None
+            self.dir_fd = -1
 
 
 def _read(channel: _socket.socket) -> int:

@@ -33,7 +33,9 @@ class LoggerStream:
     read_fd = -1  # without a logger, this keeps the FIFO's contents, and its writers from SIGPIPE
 
     def __init__(self, settings: streams.LogStream, connection: LoggerConnection) -> None:
-        self.settings, self.name, self._connection = settings, settings.name, connection
+        self.settings = settings
+        self.name = settings.name
+        self._connection = connection
         self.is_run = RUN_SEPARATOR in settings.name
 
     @property
@@ -56,7 +58,8 @@ class LoggerStream:
 
     def register(self, *, may_hold: bool) -> None:
         """Send the FIFO and the log to the logger, or raise OSError; see also `read_fd`."""
-        settings, identity = self.settings, None
+        settings = self.settings
+        identity = None
         message = ffi.new("struct lowsuper_log_msg *")
         message.op, message.ring_bytes = lib.LOWSUPER_LOG_ADD, settings.ring
         message.name, message.uid = self.name.encode(), settings.writer
@@ -84,12 +87,14 @@ class LoggerStream:
                     raise KernelError("log", EINVAL, settings.path, "restart the daemon")
                 identity = status.st_dev, status.st_ino
             self._connection.send_packet(bytes(ffi.buffer(message)), [fifo_fd, log_fd])
-        self.is_added, self.file = True, identity
+        self.is_added = True
+        self.file = identity
         if settings.path and settings.is_rotated:
             self.parent = identify(os.path.dirname(settings.path))
 
     def _open_fifo(self) -> int:
-        name, dir_fd = f"{self.name}.fifo", self._connection.dir_fd
+        name = f"{self.name}.fifo"
+        dir_fd = self._connection.dir_fd
         try:
             with suppress(FileExistsError):
                 os.mkfifo(name, 0o600, dir_fd=dir_fd)
@@ -112,7 +117,8 @@ class LoggerStream:
 
         A failed allocation in the mapped file would later kill the logger with SIGBUS.
         """
-        name, dir_fd = f"{self.name}.ring", self._connection.dir_fd
+        name = f"{self.name}.ring"
+        dir_fd = self._connection.dir_fd
         size = streams.RING_HEADER_BYTES + self.settings.ring
         try:
             with suppress(FileNotFoundError):

@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
 MSG_DONTWAIT = _socket.MSG_DONTWAIT
 
-F_SETPIPE_SZ, F_GETPIPE_SZ = 1031, 1032
+F_SETPIPE_SZ = 1031
+F_GETPIPE_SZ = 1032
 FINAL_WRITE_TIMEOUT = 1.0  # seconds to wait for a reader where stop signals are not handled
 MAX_BUFFER_BYTES = 256 * 1024
 MODE = 0o640
@@ -81,7 +82,8 @@ class NonBlockingWriter:
                 self._own_fd = self._fd = os.open(f"/proc/self/fd/{fd}", flags)
             except OSError:
                 # /proc is missing or the terminal is inaccessible, so poll before each write.
-                self._own_fd, self._fd = -1, fd
+                self._own_fd = -1
+                self._fd = fd
 
     def attach(self, loop: EventLoop) -> None:
         """Use `loop` to resume writing when a slow reader becomes ready."""
@@ -112,7 +114,8 @@ class NonBlockingWriter:
                 line = self._format_line(f"{self.dropped} lines were lost: {reason}")
                 report = f"{line}\n".encode("utf-8", "surrogateescape")
                 self.unwritten = report[self._write(report) :]
-                self.dropped, self.error = 0, ""
+                self.dropped = 0
+                self.error = ""
                 self._write_pending()
         except BlockingIOError:
             self._is_blocked = True
@@ -280,10 +283,8 @@ class MasterLog:
     def save_state(self) -> SavedLog:
         """Return the state that `resume` needs after a re-exec."""
         self.flush()
-        unwritten, lost = (
-            self._writer.unwritten.decode("latin-1"),
-            (self._writer.dropped, self._writer.error),
-        )
+        unwritten = self._writer.unwritten.decode("latin-1")
+        lost = (self._writer.dropped, self._writer.error)
         return {"path": self.path, "left": unwritten, "lost": lost, "earlier": self.earlier_until}
 
     def resume(self, saved: SavedLog) -> None:
@@ -299,7 +300,8 @@ class MasterLog:
         self._writer.attach(loop)
 
     def _set_format(self, date_format: str | None, line_format: str) -> None:
-        self.date_format, self._encode = date_format, None
+        self.date_format = date_format
+        self._encode = None
         if line_format == "json":
             from lowsuper.core.base.jsonline import encode
 
@@ -347,7 +349,8 @@ class MasterLog:
 
     def describe_loss(self) -> str:
         """Return a message about dropped lines that the log itself could not report, or ""."""
-        lines, reason = self._writer.dropped, self._writer.error or "the reader is too slow"
+        lines = self._writer.dropped
+        reason = self._writer.error or "the reader is too slow"
         return f"master log: {lines} lines were lost: {reason}" if lines else ""
 
     def hold(self, *, is_held: bool) -> None:
@@ -367,7 +370,9 @@ class MasterLog:
         """Apply `log-mkdir`, `logfile-chmod` and `logfile-chown` to files opened from now on."""
         self._spec = spec
         values = {hook.origin.key: hook.origin.value for hook in spec.hooks}
-        self._use, self._mode, self._owner = master_log_use(spec), None, None
+        self._use = master_log_use(spec)
+        self._mode = None
+        self._owner = None
         with suppress(KeyError, ValueError):
             self._mode = int(values["logfile-chmod"].partition(" ")[0], 8)
         # A logger that runs as root would refuse a user's file in that user's directory.
@@ -423,7 +428,8 @@ class MasterLog:
         os.dup2(fd, 1)
         os.dup2(fd, 2)
         os.close(fd)
-        self.path, self.uses_logger = path, False
+        self.path = path
+        self.uses_logger = False
         self.after_redirect()
 
     def redirect_to_logger(self, fifo_fd: int) -> None:

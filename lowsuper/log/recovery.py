@@ -27,7 +27,9 @@ class Recovery:
 
     def __init__(self, loop: EventLoop, replace: Callable[[], Iterable[str]]) -> None:
         """`replace` returns the directories that are missing."""
-        self._loop, self._replace, self._watcher = loop, replace, inotify.FileWatcher(loop)
+        self._loop = loop
+        self._replace = replace
+        self._watcher = inotify.FileWatcher(loop)
         self._timer = ("deleted logs", id(self))
 
     def schedule(self) -> None:
@@ -63,7 +65,9 @@ class MasterLogRecovery:
         done: Callable[[], None],
     ) -> None:
         """`done` is called after the file was replaced."""
-        self._log, self._watcher, self._done = log, watcher, done
+        self._log = log
+        self._watcher = watcher
+        self._done = done
         self._recovery = Recovery(loop, self._replace)
         self.losses = OutputLosses(log.put)
 
@@ -87,9 +91,11 @@ class MasterLogRecovery:
             self._recovery.schedule()
 
     def _replace(self) -> list[str]:
-        path, rescued = self._log.path, b""
+        path = self._log.path
+        rescued = b""
         assert path is not None
-        problem, missing = "its directory is missing or not writable", [os.path.dirname(path)]
+        problem = "its directory is missing or not writable"
+        missing = [os.path.dirname(path)]
         if os.access(missing[0], os.W_OK):
             self._log.flush()
             with suppress(OSError), open(STDERR, "rb", 0) as old:
@@ -97,7 +103,8 @@ class MasterLogRecovery:
             try:
                 self._log.open(path, rescued[: rescued.rfind(b"\n") + 1])
             except OSError as error:
-                problem, missing = str(error), []
+                problem = str(error)
+                missing = []
             else:
                 self._done()
                 return []

@@ -58,7 +58,8 @@ class LineCapture:
 
     def __init__(self, run: RunId, lines: bytes = b"") -> None:
         """Start capturing."""
-        self.run, self.lines = run, bytearray(lines)
+        self.run = run
+        self.lines = bytearray(lines)
         self.relays: list[OutputRelay] = []
         self.on_lines: Callable[[], None] | None = None
         self._may_block = True
@@ -99,7 +100,9 @@ class OutputRelay:
         self, owner: OutputRelays, name: str, fds: tuple[int, int], capture: LineCapture | None
     ) -> None:
         """Take ownership of the source and destination descriptors. `start` begins copying."""
-        self._owner, self.name, self.capture = owner, name, capture
+        self._owner = owner
+        self.name = name
+        self.capture = capture
         self.source, self.destination = fds
         self.channel = self._watched = -1
         self.file: tuple[str, int] | None = None  # without a destination: log path and daemon's UID
@@ -328,11 +331,14 @@ class OutputRelays:
     """The relays of one master, and the captures of the daemons that are not ready yet."""
 
     def __init__(self, loop: EventLoop, spawner: Spawner, log: Callable[[str], None]) -> None:
-        self.loop, self.spawner, self.log = loop, spawner, log
+        self.loop = loop
+        self.spawner = spawner
+        self.log = log
         self.active: dict[OutputRelay, None] = {}  # an ordered set
         self.by_name: dict[str, list[OutputRelay]] = {}
         self.captures: dict[str, LineCapture] = {}
-        self.losses, self._stalled_until = OutputLosses(log), 0.0
+        self.losses = OutputLosses(log)
+        self._stalled_until = 0.0
 
     def insert(
         self, plan: SpawnPlan, run: RunId, stamped: Container[int], opened: list[int]
@@ -486,7 +492,8 @@ class OutputRelays:
             capture = self.captures.get(saved["name"]) if saved["captured"] else None
             relay = OutputRelay(self, saved["name"], saved["fds"], capture)
             relay.channel, relay.file = saved["channel"], saved.get("file")
-            relay.arguments, relay.is_resumed = tuple(saved.get("arguments", ())), True
+            relay.arguments = tuple(saved.get("arguments", ()))
+            relay.is_resumed = True
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()
 

@@ -18,7 +18,8 @@ TEE = "tee"
 RUN_FIFO = "run"  # a FIFO of the logger that serves one run or command at a time
 DAEMON_FIFO = "daemon"  # the logger's FIFO for all processes of a daemon; it adds no timestamps
 DIRECT = "direct"  # the log itself, or the master's descriptor
-OPTIONAL, REQUIRED = "optional", "required"
+OPTIONAL = "optional"
+REQUIRED = "required"
 
 
 class OutputFacts(Record):

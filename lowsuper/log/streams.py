@@ -131,11 +131,13 @@ def run_stream_of(spec: DaemonSpec, uid: int, path: str) -> LogStream:
 
 def stream_of_master(spec: MasterSpec, path: str) -> LogStream:
     """Return the log stream for the master and the daemons that share its output."""
-    naming, backup = lib.LOWSUPER_LOG_TIME, ""
+    naming = lib.LOWSUPER_LOG_TIME
+    backup = ""
     if spec.log_backups is not None:
         naming = lib.LOWSUPER_LOG_NUMBERED
     elif spec.log_backupname is not None:
-        naming, backup = lib.LOWSUPER_LOG_FIXED, spec.log_backupname
+        naming = lib.LOWSUPER_LOG_FIXED
+        backup = spec.log_backupname
     return LogStream(
         MASTER,
         path=path,
@@ -212,5 +214,6 @@ def read_ring(fd: int, start: int = 0, offset: int = 0) -> tuple[bytes, int]:
     first = max(start, total - size, reserved - size, 0)
     if first >= total:
         return b"", total
-    begin, end = first % size, total % size
+    begin = first % size
+    end = total % size
     return (body[begin:end] if begin < end else body[begin:] + body[:end]), total

@@ -58,7 +58,8 @@ BLOCK_SIZE = 64 * 1024
 MAX_TAIL_BYTES = 4 << 20
 """The maximum number of bytes that `tail` returns."""
 MAX_BACKUPS = 999  # the limit of `log_backups`
-IN_MODIFY, IN_ATTRIB = 0x2, 0x4
+IN_MODIFY = 0x2
+IN_ATTRIB = 0x4
 RETRY_DELAY: Ns = SECOND // 10  # while the log file is missing, as during rotation
 OUTPUT_NAMES = {"stdout": "the master's standard output", "stderr": "the master's standard error"}
 
@@ -282,8 +283,12 @@ class LogFollower:
             NoOutputError: The daemon's output is not stored.
             KernelError: The log file cannot be read.
         """
-        self.name, self._wake, self._uid = spec.name, wake, uid
-        self._loop, self._watcher, self._rings = loop, watcher, rings
+        self.name = spec.name
+        self._wake = wake
+        self._uid = uid
+        self._loop = loop
+        self._watcher = watcher
+        self._rings = rings
         self._timer_key = ("follow", id(self))
         self._watch_id = self._fd = -1
         self._position = self.skipped = 0
@@ -354,7 +359,8 @@ class LogFollower:
             if size < self._position:
                 self.skipped += self._position - size
                 self._position = 0  # the file was truncated
-            fd, room = self._fd, limit - len(data)
+            fd = self._fd
+            room = limit - len(data)
             chunk = os.pread(fd, room, self._position)
             # Leave a partial last line, because the writer removes it if the disk is full.
             takes_all = len(chunk) == room or not self.whole_lines
@@ -389,7 +395,8 @@ class LogFollower:
         self._watch(open_file(self._path, self._uid))
 
     def _watch(self, fd: int) -> None:
-        self._fd, self._position = fd, 0
+        self._fd = fd
+        self._position = 0
         # Watch the resolved path, because the configured one may be a symlink.
         path = os.readlink(f"/proc/self/fd/{fd}")
         try:

@@ -44,7 +44,9 @@ if TYPE_CHECKING:
     from lowsuper.log.drain import DrainTimeout
     from lowsuper.process.context import ProcessContext
 
-DIRECT, TERMINAL, PLAIN = "direct", "terminal", "plain"
+DIRECT = "direct"
+TERMINAL = "terminal"
+PLAIN = "plain"
 F_SETPIPE_SZ = 1031
 PIPE_BYTES = 8192  # small, to stay below fs.pipe-user-pages-soft; busy pipes are enlarged
 SLOT_BYTES = lib.LOWSUPER_RING_HEAD + lib.LOWSUPER_TEE_BYTES
@@ -53,7 +55,8 @@ COLORS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)  # see console_codes(4); red i
 MAX_NAME_WIDTH = 20  # daemon names are padded to at most this width
 MAX_LABEL_LENGTH = 64
 FDS_PER_DAEMON = 10  # an upper bound
-TIMER, SYNC_TIMER = "tee", "tee late"
+TIMER = "tee"
+SYNC_TIMER = "tee late"
 RESTART_DELAY: Ns = 1_000_000_000
 SEND_RETRY_DELAY: Ns = 10_000_000
 SYNC_TIMEOUT: Ns = 50_000_000
@@ -108,7 +111,8 @@ class OutputPipes:
 
     def __init__(self, slot: int, outputs: tuple[int, int]) -> None:
         """Record the ring slot, and the master outputs for the daemon's stdout and stderr."""
-        self.slot, self.outputs = slot, outputs
+        self.slot = slot
+        self.outputs = outputs
         # Entries are (output, read_fd, write_fd). There may be thousands of these objects, and a
         # dictionary would use four times as much memory.
         self.pipes: tuple[tuple[int, int, int], ...] = ()
@@ -161,8 +165,10 @@ class TeeClient:
 
         `saved` is the result of `save_state`, when resuming after a re-exec.
         """
-        self._loop, self._spawner = context.loop, context.spawner
-        self._log_line, self._null_fd = context.log_line, context.null_fd
+        self._loop = context.loop
+        self._spawner = context.spawner
+        self._log_line = context.log_line
+        self._null_fd = context.null_fd
         self.losses = OutputLosses(context.log_line)
         self._message = ffi.new("struct lowsuper_tee_msg *")
         self._captured: dict[str, int] = {}  # each daemon's index, which selects its colour
@@ -412,7 +418,8 @@ class TeeClient:
             return
         if self._sync_callback is None:
             self._loop.set_timer(SYNC_TIMER, self._loop.now() + SYNC_TIMEOUT, self._finish_sync)
-        self._sync_callback, self._has_partial_line = write, False
+        self._sync_callback = write
+        self._has_partial_line = False
         self._sync_id += 1
         for name in exited if self._prefix_names else ():
             if name in self._daemon_pipes:
@@ -421,7 +428,8 @@ class TeeClient:
         self._enqueue(lib.LOWSUPER_TEE_SYNC, value=self._sync_id)
 
     def _finish_sync(self) -> None:
-        write, self._sync_callback = self._sync_callback, None
+        write = self._sync_callback
+        self._sync_callback = None
         self._loop.cancel_timer(SYNC_TIMER)
         if write is not None:
             write()
@@ -441,7 +449,8 @@ class TeeClient:
         self._relabel()
 
     def _inspect_outputs(self) -> None:
-        first, second = os.fstat(1), os.fstat(2)
+        first = os.fstat(1)
+        second = os.fstat(2)
         self._outputs = (1 if os.path.samestat(first, second) else 0, 1)
         self._kinds = _find_kind(1, first.st_mode), _find_kind(2, second.st_mode)
 
@@ -487,8 +496,11 @@ class TeeClient:
         message = self._message
         while self._queue:
             op, slot, output, value, label, fd = self._queue[0]
-            message.op, message.place, message.output = op, slot, output
-            message.value, message.label = value, label
+            message.op = op
+            message.place = slot
+            message.output = output
+            message.value = value
+            message.label = label
             result = lib.lowsuper_send(self._channel.fileno(), message, _MESSAGE_SIZE, fd)
             if result == -EAGAIN:  # the socket buffer is full
                 self._loop.set_timer(TIMER, self._loop.now() + SEND_RETRY_DELAY, self.send_pending)
@@ -520,7 +532,8 @@ class TeeClient:
             case lib.LOWSUPER_TEE_SYNCED if value == self._sync_id:
                 self._finish_sync()
             case lib.LOWSUPER_TEE_FAILING:
-                name, reason = OUTPUT_NAMES[slot], os.strerror(value)
+                name = OUTPUT_NAMES[slot]
+                reason = os.strerror(value)
                 text = f"cannot write to {name}: {reason}; dropping daemon output"
                 self.losses.report(name, text, is_ongoing=True)
             case lib.LOWSUPER_TEE_RECOVERED:

@@ -28,7 +28,8 @@ class StartupNotifier:
 
     def __call__(self) -> None:
         """Report success, once."""
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             with closing_fd(fd):
                 os.write(fd, b"\0")
@@ -43,7 +44,8 @@ def daemonize(spec: MasterSpec, log_path: str) -> Callable[[], None]:
     thread, child or descriptor.
     """
     read_fd, write_fd = (each.detach() for each in _socket.socketpair())
-    address, foreground = os.environ.get("NOTIFY_SOCKET"), os.getpid()
+    address = os.environ.get("NOTIFY_SOCKET")
+    foreground = os.getpid()
     child = os.fork()
     if child != 0:
         os.close(write_fd)

@@ -63,7 +63,8 @@ def find_start_directory() -> str:
     Raises:
         OSError: The directory has been removed.
     """
-    physical, logical = os.getcwd(), find_logical_directory()
+    physical = os.getcwd()
+    logical = find_logical_directory()
     if logical == physical or (_is_trusted(physical) and not _is_trusted(logical)):
         return physical
     try:
@@ -119,11 +120,9 @@ class ConfigLoader:
         self, arguments: list[str], start_directory: str, controller: ConfigAdapter | None
     ) -> None:
         """Store the command line, the initial directory and a copy of the environment."""
-        self.arguments, self.start_directory, self._controller = (
-            arguments,
-            start_directory,
-            controller,
-        )
+        self.arguments = arguments
+        self.start_directory = start_directory
+        self._controller = controller
         self.environ = dict(os.environ)
         self._log_path: str | None = None
         self._is_jailed = self._has_containers = False
@@ -161,7 +160,9 @@ class ConfigLoader:
 
         `path`, if given, overrides the log file of every later configuration.
         """
-        self._is_jailed, self._log, self._log_path = spec.jail is not None, log, path
+        self._is_jailed = spec.jail is not None
+        self._log = log
+        self._log_path = path
 
     def preview(self, running: MasterSpec) -> MasterSpec:
         """Return the configuration that a reload would load. For a short-lived worker.
@@ -331,10 +332,15 @@ class ConfigReloader:
             on_verdict: Receives the configuration that remains when a change is refused or undone,
                 and None when a change is accepted.
         """
-        self._loop, self._log = runtime.loop, runtime.log
-        self._interfaces, self._source = interfaces, source
-        self._validate, self._prepare, self._on_loaded = validate, prepare, on_loaded
-        self._attempt, self._exec_context = runtime.attempt, runtime.exec_context
+        self._loop = runtime.loop
+        self._log = runtime.log
+        self._interfaces = interfaces
+        self._source = source
+        self._validate = validate
+        self._prepare = prepare
+        self._on_loaded = on_loaded
+        self._attempt = runtime.attempt
+        self._exec_context = runtime.exec_context
         self._on_verdict = on_verdict
         self.applies = False  # the pending request is `apply` rather than `reload`
         self.messages: list[str] = []
@@ -367,8 +373,10 @@ class ConfigReloader:
                 that checks a change instead.
             applies: Apply only the differences instead of reloading everything.
         """
-        self.applies, self._current = applies, current
-        undo, self._undo = self._undo, None
+        self.applies = applies
+        self._current = current
+        undo = self._undo
+        self._undo = None
         has_clients = self._interfaces.notify_reloading()  # they have asked for the files
         if undo is not None and applies and not has_clients:
             self.restore(undo)
@@ -382,7 +390,9 @@ class ConfigReloader:
     def _read(self, started: Mapping[str, DaemonSpec], states: Mapping[str, State] | Judge) -> None:
         from lowsuper.master.config_worker import ConfigWorker, reread
 
-        source, current, applies = self._source, self._current, self.applies
+        source = self._source
+        current = self._current
+        applies = self.applies
         if isinstance(source, ConfigLoader):
             source.active_daemons = current.daemons
 
@@ -409,7 +419,8 @@ class ConfigReloader:
         """Return a function with which a worker loads the checker. See `start` for arguments."""
         from lowsuper.check import preflight
 
-        source, context = self._source, self._exec_context
+        source = self._source
+        context = self._exec_context
         start = (
             source.start_directory if isinstance(source, ConfigLoader) else context.directory.base
         )
@@ -421,7 +432,8 @@ class ConfigReloader:
 
         A jailed master cannot undo a change, because the outer process has recorded it.
         """
-        previous, self._replaced = self._replaced, None
+        previous = self._replaced
+        self._replaced = None
         if previous is None or not isinstance(self._source, ConfigLoader):
             return None
         self._undo = previous
@@ -476,7 +488,8 @@ class ConfigReloader:
 
     def restore(self, spec: MasterSpec) -> None:
         """Return to the resources and the log of a configuration that was accepted earlier."""
-        source, self._replaced = self._source, None
+        source = self._source
+        self._replaced = None
         if isinstance(source, ConfigLoader):
             source.guard_paths(spec)
         self._attempt(lambda: self._prepare(spec), lambda: self._on_verdict(spec))

@@ -55,7 +55,8 @@ class ConfigWorker:
 
     def __init__(self, loop: EventLoop, on_result: ResultCallback) -> None:
         """`on_result` receives the configuration and its new warnings, or None and the errors."""
-        self._loop, self._on_result = loop, on_result
+        self._loop = loop
+        self._on_result = on_result
         self._worker: Worker | None = None
         self._worker_count = 0  # workers that have not exited
         self._parts: list[bytes] = []
@@ -172,7 +173,9 @@ def _run_worker(
     current: Mapping[str, DaemonSpec],
 ) -> Iterator[bytes]:
     """Read and serialize the configuration. This runs in the worker process."""
-    old_ports, users, master = ports.list_ports(), passwd.start_caching(), os.getppid()
+    old_ports = ports.list_ports()
+    users = passwd.start_caching()
+    master = os.getppid()
     try:
         spec, lines = read_and_judge(read, judge, active)
         die_with(master)

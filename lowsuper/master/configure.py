@@ -32,7 +32,9 @@ class ConfigApplier:
     def __init__(
         self, context: MasterContext, runs: DaemonRunner, subsystems: OptionalSubsystems
     ) -> None:
-        self._context, self._runs, self._subsystems = context, runs, subsystems
+        self._context = context
+        self._runs = runs
+        self._subsystems = subsystems
         self._directory = context.exec_context.directory
         self._directory.on_moved = self._on_directory_moved
         if isinstance(context.config_source, ConfigLoader):
@@ -82,7 +84,8 @@ class ConfigApplier:
 
         New `watch` patterns also cover the changes after `since` (CLOCK_REALTIME; default: now).
         """
-        context, base = self._context, self._directory.base
+        context = self._context
+        base = self._directory.base
         for problem in watch_files(context, spec, context.post_daemon, base, locate):
             context.log.put(problem)
         if self._watches is None and [each for each in spec.daemons if each.watch]:

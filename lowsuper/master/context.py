@@ -84,8 +84,11 @@ class MasterContext(ProcessRuntime):
 
         `on_status` receives the name of a daemon that has sent a new status text.
         """
-        self.supervisor, self.post_daemon = supervisor, supervisor.post_daemon
-        self.config_source, self.on_started, self._on_status = config_source, on_started, on_status
+        self.supervisor = supervisor
+        self.post_daemon = supervisor.post_daemon
+        self.config_source = config_source
+        self.on_started = on_started
+        self._on_status = on_status
         self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
         self.report = EventReporter(log)
         super().__init__(

@@ -47,7 +47,11 @@ if TYPE_CHECKING:
 
 
 TIMER = "devices"
-BURST, INTERVAL = 20, SECOND // 2  # the rate limit for reading the state
+
+# The rate limit for reading the state.
+BURST = 20
+INTERVAL = SECOND // 2
+
 RETRY_DELAY = SECOND
 
 
@@ -55,9 +59,11 @@ class DeviceMonitor:
     """Tracks the devices that daemons depend on or that the master sets up."""
 
     def __init__(self, context: MasterContext, setup: DeviceSetup | None) -> None:
-        self._loop, self._supervisor = context.loop, context.supervisor
+        self._loop = context.loop
+        self._supervisor = context.supervisor
         self._context = context
-        self._log_event, self._setup = context.log_event, setup
+        self._log_event = context.log_event
+        self._setup = setup
         self._configured: list[str] = []
         self._watched: list[str] = []  # also has the devices of daemons yet to be replaced
         self._states: dict[str, DeviceStatus] = {}
@@ -133,7 +139,8 @@ class DeviceMonitor:
         except OSError:  # such as EMFILE, which is no evidence about any device
             self._loop.set_timer(TIMER, self._loop.now() + RETRY_DELAY, self._refresh)
             raise
-        previous, self._states = self._states, states
+        previous = self._states
+        self._states = states
         for name, status in states.items():
             if status != previous.get(name):
                 self._report(name, previous.get(name), status)

@@ -73,7 +73,9 @@ def locate(
     Raises:
         NoRecordError: There is none or, with `must_persist`, a reboot would lose it.
     """
-    lock, loader, spec = context.instance_lock, context.config_source, spec or context.spec
+    lock = context.instance_lock
+    loader = context.config_source
+    spec = spec or context.spec
     is_machine = context.init_channel is not None
     if lock is None or not isinstance(loader, ConfigLoader) or not keeps_record(context):
         raise NoRecordError(UNDER_RUN)

@@ -86,7 +86,8 @@ class MasterEffects:
             # Clients are waiting for the result.
             self._master.request_handler.on_loaded(None, None, [line])
         if name is not None and isinstance(action, KillProcesses):
-            run, at = action.run, self.now() + KILL_RETRY_DELAY
+            run = action.run
+            at = self.now() + KILL_RETRY_DELAY
             self._master.loop.set_timer(("kill", name), at, lambda: self.runs.kill(name, run))
 
     def rename(self, name: str, new: str) -> None:
@@ -106,7 +107,8 @@ class MasterEffects:
 
     def run_hook(self, hook: Hook) -> None:
         """Start a hook. Its result is posted as an event."""
-        runtime, action = self._master.context, hook.action
+        runtime = self._master.context
+        action = hook.action
         runtime.exec_context.directory.follow()
         if isinstance(action, actions.ChangeDirectory | actions.SetVariable):
             runtime.post_master(runtime.exec_context.apply_hook(action))
@@ -169,7 +171,8 @@ class MasterEffects:
 
     def update_resources(self) -> None:
         """Follow daemons that have changed generation, and release what none uses any more."""
-        config, spec = self._master.config, self._master.spec
+        config = self._master.config
+        spec = self._master.spec
         self._master.context.attempt(
             lambda: config.configure_daemons(spec), lambda: config.configure_logs(spec)
         )

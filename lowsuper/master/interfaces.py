@@ -96,7 +96,9 @@ class MasterInterfaces:
                 jail, or 0 while there is none.
         """
         self._find_jail = find_jail
-        self._runtime, self._log, self._master = runtime, runtime.log, master
+        self._runtime = runtime
+        self._log = runtime.log
+        self._master = master
         self._instance_lock = runtime.instance_lock
         self._pidfiles: set[str] = set()
         if runtime.instance_lock is not None and "NOTIFY_SOCKET" in os.environ:
@@ -162,7 +164,8 @@ class MasterInterfaces:
             return
         from lowsuper.jail.setns import update_server
 
-        previous, self._namespace_server = self._namespace_server, None
+        previous = self._namespace_server
+        self._namespace_server = None
         runtime = self._runtime
         self._namespace_server = update_server(
             previous,
@@ -241,7 +244,8 @@ class MasterInterfaces:
             if access != self._access:
                 mode, (uid, gid) = access
                 owner = os.geteuid() if uid < 0 else uid, os.getegid() if gid < 0 else gid
-                is_same_owner, self._access = (uid, gid) == self._access[1], access
+                is_same_owner = (uid, gid) == self._access[1]
+                self._access = access
                 self._acceptor.set_access(mode, (-1, -1) if is_same_owner else owner)
         except (OSError, LowsuperError) as error:
             self._log.put(f"cannot change the permissions of the control socket: {error}")

@@ -28,7 +28,8 @@ class LegionCallbacks:
         self, context: MasterContext, runs: DaemonRunner, on_vacancy: Callable[[Vacancy], None]
     ) -> None:
         self._on_vacancy = on_vacancy
-        self._runs, self._supervisor = runs, context.supervisor
+        self._runs = runs
+        self._supervisor = context.supervisor
         self._instance_lock = context.instance_lock
 
     def open_promise_file(self) -> int:

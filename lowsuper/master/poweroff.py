@@ -26,10 +26,12 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.master.runtime import ProcessRuntime
 
-TIMER, RETRY_TIMER = "system state", "system state retry"
+TIMER = "system state"
+RETRY_TIMER = "system state retry"
 SIGNAL_DELAY = 20 * SECOND  # leaves most of the default TimeoutStopSec, 90 s, to the daemons
 TIMEOUT = 300 * SECOND
-RETRY_PERIOD, RETRY_DELAY = 3 * SECOND, SECOND // 4
+RETRY_PERIOD = 3 * SECOND
+RETRY_DELAY = SECOND // 4
 
 # Downloaded programs often keep a suffix, as in tini-static and dumb-init_1.2.5_x86_64.
 CONTAINER_INITS = ("tini", "docker-init", "dumb-init", "catatonit", "podman-init")
@@ -82,7 +84,9 @@ class PowerOffDetector:
         post_fate: Callable[[SmartFateChanged], object],
     ) -> None:
         """Take over the stop signals. `post_fate` returns False if the event is undeliverable."""
-        self._runtime, self._list_daemons, self._post_fate = runtime, list_daemons, post_fate
+        self._runtime = runtime
+        self._list_daemons = list_daemons
+        self._post_fate = post_fate
         self._loop = runtime.loop
         runtime.signals.post_stop = self._on_first_signal
 
@@ -110,7 +114,8 @@ class PowerOffDetector:
 
     def _on_answer(self, output: bytes) -> None:
         self._close_query()
-        state, retry_at = output.strip(), self._loop.now() + RETRY_DELAY
+        state = output.strip()
+        retry_at = self._loop.now() + RETRY_DELAY
         if state not in (b"", b"unknown"):
             self._finish(state)
             return
@@ -146,7 +151,8 @@ class PowerOffDetector:
         self._release_signal()
 
     def _release_signal(self) -> None:
-        signal, self._signal = self._signal, None
+        signal = self._signal
+        self._signal = None
         if signal is not None:
             self._runtime.post_master(signal)
 

@@ -33,8 +33,10 @@ class Previews:
     def __init__(
         self, context: MasterContext, reloader: ConfigReloader, runs: DaemonRunner
     ) -> None:
-        self._supervisor, self._directory = context.supervisor, context.exec_context.directory
-        self._reloader, self._runs = reloader, runs
+        self._supervisor = context.supervisor
+        self._directory = context.exec_context.directory
+        self._reloader = reloader
+        self._runs = runs
 
     def check_change(self) -> Callable[[MasterSpec], list[str]]:
         """Return a function that lists the errors for which `apply` would refuse a file."""
@@ -87,7 +89,8 @@ class Previews:
 
     def check_files(self) -> Callable[[], dict[str, object]] | None:
         """Return a function that finds the changed `envfiles` and `directories`, if any can be."""
-        directories, specs = self._runs.preparer.directories, self._supervisor.specs
+        directories = self._runs.preparer.directories
+        specs = self._supervisor.specs
         running = {} if directories is None else directories.list_paths()
 
         def check() -> dict[str, object]:

@@ -40,7 +40,8 @@ class EventReporter:
         histories = self._histories
         if histories is None:
             histories = self._histories = {}
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         for at, event in pending:
             name = getattr(event, "name", "")
             if name not in histories:

@@ -88,7 +88,9 @@ class ProcessRuntime(ProcessContext):
             KernelError: A required kernel feature or resource is unavailable.
         """
         self.stopped_processes: dict[int, Ns] = {}  # by pid; `master.problems` verifies them
-        self.log, self.instance_lock, self.post_master = log, instance_lock, post_master
+        self.log = log
+        self.instance_lock = instance_lock
+        self.post_master = post_master
         reserve_descriptor()
         loop = EventLoop(log.put)
         self.signals = SignalReceiver(post_master, self._on_sigchld)

@@ -47,7 +47,8 @@ class ControllingTerminal:
         # A shell without job control marks `COMMAND &` only by ignoring SIGINT and replacing stdin.
         is_asynchronous = _signal.getsignal(SIGINT) == _signal.SIG_IGN and not os.isatty(0)
         self._is_detached = is_asynchronous or _signal.getsignal(SIGHUP) == _signal.SIG_IGN
-        session, pid = os.getsid(0), os.getppid()
+        session = os.getsid(0)
+        pid = os.getppid()
         self._shells = {session}  # the ancestors that may pass on a hangup
         with suppress(OSError):
             while pid and os.getsid(pid) == session:
@@ -76,7 +77,8 @@ class SignalReceiver:
     def __init__(
         self, post_master: Callable[[MasterEvent], None], on_sigchld: Callable[[], None]
     ) -> None:
-        self._post_master, self._on_sigchld = post_master, on_sigchld
+        self._post_master = post_master
+        self._on_sigchld = on_sigchld
         # replaced by `master.poweroff` and `jail.channel`
         self.post_stop: Callable[[SignalReceived], None] = post_master
         self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)

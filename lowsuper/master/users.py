@@ -31,7 +31,8 @@ class DaemonUsers:
     """The resolved user of each daemon."""
 
     def __init__(self, supervisor: Supervisor) -> None:
-        self._supervisor, self._spec = supervisor, supervisor.spec
+        self._supervisor = supervisor
+        self._spec = supervisor.spec
         self.identities: dict[str, UserIdentity] = {}  # by daemon name, as of the last `configure`
         self._loaded: dict[str, UserIdentity] = {}  # likewise, without `_updated` and `_kept`
         self._updated: dict[UserKey, UserIdentity] = {}  # since the configuration was loaded
@@ -57,7 +58,8 @@ class DaemonUsers:
         if (signature := passwd.loaded_signature()) != self._loaded_signature:
             self._loaded_signature = self._signature = signature
             self._updated.clear()
-        self._spec, self._loaded = spec, identities
+        self._spec = spec
+        self._loaded = identities
         self.identities = {
             name: self._find_override(self._configured[name]) or identity
             for name, identity in identities.items()
@@ -92,7 +94,8 @@ class DaemonUsers:
     def _find_override(self, spec: DaemonSpec) -> UserIdentity | None:
         if not (self._kept or self._updated):
             return None
-        key, kept = self._key_of(spec), self._kept.get(spec.name)
+        key = self._key_of(spec)
+        kept = self._kept.get(spec.name)
         return kept[1] if kept is not None and kept[0] == key else self._updated.get(key)
 
     def _key_of(self, spec: DaemonSpec) -> UserKey:
@@ -117,7 +120,8 @@ class DaemonUsers:
     def look_up_all(self) -> tuple[dict[UserKey, SavedIdentity], list[str]]:
         """Return the current identities, and the problems with the others. For a worker."""
         passwd.forget()
-        found, problems = {}, []
+        found = {}
+        problems = []
         daemons = (*self._spec.daemons, *self._supervisor.specs.values())
         for key, daemon in {self._key_of(each): each for each in daemons}.items():
             try:
@@ -137,7 +141,8 @@ class DaemonUsers:
         """Fix the identity of a new run; return whether `configure` has seen other IDs."""
         self.release(spec.name)
         self.keep(spec)
-        kept, known = self._kept.get(spec.name), self.identities.get(spec.name)
+        kept = self._kept.get(spec.name)
+        known = self.identities.get(spec.name)
         if kept is None or known is None or kept[0] != self._key_of(self._configured[spec.name]):
             return False
         return (known.uid, known.gid) != (kept[1].uid, kept[1].gid)

@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 
 MODE = 0o755
 MIN_MTU = 576  # some routers announce this minimum by mistake, which would disable IPv6
-METRIC, OTHER_METRIC = 100, 200
+METRIC = 100
+OTHER_METRIC = 200
 """Base metrics of routes: plus the position among the link keys, or else the interface index."""
 
 SETTINGS = "/proc/sys/net/ipv4/conf"
@@ -92,11 +93,13 @@ def main(
         fixed_mtu: The interfaces whose configured MTU takes precedence over that of a lease.
         order: The interfaces that use DHCP, by descending priority.
     """
-    event, lease = arguments[0] if arguments else "", dict(os.environ)
+    event = arguments[0] if arguments else ""
+    lease = dict(os.environ)
     if event not in ("deconfig", "bound", "renew"):
         return 0
     os.umask(0o022)  # every user needs resolv.conf, whatever the master's umask
-    name, errors = lease["interface"], []
+    name = lease["interface"]
+    errors = []
     try:
         with closing(LeasedInterface(name, order)) as interface:
             if event == "deconfig":
@@ -136,7 +139,8 @@ class LeasedInterface:
 
     def __init__(self, name: str, order: Sequence[str]) -> None:
         """Find the interface. Call `close` when done."""
-        self._name, self._index = name, find_index(name, 0)
+        self._name = name
+        self._index = find_index(name, 0)
         self._order = order
         self._metric = METRIC + order.index(name) if name in order else OTHER_METRIC + self._index
         self._address_file = f"{LEASE_SCRIPT}.{name}"
@@ -189,7 +193,8 @@ class LeasedInterface:
 
         if sets_mtu:
             attempt("MTU", self._update_mtu, lease.get("mtu", "0"))
-        routes, metric = list_routes(lease), self._metric
+        routes = list_routes(lease)
+        metric = self._metric
         link = self._netlink, self._index
         for destination in set(proc.read_optional(self._routes_file).split()) - routes.keys():
             attempt(f"route {destination}", remove_route, *link, destination, metric)

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
             """Add routes."""
 
 
-NETNS_FD, RESULT_FD = 3, 4
+NETNS_FD = 3
+RESULT_FD = 4
 ALIAS_PREFIX = "lowsuper:"
 TIMEOUT = 2.0  # seconds to wait for links to become operational
 PORT_MAC = "fe:ff:ff:ff:ff:ff"
@@ -121,7 +122,9 @@ class LinkBuilder:
             netlink: Creates a netlink socket in the current network namespace.
             error: Exception type raised by those sockets.
         """
-        self._own_alias, self._netlink, self._error = own_alias, netlink, error
+        self._own_alias = own_alias
+        self._netlink = netlink
+        self._error = error
         self.host = netlink()
         self.jail = self.host  # until `open_jail`
         self._undo: list[Callable[[], object]] = []
@@ -167,7 +170,8 @@ class LinkBuilder:
     # Link types.
 
     def _create_veth(self, link: NetworkLink) -> list[tuple[NetlinkSocket, int]]:
-        name, mac = link.host_name, link.mac
+        name = link.host_name
+        mac = link.mac
         assert name is not None
         assert mac is not None
         self._remove_stale(name, link)

@@ -42,7 +42,8 @@ OPTION = "namespace-net-link"
 PREFIX = "lowsuper:"  # prefix of the ownership alias
 HELPER_TIMEOUT = Ns(15 * SECOND)
 POLICY = CommandPolicy("kill", awaits_kill=True)
-NETNS_FD, RESULT_FD = 3, 4
+NETNS_FD = 3
+RESULT_FD = 4
 _MAX_RESULT_SIZE = 1 << 16
 
 
@@ -93,7 +94,8 @@ class LinkManager:
 
     def __init__(self, context: ProcessContext, instance: str) -> None:
         """Start no helper yet. `instance` identifies the master, and is stable across restarts."""
-        self._context, self._instance = context, instance
+        self._context = context
+        self._instance = instance
         self._links: tuple[NetworkLink, ...] = ()
         self._helper: CommandRun | None = None
         self._is_killed = False
@@ -119,7 +121,8 @@ class LinkManager:
         The kernel also removes them, but only once nothing refers to the namespace any more.
         `on_done` is called, possibly immediately, with an error message or "".
         """
-        links, self._links = self._links, ()
+        links = self._links
+        self._links = ()
         remaining = [link for link in links if link.host_name is None or has_link(link.host_name)]
         if remaining:
             self._start("remove", remaining, netns_fd, on_done)
@@ -171,7 +174,8 @@ class LinkManager:
             os.close(reader)
             on_done(str(error))
         else:
-            self._helper, self._is_killed = helper, False
+            self._helper = helper
+            self._is_killed = False
         finally:
             os.close(writer)
 

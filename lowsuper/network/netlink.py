@@ -28,16 +28,44 @@ _ADDRESS = Struct("=BBBBi")  # struct ifaddrmsg: family, prefix, flags, scope, i
 _ROUTE = Struct("=BBBBBBBBI")  # struct rtmsg
 _NUMBER = Struct("=I")
 
-CREATE, EXCLUSIVE, REPLACE = 0x400, 0x200, 0x100  # NLM_F_*
-SET_LINK, ADD_ADDRESS, DELETE_ADDRESS, GET_ADDRESS = 19, 20, 21, 22  # RTM_*
-ADD_ROUTE, DELETE_ROUTE = 24, 25
+
+# NLM_F_*.
+CREATE = 0x400
+EXCLUSIVE = 0x200
+REPLACE = 0x100
+
+
+# RTM_*.
+SET_LINK = 19
+ADD_ADDRESS = 20
+DELETE_ADDRESS = 21
+GET_ADDRESS = 22
+
+ADD_ROUTE = 24
+DELETE_ROUTE = 25
 LINK_GROUP = 1  # RTMGRP_LINK
-IFLA_ADDRESS, IFLA_MTU, IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS = 1, 4, 1, 2, 8
-RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY = 1, 4, 5, 6
-SCOPE_GLOBAL, SCOPE_LINK, SCOPE_ANY = 0, 253, 255  # RT_SCOPE_*
+IFLA_ADDRESS = 1
+IFLA_MTU = 4
+IFA_ADDRESS = 1
+IFA_LOCAL = 2
+IFA_FLAGS = 8
+RTA_DST = 1
+RTA_OIF = 4
+RTA_GATEWAY = 5
+RTA_PRIORITY = 6
+
+# RT_SCOPE_*.
+SCOPE_GLOBAL = 0
+SCOPE_LINK = 253
+SCOPE_ANY = 255
+
 DEFAULT = "0.0.0.0/0"  # also stands for the IPv6 default route
 ON_LINK = 4  # RTNH_F_ONLINK
-MAIN, BOOT, UNICAST, UP, NODAD = 254, 3, 1, 1, 2
+MAIN = 254
+BOOT = 3
+UNICAST = 1
+UP = 1
+NODAD = 2
 IPV6_METRIC = 1024  # the kernel's default; that of IPv4 is 0
 TIMEOUT = 5.0
 """Seconds to wait for an interface to appear while its driver probes the hardware."""

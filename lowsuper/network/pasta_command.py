@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.publish import PublishedPort
 
-AUGUST_2024, OCTOBER_2024 = "2024_08_21", "2024_10_30"
+AUGUST_2024 = "2024_08_21"
+OCTOBER_2024 = "2024_10_30"
 _NEW_OPTIONS = {
     b"map-host-loopback": AUGUST_2024,
     b"host-lo-to-ns-lo": OCTOBER_2024,

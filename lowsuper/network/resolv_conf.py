@@ -21,7 +21,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-PATH, FALLBACK_PATH = "/etc/resolv.conf", "/run/resolv.conf"
+PATH = "/etc/resolv.conf"
+FALLBACK_PATH = "/run/resolv.conf"
 SOURCES_DIR = f"{RUNTIME_DIR}/resolv"
 """Directory with one file per source of name servers, named after the interface or `CONFIGURED`."""
 

@@ -45,7 +45,13 @@ _SETTINGS = {
 }
 
 # See rtnetlink(7).
-_NEW_ROUTE, _NEW_RULE, _DELETE_RULE, _GET_RULE = 24, 32, 33, 34  # RTM_*
+
+# RTM_*.
+_NEW_ROUTE = 24
+_NEW_RULE = 32
+_DELETE_RULE = 33
+_GET_RULE = 34
+
 _RULE_GROUPS = 1 << 7 | 1 << 18  # RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE
 _CREATE_EXCLUSIVE = 0x600  # NLM_F_CREATE | NLM_F_EXCL
 _ROUTE = Struct("=BB2xBBBB4x")  # struct rtmsg: family, prefix, table, protocol, scope, type
@@ -55,8 +61,11 @@ _RTPROT_STATIC = 4
 _RT_SCOPE_HOST = 254
 _RTN_LOCAL = 2
 _FR_ACT_TO_TBL = 1
-_RTA_DST, _RTA_OIF, _RTA_PRIORITY = 1, 4, 6
-_FRA_PRIORITY, _FRA_FWMARK = 6, 10
+_RTA_DST = 1
+_RTA_OIF = 4
+_RTA_PRIORITY = 6
+_FRA_PRIORITY = 6
+_FRA_FWMARK = 10
 
 
 def create(family: int) -> None:

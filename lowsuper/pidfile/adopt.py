@@ -49,10 +49,14 @@ class Adopter:
         create_run: Callable[[DaemonSpec, RunId], SmartDaemonRun],
         post: Callable[[str, DaemonEvent], None],
     ) -> None:
-        self._loop, self._children = context.loop, context.children
+        self._loop = context.loop
+        self._children = context.children
         self._log_line = context.log_line
-        self._registry, self._domain_finder, self._launchers = registry, domain_finder, launchers
-        self._create_run, self._post = create_run, post
+        self._registry = registry
+        self._domain_finder = domain_finder
+        self._launchers = launchers
+        self._create_run = create_run
+        self._post = post
 
     def handle_absent(
         self, entry: SmartDaemonEntry, decision: AdoptionDecision
@@ -109,7 +113,8 @@ class Adopter:
 
     def _track_groups(self, entry: SmartDaemonEntry) -> None:
         """Give a daemon that was started outside lowsuper a kill domain of process groups."""
-        daemon_run, record = entry.daemon_run, entry.record
+        daemon_run = entry.daemon_run
+        record = entry.record
         assert daemon_run is not None
         groups = GroupKillDomain(self._loop, daemon_run.on_domain)
         daemon_run.adopt(groups)
@@ -133,7 +138,8 @@ class Adopter:
         reason: str,
     ) -> ProcessFound:
         """Watch the process and record it."""
-        found, process = self.watch(daemon_run, opened, reason), opened[1]
+        found = self.watch(daemon_run, opened, reason)
+        process = opened[1]
         group = 0
         if daemon_run.groups is not None:
             with suppress(OSError):  # the main process is still supervised

@@ -37,8 +37,10 @@ class EvidenceCollector:
         domain_finder: KillDomainFinder,
     ) -> None:
         """Create a collector. `entries` is the manager's table, which changes over time."""
-        self._children, self._entries = context.children, entries
-        self._registry, self._domain_finder = registry, domain_finder
+        self._children = context.children
+        self._entries = entries
+        self._registry = registry
+        self._domain_finder = domain_finder
         self._identities: Mapping[str, UserIdentity] = {}
         self._search_path: tuple[str, ...] = ()
         self._smart: tuple[DaemonSpec, ...] = ()
@@ -51,11 +53,14 @@ class EvidenceCollector:
         search_path: tuple[str, ...],
     ) -> None:
         """Set the configured smart daemons, their users and the directories of PATH."""
-        self._smart, self._identities, self._search_path = smart, identities, search_path
+        self._smart = smart
+        self._identities = identities
+        self._search_path = search_path
 
     def open_recorded(self, entry: SmartDaemonEntry) -> OpenedProcess | None:
         """Open the watched or recorded main process, if it is still running."""
-        daemon_run, record = entry.daemon_run, entry.record
+        daemon_run = entry.daemon_run
+        record = entry.record
         if daemon_run is not None and daemon_run.pid and not daemon_run.has_exited:
             opened = procfs.open_process(daemon_run.pid)
             if opened is None or is_same_process(opened[1].id, daemon_run.identity):

@@ -30,7 +30,10 @@ class LauncherWatch:
         self, loop: EventLoop, identity: ProcessId, pidfd: int, on_exit: Callable[[], None]
     ) -> None:
         """Take ownership of `pidfd`."""
-        self._loop, self.identity, self._pidfd, self.on_exit = loop, identity, pidfd, on_exit
+        self._loop = loop
+        self.identity = identity
+        self._pidfd = pidfd
+        self.on_exit = on_exit
         self.status: int | None = None
         loop.watch(pidfd, READ, self._on_exited)
 
@@ -58,7 +61,9 @@ class LauncherTracker:
         self, loop: EventLoop, registry: PidfileRegistry, post: Callable[[str, DaemonEvent], None]
     ) -> None:
         """Create a tracker that watches no command."""
-        self._loop, self._registry, self._post = loop, registry, post
+        self._loop = loop
+        self._registry = registry
+        self._post = post
         self._watches: dict[str, LauncherWatch] = {}  # by pidfile
 
     def update(self, entry: SmartDaemonEntry, *, is_released: bool = False) -> int | None:
@@ -71,12 +76,14 @@ class LauncherTracker:
         Raises:
             OSError: No descriptor is available.
         """
-        record, run = entry.record, entry.daemon_run
+        record = entry.record
+        run = entry.daemon_run
         if record is None or run is None or record.main is not None:
             return None
         if record.launcher_status is not None:
             return record.launcher_status
-        launcher, status = record.launcher, run.launcher_status
+        launcher = record.launcher
+        status = run.launcher_status
         if launcher is None and (process := procfs.find_process(run.launched_pid)) is not None:
             launcher = process.id
         if status is None and launcher is not None and (is_released or not run.launched_pid):

@@ -81,8 +81,11 @@ class SmartDaemonManager:
 
         `create_run` creates an empty run and registers it with the master.
         """
-        loop, log_line = context.loop, context.log_line
-        self._loop, self._children, self._log_line = loop, context.children, log_line
+        loop = context.loop
+        log_line = context.log_line
+        self._loop = loop
+        self._children = context.children
+        self._log_line = log_line
         self._domain_finder = KillDomainFinder(domains)
         self._entries: dict[str, SmartDaemonEntry] = {}
         self._released: dict[tuple[str, str | None], str] = {}  # the paths of running daemons
@@ -276,7 +279,8 @@ class SmartDaemonManager:
             path = self._released.pop((spec.name, spec.pidfile), "")
             entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
         if entry.run != run:
-            entry.run, entry.daemon_run = run, None
+            entry.run = run
+            entry.daemon_run = None
         try:
             if entry.lock is None and (held := self._registry.take_lock(entry)) is not None:
                 return held
@@ -316,7 +320,8 @@ class SmartDaemonManager:
         entry = self._entries.get(spec.name)
         if entry is None or not entry.written_pid or entry.run != run:
             return
-        pid, entry.written_pid = entry.written_pid, 0
+        pid = entry.written_pid
+        entry.written_pid = 0
         try:
             remove_pidfile(entry.path, pid)
         except KernelError as error:
@@ -349,7 +354,8 @@ class SmartDaemonManager:
         launch.
         """
         entry = self._entries[spec.name]
-        entry.daemon_run, entry.survives = None, True
+        entry.daemon_run = None
+        entry.survives = True
         self._registry.save(entry, _launch_record(entry, ready_file).replace(leaf=leaf.path))
 
     def after_launch(
@@ -366,7 +372,8 @@ class SmartDaemonManager:
         allowed to survive.
         """
         entry = self._entries[spec.name]
-        entry.run, entry.daemon_run = run, daemon_run
+        entry.run = run
+        entry.daemon_run = daemon_run
         if launch.domain_type == "cgroup":
             return
         entry.survives = launch.channel_fd < 0

@@ -39,8 +39,11 @@ class ManualAdoptions:
         `children` holds the pids of the master's children. `helper` is the device and inode of the
         helper program. `find_other` returns the other daemon that a process belongs to, or "".
         """
-        self._registry, self._domain_finder, self._children = registry, domain_finder, children
-        self._helper, self._find_other = helper, find_other
+        self._registry = registry
+        self._domain_finder = domain_finder
+        self._children = children
+        self._helper = helper
+        self._find_other = find_other
         self._requests: dict[str, tuple[int, ProcessInfo, str]] = {}
 
     def find(self, name: str) -> tuple[int, ProcessInfo, str] | None:
@@ -101,7 +104,8 @@ class ManualAdoptions:
 
     def _refusal_reason(self, spec: DaemonSpec, process: ProcessInfo) -> Generator[None, None, str]:
         """Return why a process cannot be adopted as this daemon, even by root, or ""."""
-        master_pid, path = os.getpid(), locate_file(spec.pidfile or "")
+        master_pid = os.getpid()
+        path = locate_file(spec.pidfile or "")
         record, _ = self._registry.store.load(path)
         in_domain, other = self._domain_finder.classify(spec.name, record, process)
         reading = PidfileContents(process.id.pid, owner=0)

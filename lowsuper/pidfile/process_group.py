@@ -83,7 +83,9 @@ class GroupKillDomain:
 
     def __init__(self, loop: EventLoop, on_change: Callable[[], None]) -> None:
         """Create an empty domain. `on_change` is called when it may have become empty again."""
-        self._loop, self._on_change, self.domain_type = loop, on_change, "process"
+        self._loop = loop
+        self._on_change = on_change
+        self.domain_type = "process"
         self._watched: dict[int, tuple[ProcessId, Group]] = {}  # by pidfd; NO_GROUP: it is shared
         self._exited: list[int] = []  # pidfds that stay in the loop until the exit is reported
         self._seen: dict[ProcessId, Group] = {}  # descendants in shared groups
@@ -131,7 +133,8 @@ class GroupKillDomain:
 
     def _remember_descendants(self, parent: ProcessId) -> None:
         """Remember the descendants of a process that are in its group."""
-        group, found = _group_of(parent.pid), []
+        group = _group_of(parent.pid)
+        found = []
         for pid in list_descendants(parent.pid):
             process = procfs.find_process(pid) if _group_of(pid) == group else None
             # The listed pid may have been reused.

@@ -50,7 +50,10 @@ VERSION = "lowsuper-record 1"
 END = "end"
 KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
 # Optional lines, in this order.
-READY_FILE, STALE_PID, LAUNCHER, STATUS = "ready_file", "stale_pid", "launcher", "launcher_status"
+READY_FILE = "ready_file"
+STALE_PID = "stale_pid"
+LAUNCHER = "launcher"
+STATUS = "launcher_status"
 COMMAND = "command"  # can be repeated
 GROUP = "group"
 MAX_BYTES = 64 * 1024
@@ -80,7 +83,8 @@ class LockHeldError(LowsuperError):
 
     def __init__(self, pid: int, holder: str) -> None:
         super().__init__(f"held by {holder}")
-        self.pid, self.holder = pid, holder
+        self.pid = pid
+        self.holder = holder
 
 
 def boot_id() -> str:
@@ -133,8 +137,10 @@ def parse(text: str) -> DaemonRecord:
         is_other = version.startswith(VERSION.rpartition(" ")[0] + " ") and lines
         reason = "has an unsupported version" if is_other else "has an invalid format"
         raise InvalidRecordError(reason)
-    ready_file, stale_pid = _pop_numbers(lines, READY_FILE), _pop_numbers(lines, STALE_PID)
-    launcher, status = _pop_value(lines, LAUNCHER), _pop_numbers(lines, STATUS)
+    ready_file = _pop_numbers(lines, READY_FILE)
+    stale_pid = _pop_numbers(lines, STALE_PID)
+    launcher = _pop_value(lines, LAUNCHER)
+    status = _pop_numbers(lines, STATUS)
     shims = iter(lambda: _pop_value(lines, COMMAND), None)
     commands = [_parse_process(value or "") for value in shims]
     group = _pop_numbers(lines, GROUP)
@@ -215,7 +221,8 @@ class PidfileLock:
 
     def __init__(self, lock_fd: int, text_fd: int) -> None:
         """Take ownership of two descriptors for the lock file; only `lock_fd` holds the flock."""
-        self._lock_fd, self._text_fd = lock_fd, text_fd
+        self._lock_fd = lock_fd
+        self._text_fd = text_fd
 
     def save_state(self) -> tuple[int, int]:
         """Return the descriptors, so that the lock is held throughout a re-exec."""
@@ -235,7 +242,8 @@ class PidfileLock:
         """Unlock the file, then close it, which wakes waiters with IN_CLOSE_WRITE."""
         if self._lock_fd < 0:
             return
-        lock_fd, text_fd = self._lock_fd, self._text_fd
+        lock_fd = self._lock_fd
+        text_fd = self._text_fd
         self._lock_fd = self._text_fd = -1
         _write_text(text_fd, b"", _read_lines(text_fd)[1])
         try:

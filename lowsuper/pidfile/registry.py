@@ -52,7 +52,8 @@ class SmartDaemonEntry:
 
     def __init__(self, spec: DaemonSpec, path: str = "") -> None:
         """Create an entry. `path` is the absolute pidfile path, resolved from `spec` by default."""
-        self.spec, self.path = spec, path or locate_file(spec.pidfile or "")
+        self.spec = spec
+        self.path = path or locate_file(spec.pidfile or "")
         self.run: RunId = 0
         self.daemon_run: SmartDaemonRun | None = None
         self.lock: PidfileLock | None = None
@@ -113,7 +114,9 @@ class LockWaiter:
         on_change: Callable[[], None],
     ) -> None:
         """Watch the master `pid` (0: unknown) and the lock file at `path`."""
-        self._loop, self._watcher, self._pidfd = loop, watcher, _try_open_pidfd(pid)
+        self._loop = loop
+        self._watcher = watcher
+        self._pidfd = _try_open_pidfd(pid)
         self._watch_id = watcher.add(path, on_change, IN_CLOSE_WRITE)
         if self._pidfd >= 0:
             loop.watch(self._pidfd, READ, on_change)
@@ -137,7 +140,10 @@ class PidfileRegistry:
         log_line: Callable[[str], None],
     ) -> None:
         """Create an empty registry. Call `open` before using it."""
-        self._loop, self._watcher, self._post, self._log_line = loop, watcher, post, log_line
+        self._loop = loop
+        self._watcher = watcher
+        self._post = post
+        self._log_line = log_line
         self._store: RecordStore | None = None
         self._configured_dir = ""  # the configured directory path
         self._owners: dict[str, str] | None = None  # pidfiles by cgroup, loaded on first use
@@ -159,7 +165,8 @@ class PidfileRegistry:
             return
         store = records.open_store(directory)
         self.close()
-        self._store, self._configured_dir = store, directory
+        self._store = store
+        self._configured_dir = directory
 
     def close(self) -> None:
         """Close the state directory without releasing any locks."""
@@ -173,7 +180,8 @@ class PidfileRegistry:
 
     def resume(self, configured: str, directory: str, fd: int) -> None:
         """Take ownership of the state directory descriptor inherited across a re-exec."""
-        self._store, self._configured_dir = records.RecordStore(directory, fd), configured
+        self._store = records.RecordStore(directory, fd)
+        self._configured_dir = configured
 
     def owner_of(self, leaf: str) -> str:
         """Return the pidfile whose record refers to a cgroup, or ""."""
@@ -213,7 +221,8 @@ class PidfileRegistry:
         return None
 
     def _watch_holder(self, entry: SmartDaemonEntry, pid: int) -> None:
-        name, run = entry.spec.name, entry.run
+        name = entry.spec.name
+        run = entry.run
 
         def on_change() -> None:
             if entry.run == run:
@@ -228,7 +237,8 @@ class PidfileRegistry:
 
         If the write fails, the daemon is still supervised.
         """
-        entry.record, entry.is_saved = record, False
+        entry.record = record
+        entry.is_saved = False
         if self._owners is not None and record.leaf:
             self._owners[record.leaf] = entry.path
         try:
@@ -237,7 +247,8 @@ class PidfileRegistry:
             risk = "the next master will have to rely on the pidfile alone to identify the daemon"
             self._log_once(entry, f"{error}; {risk}")
             return
-        entry.is_saved, entry.last_error = True, ""
+        entry.is_saved = True
+        entry.last_error = ""
         if not entry.survives and entry.daemon_run is not None:
             entry.survives = entry.daemon_run.let_survive()
 

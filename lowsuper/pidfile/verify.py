@@ -152,7 +152,8 @@ def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
 
 def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
     """Return why a process can never be adopted, even manually, or ""."""
-    owner, is_init = claim.reading.owner, claim.has_init and process.inner_pid == 1
+    owner = claim.reading.owner
+    is_init = claim.has_init and process.inner_pid == 1
     owner_mismatch = f"the file belongs to uid {owner}, the process to uid {process.uid}"
     rules = (
         (process.id.pid == 1, "the process is pid 1"),
@@ -173,7 +174,8 @@ def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
     """
     if not (argv and process.argv):
         return False
-    name, words = argv[0].rpartition("/")[2], process.argv[-len(argv) :]
+    name = argv[0].rpartition("/")[2]
+    words = process.argv[-len(argv) :]
     if process.argv[0].startswith(f"{name}: master"):
         return True
     if len(words) < len(argv) or words[0].rpartition("/")[2] != name:
@@ -259,11 +261,13 @@ def decide(
             if not doubt:
                 return AdoptionDecision("named", verdict.reason)
             verdict = VerificationResult(False, doubt)
-        which, reason = "recorded", RECORDED
+        which = "recorded"
+        reason = RECORDED
     elif verdict is not None and verdict.trusted:
         return AdoptionDecision("named", verdict.reason)
     else:
-        which, reason = "", ""
+        which = ""
+        reason = ""
     finding = f"the pidfile {path} {_describe(claim, named, verdict)}"
     return AdoptionDecision(which, reason, finding, not claim.reading.missing)
 

@@ -45,7 +45,8 @@ class HttpWorker:
     """Submits HTTP probe requests to a shared worker process, started on first use."""
 
     def __init__(self, loop: EventLoop, spawner: Spawner) -> None:
-        self._loop, self._spawner = loop, spawner
+        self._loop = loop
+        self._spawner = spawner
         self._worker: Worker | None = None
         self._pending: dict[int, ResultCallback] = {}
         self._count = 0
@@ -98,7 +99,8 @@ class HttpWorker:
                 )
         if not data:
             self._worker = None
-            pending, self._pending = self._pending, {}
+            pending = self._pending
+            self._pending = {}
             for on_result in pending.values():
                 on_result("the HTTP worker exited", False, "")
 

@@ -33,12 +33,17 @@ BUDGET = 1.0  # seconds of CPU time for all matches of one start
 NOBODY = 65534
 BLOCK = 64 * 1024
 MAX_LINE = 4096  # characters of a line that are matched
-MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.25
+MIN_POLL_INTERVAL = 0.01
+MAX_POLL_INTERVAL = 0.25
 # What a terminal does not display: control sequences, operating system commands such as
 # hyperlinks, and the selection of a character set. See console_codes(4).
 INVISIBLE = r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\a\x1b]*(?:\a|\x1b\\)|[()].)"
 WATCH, LINES, FORGET = range(3)  # requests: (operation, job number, argument)
-FOUND, TIMED_OUT, DONE = b"+", b"-", b"."  # replies, each followed by the job number
+
+# Replies, each followed by the job number.
+FOUND = b"+"
+TIMED_OUT = b"-"
+DONE = b"."
 
 
 def serve(channel: _socket.socket, *, opens_files: bool) -> None:
@@ -48,7 +53,8 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
         drop_to_nobody()
     _signal.signal(_signal.SIGVTALRM, _interrupt)
     jobs: dict[int, MatchJob] = {}
-    interval, poll_at = MIN_POLL_INTERVAL, 0.0
+    interval = MIN_POLL_INTERVAL
+    poll_at = 0.0
     while True:
         polled = [job for job in jobs.values() if job.log is not None]
         if monotonic() >= poll_at:
@@ -68,7 +74,8 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
             log = None if source is None else LogReader(fd, *source)
             search = compile_search(expression, has_stamps=has_stamps)
             jobs[number] = MatchJob(channel, number, search, log)
-            interval, poll_at = 0, min(poll_at, monotonic() + MIN_POLL_INTERVAL)
+            interval = 0
+            poll_at = min(poll_at, monotonic() + MIN_POLL_INTERVAL)
         elif operation == LINES:
             jobs[number].match(argument)
         elif number in jobs:
@@ -112,8 +119,12 @@ class MatchJob:
         log: LogReader | None,
     ) -> None:
         """Search in `log`, or if that is None, in the lines that the master sends."""
-        self._channel, self._number, self._search, self.log = channel, number, search, log
-        self._rest, self._budget = b"", BUDGET
+        self._channel = channel
+        self._number = number
+        self._search = search
+        self.log = log
+        self._rest = b""
+        self._budget = BUDGET
 
     def poll(self) -> bool:
         """Match what is new in the log; return whether there was anything."""
@@ -154,7 +165,10 @@ class LogReader:
 
     def __init__(self, fd: int, ring_offset: int, path: str, uid: int, mark: FileSignature) -> None:
         """Start reading at `mark`; see `open_source` and `find_end` in `probes.output`."""
-        self._fd, self._ring_offset, self._path, self._uid = fd, ring_offset, path, uid
+        self._fd = fd
+        self._ring_offset = ring_offset
+        self._path = path
+        self._uid = uid
         self._mark = mark
         self._position = 0 if mark is None else mark[2]
 

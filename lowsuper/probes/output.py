@@ -58,7 +58,8 @@ class LogMatcher:
 
     def __init__(self, loop: EventLoop, *, opens_files: bool) -> None:
         """Create an idle matcher. Its worker stays privileged only if `opens_files` is set."""
-        self._loop, self._opens_files = loop, opens_files
+        self._loop = loop
+        self._opens_files = opens_files
         self._worker: Worker | None = None
         self._probes: dict[int, OutputProbe] = {}
         self._queue: dict[int, None] = {}  # an ordered set of the jobs that have a request
@@ -123,7 +124,10 @@ class LogMatcher:
         if self._worker is not None:
             self._worker.close()
         probes = self._probes
-        self._worker, self._probes, self._queue, self._is_busy = None, {}, {}, False
+        self._worker = None
+        self._probes = {}
+        self._queue = {}
+        self._is_busy = False
         for probe in probes.values():
             probe.on_worker_exit()
 
@@ -137,12 +141,17 @@ class OutputProbe:
         """Start searching the captured lines of this run or, if there are none, the log."""
         assert spec.ready is not None
         capture = shared.relays.captures.get(spec.name)
-        self._prober, self._find_output, self._spec = prober, shared.find_output, spec
-        self._expression, self._capture, self._mark = spec.ready.target, capture, mark
+        self._prober = prober
+        self._find_output = shared.find_output
+        self._spec = spec
+        self._expression = spec.ready.target
+        self._capture = capture
+        self._mark = mark
         self._path = _path_of(spec) if capture is None else ""
         self._matcher = shared.matchers[bool(self._path)]
         self._source: tuple[int, str, int, FileSignature] | None = None
-        self._fd, self._job_id = -1, 0
+        self._fd = -1
+        self._job_id = 0
         self._is_registered = False
         self._sent = 0  # bytes of the capture that the worker has not acknowledged
         self._start()
@@ -190,7 +199,9 @@ class OutputProbe:
 
     def on_worker_exit(self) -> None:
         """Start again with a new worker, which is sent all unacknowledged lines."""
-        self._job_id, self._sent, self._is_registered = 0, 0, False
+        self._job_id = 0
+        self._sent = 0
+        self._is_registered = False
         self._prober.unknown("the log matcher exited unexpectedly", self._start)
 
     def _close_source(self) -> None:

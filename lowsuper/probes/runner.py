@@ -106,8 +106,12 @@ class ProbeRunner:
         self._report = report
         self.unknown_at: Ns = 0  # when the probe last could not be run
         self.is_unknown = False  # there has been no result since then
-        self.loop, self.name, self.run, self._post = loop, name, run, post
-        self._once, self.timeout = once, timeout
+        self.loop = loop
+        self.name = name
+        self.run = run
+        self._post = post
+        self._once = once
+        self.timeout = timeout
         self._key = (CHECK_TIMER if once else READY_TIMER, name)
         self._finding = ""
         self._starting = starting
@@ -182,7 +186,8 @@ class ProbeRunner:
             self._post(self.name, HealthCheckResult(self.run, reason, could_run=False))
         else:
             self.fail(reason)  # only shown in the status
-        self.unknown_at, self.is_unknown = self.loop.now(), True
+        self.unknown_at = self.loop.now()
+        self.is_unknown = True
         self.retry(again)
 
     def cancel(self) -> None:
@@ -195,7 +200,8 @@ class ProbeRunner:
             return
         self.is_closed = True
         self.cancel()
-        probe, self.probe = self.probe, None  # the probe refers back to this runner
+        probe = self.probe
+        self.probe = None  # the probe refers back to this runner
         if probe is not None:
             probe.close()
 
@@ -207,15 +213,19 @@ class PathWatch:
     """Watches an absolute path as a daemon sees it, following the links in the daemon's root."""
 
     def __init__(self, watcher: FileWatcher, view: NamespaceView, path: str) -> None:
-        self._watcher, self._view, self._path = watcher, view, path
-        self._watched, self._watch_id = "", 0
+        self._watcher = watcher
+        self._view = view
+        self._path = path
+        self._watched = ""
+        self._watch_id = 0
 
     def locate(self, on_change: Callable[[], None]) -> str:
         """Watch the file to which the path now leads, and return the master's name for it."""
         if (path := self._view.locate(self._path)) != self._watched:
             watch_id = self._watcher.expect(path, on_change)
             self.close()
-            self._watched, self._watch_id = path, watch_id
+            self._watched = path
+            self._watch_id = watch_id
             if self._view.locate(self._path) != path:
                 raise OSError(EAGAIN, "a symbolic link has just changed", self._path)
         return path
@@ -236,7 +246,10 @@ class FileProbe:
         `title` is the path as configured. `before` is the file's state before the start; with None,
         any existing file passes.
         """
-        self._prober, self._watch, self._title, self._before = prober, watch, title, before
+        self._prober = prober
+        self._watch = watch
+        self._title = title
+        self._before = before
         self._start()
 
     def _start(self) -> None:
@@ -269,7 +282,9 @@ class PipeProbe:
 
     def __init__(self, prober: ProbeRunner, pipe: ReadinessPipe, number: str) -> None:
         """Start watching the pipe; results are reported to `prober`."""
-        self._prober, self._pipe, self._number = prober, pipe, number
+        self._prober = prober
+        self._pipe = pipe
+        self._number = number
         pipe.on_change = self._check
         self._check()
 
@@ -304,8 +319,11 @@ class ReadinessPipe:
 
     def __init__(self, loop: EventLoop, run: RunId, fd: int, is_ready: bool = False) -> None:
         """Watch the read end; after a re-exec, -1 stands for a pipe that is already closed."""
-        self._loop, self.run, self._fd = loop, run, fd
-        self.is_ready, self.is_closed = is_ready, fd < 0
+        self._loop = loop
+        self.run = run
+        self._fd = fd
+        self.is_ready = is_ready
+        self.is_closed = fd < 0
         self.on_change: Callable[[], None] | None = None
         if fd >= 0:
             loop.watch(fd, READ, self._on_readable)

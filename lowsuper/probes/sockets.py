@@ -67,8 +67,12 @@ class UnixProbe:
         uid: int,
     ) -> None:
         """Start probing a daemon that runs as `uid`; results are reported to `prober`."""
-        self._prober, self._view, self._uid = prober, view, uid
-        self._conflicts, self._path, self._title = conflicts, path, title
+        self._prober = prober
+        self._view = view
+        self._uid = uid
+        self._conflicts = conflicts
+        self._path = path
+        self._title = title
         self._watch = None if path.startswith("@") else PathWatch(watcher, view, path)
         self._start()
 
@@ -137,8 +141,12 @@ class TcpProbe:
         `target` is HOST:PORT, or //HOST:PORT/PATH if `http_worker` is given. If `conflicts` is
         None, any listener is accepted.
         """
-        self._prober, self._loop, self._view = prober, loop, view
-        self._conflicts, self._target, self._http_worker = conflicts, target, http_worker
+        self._prober = prober
+        self._loop = loop
+        self._view = view
+        self._conflicts = conflicts
+        self._target = target
+        self._http_worker = http_worker
         self._title = target if http_worker is None else f"http:{target}"
         self._request = 0
         self._findings: list[
@@ -161,7 +169,8 @@ class TcpProbe:
             if is_optional and error.errno in NO_IPV6:
                 self._fail(REFUSED)  # "localhost" on a host without IPv6
                 return
-            self._next, self._findings = 0, []
+            self._next = 0
+            self._findings = []
             raise
 
     def _try(self) -> None:
@@ -233,7 +242,8 @@ class TcpProbe:
         if self._next:
             self._start()
             return
-        failures, self._findings = self._findings, []
+        failures = self._findings
+        self._findings = []
         specific = [each for each in failures if each[0] != REFUSED] or failures
         reason, cause = specific[0]
         self._prober.fail(f"{self._title}: {reason}", cause)

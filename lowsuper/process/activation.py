@@ -71,7 +71,9 @@ class SocketActivation:
     def __init__(
         self, loop: EventLoop, owner: SocketActivationCallbacks, sockets: SocketOwner
     ) -> None:
-        self._loop, self._owner, self._find_sockets = loop, owner, sockets.find_sockets
+        self._loop = loop
+        self._owner = owner
+        self._find_sockets = sockets.find_sockets
         self._repair = sockets.repair_sockets
         self._arrivals = ReadabilityLatches()
         self._warned: set[str] = set()
@@ -250,18 +252,22 @@ class SocketActivation:
 
     def _sample(self, name: str) -> tuple[IdleState, Ns, Ns]:
         """Sample a daemon's sockets; return the new state, the time and the timeout."""
-        spec, now = self._specs[name], self._loop.now()
+        spec = self._specs[name]
+        now = self._loop.now()
         assert spec.idle_stop is not None
         has_arrived = self._arrivals.take(name) or self._awaits_verdict(spec)
         self._arm(spec)
         try:
             is_connected = _is_connected(self._find_sockets(spec))
         except OSError as error:
-            has_arrived, is_connected = True, False  # unknown, so assume that it is in use
+            # Unknown, so assume that it is in use.
+            has_arrived = True
+            is_connected = False
             self._warn_once(f"{name}: cannot list connections: {error}; idle_stop is delayed")
         if has_arrived or is_connected:
             now = self._loop.now()  # the master may have been suspended since `now` was read
-        before, timeout = self._idle[name], spec.idle_stop
+        before = self._idle[name]
+        timeout = spec.idle_stop
         state = idleness.sample(
             before, now, timeout, has_arrived=has_arrived, is_connected=is_connected
         )

@@ -28,7 +28,8 @@ class CommandFences:
 
     def __init__(self, children: Children, on_exit: Callable[[str], None]) -> None:
         """`on_exit` is called with the legion's name when an `exec` command is gone."""
-        self._children, self._on_exit = children, on_exit
+        self._children = children
+        self._on_exit = on_exit
         self._deadlines: dict[str, Ns] = {}
         self._timers: dict[str, int] = {}  # created on first use in each term as the lord
         self._shims: dict[int, str] = {}  # the legion by PID

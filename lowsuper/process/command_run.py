@@ -99,7 +99,8 @@ class CommandRun:
         on_result: Callable[[CommandResult], None],
     ) -> None:
         """`on_result` is called once, from the event loop, unless the command is cancelled."""
-        self._context, self._policy = context, policy
+        self._context = context
+        self._policy = policy
         self._on_result: Callable[[CommandResult], None] | None = on_result
         self._timer = TIMER, id(self)
         self._is_killed = self._is_finished = self._is_disowned = False
@@ -137,7 +138,8 @@ class CommandRun:
         self._run.resume(saved)
 
     def _track(self, plan: SpawnPlan, child: ChildProcess, deadline: Ns) -> None:
-        loop, domain_type = self._context.loop, _DOMAIN_TYPES.get(plan.role, "")
+        loop = self._context.loop
+        domain_type = _DOMAIN_TYPES.get(plan.role, "")
         self._run = DaemonRun(
             loop, 1, plan, child=child, leaf=None, domain_type=domain_type, post=self._on_event
         )
@@ -220,7 +222,8 @@ class CommandRun:
                 self._finish()
 
     def _handle_leftovers(self) -> None:
-        leftovers, result = self._policy.leftovers, self.result
+        leftovers = self._policy.leftovers
+        result = self.result
         has_succeeded = not (result.status or result.failure or self._is_killed)
         if self._is_disowned:
             self._finish()
@@ -254,6 +257,7 @@ class CommandRun:
 
     def _report(self) -> None:
         self._context.loop.cancel_timer(self._timer)
-        on_result, self._on_result = self._on_result, None
+        on_result = self._on_result
+        self._on_result = None
         if on_result is not None:
             on_result(self.result)

@@ -36,8 +36,12 @@ class ProcessContext:
             null_fd: A descriptor for /dev/null, which a jail may lack.
             limits: This process's original resource limits, to be restored in its children.
         """
-        self.loop, self.spawner, self.null_fd, self.limits = loop, spawner, null_fd, limits
-        self.log_line, self.log_event = log_line, log_event
+        self.loop = loop
+        self.spawner = spawner
+        self.null_fd = null_fd
+        self.limits = limits
+        self.log_line = log_line
+        self.log_event = log_event
         self.exec_context = ExecContext(log_line)
         self.children = Children(loop)
         self.exited: set[int] = set()
@@ -58,7 +62,8 @@ class ProcessContext:
 
     def release_finished(self) -> bool:
         """Close the descriptors of finished commands; return whether there were any."""
-        finished, self._finished = self._finished, []
+        finished = self._finished
+        self._finished = []
         for run in finished:
             if self.children.find_callback(run.pid) == run.on_exit:
                 self.children.forget(run.pid)

@@ -61,7 +61,8 @@ class CgroupKillDeadline:
         Raises:
             KernelError: cgroup.kill is missing (before Linux 5.14), or no descriptor is available.
         """
-        self.id, self.survives = number, survives
+        self.id = number
+        self.survives = survives
         self.name = leaf.name
         self.until: Ns = 0
         self.published = False
@@ -80,7 +81,9 @@ class CgroupKillDeadline:
     ) -> CgroupKillDeadline:
         """Restore a fence after a re-exec, taking ownership of `kill_fd`."""
         fence = cls.__new__(cls)
-        fence.id, fence.name, fence.kill_fd = number, name, kill_fd
+        fence.id = number
+        fence.name = name
+        fence.kill_fd = kill_fd
         fence.survives, fence.until, fence.published = bool(survives), until, bool(published)
         return fence
 
@@ -122,7 +125,9 @@ class FenceRegistry:
         `find_guard` returns the guard, starting one if necessary. `replace_guard` kills the guard,
         starts another and calls `renew_all`. Both raise KernelError if no guard can be started.
         """
-        self._find_guard, self._replace_guard, self._log_line = find_guard, replace_guard, log_line
+        self._find_guard = find_guard
+        self._replace_guard = replace_guard
+        self._log_line = log_line
         self._by_leaf: dict[int, CgroupKillDeadline] = {}
         self._last_id = 0
         self._requested_at: Ns = 0  # time of the oldest unacknowledged request
@@ -284,7 +289,8 @@ class FenceRegistry:
 
     def kill_all(self, reason: str) -> None:
         """Kill every fenced cgroup because no guard is available."""
-        fences, self._by_leaf = self._by_leaf, {}
+        fences = self._by_leaf
+        self._by_leaf = {}
         for fence in fences.values():
             self._kill(fence, reason)
 

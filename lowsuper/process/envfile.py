@@ -62,7 +62,8 @@ def read_bytes(path: str, uid: int) -> bytes:
     Raises:
         KernelError: The file is unreadable, untrusted or not a regular file.
     """
-    is_optional, path = path.startswith("-"), _locate(path)
+    is_optional = path.startswith("-")
+    path = _locate(path)
     try:
         fd = pathpolicy.open_log(path, "input", uid)
     except OSError as error:
@@ -121,7 +122,8 @@ def require_protected(path: str, exposed: bytes, *, is_other_user: bool) -> bool
     that root in a container has written, which is refused even without `is_other_user`.
     Return False for a missing optional file, which the caller must skip because it could appear.
     """
-    is_optional, path = path.startswith("-"), _locate(path)
+    is_optional = path.startswith("-")
+    path = _locate(path)
     is_mounted = is_in_container(path, exposed)
     if not (is_mounted or is_other_user):
         return True
@@ -182,7 +184,8 @@ def _read(fd: int, path: str, uid: int) -> bytes:
     if safepath.list_log_writers(fd) - {uid, os.geteuid()} and not _is_fixed(path):
         advice = "is a log with another user's output, in a path that other users can modify"
         raise KernelError(CALL, EPERM, path, advice)
-    parts, size = [], 0
+    parts = []
+    size = 0
     while chunk := os.read(fd, MAX_BYTES):
         parts.append(chunk)
         size += len(chunk)
@@ -240,7 +243,8 @@ def _read_quoted(text: str, lines: Iterator[tuple[int, str]], location: str) -> 
 
     `text` starts at the opening quote. `location` is FILE:LINE for error messages.
     """
-    quote, rest = text[0], text[1:]
+    quote = text[0]
+    rest = text[1:]
     inner: list[str] = []
     while (end := _find_closing_quote(rest, quote)) < 0:
         inner.append(rest + "\n")

@@ -40,7 +40,11 @@ if TYPE_CHECKING:
     from lowsuper.process.namespaces import NamespaceView
     from lowsuper.process.plan import SpawnPlan
 
-TIOCSPTLCK, TIOCGPTPEER = 0x40045431, 0x5441  # see ioctl_tty(2); Linux 4.13
+
+# See ioctl_tty(2); Linux 4.13.
+TIOCSPTLCK = 0x40045431
+TIOCGPTPEER = 0x5441
+
 PTMX = os.makedev(5, 2)
 _TERMINAL_FLAGS = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC
 
@@ -59,7 +63,8 @@ class ExecSession:
 
     def __init__(self, context: ProcessContext, on_outcome: Callable[[], None]) -> None:
         """`on_outcome` is called when the command has been executed or has failed to start."""
-        self._context, self._on_outcome = context, on_outcome
+        self._context = context
+        self._on_outcome = on_outcome
         self._stack = ExitStack()
         self.fds: list[int] = []  # for the client: the shim's channel, then each distinct stream
         self.pid = 0  # of the shim

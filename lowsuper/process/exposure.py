@@ -152,7 +152,8 @@ def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[Confi
 
 def check_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigProblem]:
     """Return an error for each redirected input, and a warning if a container can modify it."""
-    exposed, untrusted = list_exposed(spec), pack_untrusted(spec)
+    exposed = list_exposed(spec)
+    untrusted = pack_untrusted(spec)
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
     problems = []
     for each in dict.fromkeys(inputs) if exposed else ():
@@ -249,7 +250,8 @@ def require_image(daemon: DaemonSpec, exposed: bytes) -> None:
     """
     used = (x for x in paths.list_daemon_paths(daemon, is_root=True) if x.origin.key == "image")
     if exposed and (problem := next(_check(used, exposed), None)):
-        origin, advice = problem.origin, f"{problem.reason}; {problem.advice}"
+        origin = problem.origin
+        advice = f"{problem.reason}; {problem.advice}"
         raise KernelError(origin.key, EPERM, origin.value, advice)
 
 

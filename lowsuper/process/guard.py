@@ -65,7 +65,9 @@ class GuardProcess:
 
     def __init__(self, child: ChildProcess) -> None:
         """Take ownership of the child's pidfd and channel."""
-        self.pid, self.pidfd, self.channel_fd = child.pid, child.pidfd, child.channel_fd
+        self.pid = child.pid
+        self.pidfd = child.pidfd
+        self.channel_fd = child.channel_fd
         self._message = ffi.new("struct lowsuper_guard_msg *")
 
     def wait_ready(self, timeout_ms: int = 5000) -> bool:
@@ -170,7 +172,9 @@ class GuardProcess:
 
     def _send(self, op: int, domain: int, flags: int = 0, deadline: Ns = 0, fd: int = -1) -> None:
         message = self._message
-        message.op, message.id, message.deadline_ns = op, domain, deadline
+        message.op = op
+        message.id = domain
+        message.deadline_ns = deadline
         message.flags = flags
         result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
         if result == -EAGAIN and poll_fd(self.channel_fd, select.POLLOUT, TIMEOUT_MS):

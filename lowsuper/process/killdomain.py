@@ -71,8 +71,10 @@ class KillDomainManager:
 
         `self_write` is set later if children must move themselves into their cgroup.
         """
-        self._loop, self._spawner = context.loop, context.spawner
-        self._children, self._log_line = context.children, context.log_line
+        self._loop = context.loop
+        self._spawner = context.spawner
+        self._children = context.children
+        self._log_line = context.log_line
         self._tree: CgroupTree | None = None
         self._tried = self._delegated = self._controlled = False
         self.self_write = False
@@ -104,7 +106,8 @@ class KillDomainManager:
 
     def save_state(self) -> SavedKillDomainManager:
         """Return the state for `resume` after a re-exec."""
-        tree, guard = self._tree, self._guard
+        tree = self._tree
+        guard = self._guard
         return {
             "tried": self._tried,
             "controlled": self._controlled,
@@ -180,14 +183,16 @@ class KillDomainManager:
         )
         if not wanted:
             return
-        self._spec, self._tried = spec, True
+        self._spec = spec
+        self._tried = True
         try:
             if self._existing_tree is None:
                 trees.sweep_unlocked(f"{COMMAND_LINE}-")
                 self._tree = trees.open_tree(instance_id(spec))
                 killed = self._tree.sweep()
             else:
-                self._tree, killed = trees.CgroupTree(*self._existing_tree), 0
+                self._tree = trees.CgroupTree(*self._existing_tree)
+                killed = 0
         except trees.InstanceLockedError as error:
             holder = f"with pid {error.pid}" if error.pid else "in another pid namespace"
             raise InstanceRunningError(

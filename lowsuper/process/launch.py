@@ -50,7 +50,8 @@ class DaemonLauncher:
     """Starts the daemons of one master."""
 
     def __init__(self, spawner: Spawner, domains: KillDomainManager) -> None:
-        self._spawner, self._domains = spawner, domains
+        self._spawner = spawner
+        self._domains = domains
 
     def launch(
         self,

@@ -64,7 +64,9 @@ class ListenSockets:
         watcher: Callable[[], FileWatcher],
     ) -> None:
         """`started` returns the specification that each daemon was last started with."""
-        self._started, self._find_user, self._log_line = started, find_user, log_line
+        self._started = started
+        self._find_user = find_user
+        self._log_line = log_line
         self._listeners: dict[Endpoint, Listener] = {}
         self._persistent: set[Endpoint] = set()  # used by daemons that outlive the master
         self._displaced: set[Endpoint] = set()  # obsolete; their successors are not bound yet
@@ -180,7 +182,8 @@ class ListenSockets:
 
         Until then, the clients of a daemon that a deployment has not reached keep their access.
         """
-        before, self._owners = self._owners, {}
+        before = self._owners
+        self._owners = {}
         for daemon in self._started().values():
             for each in daemon.listen:
                 if each.endpoint.kind == "unix":

@@ -80,11 +80,13 @@ def _skip_env(argv: tuple[str, ...]) -> tuple[str, ...]:
 
 def _skip_env_options(argv: tuple[str, ...]) -> tuple[str, ...]:
     while argv and argv[0].startswith("-"):
-        word, argv = argv[0], argv[1:]
+        word = argv[0]
+        argv = argv[1:]
         if word == "--":
             break
         if word in ("-S", "--split-string") and argv:
-            word, argv = "-S" + argv[0], argv[1:]
+            word = "-S" + argv[0]
+            argv = argv[1:]
         if word.startswith(("-S", "--split-string=")):
             text = word.removeprefix("--split-string=").removeprefix("-S")
             if not ENV_SPECIAL_CHARACTERS.isdisjoint(text):

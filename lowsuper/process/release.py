@@ -22,7 +22,8 @@ def resolve_releases(spec: MasterSpec, start_directory: str) -> MasterSpec:
     """Return a configuration in which each daemon with `release` has its present directory."""
     hooks = find_hooks(spec, *HOOK_PHASES[: HOOK_PHASES.index("as-user") + 1])
     moves = (each.action.path for each in hooks if isinstance(each.action, ChangeDirectory))
-    base, exposed = os.path.join(start_directory, spec.chdir or "", *moves), b""
+    base = os.path.join(start_directory, spec.chdir or "", *moves)
+    exposed = b""
     if uses_images(spec):
         from lowsuper.process.exposure import pack
 
@@ -69,7 +70,8 @@ def _join(base: str, path: str) -> str:
 
 def _move_envfile(value: str, base: str, link: str, target: str) -> str:
     """Return an `envfile` that is in the release's directory, if it is below the link."""
-    optional, path = "-" * value.startswith("-"), _join(base, value.removeprefix("-"))
+    optional = "-" * value.startswith("-")
+    path = _join(base, value.removeprefix("-"))
     rest = path.removeprefix(f"{link}/")
     # The link's owner need not control a parent of the target, so the policy must see the link.
     if rest == path or ".." in rest.split("/"):

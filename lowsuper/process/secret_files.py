@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 CALL = "credential"
 MAX_BYTES = 1 << 20  # total per daemon, as in systemd
-FILE_MODE, DIRECTORY_MODE = 0o400, 0o500
+FILE_MODE = 0o400
+DIRECTORY_MODE = 0o500
 
 
 def read_credential(path: str, uid: int) -> bytes:

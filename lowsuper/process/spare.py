@@ -69,8 +69,11 @@ class SpareProcessPool:
 
         `prepare` returns a daemon's current start parameters, or None if descriptors are scarce.
         """
-        self._loop, self._launcher, self._children = context.loop, launcher, context.children
-        self._prepare, self._awaited = prepare, find_dependencies(spec)
+        self._loop = context.loop
+        self._launcher = launcher
+        self._children = context.children
+        self._prepare = prepare
+        self._awaited = find_dependencies(spec)
         self._scheduled: dict[str, tuple[Ns, DaemonSpec, RunId]] = {}  # the earliest first
         self._waiting: dict[str, SpareProcess] = {}
         self._exiting: dict[int, SpareProcess] = {}  # by pid
@@ -83,7 +86,8 @@ class SpareProcessPool:
     def schedule(self, spec: DaemonSpec, run: RunId) -> None:
         """Schedule a spare for the next run of a daemon that has just started."""
         self.drop(spec.name)
-        is_awaited, others = spec.name in self._awaited, len(self._scheduled) + len(self._waiting)
+        is_awaited = spec.name in self._awaited
+        others = len(self._scheduled) + len(self._waiting)
         if wants_spare(spec, run, has_dependents=is_awaited, spare_count=others):
             self._scheduled[spec.name] = self._loop.now() + MIN_UPTIME, spec, run
             self._set_timer()
@@ -160,7 +164,8 @@ class SpareProcessPool:
 
     def _on_exit(self, spare: SpareProcess) -> None:
         """Release the descriptors and cgroup of a spare that has exited."""
-        name, child = spare.spec.name, spare.child
+        name = spare.spec.name
+        child = spare.child
         if self._waiting.get(name) is spare:
             del self._waiting[name]
         self._exiting.pop(child.pid, None)

@@ -53,7 +53,8 @@ def monitor_command(pid: int, channel_fd: int, *, kill_orphans: bool = False) ->
     poller = poll()
     poller.register(channel_fd, POLLIN)
     poller.register(signal_fd, POLLIN)
-    caller_exited, timeout = False, -1
+    caller_exited = False
+    timeout = -1
     while True:
         ready = [fd for fd, _ in poller.poll(timeout)]
         if not ready:
@@ -69,7 +70,8 @@ def monitor_command(pid: int, channel_fd: int, *, kill_orphans: bool = False) ->
             if packet:
                 _signal_group(pid, int(packet))
                 continue
-            caller_exited, timeout = True, HANG_UP_MS
+            caller_exited = True
+            timeout = HANG_UP_MS
             poller.unregister(channel_fd)
             _signal_group(pid, _signal.SIGHUP)
             _signal_group(pid, _signal.SIGCONT)

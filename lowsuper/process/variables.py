@@ -55,7 +55,8 @@ def parse_foreign(
     earlier: Sequence[EnvChange] = (),
 ) -> list[EnvChange]:
     """Parse an `envfile` in the syntax of another program, or raise KernelError."""
-    text, path = data.decode("utf-8", "surrogateescape"), path.removeprefix("-")
+    text = data.decode("utf-8", "surrogateescape")
+    path = path.removeprefix("-")
     if syntax == "compose":
         values = parse_dotenv(text, path, variables, earlier)
     else:

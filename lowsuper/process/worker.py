@@ -80,9 +80,13 @@ class Worker:
             on_exit: Receives the wait status once, even after `close`. The status is reliable only
                 if `check_exit` is the callback in `process.children`.
         """
-        self._loop, self.pid, self._pidfd = loop, child.pid, child.pidfd
+        self._loop = loop
+        self.pid = child.pid
+        self._pidfd = child.pidfd
         self._channel = child.channel_fd
-        self._on_message, self._wake, self._exit_callback = on_message, wake, on_exit
+        self._on_message = on_message
+        self._wake = wake
+        self._exit_callback = on_exit
         os.set_blocking(self._channel, False)
         if on_exit is not None:
             loop.watch(self._pidfd, READ, self.check_exit)
@@ -155,4 +159,5 @@ class Worker:
 
     def _close_pidfd(self) -> None:
         self._loop.close_fd(self._pidfd)
-        self._pidfd, self._exit_callback = -1, None
+        self._pidfd = -1
+        self._exit_callback = None

@@ -39,7 +39,11 @@ if TYPE_CHECKING:
 RESPONSE_PREFIX = b"lowsuper-agent: "  # login scripts may also write to standard output
 SERVICE_DIRECTORIES = ("/vagrant", "/etc/lowsuper")
 LOCK_DIRECTORY = Path("/run/lowsuper-pytest")
-TCP_LISTEN, UNIX_LISTEN = "0A", ["00010000", "0001"]  # see proc_net(5)
+
+# See proc_net(5).
+TCP_LISTEN = "0A"
+UNIX_LISTEN = ["00010000", "0001"]
+
 OWNER_SEARCHES = 3  # a single search can miss a daemon that is forking
 ON_DISK = "/var/tmp"  # noqa: S108  # unlike /tmp, it is rarely in memory or emptied at boot
 INITIAL_PID_NAMESPACE = "pid:[4026531836]"  # PROC_PID_INIT_INO in Linux
@@ -211,7 +215,8 @@ def run_command(client: socket.socket) -> None:
     The client sends the NUL-separated arguments and then the input, each after a line with its
     size. It receives data after the lines `out SIZE` and `err SIZE`, and finally `exit STATUS`.
     """
-    lock, pipe = Lock(), subprocess.PIPE
+    lock = Lock()
+    pipe = subprocess.PIPE
 
     def copy(kind: bytes, stream: IO[bytes]) -> None:
         with suppress(OSError), stream:
@@ -330,7 +335,8 @@ class Agent:
 
     def __init__(self, cleanup: ExitStack) -> None:
         """Closing `cleanup` undoes everything."""
-        self._cleanup, self._launch = cleanup, ExitStack()
+        self._cleanup = cleanup
+        self._launch = ExitStack()
         self._suspended: set[str] = set()
         self._relays: dict[str, str] = {}
         self._running: tuple[Launched, ListenerTracker] | None = None

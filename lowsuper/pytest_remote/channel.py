@@ -36,7 +36,9 @@ class Channel:
             each.settimeout(None)  # override socket.setdefaulttimeout()
         self._child_sockets = stdin, stdout
         self.child_fds = stdin.fileno(), stdout.fileno()
-        self._lock, self._count, self._buffer = Lock(), 0, b""
+        self._lock = Lock()
+        self._count = 0
+        self._buffer = b""
         self.has_responded = False
 
     def close_child_fds(self) -> None:

@@ -59,7 +59,8 @@ class RemoteClient(Launched):
     def __init__(self, run: RemoteRun) -> None:
         """Connect through the forwarded control socket."""
         super().__init__(run.attributes["socket"], run.name)
-        self._run, self._overrides = run, run.overrides
+        self._run = run
+        self._overrides = run.overrides
         self._describe_run()
 
     def _describe_run(self) -> None:

@@ -91,12 +91,16 @@ class Forwards:
             directory: The value of %(run-dir).
             tcp: False if the guest shares the host's network, as some containers do.
         """
-        self._connection, self._root, self._tcp = connection, root, tcp
-        self._address, self._directory = address, directory
+        self._connection = connection
+        self._root = root
+        self._tcp = tcp
+        self._address = address
+        self._directory = directory
         self._shares_files = os.path.exists(directory)
         os.makedirs(directory, mode=0o700, exist_ok=self._shares_files)
         self._active: dict[Listener, str] = {}
-        self._lock, self._closing = Lock(), Event()
+        self._lock = Lock()
+        self._closing = Event()
         self._error: LaunchError | None = None
         self._thread = Thread(target=self._poll, name="lowsuper-forwards", daemon=True)
         self._thread.start()
@@ -113,7 +117,8 @@ class Forwards:
     def check(self) -> None:
         """Raise LaunchError if an update fails now or has failed since the previous check."""
         with self._lock:
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
             self._update()
         if error is not None:
             raise error

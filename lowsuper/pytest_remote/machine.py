@@ -73,7 +73,8 @@ class Machine:
         for path in self._paths:
             if not path.exists():
                 raise MachineError(f"lowsuper_copy: {path} does not exist")
-        self._config, self._host = config, host
+        self._config = config
+        self._host = host
         self._open(self._connect(None))
         return self._guest["pid"] != identify_namespace("pid")
 
@@ -91,7 +92,8 @@ class Machine:
 
     def _disconnect(self) -> None:
         self._close_forwards()
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
 
@@ -151,7 +153,8 @@ class Machine:
         # The run directory must have the same real path on both sides; see `Forwards`.
         if self._guest["on_disk"] == ON_DISK and os.access(ON_DISK, os.W_OK):
             options = {"_state": {"parent": ON_DISK}, **options}
-        self._files, self._saved_state = [*self._paths, Path(file)], None
+        self._files = [*self._paths, Path(file)]
+        self._saved_state = None
         self._arguments = {"file": file, "options": options, **arguments}
         for _ in range(PORT_RETRIES):
             with suppress(EphemeralPortError):
@@ -166,8 +169,10 @@ class Machine:
         except LaunchError as error:
             message = error.message.replace(self._root, "")
             raise LaunchError(error.code, message, error.daemons) from None
-        address, directory = attributes["address"], attributes["directory"]
-        self._synced, self._run_directory = self._copy.copied, directory
+        address = attributes["address"]
+        directory = attributes["directory"]
+        self._synced = self._copy.copied
+        self._run_directory = directory
         try:
             self._forwards = Forwards(
                 self._connection, self._root, address, directory, tcp=self._needs_tcp
@@ -190,7 +195,8 @@ class Machine:
         self._run_directory = ""
 
     def _stop(self, *, keep: bool) -> None:
-        forwards, self._forwards = self._forwards, None
+        forwards = self._forwards
+        self._forwards = None
         try:
             if forwards is not None:
                 forwards.close()
@@ -198,7 +204,8 @@ class Machine:
             self._call("stop", keep=keep)
 
     def _close_forwards(self) -> None:
-        forwards, self._forwards = self._forwards, None
+        forwards = self._forwards
+        self._forwards = None
         if forwards is not None:
             with suppress(LaunchError):  # the forwardings end with ssh
                 forwards.close()

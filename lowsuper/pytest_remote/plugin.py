@@ -69,7 +69,8 @@ class MachinePlugin:
 
     def __init__(self, config: pytest.Config, masters: list[Launched]) -> None:
         """Store the arguments. The client of the active launch is kept in `masters`."""
-        self._config, self._masters = config, masters
+        self._config = config
+        self._masters = masters
         self._ssh_config = self._host = self._login_error = ""
         self._guard: PidGuard | None = None  # set by the login
         self._channel = Channel()
@@ -98,7 +99,8 @@ class MachinePlugin:
         if hasattr(config, "workerinput"):
             self._ssh_config, self._host = config.workerinput[WORKER_KEY]
             return
-        machine, file = config.option.lowsuper_vagrant, config.option.lowsuper_ssh_config
+        machine = config.option.lowsuper_vagrant
+        file = config.option.lowsuper_ssh_config
         if file is None:
             text = query_vagrant(machine, config.rootpath).decode("utf-8", "surrogateescape")
             path = Path(self._call("save_config", text=text))

@@ -57,7 +57,8 @@ def _is_excluded(directory: Path) -> bool:
 
 def _translate_link(path: Path, roots: Sequence[Path]) -> str:
     """Return the target of a link's copy. An absolute path outside the project is the guest's."""
-    text, target = os.readlink(path), Path(os.path.realpath(path))
+    text = os.readlink(path)
+    target = Path(os.path.realpath(path))
     if os.path.isabs(text) and not _is_below(target, [root.resolve() for root in roots]):
         return text
     return os.path.relpath(target, path.parent.resolve())
@@ -90,7 +91,8 @@ class ProjectCopy:
         self, connection: Connection, destination: str, copied: dict[Path, Version]
     ) -> None:
         """Start with the files that the guest directory `destination` is known to have."""
-        self._connection, self._destination = connection, destination
+        self._connection = connection
+        self._destination = destination
         self.copied = copied  # replaced by `update`, but never changed
 
     def update(self, roots: Sequence[Path]) -> None:

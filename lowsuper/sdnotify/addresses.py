@@ -48,8 +48,10 @@ class NotifySockets:
         log_line: Callable[[str], None],
     ) -> None:
         """Start without any socket. See `NotifyServer` for `path` and `identity`."""
-        self._path, self._stable_address = path, make_stable_address(identity)
-        self._on_open, self._log_line = on_open, log_line
+        self._path = path
+        self._stable_address = make_stable_address(identity)
+        self._on_open = on_open
+        self._log_line = log_line
         self.bound: dict[str, _socket.socket] = {}  # by address
         self.random_address = ""
         self._has_warned = False

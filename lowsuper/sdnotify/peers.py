@@ -78,7 +78,9 @@ class NotifyPeer:
         self, spec: DaemonSpec, run: RunId, daemon_run: TrackedRun, *, adopted: bool
     ) -> None:
         """Create the initial state. `adopted` means that another master started the run."""
-        self.name, self.run, self.daemon_run = spec.name, run, daemon_run
+        self.name = spec.name
+        self.run = run
+        self.daemon_run = daemon_run
         self.is_smart = spec.pidfile is not None
         self.access_all = spec.notify_access == "all"
         self.configured_interval: Ns = spec.watchdog or 0

@@ -67,7 +67,8 @@ MAX_UNIDENTIFIED = 256
 _DISABLED = (0, (1 << 64) - 1)  # WATCHDOG_USEC values that disable the watchdog
 RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by a re-exec
 
-RELOADING, STOPPING = "reloading", "stopping"
+RELOADING = "reloading"
+STOPPING = "stopping"
 
 
 class NotifyServer:
@@ -94,7 +95,9 @@ class NotifyServer:
         status text or phase has changed.
         """
         self._loop = loop
-        self._post, self._log_line, self._on_change = post, log_line, on_change
+        self._post = post
+        self._log_line = log_line
+        self._on_change = on_change
         self._sockets = NotifySockets(path, identity, self._watch, log_line)
         self._peers = NotifyPeerTable(instance)
         self._window: Ns = 0  # start of the current rate limit window
@@ -188,7 +191,8 @@ class NotifyServer:
             self._peers.set_main(peer, *main)
             last_ping, peer.extended_deadline = self._deadlines.pop(spec.name, (0, 0))
             if last_ping:
-                peer.last_ping, peer.watchdog_armed = last_ping, True
+                peer.last_ping = last_ping
+                peer.watchdog_armed = True
                 peer.needs_first_ping = False
                 # Pings may have been dropped while no program was reading the socket.
                 earliest = self._loop.now() + min(peer.interval, RESUME_GRACE)
@@ -291,7 +295,8 @@ class NotifyServer:
         return self._loop.now() if peer.name in self._suspended else peer.last_ping
 
     def _ping_watchdog(self, peer: NotifyPeer) -> None:
-        peer.last_ping, peer.needs_first_ping = self._loop.now(), False
+        peer.last_ping = self._loop.now()
+        peer.needs_first_ping = False
         if not peer.interval:
             self._disarm_watchdog(peer)
         elif not peer.watchdog_armed:
@@ -314,7 +319,8 @@ class NotifyServer:
             return
         # A daemon that executes itself again, such as Puma, sends no pings until it is ready.
         interval = max(peer.interval, peer.reload_timeout if peer.phase == RELOADING else 0)
-        now, due = self._loop.now(), max(self._last_ping(peer), self._stalled_at) + interval
+        now = self._loop.now()
+        due = max(self._last_ping(peer), self._stalled_at) + interval
         if peer.access_all:  # the unidentified sender may have been one of its processes
             due = max(due, self._unidentified_at + peer.interval)
         if self._is_paused and due <= now < due + FLOOD_GRACE:
@@ -338,7 +344,9 @@ class NotifyServer:
             return
         started = now = self._loop.now()
         if started - self._window >= WINDOW:
-            self._window, self._spent, self._has_read_fds = started, 0, False
+            self._window = started
+            self._spent = 0
+            self._has_read_fds = False
         deadline = started + min(ITERATION_BUDGET, WINDOW_BUDGET - self._spent)
         self._peers.mark_stale()
         while now < deadline and self._receive_one(sock):
@@ -356,7 +364,9 @@ class NotifyServer:
             return
         started = self._loop.now()
         if started - self._window >= WINDOW:
-            self._window, self._spent, self._has_read_fds = started, 0, False
+            self._window = started
+            self._spent = 0
+            self._has_read_fds = False
         self._peers.mark_stale()
         for sock in self._sockets.bound.values():
             while (
@@ -494,7 +504,8 @@ class NotifyServer:
 
     def _change_phase(self, peer: NotifyPeer, phase: str) -> None:
         """Begin or end a reload. Either starts a new watchdog interval."""
-        before, peer.phase = peer.phase, phase
+        before = peer.phase
+        peer.phase = phase
         if phase != before and peer.watchdog_armed:
             self._disarm_watchdog(peer)
             self._ping_watchdog(peer)
@@ -518,7 +529,8 @@ class NotifyServer:
         The sender, `uid`, must not take over a command that runs as another user.
         """
         number = _parse_number(value) or 0
-        daemon_run, pid = peer.daemon_run, number
+        daemon_run = peer.daemon_run
+        pid = number
         is_command = is_from_command(daemon_run, number)
         if not is_command:  # commands may use the master's pid namespace
             pid = procfs.translate_pid(number, find_top_pid(daemon_run)) or number

@@ -23,9 +23,17 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.linux.loop import EventLoop
 
-BOOTING, READY, RELOADING, STOPPING = "booting", "ready", "reloading", "stopping"
+BOOTING = "booting"
+READY = "ready"
+RELOADING = "reloading"
+STOPPING = "stopping"
 
-KEY, WATCHDOG_KEY, RELAY_KEY = "parent", "parent watchdog", "parent relay"  # timer keys
+
+# Timer keys.
+KEY = "parent"
+WATCHDOG_KEY = "parent watchdog"
+RELAY_KEY = "parent relay"
+
 RETRY_DELAY: Ns = SECOND // 10
 MAIN_PID_TIMEOUT = 30.0  # seconds
 MAX_QUEUED = 16
@@ -62,7 +70,8 @@ class NotifyQueue:
 
     def attach(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
         """Set the event loop for retries and the callback for logging errors."""
-        self._loop, self._log_line = loop, log_line
+        self._loop = loop
+        self._log_line = log_line
 
     def close(self) -> None:
         """Close the socket."""
@@ -102,9 +111,12 @@ class NotifyClient:
             interval: The time between watchdog pings, or 0 for none.
             pid: The value for MAINPID=, or 0 to omit it.
         """
-        self._loop, self._outbox = loop, outbox
-        self._interval, self._pid = interval, pid
-        self._phase, self._status = BOOTING, ""
+        self._loop = loop
+        self._outbox = outbox
+        self._interval = interval
+        self._pid = pid
+        self._phase = BOOTING
+        self._status = ""
         if interval:
             self._ping_watchdog()
 
@@ -113,7 +125,8 @@ class NotifyClient:
         if (phase, status) == (self._phase, self._status):
             return
         entered = phase if phase != self._phase else ""
-        self._phase, self._status = phase, status
+        self._phase = phase
+        self._status = status
         text = os.fsencode(escape_unprintable(status))[:MAX_STATUS]
         match entered:
             case "ready":
@@ -155,7 +168,8 @@ def open_notify_client(
     if not address:
         return None
     pid = os.getpid()
-    watchdog_usec, watchdog_pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
+    watchdog_usec = environ.get("WATCHDOG_USEC", "")
+    watchdog_pid = environ.get("WATCHDOG_PID", "")
     is_valid = watchdog_usec.isdigit() and len(watchdog_usec) < 20
     is_ours = in_background or watchdog_pid in ("", str(pid))
     timeout = int(watchdog_usec) * 1000 if is_valid and is_ours else 0
@@ -208,7 +222,8 @@ class NotifyRelay:
 
     def attach(self, pid: int, loop: EventLoop, log_line: Callable[[str], None]) -> None:
         """Start forwarding messages from the master with this pid."""
-        self._pid, self._loop = pid, loop
+        self._pid = pid
+        self._loop = loop
         self._outbox.attach(loop, log_line)
         self._watch()
 

@@ -228,10 +228,8 @@ def _on_master_stopping(state: RunnerState, *, strict: bool) -> Result:
 
 
 def _on_master_exit(state: RunnerState, code: int) -> Result:
-    was_stopping, state = (
-        state.master_stopping,
-        state.replace(master_alive=False, master_stopping=False),
-    )
+    was_stopping = state.master_stopping
+    state = state.replace(master_alive=False, master_stopping=False)
     match state.phase:
         case "waiting":
             # Callers rely on the exit code for an invalid configuration.

@@ -130,7 +130,8 @@ class FragmentCache:
         self, view: DaemonSnapshot, render: Callable[[DaemonSnapshot], tuple[str, ...]]
     ) -> tuple[str, ...]:
         """Return a daemon's fragment, calling `render` if it is missing or stale."""
-        key, cached = view.key, self._previous.get(view.spec.name)
+        key = view.key
+        cached = self._previous.get(view.spec.name)
         if cached is None or cached[0] != key:
             cached = key, render(view)
         self._current[view.spec.name] = cached
@@ -138,7 +139,8 @@ class FragmentCache:
 
     def evict_unused(self) -> None:
         """Evict the fragments that were not used since the previous call."""
-        self._previous, self._current = self._current, {}
+        self._previous = self._current
+        self._current = {}
 
 
 class JsonPage:
@@ -161,7 +163,8 @@ class JsonPage:
         details = describe_daemon(view.spec, view.state, view.history, view.info)
         del details["current_uid"], details["current_gid"]  # only the control socket reads them
         command = details.pop("command")
-        restarts, pid = details.pop("restarts"), details.pop("pid")
+        restarts = details.pop("restarts")
+        pid = details.pop("pid")
         if isinstance(view.state, Up):  # even after a fork, because 0 means "not running"
             pid = view.state.pid
         respawns = restarts_done(view)
@@ -170,7 +173,8 @@ class JsonPage:
 
     def finish(self, instance: MasterSnapshot) -> bytes:
         """Return the complete JSON document and reset for the next one."""
-        texts, self._texts = self._texts, []
+        texts = self._texts
+        self._texts = []
         self._cache.evict_unused()
         head = {
             "version": lowsuper.__version__,
@@ -277,7 +281,8 @@ class MetricsPage:
     def finish(self, instance: MasterSnapshot) -> bytes:
         """Return the complete OpenMetrics document and reset for the next one."""
         lines, self._lines = self._lines, tuple([] for _ in _FAMILIES)
-        start_times, self._start_times = self._start_times, []
+        start_times = self._start_times
+        self._start_times = []
         self._cache.evict_unused()
         wall = instance.time - instance.now
         name = escape_label(instance.name)

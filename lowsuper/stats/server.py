@@ -93,7 +93,8 @@ class StatsConnection:
     __slots__ = ("data", "deadline", "extra_bytes", "is_done", "is_head", "out", "socket")
 
     def __init__(self, socket: _socket.socket, deadline: Ns) -> None:
-        self.socket, self.deadline = socket, deadline
+        self.socket = socket
+        self.deadline = deadline
         self.data = b""  # the request
         self.out = memoryview(b"")
         self.is_head = False  # an HTTP HEAD request
@@ -113,9 +114,12 @@ class StatsEndpoint:
             key: A unique prefix for event loop timer keys.
             render_page: Yields None after each batch of daemons, and finally the complete page.
         """
-        self._loop, self._key, self._render_page = loop, key, render_page
+        self._loop = loop
+        self._key = key
+        self._render_page = render_page
         self._acceptor: ConnectionAcceptor
-        self._timer, self._render_timer = (key, "clients"), (key, "page")
+        self._timer = (key, "clients")
+        self._render_timer = (key, "page")
         self._clients: dict[int, StatsConnection] = {}  # oldest first
         self._waiting: list[int] = []  # clients waiting for the page
         self._job: Iterator[bytes | None] | None = None
@@ -143,7 +147,8 @@ class StatsEndpoint:
 
     def set_page(self, page: StatsPage, *, http: bool) -> None:
         """Set the page to serve, and restart any rendering in progress."""
-        self._page, self._http = page, http
+        self._page = page
+        self._http = http
         if self._job is not None:
             self._job = self._render_page(page)
 
@@ -226,7 +231,8 @@ class StatsEndpoint:
                     return
         except Exception:
             self._job = None
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for fd in {*waiting} & self._clients.keys():
                 self._drop(fd)
             raise
@@ -236,7 +242,8 @@ class StatsEndpoint:
     def _send_page(self, body: bytes) -> None:
         header = self._format_header(len(body)) if self._http else b""
         response = header + body
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for fd in waiting:
             # Race: the client may have been dropped, and its descriptor reused by a queued client.
             client = self._clients.get(fd)
@@ -294,8 +301,11 @@ class StatsServer:
         watcher: FileWatcher,
         log_line: Callable[[str], None],
     ) -> None:
-        self._loop, self._master, self._supervisor = loop, master, supervisor
-        self._watcher, self._log_line = watcher, log_line
+        self._loop = loop
+        self._master = master
+        self._supervisor = supervisor
+        self._watcher = watcher
+        self._log_line = log_line
         self._owner = -1, -1
         self._endpoints: dict[str, tuple[Endpoint, int | None, StatsEndpoint]] = {}
 
@@ -341,9 +351,11 @@ class StatsServer:
         """Serve on the sockets inherited across a re-exec. `saved` comes from `save_state`."""
         self._owner = owner
         for option, configured in (("stats", spec.stats), ("metrics", spec.metrics)):
-            endpoint, mode = configured, spec.socket_mode
+            endpoint = configured
+            mode = spec.socket_mode
             if option in saved:
-                endpoint, mode = Endpoint(*saved[option][:4]), saved[option][4]
+                endpoint = Endpoint(*saved[option][:4])
+                mode = saved[option][4]
             if endpoint is not None and is_inherited(endpoint):
                 self._replace(option, endpoint, mode)
                 self._choose_page(option, spec)
@@ -377,11 +389,13 @@ class StatsServer:
 
     def _render_page(self, page: StatsPage) -> Iterator[bytes | None]:
         """Render a page, yielding None after each batch of daemons and finally the result."""
-        supervisor, master = self._supervisor, self._master
+        supervisor = self._supervisor
+        master = self._master
         waiting = find_waiting(supervisor.spec, supervisor.master)
         specs = supervisor.specs
         for number, name in enumerate(list(supervisor.states)):
-            spec, state = specs.get(name), supervisor.states.get(name)
+            spec = specs.get(name)
+            state = supervisor.states.get(name)
             if spec is None or state is None:
                 continue  # removed by a concurrent reload
             info = DaemonRuntimeInfo(
@@ -393,7 +407,8 @@ class StatsServer:
             page.add(DaemonSnapshot(spec, state, master.histories.get(name), info))
             if number % BATCH_SIZE == BATCH_SIZE - 1:
                 yield None
-        master_state, master_spec = supervisor.master, supervisor.spec
+        master_state = supervisor.master
+        master_spec = supervisor.spec
         boot = clock_gettime_ns(CLOCK_BOOTTIME)
         yield page.finish(
             MasterSnapshot(

@@ -22,7 +22,8 @@ class AlarmClock:
 
     def __init__(self, loop: EventLoop, on_alarm: Callable[[], None]) -> None:
         """Create a disarmed timerfd and register it with the event loop."""
-        self._loop, self._on_alarm = loop, on_alarm
+        self._loop = loop
+        self._on_alarm = on_alarm
         self._fd = native.timerfd_create(CLOCK_REALTIME)
         loop.watch(self._fd, READ, self._on_ready)
 

@@ -83,7 +83,9 @@ class DaemonScheduler:
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration. A daemon whose schedule is unchanged keeps its next run."""
-        before, zone, runs = self._specs, self._zone, self._next_runs
+        before = self._specs
+        zone = self._zone
+        runs = self._next_runs
         self._zone, self._zone_directory = _getenv(spec, "TZ"), _getenv(spec, "TZDIR")
         self._warned_about_zone = False
         self._specs = {each.name: each for each in spec.daemons if is_scheduled(each)}

@@ -185,7 +185,8 @@ def _check_restrictions(status: dict[str, str]) -> Iterator[ReportRow]:
 
 def _check_seccomp(status: dict[str, str]) -> ReportRow:
     """Check whether seccomp filters can be installed for daemons. See seccomp(2)."""
-    name, machine = "seccomp filters", os.uname().machine
+    name = "seccomp filters"
+    machine = os.uname().machine
     actions = _read_text("/proc/sys/kernel/seccomp/actions_avail")
     effect = "daemons with the seccomp key cannot start; jailed daemons get no default filter"
     if machine not in MACHINES:
@@ -274,7 +275,8 @@ def _check_tiocsti() -> ReportRow:
     legacy_tiocsti = read_number("/proc/sys/dev/tty/legacy_tiocsti")  # since Linux 6.2
     if legacy_tiocsti == 0:
         return ReportRow(name, OK, "TIOCSTI requires CAP_SYS_ADMIN")
-    observed, advice = "TIOCSTI is allowed", "sysctl dev.tty.legacy_tiocsti=0"
+    observed = "TIOCSTI is allowed"
+    advice = "sysctl dev.tty.legacy_tiocsti=0"
     if legacy_tiocsti != 1:
         observed += " (cannot be disabled before Linux 6.2)"
         advice = "enter only jails that you trust"
@@ -347,9 +349,11 @@ def _check_systemd_unit() -> ReportRow:
     settings = systemd.read_unit(unit, "KillMode", "Delegate")
     if not settings:
         return ReportRow(name, OK, f"{unit}; cannot read its settings with systemctl")
-    mode, delegate = settings.get("KillMode", ""), settings.get("Delegate", "")
+    mode = settings.get("KillMode", "")
+    delegate = settings.get("Delegate", "")
     observed = f"{unit}: KillMode={mode}, Delegate={delegate}"
-    effects, advice = [], []
+    effects = []
+    advice = []
     if mode not in ("process", "none"):
         effects.append("smart daemons are killed when the unit stops or restarts")
         advice.append("KillMode=process")

@@ -39,7 +39,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-OK, DEGRADED, MISSING = "ok", "degraded", "missing"
+OK = "ok"
+DEGRADED = "degraded"
+MISSING = "missing"
 TIMEOUT_MS = 5000
 WORKS = "works"
 
@@ -266,7 +268,8 @@ def read_number(path: str) -> int:
 
 def probe_spawn() -> Iterator[ReportRow]:
     """Probe the helper program and clone3, which are used to spawn daemons."""
-    name, fatal_effect = "helper program", "lowsuper cannot start"
+    name = "helper program"
+    fatal_effect = "lowsuper cannot start"
     try:
         spawner = Spawner()
     except OSError as error:
@@ -314,10 +317,13 @@ def probe_domains(rows: list[ReportRow]) -> Iterator[ReportRow]:
     yield cgroups.probe_controllers()
     pids = next(row for row in rows if row.name == "namespace pid")
     if cgroups.is_usable:
-        observed, reason = "cgroup", f"{cgroups.path} is usable"
-        state, effect = OK, ""
+        observed = "cgroup"
+        reason = f"{cgroups.path} is usable"
+        state = OK
+        effect = ""
     else:
-        observed, reason = "shim", f"no usable cgroup: {cgroups.problem}"
+        observed = "shim"
+        reason = f"no usable cgroup: {cgroups.problem}"
         state = DEGRADED
         effect = "each daemon runs under a small parent process that kills its leftover processes"
     ns_pid = "is available" if pids.state == OK else "is unavailable"
@@ -332,7 +338,8 @@ class _CgroupProbe:
     """Probes whether daemon cgroups can be created below the current cgroup."""
 
     def __init__(self) -> None:
-        self.path, self.problem = "", ""
+        self.path = ""
+        self.problem = ""
         self.is_usable = False
         self._can_clone_into: bool | None = None  # whether CLONE_INTO_CGROUP works
         self._controllers: list[str] = []
@@ -351,7 +358,8 @@ class _CgroupProbe:
             )
             return
         except OSError as error:
-            self.problem, self._advice = f"/proc: {error.strerror}", "mount /proc"
+            self.problem = f"/proc: {error.strerror}"
+            self._advice = "mount /proc"
             return
         self._controllers = _read_words(f"{self.path}/cgroup.controllers")
         outcome = run_probe(lambda: _try_child_cgroup(self.path), 2 * TIMEOUT_MS)

@@ -37,7 +37,8 @@ class IgnoredOptions:
     """Collects unknown and ignored options and reports them as grouped warnings."""
 
     def __init__(self, reading: RawConfig, problems: list[ConfigProblem]) -> None:
-        self._options, self._used = reading.options, reading.used
+        self._options = reading.options
+        self._used = reading.used
         self._rejected = {each.origin for each in reading.problems if each.is_error}
         self._problems = problems
         self._ignored: dict[str, dict[str, ConfigOrigin]] = {}  # by category, then by name
@@ -98,7 +99,8 @@ class IgnoredOptions:
         return option if len(kept) == len(items) else option.replace(value=format_items(kept))
 
     def _warn_needs_pidfile(self, origin: ConfigOrigin, daemon: str) -> None:
-        reason, advice = "has no effect without a pidfile", "add pidfile = FILE, or remove this key"
+        reason = "has no effect without a pidfile"
+        advice = "add pidfile = FILE, or remove this key"
         self._problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
 
     def finish(self) -> None:

@@ -20,9 +20,11 @@ _DIRECTORY = r"""(?x)
 def find_magic(origin: ConfigOrigin, *, is_path: bool) -> list[ConfigProblem]:
     """Warn about a magic variable that is left over in a line of edition 2."""
     if re.search(_DIRECTORY, origin.value):
-        name, advice = "%d", "write %(here)/ for the directory of the file"
+        name = "%d"
+        advice = "write %(here)/ for the directory of the file"
     elif is_path and "%n" in origin.value:
-        name, advice = "%n", "write the name of the file instead"
+        name = "%n"
+        advice = "write the name of the file instead"
     else:
         return []
     return [ConfigProblem(origin, f"{name} is literal in edition 2", "", advice, is_error=False)]
@@ -36,7 +38,8 @@ def find_literal(option: Option) -> list[ConfigProblem]:
         reason = f"${name} is not expanded"
         advice = f"write $({name}) to insert the master's variable"
     elif len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
-        reason, advice = "the quotes become part of the value", "remove them"
+        reason = "the quotes become part of the value"
+        advice = "remove them"
     elif _is_list(variable, value):
         reason = "only one variable is set; the text after the comma is part of its value"
         advice = "use one env line for each variable"

@@ -182,7 +182,8 @@ class DaemonBuilder:
         else:
             self._warn_if_lost(draft, key, option)
             if key.field != "env" or option.base:  # often numerous; only a template can fail later
-                origin, name = option.origin, key.names[0]
+                origin = option.origin
+                name = key.names[0]
                 draft.settings.append(origin if origin.key == name else origin.replace(key=name))
             self._set(draft, key, option.value, option.origin)
 

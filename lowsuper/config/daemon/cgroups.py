@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 UNLIMITED = ("max", "unlimited", "infinity", "none")
 PERIOD = 100_000  # microseconds; the kernel's default
-MIN_PERIOD, MAX_PERIOD = 1_000, 1_000_000  # period bounds; also the minimum quota
+MIN_PERIOD = 1_000  # also the minimum quota
+MAX_PERIOD = 1_000_000
 _MAX_VALUE = (1 << 63) - 1
 
 

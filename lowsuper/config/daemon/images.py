@@ -17,7 +17,8 @@ FILE_TRANSPORTS = ("oci", "oci-archive", "docker-archive", "dir", "sif", "tarbal
 _TRANSPORTS = ("docker", "docker-daemon", "containers-storage", "ostree", *FILE_TRANSPORTS)
 _HUB = "docker.io"
 DIGEST_PREFIX = "sha256:"
-SHORT_DIGEST_SIZE, DIGEST_SIZE = 12, 64
+SHORT_DIGEST_SIZE = 12
+DIGEST_SIZE = 64
 
 # Placeholders that `image.resolve` replaces with the values of the image.
 IMAGE_COMMAND = Command("", ("image",))
@@ -107,7 +108,8 @@ def add_images(
 ) -> MasterSpec:
     """Mark the settings that an image will provide, and append conflicts to `problems`."""
     in_image = spec.jail is not None and spec.jail.image is not None
-    daemons, origins = [], list(spec.origins)
+    daemons = []
+    origins = list(spec.origins)
     for daemon in spec.daemons:
         problems += [
             ConfigProblem(find_origin(daemon.name, key), reason, daemon.name, advice)

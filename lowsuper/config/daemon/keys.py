@@ -162,7 +162,8 @@ def parse_envfile(text: str) -> tuple[str, ...]:
 def parse_credential(text: str) -> tuple[Credential, ...]:
     """Parse a credential of the form `NAME:FILE`."""
     name, colon, path = text.partition(":")
-    name, path = name.strip(), path.strip()
+    name = name.strip()
+    path = path.strip()
     if not colon or not path or "\0" in path:
         raise ValueError("expected NAME:FILE")
     if name in ("", ".", "..") or "/" in name or not name.isprintable() or len(name) > 200:

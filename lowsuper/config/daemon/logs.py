@@ -16,9 +16,11 @@ if TYPE_CHECKING:
 
 MAX_BACKUPS = 999
 RING_BYTES = 256 * 1024
-MIN_RING_BYTES, MAX_RING_BYTES = 4096, 64 << 20
+MIN_RING_BYTES = 4096
+MAX_RING_BYTES = 64 << 20
 MIN_FILE_BYTES = 4096
-SYSLOG_SOCKET, JOURNAL_SOCKET = "/dev/log", "/run/systemd/journal/socket"
+SYSLOG_SOCKET = "/dev/log"
+JOURNAL_SOCKET = "/run/systemd/journal/socket"
 _STREAM_NAMES = ("stdout", "stderr", "null")
 _MASTER_LOG_KEYS = ("logto", "logto2", "daemonize", "daemonize2")
 _ROTATION_KEYS = ("log_maxsize", "log_max_age", "log_backups")
@@ -126,7 +128,8 @@ def apply_timestamps(spec: MasterSpec, problems: list[ConfigProblem]) -> MasterS
             return daemon
         if daemon.start != EARLY:
             return daemon.replace(log_timestamps=True)
-        origin, advice = daemon.origin.of_key("start", EARLY), "add log_timestamps = false"
+        origin = daemon.origin.of_key("start", EARLY)
+        advice = "add log_timestamps = false"
         reason = "log-timestamps does not apply to a daemon that starts before the master"
         problems.append(ConfigProblem(origin, reason, daemon.name, advice, is_error=False))
         return daemon

@@ -38,7 +38,8 @@ def add_networks(
 ) -> MasterSpec:
     """Add the connectors, which their members require, and append conflicts to `problems`."""
     networks: dict[str, list[DaemonSpec]] = {}
-    daemons, taken = [], {name for x in spec.daemons for name in (x.name, replica_set_of(x))}
+    daemons = []
+    taken = {name for x in spec.daemons for name in (x.name, replica_set_of(x))}
     for daemon in spec.daemons:
         conflicts = [*_find_conflicts(spec, daemon, taken)]
         problems += [

@@ -108,7 +108,8 @@ def find_conflicts(spec: MasterSpec) -> Iterator[tuple[str, str]]:
     for daemon in spec.daemons:
         if daemon.pidfile is None:
             continue
-        path, origin = normalize_path(directory, daemon.pidfile), daemon.origin
+        path = normalize_path(directory, daemon.pidfile)
+        origin = daemon.origin
         if path in in_use:
             yield daemon.name, in_use[path]
         else:

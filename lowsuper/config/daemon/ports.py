@@ -13,7 +13,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.read.requests import RequestGenerator
 
-PREFIX, FREE_PREFIX = "port:", "free-port:"
+PREFIX = "port:"
+FREE_PREFIX = "free-port:"
 RUN_DEFAULTS = {"run-address": "127.0.0.1", "run-dir": "/tmp"}  # noqa: S108  # as written in files
 """Default values of the placeholders that `lowsuper run` sets for each invocation."""
 DEFAULT = "default:"

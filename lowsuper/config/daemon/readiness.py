@@ -76,7 +76,8 @@ def parse_dependencies(text: str) -> tuple[str, ...]:
 def parse_ready(text: str) -> ProbeSpec:
     """Parse a readiness probe of the form `KIND[:TARGET]`."""
     kind, colon, target = text.strip().partition(":")
-    kind, target = kind.strip().lower(), target.strip()
+    kind = kind.strip().lower()
+    target = target.strip()
     if kind not in KINDS:
         suggestion = nearest_name(kind, KINDS)
         hint = f"; did you mean {suggestion}?" if suggestion else f"; expected {_READY_SYNTAX}"
@@ -369,7 +370,8 @@ def _check_cycles(
         nodes = frozenset(node_of[name] for name, _ in steps)
         if nodes not in reported:
             reported.add(nodes)
-            first, other = by_name[steps[0][0]], steps[0][1]
+            first = by_name[steps[0][0]]
+            other = steps[0][1]
             key = next(
                 key for key in ("requires", "wants", "after") if other in getattr(first, key)
             )

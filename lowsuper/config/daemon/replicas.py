@@ -41,14 +41,17 @@ def find_problems(
             continue
         name = replica_set_of(daemon)
         if name in taken:
-            reason, advice = f"another daemon or group is named {name}", "rename one of them"
+            reason = f"another daemon or group is named {name}"
+            advice = "rename one of them"
         elif len(daemon.name) > MAX_NAME_LENGTH:
             reason = f"replica names would exceed {MAX_NAME_LENGTH} characters"
             advice = "use a shorter name"
         elif daemon.start == ON_DEMAND:
-            reason, advice = "conflicts with start = on-demand", "remove one of them"
+            reason = "conflicts with start = on-demand"
+            advice = "remove one of them"
         elif any(each.name == VARIABLE for each in daemon.env):
-            reason, advice = f"conflicts with env = {VARIABLE}=...", "rename that variable"
+            reason = f"conflicts with env = {VARIABLE}=..."
+            advice = "rename that variable"
         else:
             continue
         yield ConfigProblem(find_origin(daemon.name, "replicas"), reason, name, advice)

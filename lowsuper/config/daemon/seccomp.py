@@ -127,12 +127,11 @@ def parse_calls(text: str, path: str, problems: list[ConfigProblem]) -> tuple[st
         if word == INCLUDE_DEFAULT or word.removeprefix("-") in names:
             rules.append(word)
             continue
-        reason, advice = "unknown system call", ""
+        reason = "unknown system call"
+        advice = ""
         if len(word.split()) > 1:
-            reason, advice = (
-                "expected a single system call name",
-                "put each name on a separate line",
-            )
+            reason = "expected a single system call name"
+            advice = "put each name on a separate line"
         elif suggestion := nearest_name(word.removeprefix("-"), names):
             advice = f"did you mean {suggestion}?"
         problems.append(ConfigProblem(ConfigOrigin(path, number, word, ""), reason, "", advice))

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.values import EnvChange
 
-VARIABLE, DOLLAR = "\ufdd2", "\ufdd3"  # the start of a variable, and a literal dollar sign
+VARIABLE = "\ufdd2"  # the start of a variable
+DOLLAR = "\ufdd3"  # a literal dollar sign
 _NAME_START = "_abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 _NAME_CHARACTERS = f"{_NAME_START}0123456789"
 _MAX_DEPTH = 32  # of the lines that refer to later ones
@@ -39,7 +40,8 @@ def mark(assignment: str) -> str:
     if quote == "'" or not name.endswith("="):
         return name + value
     parts: list[str] = []
-    text, start = name + value, 0
+    text = name + value
+    start = 0
     for begin, end in find_references(text, "@"):  # the variables of a command are its shell's
         parts += _mark_text(text[start:begin], "@("), text[begin:end]
         start = end

@@ -15,7 +15,8 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
     lines: list[list[str]] = []  # the parts of each line
     issues: list[SyntaxIssue] = []
     parts: list[str] = []  # of the value that can be continued
-    key_indent, in_daemon = 0, False
+    key_indent = 0
+    in_daemon = False
     for number, raw in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
         line = raw.strip(_BLANKS)
         indent = len(raw[: raw.find(line)].expandtabs())
@@ -36,7 +37,8 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
             in_daemon = line[1:].lstrip().startswith(DAEMON_PREFIX)
         name, equals, _ = line.partition("=")
         has_value = equals and not line.startswith("[") and not is_block_line(name.strip())
-        parts, key_indent = lines[-1] if in_daemon and has_value else [], indent
+        parts = lines[-1] if in_daemon and has_value else []
+        key_indent = indent
     return "\n".join(map(_join, lines)), issues
 
 
@@ -80,7 +82,8 @@ def remove_comments(text: str, mark: str) -> str:
 
 def _find_closing(text: str, opening: int) -> int:
     """Return the offset of the quote that closes the one at `opening`, or else `opening`."""
-    quote, position = text[opening], opening + 1
+    quote = text[opening]
+    position = opening + 1
     while position < len(text):
         if text[position] == quote:
             return position

@@ -318,7 +318,8 @@ def _read_users(
     An unusable `namespace-user` is an error, not a warning, because users rely on it for security.
     `method` is the option that creates the jail, or "" without a jail.
     """
-    users, problems = None, []
+    users = None
+    problems = []
     for option in options.get("users", ()):
         try:
             users = parse_users(option.value)

@@ -185,7 +185,8 @@ class LegionBuilder:
     # Per-legion settings.
 
     def _add_node(self, name: str, rest: str, _option: Option) -> None:
-        legion, node = self._legions[name], parse_address(rest)
+        legion = self._legions[name]
+        node = parse_address(rest)
         if legion.address is not None and legion.address.kind != node.kind:
             family = "IPv6" if legion.address.kind == "udp6" else "IPv4"
             raise ValueError(
@@ -500,7 +501,8 @@ def is_multicast(address: Endpoint) -> bool:
 
 def parse_servers(text: str) -> tuple[str, ...]:
     """Parse comma-separated etcd URLs; a URL without a scheme inherits the previous scheme."""
-    scheme, urls = "", []
+    scheme = ""
+    urls = []
     for part in text.split(","):
         head, slashes, rest = part.partition("://")
         if slashes:

@@ -76,9 +76,11 @@ def parse_mount(text: str) -> tuple[Mount, ...]:
     """Parse a mount of the form `SOURCE:TARGET:TYPE[:OPTIONS]`; SOURCE may contain colons."""
     parts = text.split(":")
     for index in range(1, len(parts) - 1):
-        target, fstype = parts[index], parts[index + 1]
+        target = parts[index]
+        fstype = parts[index + 1]
         if target.startswith("/") and fstype and "/" not in fstype:
-            source, options = ":".join(parts[:index]), ":".join(parts[index + 2 :])
+            source = ":".join(parts[:index])
+            options = ":".join(parts[index + 2 :])
             break
     else:
         raise ValueError(
@@ -91,7 +93,8 @@ def parse_mount(text: str) -> tuple[Mount, ...]:
         )
     if not source:
         raise ValueError("missing source; specify a device, or any name for a virtual filesystem")
-    flags, data = 0, []
+    flags = 0
+    data = []
     for option in filter(None, options.split(",")):
         if option in MOUNT_FLAGS:
             flags |= MOUNT_FLAGS[option]
@@ -255,7 +258,8 @@ def read_machine(
             continue
         key = NAMES.get(normalize(option.name))
         if key is None:
-            reason, suggestion = "unknown [machine] key", suggest(option.name, list(NAMES))
+            reason = "unknown [machine] key"
+            suggestion = suggest(option.name, list(NAMES))
             problems.append(ConfigProblem(option.origin, reason, advice=suggestion))
         elif has_unknown(option.value):
             reason = "not checked because the value comes from a command"

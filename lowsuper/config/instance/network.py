@@ -21,14 +21,17 @@ if TYPE_CHECKING:
     Interface = IPv4Interface | IPv6Interface
 
 LINK_OPTION = "namespace-net-link"
-VETH, MACVLAN = "veth", "macvlan"
+VETH = "veth"
+MACVLAN = "macvlan"
 KINDS = (VETH, MACVLAN)
 PLAIN = "plain"  # an existing host interface
 MAX_NAME_LENGTH = 15
 """Maximum length of an interface name in bytes: IFNAMSIZ minus the NUL."""
 
 _RESERVED = ("all", "default", "lo")  # the first two are directories of /proc/sys/net
-_MIN_MTU, _MIN_MTU_IPV6, _MAX_MTU = 68, 1280, 65535
+_MIN_MTU = 68
+_MIN_MTU_IPV6 = 1280
+_MAX_MTU = 65535
 
 
 def parse_link_name(text: str) -> str:
@@ -265,7 +268,8 @@ def add_network(
 
     `options` has the keys `links` and `netns`; the last `netns` option wins.
     """
-    names, links = options.get("netns", ()), options.get("links", ())
+    names = options.get("netns", ())
+    links = options.get("links", ())
     if jail is None:
         reason = "has no effect without the namespace option"
         return None, [
@@ -274,7 +278,8 @@ def add_network(
     if names:
         return _join_network(jail, names[-1], links)
     if not jail.net:
-        reason, advice = "requires a private network namespace", "set namespace-net = true"
+        reason = "requires a private network namespace"
+        advice = "set namespace-net = true"
         return jail, [ConfigProblem(each.origin, reason, advice=advice) for each in links]
     parsed_links, problems = read_links(links)
     return jail.replace(links=parsed_links), problems

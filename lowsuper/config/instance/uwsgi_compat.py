@@ -47,7 +47,8 @@ class UwsgiCompatOptions:
         for name in option.value.replace(",", " ").split():
             row = options.find_row(name)
             if row is None:
-                reason, suggestion = f"unknown option {name}", suggest(name, list(options.NAMES))
+                reason = f"unknown option {name}"
+                suggestion = suggest(name, list(options.NAMES))
                 self._problems.append(ConfigProblem(option.origin, reason, advice=suggestion))
             else:
                 self._ignored.update(row.names)

@@ -91,7 +91,8 @@ class _ArgumentParser:
             return
         is_known = name in self._declared or options.is_option(name)
         if not is_known and (full := self._complete(name)):
-            name, is_known = full, True
+            name = full
+            is_known = True
         if name in _COMMANDS:
             reason = "unsupported uWSGI control command"
             self._error(argument, reason, f"use {_COMMANDS[name]}")

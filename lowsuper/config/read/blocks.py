@@ -76,7 +76,8 @@ class BlockState:
             self._problems.append(
                 ConfigProblem(opener.origin, "blocks cannot be nested, as in uWSGI")
             )
-        self._nested, self._skips_end = opener.origin, True
+        self._nested = opener.origin
+        self._skips_end = True
 
     def set_aside(self, keyword: str, option: Option) -> bool:
         """Return whether a line is no marker: as in uWSGI, `end = 10` can define a placeholder."""
@@ -117,7 +118,8 @@ class BlockState:
 
     def suspend(self) -> OpenBlock | None:
         """Leave the open block for a file or section, and return it for `close`."""
-        outer, self._open = self._open, None
+        outer = self._open
+        self._open = None
         return outer
 
     def close(self, reason: str, advice: str = "", outer: OpenBlock | None = None) -> None:

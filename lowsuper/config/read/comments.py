@@ -66,15 +66,11 @@ class InlineCommentChecker:
         For a user or group name (`is_name`), this is an error.
         """
         if has_comment(option.value):
-            reason, advice = (
-                "the inline comment is treated as part of the value, as in uWSGI",
-                ADVICE,
-            )
+            reason = "the inline comment is treated as part of the value, as in uWSGI"
+            advice = ADVICE
         elif len(option.value) > 1 and option.value[0] == option.value[-1] in ("'", '"'):
-            reason, advice = (
-                "the quotes are treated as part of the value, as in uWSGI",
-                "remove them",
-            )
+            reason = "the quotes are treated as part of the value, as in uWSGI"
+            advice = "remove them"
         else:
             return
         self._problems.append(

@@ -19,7 +19,8 @@ class CustomOptions:
     """Stores and expands the options defined with `declare-option`."""
 
     def __init__(self, problems: list[ConfigProblem], budget: SizeBudget) -> None:
-        self._problems, self._budget = problems, budget
+        self._problems = problems
+        self._budget = budget
         self._templates: dict[str, str] = {}
         self.used: set[str] = set()
 

@@ -46,7 +46,8 @@ class ExpandError(ValueError):
 
     def __init__(self, reason: str, advice: str = "", quoted: str = "") -> None:
         super().__init__(reason)
-        self.reason, self.advice = reason, advice
+        self.reason = reason
+        self.advice = advice
         self.quoted = quoted  # the part of `reason` that is taken from the value
 
 
@@ -172,7 +173,8 @@ def replace_files(option: Option, budget: SizeBudget) -> RequestGenerator[str]:
         ExpandError: A source cannot be read, or the result is too long.
     """
     parts: list[str] = []
-    value, start = option.value, 0
+    value = option.value
+    start = 0
     is_name = option.name == "env" and "=" not in value.partition("@(")[0]
     daemon = "" if is_name else option.daemon
     for begin, end in find_references(value, "@"):
@@ -206,7 +208,8 @@ def _to_number(text: str) -> int:
 def _apply_operator(operator: str, left: str, right: str) -> str:
     if not operator:
         return left + right
-    left_number, right_number = _to_number(left), _to_number(right)
+    left_number = _to_number(left)
+    right_number = _to_number(right)
     if operator == "+":
         return str(left_number + right_number)
     if operator == "-":

@@ -39,7 +39,9 @@ class Expander:
         self._options = all_options
         self._report = report
         self._find_variable = find_variable
-        self._budget, self._edition, self._doubled = all_options.budget, edition, doubled
+        self._budget = all_options.budget
+        self._edition = edition
+        self._doubled = doubled
         self._ports: dict[str, str] = {}  # see `ports.look_up`
         self._start_directory: str | None = None  # only if a value refers to it
         self._unset: set[str] = set()  # unset environment variables already reported
@@ -77,7 +79,8 @@ class Expander:
     def expand_path(self, option: Option) -> str:
         """Expand the path of a condition or loop in edition 2, with what is known at its line."""
         assert self._edition is not None
-        edition, option = self._edition, option.replace(fixed=False)
+        edition = self._edition
+        option = option.replace(fixed=False)
         self._budget.charge(4 * len(self._options.items))
         declared = edition.index_placeholders(self._options.items)
 

@@ -42,7 +42,9 @@ class FormatError(ValueError):
 
     def __init__(self, line: int, reason: str, advice: str = "") -> None:
         super().__init__(reason)
-        self.line, self.reason, self.advice = line, reason, advice
+        self.line = line
+        self.reason = reason
+        self.advice = advice
 
 
 class _YamlSyntaxError(FormatError):
@@ -172,7 +174,8 @@ def _parse_yaml(text: str) -> Iterator[Section]:
     if sum(len(node.value) for _, node in top.value if node.id == "mapping") > _MAX_YAML_NODES:
         raise FormatError(0, f"aliases expand to too many YAML nodes (limit: {_MAX_YAML_NODES})")
     for name, node in top.value:
-        section, number = _key_text(name), name.start_mark.line + 1
+        section = _key_text(name)
+        number = name.start_mark.line + 1
         if node.id == "mapping":
             yield number, section, (each for pair in node.value for each in _read_yaml(*pair))
         else:
@@ -184,7 +187,8 @@ def _normalize_yaml(text: str) -> str:
 
     uWSGI allows unquoted values that start with `%` or `@`, and extra indentation in blocks.
     """
-    lines, indent = text.split("\n"), ""
+    lines = text.split("\n")
+    indent = ""
     for position, line in enumerate(lines):
         bare = line.strip()
         blanks = line[: line.find(bare)].expandtabs()
@@ -205,7 +209,8 @@ def _normalize_yaml(text: str) -> str:
 
 
 def _read_yaml(name: Any, node: Any) -> Iterator[Entry]:  # noqa: ANN401  # PyYAML has no types
-    key, items = _key_text(name), node.value if node.id == "sequence" else [node]
+    key = _key_text(name)
+    items = node.value if node.id == "sequence" else [node]
     for item in items:
         number = item.start_mark.line + 1
         if item.id != "scalar" or name.id != "scalar":
@@ -225,7 +230,8 @@ class _JsonScanner:
 
         self._text = text
         self._decoder = JSONDecoder()
-        self._counted, self._line = 0, 1
+        self._counted = 0
+        self._line = 1
 
     def find_line(self, offset: int) -> int:
         """Return the line number of an offset. Offsets must not decrease between calls."""
@@ -351,14 +357,17 @@ class _XmlReader:
         self._parser.Parse(text.encode("utf-8", "surrogateescape"), True)
 
     def _reject_entity(self, name: str, *_: object) -> None:
-        line, reason = self._parser.CurrentLineNumber, f"unsupported XML entity declaration {name}"
+        line = self._parser.CurrentLineNumber
+        reason = f"unsupported XML entity declaration {name}"
         raise FormatError(line, reason, "replace the entity with its text")
 
     def _open(self, name: str, attributes: dict[str, str]) -> None:
         self._path.append(name)
-        depth, number = len(self._path), self._parser.CurrentLineNumber
+        depth = len(self._path)
+        number = self._parser.CurrentLineNumber
         if self._depth and depth == self._depth:
-            self._key, self._number = name, number
+            self._key = name
+            self._number = number
         elif self._depth and self._key != "app":
             raise FormatError(
                 number, f"{self._key} must contain only text", "write &lt; for a literal <"
@@ -381,7 +390,8 @@ class _XmlReader:
             key = "mount" if self._key == "app" else self._key
             self.lines.append(ConfigLine(self._number, self.headers[-1][1], key, value, not value))
         elif self._depth and depth == self._depth - 1:
-            self._depth, self._is_done = 0, True
+            self._depth = 0
+            self._is_done = True
         self._texts.clear()
 
 

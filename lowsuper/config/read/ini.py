@@ -19,7 +19,10 @@ _BLANKS = " \t\r"
 _COMMENT_MARKS = frozenset(";#\"'")
 
 
-INI, YAML, JSON, XML = "ini", "yaml", "json", "xml"
+INI = "ini"
+YAML = "yaml"
+JSON = "json"
+XML = "xml"
 
 FORMATS = {
     **dict.fromkeys(("ini", "config", "include", "inherit"), ""),
@@ -171,7 +174,8 @@ def expand_magic(line: str, magic: dict[str, str]) -> tuple[str, list[str]]:
         return line, []
     parts: list[str] = []
     unknown: list[str] = []
-    start, offset = 0, line.find("%")
+    start = 0
+    offset = line.find("%")
     while offset >= 0:
         char = line[offset + 1 : offset + 2]
         parts.append(line[start:offset])
@@ -198,7 +202,8 @@ def _find_unintended_magic(raw: str) -> tuple[str, str]:
     """Return the text and a warning if a line seems to use a magic variable by accident."""
     offset = raw.find("%")
     while offset >= 0:
-        char, after = raw[offset + 1 : offset + 2], raw[offset + 2 : offset + 3]
+        char = raw[offset + 1 : offset + 2]
+        after = raw[offset + 2 : offset + 3]
         name = raw[offset : offset + 3]
         if char.isdigit() and after in _HEX and after:
             return name, "is read as a magic variable followed by another character"
@@ -213,7 +218,8 @@ def _find_unintended_magic(raw: str) -> tuple[str, str]:
 
 def _guess_value(raw: str, offset: int) -> str:
     """Say whether the text around a magic variable looks like a password or a date format."""
-    before, rest = raw[max(0, offset - _CONTEXT) : offset], raw[offset : offset + _CONTEXT]
+    before = raw[max(0, offset - _CONTEXT) : offset]
+    rest = raw[offset : offset + _CONTEXT]
     if rest[1] in "dD" and before[-1:] in "= " and (rest[2:3].isalpha() or rest[2:4] in ("", "..")):
         return ""  # the start of a path
     text = " ".join(before.lower().replace(" = ", "=").split(" ")[-2:])

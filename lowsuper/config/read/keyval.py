@@ -28,7 +28,9 @@ def _split(text: str) -> list[_RawItem]:
         return [_RawItem(part, part.find("=")) for part in text.split(",")]
     parts: list[_RawItem] = []
     current: list[str] = []
-    equals, quote, escaped = -1, "", False
+    equals = -1
+    quote = ""
+    escaped = False
     for char in text:
         if escaped:
             current.append(char)
@@ -39,7 +41,8 @@ def _split(text: str) -> list[_RawItem]:
             continue
         if char == "," and not quote:
             parts.append(_RawItem("".join(current), equals))
-            current, equals = [], -1
+            current = []
+            equals = -1
             continue
         if char == "=" and equals < 0 and not quote:
             equals = len(current)
@@ -68,7 +71,8 @@ def parse_items(text: str) -> list[KeyValueItem]:
         if part.equals < 0:
             items.append(KeyValueItem(part.text.strip(), None, blank))
         else:
-            key, value = part.text[: part.equals], part.text[part.equals + 1 :]
+            key = part.text[: part.equals]
+            value = part.text[part.equals + 1 :]
             items.append(KeyValueItem(key.strip(), value.strip(), blank))
     return items
 

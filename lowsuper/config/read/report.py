@@ -51,7 +51,8 @@ class ReadReport:
             lines = by_number.get(issue.number, [])
             if issue.number not in is_public:
                 is_public[issue.number] = bool(lines) and all(map(secrets.is_public, lines))
-            text, reason = issue.text, issue.reason
+            text = issue.text
+            reason = issue.reason
             if not is_public[issue.number] and not secrets.is_known(text):
                 text = (lines[0].shown_key or lines[0].key) if len(lines) == 1 else ""
                 reason = reason.replace(issue.quoted, secrets.HIDDEN) if issue.quoted else reason

@@ -33,7 +33,8 @@ def distribute(lines: Sequence[Option], problems: list[ConfigProblem]) -> Iterat
     started: set[tuple[str, int]] = set()
     for option in others:
         yield option
-        name, replica = option.daemon, option.replica
+        name = option.daemon
+        replica = option.replica
         if name in own and (name, replica) not in started:  # the daemon's first header
             started.add((name, replica))
             defaults = [*common, *(x for section in listed[name] for x in section if x.name)]

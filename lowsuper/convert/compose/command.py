@@ -41,11 +41,13 @@ def convert_command(values: ServiceValues, parts: list[Value]) -> str:
         words = [word for part in parts for word in _as_templates(values, part)]
         if not words:
             return ""
-        text, mode = shlex.join(map(values.template, words)), "words"
+        text = shlex.join(map(values.template, words))
+        mode = "words"
         if "${#" not in text and not find_variables(text):
             plain = join([expand(word, {}) for word in words])
             if not parse_command(plain).shell:
-                text, mode = plain, ""
+                text = plain
+                mode = ""
     values.daemon.set("command", text)
     if mode:
         values.daemon.set("expand_command", mode)
@@ -150,7 +152,8 @@ def convert_healthcheck(
     `health` is omitted for a service without a restart policy: a failed check would stop the daemon
     permanently, whereas Compose leaves an unhealthy container running.
     """
-    daemon, options = values.daemon, as_mapping(value)
+    daemon = values.daemon
+    options = as_mapping(value)
     test = options.get("test")
     words = ["CMD-SHELL", test] if isinstance(test, str) else [*map(as_text, as_list(test))]
     if values.flag("disable", options.get("disable")) or words == ["NONE"]:

@@ -159,11 +159,13 @@ def loses_privacy(service: Mapping, variables: dict[str, str]) -> bool:
 
 def find_conflicts(ports: dict[str, set[PortRange]]) -> Iterator[tuple[str, str, str]]:
     """Yield two services and a port that both need, given the ports of each service."""
-    holder, held = "", ("", 0)  # the protocol and the highest port so far
+    holder = ""
+    held = ("", 0)  # the protocol and the highest port so far
     for (protocol, first, last), name in sorted(
         (each, name) for name, ranges in ports.items() for each in ranges
     ):
         if (protocol, first) <= held and name != holder:
             yield name, holder, f"{first}/{protocol}"
         if (protocol, last) > held:
-            holder, held = name, (protocol, last)
+            holder = name
+            held = (protocol, last)

@@ -73,7 +73,8 @@ def merge(base: Value, override: Value, key: str = "") -> Value:
     if key == "depends_on" and isinstance(override, list):  # a short entry resets the condition
         return as_mapping(base) | as_mapping(override)
     if key in _NORMALIZERS and base is not None:
-        base, override = _NORMALIZERS[key](base), _NORMALIZERS[key](override)
+        base = _NORMALIZERS[key](base)
+        override = _NORMALIZERS[key](override)
     if isinstance(override, dict):
         inherited = base if isinstance(base, dict) else {}
         names = {name: name for name in override}  # equal, but with the overriding location
@@ -161,7 +162,8 @@ class ProjectReader:
         service = as_mapping(as_mapping(self._load(path)["services"])[name])
         extends = service.get("extends")
         options = extends if isinstance(extends, dict) else {"service": extends}
-        base, file = options.get("service"), options.get("file")
+        base = options.get("service")
+        file = options.get("file")
         other = _resolve_path(path, file) if isinstance(file, str) else path
         if isinstance(base, str) and self._load(other):
             is_circular = self._services.get((other, base), service) is None

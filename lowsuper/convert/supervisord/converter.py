@@ -113,7 +113,8 @@ def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
     Raises:
         ConvertError: The configuration is invalid.
     """
-    parser, config = Parser(), ConvertedConfig(os.path.dirname(path))
+    parser = Parser()
+    config = ConvertedConfig(os.path.dirname(path))
     config.count_file(text)
     parser.add_file(text, path)
     include = parser.section("include", config)
@@ -145,7 +146,8 @@ def _report_parent(config: ConvertedConfig, path: str, read_matching: GlobReader
     """Report the settings that programs inherit from a main file that includes `path`."""
     directory = os.path.dirname(path)
     for place in dict.fromkeys((directory, os.path.dirname(directory), "/etc")):
-        parser, main = Parser(), os.path.join(place, "supervisord.conf")
+        parser = Parser()
+        main = os.path.join(place, "supervisord.conf")
         try:
             for name, content in read_matching(glob.escape(main)):
                 parser.add_file(content, name)
@@ -189,7 +191,8 @@ class _SupervisordConverter:
     """Single-use converter for one supervisord configuration."""
 
     def __init__(self, parser: Parser, config: ConvertedConfig) -> None:
-        self._parser, self._config = parser, config
+        self._parser = parser
+        self._config = config
         self._groups: dict[str, dict[str, int]] = {}  # program -> its groups and their priorities
         self._priorities: dict[str, tuple[int, int]] = {}  # daemon -> (group, program) priority
         self._nofile_limit = 0
@@ -221,7 +224,8 @@ class _SupervisordConverter:
 
     def _convert_section(self, title: str) -> None:
         kind, _, name = title.partition(":")
-        name, section = name.strip(), self._open(title)
+        name = name.strip()
+        section = self._open(title)
         if kind == "group":
             self._convert_group(name, section)
         elif kind in ("program", "fcgi-program"):
@@ -247,7 +251,8 @@ class _SupervisordConverter:
         _report_unread(section)
 
     def _convert_master(self) -> None:
-        config, section = self._config, self._open("supervisord")
+        config = self._config
+        section = self._open("supervisord")
         nodaemon = section.flag("nodaemon")
         if not nodaemon and self._parser.has_section("supervisord"):
             config.note(_IN_BACKGROUND, "nodaemon")
@@ -304,7 +309,8 @@ class _SupervisordConverter:
         section.names |= names
         if "command" not in section.entries:
             raise ConvertError("missing command")
-        count, first = section.number("numprocs", 1), section.number("numprocs_start", 0)
+        count = section.number("numprocs", 1)
+        first = section.number("numprocs_start", 0)
         priority = section.number("priority", _DEFAULT_PRIORITY)
         if count > 1 and "%(process_num)" not in section.raw("process_name"):
             raise ConvertError("process_name must contain %(process_num) if numprocs is above 1")
@@ -503,7 +509,8 @@ def _convert_logs(daemon: DaemonSection, section: Section, *, can_inherit: bool)
     output, rotation = _read_log(section, "stdout")
     errors, error_rotation = _read_log(section, "stderr")
     if section.flag("redirect_stderr"):
-        errors, error_rotation = output, rotation
+        errors = output
+        error_rotation = rotation
     if can_inherit and (output, errors) == ("stdout", "stderr"):
         return
     section.raw("stdout_logfile")  # selects the location

@@ -75,7 +75,8 @@ class Section:
         self.unread = dict.fromkeys(entries)
         self.names: dict[str, str | int] = {}  # for %(name)s
         self.target: ConvertedConfig | DaemonSection = config  # receives the comments
-        self._location, self._config = location, config
+        self._location = location
+        self._config = config
         config.location = location
 
     def raw(self, key: str, default: str = "") -> str:

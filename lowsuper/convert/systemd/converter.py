@@ -126,7 +126,8 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
 
 def _convert_post_start(unit: Unit) -> None:
     """Run the ExecStartPost commands of a long-running service as a second daemon."""
-    daemon, commands = unit.daemon, _read_commands(unit, "ExecStartPost")
+    daemon = unit.daemon
+    commands = _read_commands(unit, "ExecStartPost")
     if not commands:
         return
     uses_pid = any("MAINPID" in word for each in commands for word in each.words)
@@ -143,7 +144,8 @@ def _convert_post_start(unit: Unit) -> None:
     job.lines = [
         line for line in job.lines if isinstance(line, Setting) or line not in daemon.lines
     ]
-    unit.daemon, daemon.config.lines = daemon, options
+    unit.daemon = daemon
+    daemon.config.lines = options
     job.set("type", "oneshot")
     job.set("restart", "never")
     job.set("requires", daemon.name)
@@ -219,7 +221,8 @@ def _collect_commands(unit: Unit, kind: str, *, is_held: bool) -> dict[str, list
     if kind == "oneshot":
         main += _read_commands(unit, "ExecStartPost")
     if kind != "oneshot" or is_held:
-        stop, reload = _read_commands(unit, "ExecStop"), _read_commands(unit, "ExecReload")
+        stop = _read_commands(unit, "ExecStop")
+        reload = _read_commands(unit, "ExecReload")
     elif unit.flag("RemainAfterExit"):
         unit.report("RemainAfterExit", "processes that the command leaves behind are stopped")
         if after:
@@ -306,7 +309,8 @@ def _convert_commands(unit: Unit, commands: dict[str, list[_Command]]) -> str:
 
 
 def _convert_type(unit: Unit, kind: str, *, is_held: bool) -> None:
-    daemon, pidfile = unit.daemon, unit.text("PIDFile")
+    daemon = unit.daemon
+    pidfile = unit.text("PIDFile")
     if pidfile and kind == "forking":
         daemon.set("pidfile", path := os.path.join("/run", pidfile))
         if not unit.raw("RootDirectory"):  # systemd removes the file when the service ends

@@ -118,7 +118,8 @@ def _convert_working_directory(unit: Unit, user: str, created: list[str]) -> Non
 
 def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
     """Convert a key such as `StateDirectory` to a hook; return the directories."""
-    mode, group = unit.raw(f"{key}Mode") or "0755", unit.text("Group")
+    mode = unit.raw(f"{key}Mode") or "0755"
+    group = unit.text("Group")
     if not re.fullmatch("[0-7]{1,5}", mode):
         raise ConvertError(f"{key}Mode={unit.raw(f'{key}Mode')}: expected an octal mode")
     paths: list[str] = []
@@ -144,7 +145,8 @@ def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
 
 def _report_existing_data(unit: Unit, key: str, path: str, user: str) -> None:
     """Report a directory whose contents systemd would make accessible to the user."""
-    entry, real_path = find_user(user), canonical_path(path)
+    entry = find_user(user)
+    real_path = canonical_path(path)
     if real_path.startswith(f"{_DIRECTORIES[key]}/private/"):
         unit.report(key, f"{real_path} is inaccessible; move it to {path} and change its owner")
     elif os.path.isdir(path) and (entry is None or os.stat(path).st_uid != entry.pw_uid):
@@ -221,7 +223,8 @@ def _convert_credentials(unit: Unit) -> None:
 
 
 def _convert_streams(unit: Unit) -> None:
-    daemon, source = unit.daemon, unit.raw("StandardInput") or "null"
+    daemon = unit.daemon
+    source = unit.raw("StandardInput") or "null"
     if source in ("tty", "tty-force", "tty-fail"):
         daemon.set("tty", unit.text("TTYPath") or "/dev/console")
         for key in ("StandardOutput", "StandardError"):
@@ -263,7 +266,8 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
 
 
 def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
-    daemon, is_dynamic = unit.daemon, unit.flag("DynamicUser")
+    daemon = unit.daemon
+    is_dynamic = unit.flag("DynamicUser")
     for key, (new_key, choices, implied) in _PROTECTIONS.items():
         value = unit.choice(key, "false", ("true", "false", *choices))
         if is_dynamic and (value == "false" or implied == "strict"):

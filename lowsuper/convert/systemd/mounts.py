@@ -29,7 +29,8 @@ _READ_ONLY = {"true": _SYSTEM, "full": (*_SYSTEM, "/etc"), "strict": ("/",)}
 
 def apply(unit: Unit, writable: list[str]) -> None:
     """Set `mounts`, after the protections. `writable` lists the directories of the service."""
-    daemon, root = unit.daemon, unit.text("RootDirectory").rstrip("/")
+    daemon = unit.daemon
+    root = unit.text("RootDirectory").rstrip("/")
     writable = [*writable, *_list_unprotected_homes(unit)]
     mounts = {path: f"{path}:{path}" for path in writable}
     binds: dict[str, str] = {}  # target -> source

@@ -20,7 +20,8 @@ _POLICIES = {
 }
 _LSB_CODES = "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED"
 _EXIT_NAMES = (*_LSB_CODES.split(), "NOTCONFIGURED", "NOTRUNNING")
-_MIN_RESTART_DELAY, _NO_TIMEOUT = "10ms", "365d"
+_MIN_RESTART_DELAY = "10ms"
+_NO_TIMEOUT = "365d"
 _CLEAN_SIGNALS = ("SIGHUP", "SIGINT", "SIGPIPE", "SIGTERM")
 ANY_CODE = "0-255"
 """The success codes of a command with the `-` prefix."""
@@ -95,7 +96,8 @@ def _convert_policy(unit: Unit, policy: str, *, ignores_failure: bool) -> None:
 
 def _set_restart(unit: Unit, restart: str) -> None:
     unit.daemon.set("restart", restart)
-    delay, limit = _read_delay(unit, "100ms"), _read_start_limit(unit)
+    delay = _read_delay(unit, "100ms")
+    limit = _read_start_limit(unit)
     if restart == "never":
         return
     unit.daemon.set("backoff", delay)
@@ -114,7 +116,8 @@ def _read_start_limit(unit: Unit) -> str:
     systemd gives up if N runs fit into the interval. lowsuper does not count the first start, so it
     reaches the same rate with N - 1 restarts in a proportionally shorter interval.
     """
-    interval, text = unit.raw("StartLimitIntervalSec") or "10s", unit.raw("StartLimitBurst") or "5"
+    interval = unit.raw("StartLimitIntervalSec") or "10s"
+    text = unit.raw("StartLimitBurst") or "5"
     if not re.fullmatch("[0-9]{1,10}", text):
         raise ConvertError(f"StartLimitBurst={text}: expected a number")
     if not (starts := int(text)):

@@ -45,7 +45,8 @@ def apply(units: Sequence[Unit]) -> None:
 
 def _convert_addresses(unit: Unit) -> list[str]:
     """Set `listen`. A socket for all IPv6 addresses also accepts IPv4, as it does in systemd."""
-    daemon, name = unit.daemon, unit.text("FileDescriptorName") or unit.name
+    daemon = unit.daemon
+    name = unit.text("FileDescriptorName") or unit.name
     any_host = "[::]" if os.path.exists("/proc/net/if_inet6") else ""
     addresses = [unit.expand(value) for value in unit.values("ListenStream")]
     addresses = [f"{any_host}:{each}" if each.isdecimal() else each for each in addresses]
@@ -83,7 +84,8 @@ def _convert_mode(unit: Unit) -> int:
     text = unit.raw("SocketMode") or "666"
     if not re.fullmatch("0*[0-7]{1,3}", text):
         raise ConvertError(f"SocketMode={text}: expected an octal mode")
-    mode, daemon = int(text, 8), unit.daemon
+    mode = int(text, 8)
+    daemon = unit.daemon
     user = daemon.get("uid") or "root"
     if (owner := user_name(unit.text("SocketUser")) or "root") != user and mode >> 6 & ~mode & 0o6:
         key = "SocketUser" if unit.raw("SocketUser") else "SocketMode"

@@ -45,7 +45,8 @@ class UnitSetting(Record):
 
 def read_lines(text: str, path: str) -> Iterator[UnitSetting]:
     """Yield the settings of a unit file, or raise ConvertError if a line is malformed."""
-    section, location = "", ""
+    section = ""
+    location = ""
     pending: list[str] = []
     for number, raw in enumerate([*text.split("\n"), ""], 1):
         if raw.lstrip()[:1] in ("#", ";"):
@@ -55,7 +56,8 @@ def read_lines(text: str, path: str) -> Iterator[UnitSetting]:
         if (len(raw) - len(raw.rstrip("\\"))) % 2:
             pending.append(raw[:-1])
             continue
-        line, pending = " ".join([*pending, raw]).strip(" \t"), []
+        line = " ".join([*pending, raw]).strip(" \t")
+        pending = []
         key, equals, value = line.partition("=")
         if line.startswith("[") and line.endswith("]"):
             section = line[1:-1]

@@ -48,7 +48,8 @@ def apply(unit: Unit) -> None:
     unit.raw("AccuracySec")  # the exact time satisfies any accuracy
     unit.report_unread(_REASONS)
     has_calendar = _set_calendar(daemon, [each for each in schedules if each.key == "OnCalendar"])
-    has_schedule, runs_at_start = has_calendar, False
+    has_schedule = has_calendar
+    runs_at_start = False
     for each in schedules:
         daemon.config.location = each.location
         if each.key in _INTERVAL_KEYS:
@@ -83,7 +84,8 @@ def _read_schedules(unit: Unit) -> list[UnitSetting]:
 
 def _set_interval(daemon: DaemonSection, setting: UnitSetting, *, has_schedule: bool) -> bool:
     """Set `every` unless the daemon already has a schedule; return whether it was set."""
-    key, value = setting.key, setting.value
+    key = setting.key
+    value = setting.value
     time = convert_time(value)
     if has_schedule or not time:
         daemon.comment_on(key, value, _HAS_SCHEDULE if time else "infinite interval ignored")
@@ -185,7 +187,9 @@ def _convert_field(name: str, text: str) -> str:
         match = _TERM.fullmatch(term)
         if match is None or not minimum <= int(match[1]) <= int(match[2] or maximum) <= maximum:
             raise ConvertError("invalid systemd calendar expression")
-        first, last, step = int(match[1]), int(match[2] or maximum), int(match[3] or 0)
+        first = int(match[1])
+        last = int(match[2] or maximum)
+        step = int(match[3] or 0)
         span = "*" if (first, last) == (minimum, maximum) else f"{first}-{last}"
         terms.append(f"{span}/{step}" if step else span if match[2] else str(first))
     return ",".join(terms)

@@ -208,7 +208,10 @@ class Unit:
     def __init__(
         self, daemon: DaemonSection, name: str, text: str, path: str, read: Callable[[str], str]
     ) -> None:
-        self.daemon, self.name, self.path, self.read = daemon, name, path, read
+        self.daemon = daemon
+        self.name = name
+        self.path = path
+        self.read = read
         self.companions = {name}  # the units that are converted together
         self.is_user_unit = os.path.dirname(path).endswith("/systemd/user")
         daemon.config.count_file(text)
@@ -315,7 +318,8 @@ class Unit:
         """Report every setting that has an effect and was not read."""
         for each in self._unread:
             self.daemon.config.location = each.location
-            value, reason = each.value, reasons.get(each.key, UNSUPPORTED)
+            value = each.value
+            reason = reasons.get(each.key, UNSUPPORTED)
             if each.section == "Unit" and each.key in (*DEPENDENCY_KEYS, *_ORDER_KEYS):
                 names = (x for x in self.expand(value).split() if x not in self.companions)
                 value = " ".join(name for name in names if not _HOST_UNIT.fullmatch(name))
@@ -330,7 +334,8 @@ class Unit:
 
 
 def _has_no_effect(setting: UnitSetting) -> bool:
-    key, flag = setting.key, BOOLEANS.get(setting.value.lower())
+    key = setting.key
+    flag = BOOLEANS.get(setting.value.lower())
     return (
         key in _IGNORED_KEYS
         or setting.section == "Install"

@@ -12,9 +12,20 @@ Instruction = tuple[int, int, int, int]
 """struct sock_filter: opcode, jump offset if true, jump offset if false, operand."""
 Code = tuple[Instruction, ...]
 
-LOAD, LOAD_BYTE, AND, JUMP, RETURN = 0x20, 0x30, 0x54, 0x05, 0x06
-EQUAL, AT_LEAST, MASKED = 0x15, 0x35, 0x45  # conditional jumps: BPF_JEQ, BPF_JGE, BPF_JSET
-NUMBER, ARCHITECTURE, FIRST_ARGUMENT = 0, 4, 16  # offsets in struct seccomp_data
+LOAD = 0x20
+LOAD_BYTE = 0x30
+AND = 0x54
+JUMP = 0x05
+RETURN = 0x06
+EQUAL = 0x15  # the conditional jump BPF_JEQ
+AT_LEAST = 0x35  # BPF_JGE
+MASKED = 0x45  # BPF_JSET
+
+# Offsets in struct seccomp_data.
+NUMBER = 0
+ARCHITECTURE = 4
+FIRST_ARGUMENT = 16
+
 
 # Programs that allow the system call or fail it with an errno.
 ALLOW: Code = ((RETURN, 0, 0, 0x7FFF0000),)

@@ -92,7 +92,8 @@ class OptionParser:
 
     def _parse_letters(self, letters: str) -> Iterator[_Parsed]:
         while letters:
-            flag, letters = f"-{letters[0]}", letters[1:]
+            flag = f"-{letters[0]}"
+            letters = letters[1:]
             if self._lookup(flag).metavar:
                 yield self._parse_option(flag, letters.removeprefix("=") or None)
                 return

@@ -7,11 +7,15 @@ _ZERO_DIGITS = str.maketrans("123456789", "0" * 9)
 _CSI = "\x1b["  # see console_codes(4)
 
 SEARCHED_LINES = 2000  # the input of `excerpt`; a stack overflow in Java prints 1024 frames
-USUAL_LINES, MAX_LINES = 20, 50  # its result
+USUAL_LINES = 20  # its result
+MAX_LINES = 50  # its result
 MAX_BYTES = 8192  # of any excerpt
 MAX_LINE_BYTES = 500  # in an excerpt that would be too large otherwise
 MESSAGE_LINES = 10  # before a trace
-FIRST_FRAMES, LAST_FRAMES = 5, 4  # the lines that remain of a long trace
+
+# The lines that remain of a long trace.
+FIRST_FRAMES = 5
+LAST_FRAMES = 4
 
 
 def split_stamp(line: str) -> tuple[str, str]:

@@ -93,7 +93,8 @@ else:
             count = len(values)
             if not named and cls.required_count <= count <= len(fields):
                 return tuple.__new__(cls, values + cls.default_values[count:])
-            values, indexes = [*values, *cls.default_values[count:]], cls.field_indexes
+            values = [*values, *cls.default_values[count:]]
+            indexes = cls.field_indexes
             for field, value in named.items():
                 if (index := indexes.get(field, -1)) < count:
                     raise TypeError(f"{cls.__name__} got the unknown or repeated field {field}")
@@ -107,7 +108,8 @@ else:
 
         def replace(self, /, **changes: object) -> Self:
             """Return a copy with some fields changed."""
-            values, indexes = list(self), self.field_indexes
+            values = list(self)
+            indexes = self.field_indexes
             for field, value in changes.items():
                 if field not in indexes:
                     raise TypeError(f"{type(self).__name__} has no field {field}")

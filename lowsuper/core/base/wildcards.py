@@ -18,12 +18,16 @@ def matches(pattern: str, name: str) -> bool:
     while name_index < len(name):
         matched, after = _match_one(pattern, index, name[name_index])
         if matched:
-            index, name_index = after, name_index + 1
+            index = after
+            name_index = name_index + 1
         elif index < len(pattern) and pattern[index] == "*":
-            star, star_name_index, index = index, name_index, index + 1
+            star = index
+            star_name_index = name_index
+            index = index + 1
         elif star >= 0:
             star_name_index += 1
-            index, name_index = star + 1, star_name_index
+            index = star + 1
+            name_index = star_name_index
         else:
             return False
     return not pattern[index:].strip("*")
@@ -48,7 +52,8 @@ def _match_one(pattern: str, index: int, char: str) -> tuple[bool, int]:
     inner = pattern[index + 1 : end]
     is_negated = inner.startswith("!")
     inner = inner[1:] if is_negated else inner
-    found, i = False, 0
+    found = False
+    i = 0
     while i < len(inner):
         if inner[i + 1 : i + 2] == "-" and i + 2 < len(inner):
             found |= inner[i] <= char <= inner[i + 2]

@@ -73,7 +73,8 @@ def _step_pre_start(
             # The time spent in the command is not uptime, so it does not shorten the restart delay.
             return plain.step(spec, state.replace(since=now), failure, now)
         case Stop() | Terminate() | Reload() | Restart() | Kill():
-            deadline, then = now + stop_timeout(spec), step_after_stop(event)
+            deadline = now + stop_timeout(spec)
+            then = step_after_stop(event)
             stopping = Stopping(state.run, now, deadline, now, 0, 0, then, command=PRE_START)
             new_state, actions = (
                 plain.step(spec, stopping, event, now)

@@ -89,7 +89,11 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
 
-EAGAIN, ENOMEM, ENFILE, EMFILE, ETXTBSY = 11, 12, 23, 24, 26
+EAGAIN = 11
+ENOMEM = 12
+ENFILE = 23
+EMFILE = 24
+ETXTBSY = 26
 _SHORTAGES = (EAGAIN, ENOMEM, ENFILE, EMFILE, ETXTBSY)
 
 DAEMONIZE_WINDOW = 5 * SECOND

@@ -146,7 +146,8 @@ def _on_not_found(
 def _on_exited(spec: DaemonSpec, state: AwaitingPidfile, event: Exited) -> Result:
     # Race: a new main process, found while the exit event of its predecessor was still
     # queued, may have exited too.
-    empty, is_timely_launch = not event.has_processes, not (state.main_lost or state.overdue)
+    empty = not event.has_processes
+    is_timely_launch = not (state.main_lost or state.overdue)
     exited = state.replace(exited=True, status=event.status, oom=event.oom, empty=empty)
     # A start command that succeeds and leaves no process may have called on another service.
     if is_timely_launch and event.status == 0 and empty and not spec.control:
@@ -189,7 +190,8 @@ def _on_valid_pidfile(
     if state.main_lost and event.pid == state.pid:
         log = ()  # a race: it was found while the start command's exit event was still queued
     elif state.main_lost and state.pid:  # the successor of a known main process
-        up, was_ready = up.replace(since=min(event.started_at, now)), state.was_ready
+        up = up.replace(since=min(event.started_at, now))
+        was_ready = state.was_ready
         log = (Log(MainPidChanged(spec.name, state.pid, event.pid, event.reason)),)
     elif state.logged and not state.pid:  # started by an earlier master
         new_state, actions = adopt(spec, state, event, now)
@@ -255,7 +257,8 @@ def _still_starting(
     needs_earlier_check = state.overdue and not lookup_ok
     if not (state.expired or needs_earlier_check):
         return state, ()
-    deadline, waited = start_deadline(spec, state.since), now - state.since
+    deadline = start_deadline(spec, state.since)
+    waited = now - state.since
     if deadline is not None and now >= deadline and lookup_ok:  # `start_timeout` has expired
         return _fail_run(spec, state, now)
     later = next_check(spec, state.since, now + max(spec.freq, waited))

@@ -339,9 +339,11 @@ def stop_run(
     """Enter the Stopping state. `signal` replaces both `stop_command` and the stop signal."""
     timeout = stop_timeout(spec)
     if isinstance(state, Up):
-        main_exited, started_at = state.background, state.since
+        main_exited = state.background
+        started_at = state.since
     else:
-        main_exited, started_at = state.exited, state.started_at
+        main_exited = state.exited
+        started_at = state.started_at
     stopping = Stopping(
         state.run, now, now + timeout, started_at, 0, state.pid, then, main_exited=main_exited
     )

@@ -83,7 +83,8 @@ class _ShellTokenizer:
         return _Token(self._text[start], start, self._position, operator=True)
 
     def _scan_word(self) -> _Token:
-        text, start = self._text, self._position
+        text = self._text
+        start = self._position
         value: list[str] = []
         quoted = expands = False
         while (
@@ -96,7 +97,8 @@ class _ShellTokenizer:
             elif char == '"':
                 part, part_expands = self._scan_double()
                 value.append(part)
-                quoted, expands = True, expands or part_expands
+                quoted = True
+                expands = expands or part_expands
             elif char == "\\":
                 value.append(text[self._position + 1 : self._position + 2].replace("\n", ""))
                 # Shells differ in how they treat a trailing backslash.
@@ -111,7 +113,8 @@ class _ShellTokenizer:
 
     def _is_tilde(self, word_start: int) -> bool:
         """Return whether a shell might perform tilde expansion at the current position."""
-        text, at = self._text, self._position
+        text = self._text
+        at = self._position
         return text[at] == "~" and (at == word_start or text[at - 1] in "=:")
 
     def _scan_plain(self, *, in_double: bool = False) -> str:
@@ -170,7 +173,8 @@ class _ShellTokenizer:
             self._skip_nested(opener, quotes=not (in_double and opener == "{"))
 
     def _skip_nested(self, opener: str, *, quotes: bool) -> None:
-        text, closer = self._text, ")" if opener == "(" else "}"
+        text = self._text
+        closer = ")" if opener == "(" else "}"
         depth = 0
         while self._position < len(text):
             char = text[self._position]
@@ -317,7 +321,8 @@ def find_program_name(text: str) -> str:
     plain = _split_plain(text)
     if plain:
         return plain[0].rstrip("/").rpartition("/")[2]
-    expects_program, is_target = True, False
+    expects_program = True
+    is_target = False
     words = list(_ShellTokenizer(text).scan())
     for index, word in enumerate(words):
         if word.operator:

@@ -10,8 +10,10 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import DaemonSpec
 
-MOUNT, LINK = "mount:", "link:"
-PENDING, UNKNOWN = "pending", "unknown"
+MOUNT = "mount:"
+LINK = "link:"
+PENDING = "pending"
+UNKNOWN = "unknown"
 
 
 class DeviceStatus(Record):

@@ -29,7 +29,9 @@ class Cohort:
     __slots__ = ("after", "names", "nodes", "requires", "wants")
 
     def __init__(self, requires: Names, wants: Names, after: Names) -> None:
-        self.requires, self.wants, self.after = requires, wants, after
+        self.requires = requires
+        self.wants = wants
+        self.after = after
         self.nodes = (*requires, *wants, *after)
         self.names: set[str] = set()
 

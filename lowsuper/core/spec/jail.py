@@ -9,10 +9,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.publish import PublishedPort
 
-NAMESPACE, CHROOT, PIVOT, UNSHARE = "namespace", "chroot", "pivot-root", "unshare"
+NAMESPACE = "namespace"
+CHROOT = "chroot"
+PIVOT = "pivot-root"
+UNSHARE = "unshare"
 """The options that can create a jail. `unshare` does not change the root directory."""
 
-SECCOMP_OFF, SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED = "off", "default", "default, if possible"
+SECCOMP_OFF = "off"
+SECCOMP_DEFAULT = "default"
+SECCOMP_IF_SUPPORTED = "default, if possible"
 """The built-in seccomp policies. The last is internal: the implicit default in a jail."""
 SECCOMP_STRICT = "strict"
 """The built-in policy that corresponds to the default profile of container engines."""

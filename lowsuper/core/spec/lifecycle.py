@@ -9,8 +9,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.spec.values import Command
 
-PRE_START, POST_STOP, ON_FAILURE = "pre_start", "post_stop", "on_failure"
-STOP_COMMAND, RELOAD_COMMAND = "stop_command", "reload_command"
+PRE_START = "pre_start"
+POST_STOP = "post_stop"
+ON_FAILURE = "on_failure"
+STOP_COMMAND = "stop_command"
+RELOAD_COMMAND = "reload_command"
 
 
 class LifecycleCommand(Record):

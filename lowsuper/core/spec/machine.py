@@ -27,7 +27,10 @@ DATA_DISK_FIELDS = ("hostname", "sysctl", "links", "nameservers")
 NOT_FOR_DATA_DISKS = "a file on a data disk should set only hostname, sysctl, link and nameserver"
 """The warning about any other machine key in such a file."""
 
-HALT, POWEROFF, REBOOT, KEXEC = 1, 2, 3, 4
+HALT = 1
+POWEROFF = 2
+REBOOT = 3
+KEXEC = 4
 SHUTDOWN_MODES = {"halt": HALT, "poweroff": POWEROFF, "reboot": REBOOT, "kexec": KEXEC}
 """The shutdown modes; the values match the C enum of lowsuper-init."""
 

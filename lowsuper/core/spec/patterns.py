@@ -11,7 +11,8 @@ if TYPE_CHECKING:
 
 ANY_DEPTH = "**"
 SKIPPED_NAMES = frozenset((".git", "node_modules", "__pycache__", "4913"))  # 4913: Vim's test file
-EDITOR_PREFIXES, EDITOR_SUFFIXES = (".#",), ("~", "#", ".swp", ".swo", ".swx")
+EDITOR_PREFIXES = (".#",)
+EDITOR_SUFFIXES = ("~", "#", ".swp", ".swo", ".swx")
 
 
 def split_lists(values: Iterable[str], exists: Callable[[str], bool]) -> tuple[str, ...]:
@@ -29,7 +30,9 @@ def split_lists(values: Iterable[str], exists: Callable[[str], bool]) -> tuple[s
 
 def _split_at_commas(text: str) -> list[str]:
     """Split a text at the commas outside of classes such as `[c,h]`."""
-    items, start, class_end = [], 0, -1
+    items = []
+    start = 0
+    class_end = -1
     for index, char in enumerate(text):
         if index > class_end:
             class_end = find_class_end(text, index)

@@ -13,8 +13,12 @@ OPTION = "namespace-publish"
 INTERFACE = "tap0"
 
 # RFC 7335 reserves 192.0.0.0/29 for use within a host, so these addresses hide no real server.
-GATEWAY, ADDRESS, NAME_SERVER, PREFIX_LENGTH = "192.0.0.1", "192.0.0.2", "192.0.0.3", 29
-GATEWAY_IPV6, ADDRESS_IPV6 = "fe80::1", "fd6c:6f77:7375::2"
+GATEWAY = "192.0.0.1"
+ADDRESS = "192.0.0.2"
+NAME_SERVER = "192.0.0.3"
+PREFIX_LENGTH = 29
+GATEWAY_IPV6 = "fe80::1"
+ADDRESS_IPV6 = "fd6c:6f77:7375::2"
 
 
 class PublishedPort(Record):

@@ -200,7 +200,8 @@ def _binary_search(ranges: list[tuple[int, Code]]) -> Code:
     if len(ranges) == 1:
         return ranges[0][1]
     middle = len(ranges) // 2
-    below, above = _binary_search(ranges[:middle]), _binary_search(ranges[middle:])
+    below = _binary_search(ranges[:middle])
+    above = _binary_search(ranges[middle:])
     start = ranges[middle][0]
     if len(below) <= _MAX_JUMP:
         return ((bpf.AT_LEAST, len(below), 0, start), *below, *above)

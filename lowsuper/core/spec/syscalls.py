@@ -202,7 +202,10 @@ io_pgetevents migrate_pages kexec_file_load
 983041 breakpoint cacheflush usr26 usr32 set_tls get_tls
 """
 
-I386, X86_64, ARM, AARCH64 = 0x40000003, 0xC000003E, 0x40000028, 0xC00000B7
+I386 = 0x40000003
+X86_64 = 0xC000003E
+ARM = 0x40000028
+AARCH64 = 0xC00000B7
 """The architecture ids used by seccomp(2): AUDIT_ARCH_* from linux/audit.h."""
 
 _TABLES = {

@@ -112,7 +112,8 @@ def _apply_operator(
     depth: int,
     unset: dict[str, re.Match[str]],
 ) -> tuple[str, int]:
-    name, operator = token["name"], token["operator"]
+    name = token["name"]
+    operator = token["operator"]
     value = (variables or {}).get(name)
     is_set = bool(value) if ":" in operator else value is not None
     uses_word = operator[-1] == ("+" if is_set else "-")
@@ -161,7 +162,8 @@ def split_compose(text: str) -> tuple[list[str], bool]:
 def split_value(text: str) -> list[str]:
     """Split the value of a `$NAME` argument as systemd does, tolerating unbalanced quotes."""
     words: list[str] = []
-    quote, in_word = "", False
+    quote = ""
+    in_word = False
     chars = iter(text)
     for char in chars:
         if not quote and char in " \t\n\r":

@@ -154,7 +154,9 @@ class EtcdClient:
             max_scroll: Size in bytes above which another node's scroll is ignored.
             emit: Receives the heartbeats observed during a watch.
         """
-        self._shared, self._config, self._max_scroll = shared, config, max_scroll
+        self._shared = shared
+        self._config = config
+        self._max_scroll = max_scroll
         self._emit = emit
         self._prefix = key_prefix(config.legion)
         self._clients: dict[int, Etcd3Client] = {}
@@ -215,7 +217,8 @@ class EtcdClient:
         return client
 
     def _authenticate(self, client: Etcd3Client, server: int) -> None:
-        etcd, tokens = self._shared.etcd, self._shared.tokens
+        etcd = self._shared.etcd
+        tokens = self._shared.tokens
         if etcd.user is None:
             return
         if server not in tokens:
@@ -245,7 +248,8 @@ class EtcdClient:
             raise ResponseError("server is not in the cluster that granted the lease")
 
     def _send(self, client: Etcd3Client, pending: PendingRequest) -> Response:  # noqa: PLR0911
-        serial, request = pending.serial, pending.request
+        serial = pending.serial
+        request = pending.request
         match request:
             case GrantLease(ttl=ttl):
                 response = self._post(client, "lease/grant", {"TTL": ttl, "ID": 0})
@@ -341,7 +345,8 @@ class EtcdClient:
     def _write(
         self, client: Etcd3Client, pending: PendingRequest, request: ClaimLordKey | RenewLordKey
     ) -> Response:
-        key, term = self._lord_key, request.term
+        key = self._lord_key
+        term = request.term
         compare = self._compare_value(term)
         if isinstance(request, ClaimLordKey):
             # A missing key has mod_revision 0.
@@ -363,7 +368,9 @@ class EtcdClient:
     def _read_keys(self, client: Etcd3Client, serial: int) -> Response:
         response = self._post(client, "kv/range", self._key_range())
         self._check_cluster(response["header"])
-        holder, members, released = None, list[Member](), 0
+        holder = None
+        members = list[Member]()
+        released = 0
         for pair in response.get("kvs", ()):
             key = b64decode(pair["key"])[len(self._prefix) :]
             if key == b"lord":

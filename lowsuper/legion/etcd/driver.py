@@ -76,7 +76,8 @@ class RequestThread:
         """
         self.is_idle = True
         self._requests: SimpleQueue[PendingRequest | None] = SimpleQueue()
-        self._client, self._on_response = client, on_response
+        self._client = client
+        self._on_response = on_response
         self._thread = Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -275,7 +276,8 @@ class EtcdDriver(ElectionDriver):
 
     def _describe(self, member: etcd_states.Member | None) -> messages.NodeInfo:
         """Return the `NodeInfo` of a member, or of this node if `member` is None."""
-        config, node = self._config, self._node
+        config = self._config
+        node = self._node
         if member is None:
             lord = node.state in (states.LORD, states.RESIGNING)
             return messages.NodeInfo(

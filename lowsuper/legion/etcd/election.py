@@ -226,7 +226,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
 
     def _try_become_lord(self) -> None:
         """Become lord if this node holds the lord key and enough of its TTL remains."""
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         until = self.lease_expiry()
         if node.state != FOLLOWER or not node.term or until - config.stop_timeout <= self.now:
             return
@@ -243,7 +244,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
 
     def _renew_or_resign(self) -> None:
         """Renew the lord's lease, or resign in favor of a node with a higher valor."""
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         better = None if config.nopreempt else self._find_better(config.valor)
         if better is not None:
             self.resign(f"{better.name} has a higher valor")
@@ -338,7 +340,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
         return ClaimLordKey(self.node.serial + 1, 0 if holder is None else holder.revision)
 
     def _may_claim(self) -> bool:
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         return (
             config.valor > 0
             and node.state == FOLLOWER
@@ -350,7 +353,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
 
     def _list_outranking(self) -> list[Member]:
         """Return the eligible members that outrank this node."""
-        node, me = self.node, (self.config.valor, self.config.uuid)
+        node = self.node
+        me = (self.config.valor, self.config.uuid)
         return [m for m in node.members if (m.valor, m.uuid) > me and m.uuid not in node.ignored]
 
     def _claim_at(self) -> Ns:
@@ -371,7 +375,8 @@ class _EtcdElectionStep(EtcdResponseHandler):
         self.emit(SendRequest(lane, pending))
 
     def _next_wake(self) -> Ns:
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         in_flight = [pending for lane in LANES if (pending := getattr(node, lane))]
         times = [pending.sent + pending.timeout for pending in in_flight]
         if node.state == LORD:

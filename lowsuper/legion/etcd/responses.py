@@ -102,7 +102,8 @@ class EtcdResponseHandler(ElectionStep):
     def __init__(self, config: ElectionConfig, node: NodeState, now: Ns) -> None:
         """Start from the state `node`."""
         super().__init__(now)
-        self.config, self.node = config, node
+        self.config = config
+        self.node = node
 
     def lease_expiry(self) -> Ns:
         """Return the time until which this node can rely on holding the lord key, or -1."""
@@ -275,7 +276,8 @@ class EtcdResponseHandler(ElectionStep):
         """Record the current holder of the lord key, and resign if this node has lost it."""
         self._follow_lord(holder)
         self._update_unreleased(holder)
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         if node.last_read < 0 or holder_uuid(node.holder) != holder_uuid(holder):
             self.emit(ReportStatus())
         if holder is not None and holder.uuid and not _is_same_term(holder, node.holder):
@@ -326,7 +328,8 @@ class EtcdResponseHandler(ElectionStep):
 
     def _update_unreleased(self, holder: LordKeyHolder | None) -> None:
         """Treat the lease of another node as valid for one TTL after its lord key disappears."""
-        node, former = self.node, self.node.holder
+        node = self.node
+        former = self.node.holder
         if holder is None and former is not None and former.uuid not in ("", self.config.uuid):
             until = max(node.unreleased_until, self.now + former.ttl)
             self.node = node.replace(unreleased=former, unreleased_until=until)
@@ -335,7 +338,8 @@ class EtcdResponseHandler(ElectionStep):
 
     def _await_unseen_lord(self, keys: KeysRead, member_lease: int) -> None:
         """Wait for one TTL if a lord key may have been lost along with this node's member key."""
-        node, until = self.node, self.node.unreleased_until
+        node = self.node
+        until = self.node.unreleased_until
         if keys.holder is not None or keys.released:
             until = 0 if node.unreleased is None else until
         elif node.joined and member_lease != node.member_lease and self.now >= self.lease_expiry():
@@ -345,7 +349,8 @@ class EtcdResponseHandler(ElectionStep):
     def _update_members(self, current: list[Member]) -> None:
         """Replace the member list and report the nodes that joined or left."""
         previous = {m.uuid: m for m in self.node.members}
-        members, returned = [], set()
+        members = []
+        returned = set()
         for member in current:
             before = previous.pop(member.uuid, None)
             since = self.now if before is None else before.since

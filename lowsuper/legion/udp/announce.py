@@ -44,7 +44,8 @@ class AnnounceStep(PacketHandler):
 
     def announce(self) -> None:
         """Send a packet if one is due, subject to a rate limit."""
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         if self.now < self.next_send(node):
             return
         silence = self.now - node.last_received
@@ -64,7 +65,8 @@ class AnnounceStep(PacketHandler):
         interval = config.freq
         if config.quorum > 1 and node.best == (config.valor, config.uuid):
             # A lord or candidate retransmits sooner, because its lease depends on acknowledgments.
-            needed, peers = config.quorum, [m for m in node.members if m.is_confirmed and m.seq]
+            needed = config.quorum
+            peers = [m for m in node.members if m.is_confirmed and m.seq]
             if node.is_vote_binding and any(m.quorum > needed for m in peers):
                 # Only the votes that count towards the quorum renew the lease.
                 needed = self.find_quorum(self.list_voters(peers)) or len(peers) + 1
@@ -77,7 +79,8 @@ class AnnounceStep(PacketHandler):
 
     def send(self, *, dead: bool = False) -> None:
         """Send this node's state to its peers; `dead` announces that it is leaving."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         seq = node.seq + 1
         peers = [m for m in node.members if m.seq]
         # An entry in `Packet.heard` is a promise to that node; see `election`.
@@ -109,7 +112,8 @@ class AnnounceStep(PacketHandler):
         members = node.members
         if dead:
             # Leaving invalidates all acknowledgments, but this node's vote stays binding.
-            sent, members = (), tuple(m for m in members if binding and m.uuid == node.vote[1])
+            sent = ()
+            members = tuple(m for m in members if binding and m.uuid == node.vote[1])
         loose = node.shared_promise_at if binding else self.now
         self.node = node.replace(
             seq=seq, sent=sent, members=members, shared_promise_at=loose, due=0

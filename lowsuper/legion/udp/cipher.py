@@ -52,7 +52,8 @@ UWSGI_MAGIC = 109
 
 MAGIC = b"\xd4LS"
 VERSION = 1
-NONCE_SIZE, TAG_SIZE = 12, 16
+NONCE_SIZE = 12
+TAG_SIZE = 16
 _HEADER_SIZE = len(MAGIC) + 2 + NONCE_SIZE
 _UWSGI_HEADER_SIZE = 4
 
@@ -151,7 +152,8 @@ class _UwsgiCipher:
         import cryptography.exceptions
         from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-        old, old_modes = _import_decrepit("algorithms"), _import_decrepit("modes")
+        old = _import_decrepit("algorithms")
+        old_modes = _import_decrepit("modes")
         suite = SUITES.get(legion.cipher)
         name, mode = _split(legion.cipher)
         if suite is None or name not in _ALGORITHMS:
@@ -240,7 +242,8 @@ class _AeadCipher:
         from cryptography.hazmat.primitives.ciphers import aead
         from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-        self._name, self._error = legion.cipher, InvalidTag
+        self._name = legion.cipher
+        self._error = InvalidTag
         number, name = _AEAD_SUITES[legion.cipher]
         salt = b"\0".join((_SALT, _encode(legion.cipher), _encode(legion.name)))
         key = Scrypt(salt=salt, length=32, **_SCRYPT).derive(_encode(legion.secret.text))

@@ -87,7 +87,8 @@ class UdpDriver(ElectionDriver):
         grace = legion.tolerance + legion.freq
         no_lord_warning = NoLordWarning(grace, status.NO_QUORUM, now_boot())
         super().__init__(legion.name, send, no_lord_warning, legion.freq)
-        self._legion, self._store = legion, store
+        self._legion = legion
+        self._store = store
         self._cipher = create_cipher(legion)
         self._ciphers = [self._cipher]
         if legion.next_cipher:
@@ -103,7 +104,9 @@ class UdpDriver(ElectionDriver):
         self._open_error = ""  # last logged error from opening the socket
         self._errors: dict[Endpoint, int] = {}
         self._recent: dict[int, None] = {}  # hashes of recent packets, to drop duplicates
-        self._rejected, self._rejection, self._rejection_log_at = 0, "", Ns(0)
+        self._rejected = 0
+        self._rejection = ""
+        self._rejection_log_at = Ns(0)
 
     def fileno(self) -> int:
         """Return the descriptor of the receiving socket."""
@@ -280,7 +283,8 @@ class UdpDriver(ElectionDriver):
 
     def _describe(self, member: election_states.Member | None) -> messages.NodeInfo:
         """Return the `NodeInfo` of a member, or of this node if `member` is None."""
-        config, node = self._config, self._node
+        config = self._config
+        node = self._node
         if member is None:
             lord = node.lord != 0
             return messages.NodeInfo(

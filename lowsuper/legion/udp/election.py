@@ -194,7 +194,8 @@ class _UdpElectionStep(AnnounceStep):
         is_recent = promises.at >= now - self.config.tolerance
         if is_recent:
             # Without a quorum, only the startup delay lets this node learn of an existing lord.
-            settled, shared_at = self.config.quorum > 1, promises.shared_promise_at
+            settled = self.config.quorum > 1
+            shared_at = promises.shared_promise_at
             self.node = self.node.replace(settled=settled, shared_promise_at=shared_at)
         chosen = promises.chosen
         if chosen is not None and (is_recent or chosen.promised_until >= now):
@@ -223,7 +224,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _promises_to_save(self) -> SavedPromises | None:
         """Return the promises to save, or None if a restarted agent must wait them out."""
-        node, config = self.node, self.config
+        node = self.node
+        config = self.config
         if node.state in (LORD, RESIGNING) or node.is_absent or is_waiting(config, node, self.now):
             return None
         if not node.is_vote_binding or config.quorum <= 1:
@@ -320,7 +322,8 @@ class _UdpElectionStep(AnnounceStep):
     # Choosing the lord.
 
     def _elect(self) -> None:
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         members = [m for m in node.members if m.is_confirmed]
         binding = uses_binding_votes(config, members)
         me = (config.valor, config.uuid)
@@ -352,7 +355,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _find_best(self, members: list[Member], *, binding: bool) -> Vote:
         """Return the valor and UUID of the highest-ranking candidate."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         is_candidate = self._is_candidate(members, binding=binding)
         candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
         # A node that returns from a partition is a candidate until it learns of this lord.
@@ -371,7 +375,8 @@ class _UdpElectionStep(AnnounceStep):
         It does not if it is suspended, lacks a quorum, recently lost an election, or has
         `nopreempt` set while another node is lord.
         """
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         if node.state == SUSPENDED:
             return False
         if not binding or node.state == LORD:
@@ -386,7 +391,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _may_have_lord(self, members: list[Member]) -> bool:
         """Return whether a member is the lord, or this new node may have yet to hear the lord."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         if any(m.lord for m in members):
             return True
         if self.now >= node.since + startup_delay(config):
@@ -461,7 +467,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _try_become_lord(self, members: list[Member], *, binding: bool) -> None:
         """Become lord if this node has won the election and no other lord can be active."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         if (
             not (self._has_votes(members) if binding else self._has_agreement(members))
             or node.quits
@@ -499,7 +506,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _has_agreement(self, members: list[Member]) -> bool:
         """Return whether all members vote for this node, as uWSGI's election rules require."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         return (
             node.votes >= max(1, config.quorum)
             and not self._is_bound(members)
@@ -511,7 +519,8 @@ class _UdpElectionStep(AnnounceStep):
         )
 
     def _warn_no_quorum(self) -> None:
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         node_count = 1 + sum(m.is_confirmed for m in node.members)
         if node_count >= config.quorum or is_waiting(config, node, self.now):
             return
@@ -538,7 +547,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _choose(self, members: list[Member], best: Vote, *, binding: bool) -> Vote:
         """Return the candidate to vote for."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         if node.state in (LORD, RESIGNING):
             return (config.valor, config.uuid)
         if self._is_bound(members):
@@ -552,7 +562,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _vote(self, members: list[Member], best: Vote, checksum: int, *, binding: bool) -> None:
         """Update the vote, and schedule a packet if the vote or the membership has changed."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         vote = self._choose(members, best, binding=binding)
         stays_binding = node.is_vote_binding and (
             self._is_bound(members) or node.state in (LORD, RESIGNING)
@@ -567,7 +578,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _withdraw_if_defeated(self, members: list[Member]) -> None:
         """Withdraw as a candidate after losing an election, so that another node can win."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         if any(m.vote == (0, NULL_UUID) for m in members) or self._has_votes(members):
             return
         # Some votes may still be bound to a dead lord.
@@ -580,7 +592,8 @@ class _UdpElectionStep(AnnounceStep):
             )
 
     def _next_wake(self) -> Ns:
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         times = [_member_expiry(config, m) + 1 for m in node.members]
         times += [at for at in (node.takeover_at, node.withdrawn_until) if at > self.now]
         if node.state == SUSPENDED:

@@ -58,7 +58,10 @@ _KEYS = (
 )
 """The keys that uWSGI sends, in the same order."""
 
-SEQ, WISH, FIRM, QUORUM = "ls_seq", "ls_wish", "ls_firm", "ls_quorum"
+SEQ = "ls_seq"
+WISH = "ls_wish"
+FIRM = "ls_firm"
+QUORUM = "ls_quorum"
 TOLERANCE = "ls_tolerance"
 _ACK_FIELDS = (("ls_heard", "heard"), ("ls_met", "met"))
 
@@ -127,10 +130,13 @@ def decode(data: bytes) -> Packet:
 def _split(data: bytes) -> dict[str, str]:
     fields: dict[str, str] = {}
     key = ""
-    offset, end, is_key = 0, len(data), True
+    offset = 0
+    end = len(data)
+    is_key = True
     while offset < end:
         size = int.from_bytes(data[offset : offset + 2], "little")
-        start, offset = offset + 2, offset + 2 + size
+        start = offset + 2
+        offset = offset + 2 + size
         if offset > end or (is_key and size == 0):
             raise ValueError("malformed key-value list")
         text = data[start:offset].decode("utf-8", "surrogateescape")

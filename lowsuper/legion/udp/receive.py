@@ -45,11 +45,14 @@ class PacketHandler(ElectionStep):
     def __init__(self, config: ElectionConfig, node: NodeState, now: Ns, wall: int) -> None:
         """Start from the state `node`; `wall` is Unix time in seconds."""
         super().__init__(now)
-        self.config, self.node, self.wall = config, node, wall
+        self.config = config
+        self.node = node
+        self.wall = wall
 
     def on_packet(self, packet: Packet) -> None:
         """Process a packet, unless it is stale, replayed or from another legion."""
-        config, node = self.config, self.node
+        config = self.config
+        node = self.node
         if packet.legion != config.legion or packet.uuid == config.uuid:
             return
         node = self.node = node.replace(last_received=self.now)

@@ -34,7 +34,8 @@ MAX_IFINDEX = 1 << 16
 
 _SIOCGIFINDEX = 0x8933
 _SO_RCVBUFFORCE = 33
-_IP_MULTICAST_ALL, _IPV6_MULTICAST_ALL = 49, 29
+_IP_MULTICAST_ALL = 49
+_IPV6_MULTICAST_ALL = 29
 _UDP_HEADER = 8
 
 
@@ -93,7 +94,8 @@ class LegionSocket:
             KernelError: An address is invalid or a socket cannot be created.
         """
         assert legion.address is not None, "a UDP legion must have an address"
-        self._legion, self._endpoint = legion, legion.address
+        self._legion = legion
+        self._endpoint = legion.address
         # Resolve interface names now, because the sandbox prevents it later.
         self._address = socket_address(self._endpoint)
         self._link = legion.link or self._endpoint.host.partition("%")[2]
@@ -133,7 +135,9 @@ class LegionSocket:
         Raises:
             KernelError: Binding or joining failed.
         """
-        endpoint, main, address = self._endpoint, self._main, self._address
+        endpoint = self._endpoint
+        main = self._main
+        address = self._address
         if not self._is_bound:
             with kernel_errors("bind", endpoint.text):
                 main.bind(address)
@@ -148,7 +152,8 @@ class LegionSocket:
 
     def _join(self) -> None:
         """Join the multicast group on the configured interface, or the one chosen by routing."""
-        main, link = self._main, self._find_index()
+        main = self._main
+        link = self._find_index()
         if is_ipv6(self._endpoint):
             main.setsockopt(socket.IPPROTO_IPV6, _IPV6_MULTICAST_ALL, 0)
             if link:
@@ -163,9 +168,11 @@ class LegionSocket:
 
     def _leave(self, link: int) -> None:
         if is_ipv6(self._endpoint):
-            level, option = socket.IPPROTO_IPV6, socket.IPV6_LEAVE_GROUP
+            level = socket.IPPROTO_IPV6
+            option = socket.IPV6_LEAVE_GROUP
         else:
-            level, option = socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP
+            level = socket.IPPROTO_IP
+            option = socket.IP_DROP_MEMBERSHIP
         with suppress(OSError):  # not a member on that interface
             self._main.setsockopt(level, option, self._membership(link))
 

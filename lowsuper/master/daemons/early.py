@@ -123,7 +123,8 @@ class EarlyBootDaemons:
         leaf = self._context.domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
         del self._daemons[start.name]
         self._context.children.forget(daemon.child.pid)
-        tee, has_pipe = self._context.logs.tee, daemon.pipe_fds[0] >= 0
+        tee = self._context.logs.tee
+        has_pipe = daemon.pipe_fds[0] >= 0
         needs_pipe = tee is not None and tee.has(start.name)
         if daemon.packed == pack_early(start.plan) and needs_pipe == has_pipe:
             if tee is not None and has_pipe:

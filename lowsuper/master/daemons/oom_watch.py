@@ -26,7 +26,9 @@ class OomWatch:
     """Watches the master's cgroup tree, and those in which it has adopted daemons."""
 
     def __init__(self, context: MasterContext, table: RunTable) -> None:
-        self._loop, self._log_event, self._table = context.loop, context.log_event, table
+        self._loop = context.loop
+        self._log_event = context.log_event
+        self._table = table
         self._kills: dict[str, bytes] = {}  # the last counters of each watched tree
 
     def cover(self, leaf: LeafCgroup) -> None:

@@ -65,7 +65,9 @@ class StartPreparer:
     shared_tmp: SharedTmp | None = None  # set if a daemon has lifecycle commands
 
     def __init__(self, context: MasterContext) -> None:
-        self._context, self._logs, self._users = context, context.logs, context.users
+        self._context = context
+        self._logs = context.logs
+        self._users = context.users
         self._exec_context = context.exec_context
         self._cache: dict[str, tuple[DaemonSpec, PreparedStart, UserIdentity | None]] = {}
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
@@ -158,7 +160,8 @@ class StartPreparer:
 
     def move_plan(self, name: str, new_name: str | None) -> None:
         """Keep a running daemon's plan under a new name, or with None discard it."""
-        plan, saved = self.started.pop(name, None), self._resumed.pop(name, None)
+        plan = self.started.pop(name, None)
+        saved = self._resumed.pop(name, None)
         if new_name is not None and self.overlays is not None:
             self.overlays.rename(name, new_name)
         if new_name is not None and self.shared_tmp is not None:
@@ -231,7 +234,8 @@ class StartPreparer:
     ) -> PreparedStart:
         spec = self._locate(spec)
         resolver = "" if spec.network is None else self.get_networks().find_resolver()
-        cached, identity = self._cache.get(spec.name), self._users.find(spec)
+        cached = self._cache.get(spec.name)
+        identity = self._users.find(spec)
         if (
             cached
             and cached[0] is spec
@@ -240,7 +244,8 @@ class StartPreparer:
             and not refresh
         ):
             return cached[1]
-        master, is_smart = self._context.spec, spec.pidfile is not None
+        master = self._context.spec
+        is_smart = spec.pidfile is not None
         if spec.generation is not None:
             master = master_of(spec, master)
             spec = self._exec_context.complete(spec, spec.generation)

@@ -36,10 +36,8 @@ class RunDirectories:
     """Holds one descriptor for each directory in which daemons were started."""
 
     def __init__(self, context: MasterContext) -> None:
-        self._supervisor, self._master_directory = (
-            context.supervisor,
-            context.exec_context.directory,
-        )
+        self._supervisor = context.supervisor
+        self._master_directory = context.exec_context.directory
         self._fds: dict[str, int] = {}  # by daemon name; -1: the configured path applies
         self._counts: dict[int, int] = {}  # the number of daemons, by descriptor
         self._shared: dict[tuple[int, int], int] = {}  # descriptors, by device and inode
@@ -103,7 +101,8 @@ class RunDirectories:
 
         The result is None if the directory has been removed or is out of reach.
         """
-        fd, is_confined = self._fds.get(spec.name, -1), has_own_root(spec)
+        fd = self._fds.get(spec.name, -1)
+        is_confined = has_own_root(spec)
         state = self._supervisor.states.get(spec.name)
         pid = state.pid if isinstance(state, Up | Stopping) else 0
         if fd < 0 or (is_confined and not pid):
@@ -116,7 +115,8 @@ class RunDirectories:
 
     def list_paths(self) -> dict[str, str]:
         """Return the directory of each running daemon whose next start resolves its path again."""
-        table, paths = self._supervisor.table, {}
+        table = self._supervisor.table
+        paths = {}
         for name, fd in self._fds.items():
             if name in table.configured and isinstance(table.states[name], Up):
                 spec = table.specs[name]
@@ -127,7 +127,8 @@ class RunDirectories:
 
     def apply(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
         """Return a plan that starts in the directory of a daemon's run."""
-        fd, is_inherited = self._fds.get(spec.name, -1), spec.generation is None
+        fd = self._fds.get(spec.name, -1)
+        is_inherited = spec.generation is None
         if fd >= 0 and is_inherited and not has_own_root(spec) and _names(spec.chdir or ".", fd):
             return plan  # the daemon's private mounts may hide the path
         path = self._locate(spec)

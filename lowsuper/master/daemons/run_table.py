@@ -31,8 +31,10 @@ class RunTable:
         count_smart: Callable[[], int],
         on_release: Callable[[DaemonRun | SmartDaemonRun], None],
     ) -> None:
-        self._context, self._loop = context, context.loop
-        self._count_smart, self._on_release = count_smart, on_release
+        self._context = context
+        self._loop = context.loop
+        self._count_smart = count_smart
+        self._on_release = on_release
         self.reserve = FdReserve()
         self.current: dict[str, DaemonRun | SmartDaemonRun] = {}
         self._finished: list[DaemonRun | SmartDaemonRun] = []

@@ -31,7 +31,9 @@ class RunSignaller:
     """Signals and kills daemon runs, retrying when the kernel is short of resources."""
 
     def __init__(self, context: MasterContext, table: RunTable) -> None:
-        self._context, self._loop, self._table = context, context.loop, table
+        self._context = context
+        self._loop = context.loop
+        self._table = table
         self._suspensions: dict[str, Suspension] = {}
         self._holds: dict[DaemonRun, bool] = {}  # whether the wait for a script has timed out
 
@@ -56,7 +58,8 @@ class RunSignaller:
 
     def _hold(self, name: str, run: RunId, signal: int) -> bool:
         """Postpone a stop signal if it would interrupt an entry point; return whether it does."""
-        state, daemon_run = self._context.supervisor.states.get(name), self._table.current.get(name)
+        state = self._context.supervisor.states.get(name)
+        daemon_run = self._table.current.get(name)
         if not (isinstance(state, Stopping) and state.may_be_initializing):
             return False
         if not isinstance(daemon_run, DaemonRun):
@@ -65,7 +68,8 @@ class RunSignaller:
         until = state.deadline - (state.deadline - self._loop.now()) // 8
 
         def is_held() -> bool:
-            pid, now = daemon_run.main_pid, self._loop.now()
+            pid = daemon_run.main_pid
+            now = self._loop.now()
             if not (pid and entry_point.would_interrupt(pid, signal)):
                 self._repeat_after_script(daemon_run, signal)
                 return False
@@ -108,9 +112,11 @@ class RunSignaller:
 
     def on_exit(self, daemon_run: DaemonRun, status: int | None) -> None:
         """Warn if the main process of a container was killed before it was known to be ready."""
-        name, supervisor = daemon_run.name, self._context.supervisor
+        name = daemon_run.name
+        supervisor = self._context.supervisor
         has_timed_out = self._holds.pop(daemon_run, None)
-        spec, state = supervisor.specs.get(name), supervisor.states.get(name)
+        spec = supervisor.specs.get(name)
+        state = supervisor.states.get(name)
         if spec is None or not spec.image_env or status is None:
             return
         signal = exit_code(status) - 128  # also if a shell reports the signal of its child
@@ -121,7 +127,8 @@ class RunSignaller:
             advice = ", and let it finish or raise stop_timeout"
         else:
             is_starting = bool(spec.ready) and isinstance(state, Up) and not state.ready
-            is_cut, advice = is_starting and (os.WIFSIGNALED(status) or signal == SIGKILL), ""
+            is_cut = is_starting and (os.WIFSIGNALED(status) or signal == SIGKILL)
+            advice = ""
         if is_cut:
             self._context.log_line(
                 f"warning: {name}: killed before it was known to be ready; "
@@ -142,7 +149,8 @@ class RunSignaller:
         daemon_run = self._table.current[name]
 
         def list_members() -> list[int]:
-            members, main = daemon_run.members(), daemon_run.known_pid
+            members = daemon_run.members()
+            main = daemon_run.known_pid
             # An adopted daemon may have no kill domain, or only a process group.
             return [main, *members, *list_descendants(main)] if main else members
 

@@ -51,7 +51,9 @@ class _EventPoster:
     run: DaemonRun
 
     def __init__(self, context: MasterContext, table: RunTable, signaller: RunSignaller) -> None:
-        self._context, self._table, self._signaller = context, table, signaller
+        self._context = context
+        self._table = table
+        self._signaller = signaller
 
     def __call__(self, event: DaemonEvent) -> None:
         if isinstance(event, Exited) and self._context.follow_copy(self.run.name, event):
@@ -81,8 +83,12 @@ class DaemonStarter:
         signaller: RunSignaller,
         get_smart: Callable[[], SmartDaemons],
     ) -> None:
-        self._context, self._loop, self._table = context, context.loop, table
-        self._preparer, self._signaller, self._get_smart = preparer, signaller, get_smart
+        self._context = context
+        self._loop = context.loop
+        self._table = table
+        self._preparer = preparer
+        self._signaller = signaller
+        self._get_smart = get_smart
         # Called if a new address cannot be bound after the users of the old one were stopped.
         self.on_address_lost: Callable[[str], None] = lambda _reason: None
         self.envfiles: dict[str, dict[str, int]] = {}  # their checksums at each daemon's start
@@ -267,7 +273,8 @@ class DaemonStarter:
         """Return the environment files that running daemons have not seen. For a worker."""
         with suppress(OSError):
             os.chdir(self._context.exec_context.directory.path)  # as the next start would
-        supervisor, changed = self._context.supervisor, {}
+        supervisor = self._context.supervisor
+        changed = {}
         for name, before in self.envfiles.items():
             if isinstance(supervisor.states.get(name), Up):
                 now = self._find_checksums(supervisor.specs[name])
@@ -296,7 +303,8 @@ class DaemonStarter:
         Raises:
             KernelError: A daemon that keeps running holds a socket that the master lacks.
         """
-        specs, states = self._context.supervisor.specs, self._context.supervisor.states
+        specs = self._context.supervisor.specs
+        states = self._context.supervisor.states
         running = [x for x in specs.values() if x.listen and isinstance(states[x.name], Up)]
         withheld = self._preparer.listen_sockets.find_withheld(running) if running else {}
         names = set(select()) if withheld else set()
@@ -322,7 +330,8 @@ class DaemonStarter:
 
     def _displace_sockets(self, spec: DaemonSpec, conflicting: list[Endpoint]) -> None:
         """Take over an address from an earlier configuration, whose daemons have been stopped."""
-        context, specs = self._context, self._context.supervisor.specs
+        context = self._context
+        specs = self._context.supervisor.specs
         users = (specs.get(name) for name, each in self._table.current.items() if not each.over)
         if any(x.endpoint in conflicting for each in users if each for x in each.listen):
             return  # the start fails, because the address is in use

@@ -30,7 +30,8 @@ class UserRefresh:
     _has_failed = False  # the waiting starts must proceed with the old identities
 
     def __init__(self, context: MasterContext) -> None:
-        self._context, self._loop = context, context.loop
+        self._context = context
+        self._loop = context.loop
         self._held: dict[str, Spawn | RunCommands] = {}
 
     def hold(self, name: str, action: Spawn | RunCommands) -> bool:
@@ -39,7 +40,8 @@ class UserRefresh:
             return False
         self._held[name] = action
         if self._worker is None:
-            self._signature, self._output = passwd.sign_files(), b""
+            self._signature = passwd.sign_files()
+            self._output = b""
             self._loop.set_timer(TIMER, self._loop.now() + TIMEOUT, lambda: self._fail("timed out"))
             try:
                 child = worker.fork(self._look_up)

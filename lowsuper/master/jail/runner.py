@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from lowsuper.master.jail.network import JailNetwork
     from lowsuper.master.runtime import ProcessRuntime
 
-CLEANUP_TIMER, PROCEED_TIMER = "rest", "go"
+CLEANUP_TIMER = "rest"
+PROCEED_TIMER = "go"
 CLEANUP_TIMEOUT = 2 * SECOND  # for the remaining processes of a dead master to exit
 
 
@@ -63,7 +64,9 @@ class JailRunner:
         inherited: InheritedState,
     ) -> None:
         """Create no jail yet. `supervise` runs the master of the instance `name` inside one."""
-        self._runtime, self._loop, self._log = runtime, runtime.loop, runtime.log
+        self._runtime = runtime
+        self._loop = runtime.loop
+        self._log = runtime.log
         self._name = name
         self._supervise = supervise
         self._configs = configs

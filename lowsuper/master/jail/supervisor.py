@@ -98,8 +98,11 @@ class JailSupervisor:
         Raises:
             KernelError: A required kernel feature or resource is unavailable.
         """
-        self._log, self._instance_lock, self._on_started = log, instance_lock, on_started
-        self._loader, self.preview = loader, loader.preview
+        self._log = log
+        self._instance_lock = instance_lock
+        self._on_started = on_started
+        self._loader = loader
+        self.preview = loader.preview
         self._state = lifecycle.JailState()
         self._queue: list[Event] = []
         self._exit_code: int | None = None

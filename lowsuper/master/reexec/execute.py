@@ -57,7 +57,8 @@ TIMEOUT: Ns = 60 * SECOND  # for operations in progress and the dry run together
 CLIENT_TIMEOUT: Ns = 5 * SECOND  # for a client to read its response
 DRY_RUN_SUCCESS = "lowsuper can go on from here\n"
 """Printed by a successful dry run. Older masters match this text, so it must not change."""
-MAX_RECOVERIES, RECOVERY_WINDOW = 3, 60 * SECOND
+MAX_RECOVERIES = 3
+RECOVERY_WINDOW = 60 * SECOND
 """The rate limit for recovery by re-exec after internal errors. Beyond it, the master stops."""
 RECOVERY_TIMEOUT: Ns = 10 * SECOND  # for the dry run of a recovery, which blocks the master
 MAX_OUTPUT = 1 << 20  # bytes that are read from the end of the dry run's output
@@ -83,9 +84,14 @@ class ReexecCoordinator:
         assert isinstance(loader, ConfigLoader), "a jailed master cannot re-execute"
         if loader.has_controller and context.init_channel is None:
             raise LowsuperError("cannot re-execute a master that is controlled by another process")
-        self._context, self._supervisor, self._loader = context, context.supervisor, loader
-        self._runs, self._subsystems, self._interfaces = runs, subsystems, interfaces
-        self._loop, self._children = context.loop, context.children
+        self._context = context
+        self._supervisor = context.supervisor
+        self._loader = loader
+        self._runs = runs
+        self._subsystems = subsystems
+        self._interfaces = interfaces
+        self._loop = context.loop
+        self._children = context.children
         self._failure_callbacks: list[Callable[[str], None]] = []  # one per pending request
         self._dry_run: DryRunProcess | None = None
         self._dry_run_passed = False
@@ -169,7 +175,8 @@ class ReexecCoordinator:
     def _advance(self) -> None:
         """Proceed with the re-exec if no operation is in progress; otherwise poll again."""
         self._supervisor.process_events()  # other timers of this iteration may have posted events
-        saved, reason = None, self._pending_operation()
+        saved = None
+        reason = self._pending_operation()
         if self._dry_run is not None:
             reason = "the dry run of the new program timed out"
         elif not reason and self._supervisor.is_drained:
@@ -200,7 +207,8 @@ class ReexecCoordinator:
         Raises:
             LowsuperError: The configuration does not permit a re-exec.
         """
-        context, supervisor = self._context, self._supervisor
+        context = self._context
+        supervisor = self._supervisor
         if reason := reexec.refusal_reason(
             supervisor.spec, has_cgroups=bool(context.domains.instance)
         ):
@@ -209,7 +217,8 @@ class ReexecCoordinator:
         if access is None:
             return None
         assert context.instance_lock is not None, "only a master in a jail has no instance lock"
-        tee, on_started = context.logs.tee, context.on_started
+        tee = context.logs.tee
+        on_started = context.on_started
         runs = self._runs.save_state()  # first, as it closes the descriptors of finished runs
         state: SavedState = {
             "version": state_file.VERSION,
@@ -260,10 +269,8 @@ class ReexecCoordinator:
 
     def _exec(self, state_fd: int, fds: list[int]) -> None:
         """Execute the new program. Raises KernelError on failure, and never returns."""
-        fds, program = (
-            [*fds, state_fd],
-            [*find_program(self._loader.start_directory), *sys.argv[1:]],
-        )
+        fds = [*fds, state_fd]
+        program = [*find_program(self._loader.start_directory), *sys.argv[1:]]
         variable = BOOT_REEXEC_VARIABLE if self._loader.has_controller else REEXEC_VARIABLE
         environment = {**self._loader.environ, variable: f"resume {state_fd}"}
         self._runs.prepare_exec()
@@ -287,7 +294,8 @@ class ReexecCoordinator:
             self._poll()
 
     def _finish_dry_run(self) -> str:
-        dry_run, self._dry_run = self._dry_run, None
+        dry_run = self._dry_run
+        self._dry_run = None
         assert dry_run is not None
         self._loop.cancel_timer(TIMER)
         self._children.forget(dry_run.pid)
@@ -297,7 +305,8 @@ class ReexecCoordinator:
         if self._dry_run is not None:
             self._finish_dry_run()
         self._context.log.put(f"reexec: cancelled: {reason}")
-        callbacks, self._failure_callbacks = self._failure_callbacks, []
+        callbacks = self._failure_callbacks
+        self._failure_callbacks = []
         for each in callbacks:
             each(reason)
 

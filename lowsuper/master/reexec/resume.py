@@ -61,7 +61,8 @@ def main(variable: str, restore_channel: RestoreChannel) -> int:
         return 0
     restorer = _restore(snapshot, restore_channel)
     restorer.activate()
-    master, instance_lock = restorer.master, restorer.instance_lock
+    master = restorer.master
+    instance_lock = restorer.instance_lock
     del snapshot, restorer  # the state is large
     try:
         return MainLoop(master).run()

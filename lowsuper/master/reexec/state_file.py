@@ -15,7 +15,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedState
 
-VERSION, MIN_VERSION = 7, 1
+VERSION = 7
+MIN_VERSION = 1
 """The current and the oldest readable version of the state format.
 
 Increment VERSION if an earlier release would misinterpret the new state; that release then refuses

@@ -165,7 +165,8 @@ def _upgrade_to_5(fields: Fields) -> None:
 
     outcomes = {name: x for x in ("skipped", "unconfirmed", "failed") for name in take(x)}
     configured = {each["name"]: each for each in fields["spec"].get("daemons", ())}
-    pinned, adjusted = deployment.get("pinned", {}).get("items", ()), {*take("adjusted")}
+    pinned = deployment.get("pinned", {}).get("items", ())
+    adjusted = {*take("adjusted")}
     owners = (name for name, _ in deployment.get("old_instances", ()))
     changes: dict[str, Fields] = {
         name: {
@@ -187,7 +188,8 @@ def _upgrade_to_5(fields: Fields) -> None:
 def _upgrade_to_6(fields: Fields) -> None:
     """Divide the planned changes into replacements, removals and progress, and name the waits."""
     order, deployment = (fields["master"].get(each, {}) for each in ("order", "deployment"))
-    pairs, changes = order.get("successions", ()), deployment.get("changes", ())
+    pairs = order.get("successions", ())
+    changes = deployment.get("changes", ())
     order["successions"] = [{CLASS: "Wait", "exits": old, "starts": new} for old, new in pairs]
     deployment["undone"] = _as_set(x["name"] for x in changes if x.pop("is_undone", False))
     deployment.update(changes=[], removals=[])
@@ -225,7 +227,8 @@ def _recover_generation(daemon: Fields, fields: Fields) -> None:
     saved = fields["runs"].get("environments", {}).get(daemon["name"])
     if saved is None or daemon.keys() & {"clean_env", "image"}:
         return
-    master, surroundings = fields["spec"], fields["surroundings"]
+    master = fields["spec"]
+    surroundings = fields["surroundings"]
     pairs = (os.fsdecode(each.encode("latin-1")).partition("=") for each in saved)
     running = build_environment({name: value for name, _, value in pairs}, ()).variables
     inherited = build_environment(os.environ, ()).variables
@@ -250,7 +253,8 @@ def _recover_generation(daemon: Fields, fields: Fields) -> None:
 
 def _differs(spec: Fields, configured: Fields) -> bool:
     """Return whether a daemon is configured otherwise than `spec`."""
-    name, ignored = spec["name"], {"origin": None}
+    name = spec["name"]
+    ignored = {"origin": None}
     return name in configured and configured[name] | ignored != spec | ignored
 
 
@@ -296,7 +300,8 @@ def _convert_old_instances(
     pairs: list[list[str]], configured: Fields, started: Fields
 ) -> tuple[set[str], set[str]]:
     """Restore what old instances lack; return their daemons, and the aliases that are outdated."""
-    owners, outdated = set[str](), set[str]()
+    owners = set[str]()
+    outdated = set[str]()
     for name, alias in pairs:
         if name in configured and not configured[name].keys() & {"at", "every"}:
             kept = {key: configured[name][key] for key in configured[name].keys() & _ALIAS_FIELDS}
