@@ -7,6 +7,7 @@ from select import POLLIN, poll
 from time import monotonic, sleep
 
 from lowsuper.client.connection import PROGRESS_INTERVAL, ClientError, WaitTimeoutError
+from lowsuper.core.base.aliases import is_alias_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -494,7 +495,7 @@ def _start_error(
 def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     """Say whether a process from before the failed start is still serving; "" if there was none."""
     others = master.status().values()
-    old = [x for x in others if x.name.startswith(f"{daemon.name}~") and x.is_active and x.ready]
+    old = [x for x in others if is_alias_of(x.name, daemon.name) and x.is_active and x.ready]
     family = name_set(daemon.name)
     related = (x for x in others if x.rollout == "skipped" or name_set(x.name) == family)
     if replicas := [x.name for x in related if x.ready and x.name != daemon.name and not old]:

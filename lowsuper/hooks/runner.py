@@ -12,6 +12,7 @@ from contextlib import suppress
 from stat import S_ISREG
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.signals import FAILED_STATUS
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HookFinished
 from lowsuper.core.report.log_events import StartFailed
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Environment, SpawnPlan
 
 
-FAILED = 1 << 8  # the wait status of exit(1)
 POLICY = CommandPolicy("detach", awaits_kill=True)
 TIMER = "hook"
 
@@ -82,7 +82,7 @@ class HookRunner:
         )
         if self._worker is not None:
             self._worker.abandon()
-        self._finish(FAILED, "did not exit after SIGKILL")
+        self._finish(FAILED_STATUS, "did not exit after SIGKILL")
 
     def _log(self, text: str) -> None:
         self._context.log_line(f"{self._title}: {text}")

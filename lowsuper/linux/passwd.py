@@ -84,7 +84,7 @@ _is_caching = False  # whether new lookup results are cached
 
 def start_caching() -> LookupCache:
     """Clear the cache, start recording lookup results and return the new cache."""
-    global _cache, _is_caching  # the cache is process-wide
+    global _cache, _is_caching  # noqa: PLW0603  # the cache is process-wide
     _cache = {("sign_files",): sign_files()}
     _is_caching = True
     return _cache

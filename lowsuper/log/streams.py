@@ -6,6 +6,7 @@ import os
 from errno import EINVAL
 from struct import Struct
 
+from lowsuper.core.base.aliases import strip_alias
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_rotated
@@ -39,7 +40,7 @@ UNBREAKABLE_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
 def daemon_of(name: str) -> str:
     """Return the configured daemon for the name of an old instance or of a standard error log."""
-    return name.partition("~")[0]
+    return strip_alias(name)
 
 
 def state_directory(spec: MasterSpec) -> str:

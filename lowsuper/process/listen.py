@@ -10,6 +10,7 @@ from contextlib import suppress
 from errno import EADDRINUSE
 from select import POLLRDHUP
 
+from lowsuper.core.base.aliases import is_alias_of
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.values import ListenSocket
@@ -137,7 +138,7 @@ class ListenSockets:
 
     def _has_old_binder(self, daemon: DaemonSpec, endpoint: Endpoint) -> bool:
         """Return whether an old process that may have bound an address itself is to overlap."""
-        old = (x for name, x in self._started().items() if name.startswith(f"{daemon.name}~"))
+        old = (x for name, x in self._started().items() if is_alias_of(name, daemon.name))
         return any(all(each.endpoint != endpoint for each in x.listen) for x in old)
 
     def recover(self, daemon: DaemonSpec, pid: int, pidfd: int) -> None:

@@ -10,7 +10,7 @@ for; see `ended_run`.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.signals import SIGTERM
+from lowsuper.core.base.signals import FAILED_STATUS, SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.states import (
@@ -546,4 +546,4 @@ def remove_own_pidfile(spec: DaemonSpec, run: RunId) -> Actions:
 
 def status_or_failure(status: int | None) -> int:
     """Return the wait status, substituting exit code 1 if it is unknown."""
-    return 1 << 8 if status is None else status
+    return FAILED_STATUS if status is None else status

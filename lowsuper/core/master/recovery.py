@@ -6,6 +6,7 @@ dependency makes room for a substitute that fails beside it, and comes back if t
 
 from __future__ import annotations
 
+from lowsuper.core.base.aliases import is_alias_of
 from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
 from lowsuper.core.master import overlap, rejected, reloading, rollout, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
@@ -160,7 +161,7 @@ def _divide(
 def _has_old_process(state: MasterState, name: str, daemons: Daemons) -> bool:
     """Return whether a daemon's own earlier process, and not a surplus replica, still serves."""
     return any(
-        alias.startswith(f"{name}~") and is_serving(daemons.get(alias))
+        is_alias_of(alias, name) and is_serving(daemons.get(alias))
         for alias in overlap.find_old_instances(state, (name,))
         if alias not in state.order.stopping
     )
