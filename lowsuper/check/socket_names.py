@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from lowsuper.check.privileges import read_privileges
+from lowsuper.core.base.units import MAX_SOCKET_PATH
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import pathpolicy, safepath
-from lowsuper.linux.listener import MAX_SOCKET_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -15,6 +15,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import MAX_SOCKET_PATH
 from lowsuper.linux import proc
 from lowsuper.linux.primitives import _socket
 
@@ -32,7 +33,6 @@ RUN_MASTER_VARIABLE = "LOWSUPER_RUN_MASTER"
 PARENT_VARIABLE = "PARENT_LOWSUPER"
 """PID:PATH, set by a master for its daemons and hooks. The prefix LOWSUPER_ denotes an option."""
 
-MAX_SOCKET_PATH = 107  # see unix(7)
 LOCK_TIMEOUT = 2.0  # seconds to wait for an exiting master to release its lock
 POLL_INTERVAL = 0.01
 MAX_LOCK_BYTES = 8192

@@ -11,6 +11,7 @@ import stat
 from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.units import MAX_SOCKET_PATH
 from lowsuper.linux import discard, pathpolicy, safepath
 from lowsuper.linux.files import closing_fd, kernel_errors, unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
 
 
 BACKLOG = 128
-MAX_SOCKET_PATH = 107  # size of sun_path without the NUL; see unix(7)
 
 MAX_ACCEPTS = 8  # per event loop iteration
 ACCEPT_RETRY_DELAY: Ns = 1_000_000_000  # after running out of descriptors

@@ -13,6 +13,7 @@ from fcntl import F_SETFL, fcntl
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.model import MAX_BACKUPS
 from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import move_high
@@ -57,7 +58,6 @@ if TYPE_CHECKING:
 BLOCK_SIZE = 64 * 1024
 MAX_TAIL_BYTES = 4 << 20
 """The maximum number of bytes that `tail` returns."""
-MAX_BACKUPS = 999  # the limit of `log_backups`
 IN_MODIFY = 0x2
 IN_ATTRIB = 0x4
 RETRY_DELAY: Ns = SECOND // 10  # while the log file is missing, as during rotation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.config.values import normalize_path
 from lowsuper.core.base.units import parse_int, parse_size
-from lowsuper.core.spec.model import EARLY, captures_output
+from lowsuper.core.spec.model import EARLY, MAX_BACKUPS, captures_output
 from lowsuper.core.spec.values import ConfigProblem, OutputTarget
 
 TYPE_CHECKING = False
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from lowsuper.config.read.option import Option
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-MAX_BACKUPS = 999
 RING_BYTES = 256 * 1024
 MIN_RING_BYTES = 4096
 MAX_RING_BYTES = 64 << 20

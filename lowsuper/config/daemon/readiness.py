@@ -6,6 +6,7 @@ from lowsuper.config.daemon.devices import check_device, parse_mount
 from lowsuper.config.read.expand import UNSET_VARIABLE
 from lowsuper.config.values import parse_choice, parse_name
 from lowsuper.core.base.suggest import nearest_name
+from lowsuper.core.base.units import MAX_SOCKET_PATH
 from lowsuper.core.spec.model import MANUAL, ON_DEMAND, is_scheduled, starts_with_master
 from lowsuper.core.spec.replicas import find_members, replica_set_of
 from lowsuper.core.spec.values import ProbeSpec
@@ -29,7 +30,6 @@ _READY_SYNTAX = (
     " notify or fd:N"
 )
 _HEALTH_SYNTAX = "exec:COMMAND, tcp:HOST:PORT, unix:PATH or http://HOST:PORT/PATH"
-_MAX_SOCKET_PATH = 107  # bytes of sun_path, less the NUL: see unix(7)
 _MAX_REGEX_LENGTH = 1000
 _FDS = range(3, 1024)
 _MAX_SUGGESTIONS = 20  # suggestions are slow with many daemons
@@ -141,8 +141,8 @@ def _parse_path(target: str) -> str:
 
 
 def _parse_unix(target: str) -> str:
-    if len(target.encode("utf-8", "surrogateescape")) > _MAX_SOCKET_PATH:
-        raise ValueError(f"socket path must be at most {_MAX_SOCKET_PATH} bytes long")
+    if len(target.encode("utf-8", "surrogateescape")) > MAX_SOCKET_PATH:
+        raise ValueError(f"socket path must be at most {MAX_SOCKET_PATH} bytes long")
     if target == "@":
         raise ValueError("missing socket name after @")
     return _parse_path(target)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.suggest import nearest_name
-from lowsuper.core.base.units import SECOND, Ns, parse_bool, parse_int, parse_size
+from lowsuper.core.base.units import MAX_SOCKET_PATH, SECOND, Ns, parse_bool, parse_int, parse_size
 from lowsuper.core.spec.values import EnvChange
 
 DEFAULT_LOG_DATE = "%a %b %e %H:%M:%S %Y"
@@ -11,7 +11,6 @@ DEFAULT_LOG_DATE = "%a %b %e %H:%M:%S %Y"
 
 _DOMAIN_TYPES = ("auto", "cgroup", "shim")
 _PROC_NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts")
-_MAX_SOCKET_PATH = 107  # sun_path, less the final NUL
 
 
 class UwsgiValueError(Exception):
@@ -132,8 +131,8 @@ def parse_path(text: str) -> str:
 def parse_socket_path(text: str) -> str:
     """Parse the absolute path of a Unix socket."""
     path = parse_path(text)
-    if len(path.encode("utf-8", "surrogateescape")) > _MAX_SOCKET_PATH:
-        raise ValueError(f"socket path must be at most {_MAX_SOCKET_PATH} bytes long")
+    if len(path.encode("utf-8", "surrogateescape")) > MAX_SOCKET_PATH:
+        raise ValueError(f"socket path must be at most {MAX_SOCKET_PATH} bytes long")
     return path
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import parse_bool, parse_int, parse_mode
+from lowsuper.core.base.units import MAX_SOCKET_PATH, parse_bool, parse_int, parse_mode
 from lowsuper.core.spec.values import Endpoint
 
 WORLD_WRITABLE = 0o666
-MAX_SOCKET_PATH = 107  # sun_path minus the NUL; see unix(7)
 
 
 def parse_endpoint(text: str) -> Endpoint:

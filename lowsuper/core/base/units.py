@@ -16,6 +16,8 @@ RunId = int
 
 SECOND = 1_000_000_000
 
+MAX_SOCKET_PATH = 107  # bytes of sun_path, less the NUL; see unix(7)
+
 _TRUE = frozenset(("", "true", "yes", "on", "1"))
 _FALSE = frozenset(("false", "no", "off", "0"))
 _DURATION_UNITS = {
