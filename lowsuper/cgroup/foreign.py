@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.cgroup.leaf import LeafCgroup
-from lowsuper.cgroup.paths import DIRECTORY, find_leaf, find_mount, is_private
+from lowsuper.cgroup.paths import READ_DIRECTORY, find_leaf, find_mount, is_private
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.linux.locks import try_lock_idle
 from lowsuper.linux.native import move_high
@@ -31,8 +31,8 @@ def open_leaf(path: str) -> LeafCgroup | None:
     parent_fd = directory_fd = -1
     is_valid = False
     try:
-        parent_fd = os.open(parent, DIRECTORY)
-        directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
+        parent_fd = os.open(parent, READ_DIRECTORY)
+        directory_fd = os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
         # Another file system could be mounted inside the cgroup hierarchy.
         is_valid = os.fstat(directory_fd).st_dev == os.stat(mount[0]).st_dev
         is_valid = is_valid and is_private(directory_fd)
@@ -56,8 +56,8 @@ def _remove_parents(leaf: str) -> None:
     parent, _, name = path.rpartition("/")
     fds: list[int] = []
     try:
-        fds.append(os.open(parent, DIRECTORY))
-        fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
+        fds.append(os.open(parent, READ_DIRECTORY))
+        fds.append(os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
         try_lock_idle(fds[1])
         remove_instance(name, fds[1], fds[0])
     except (FileNotFoundError, PermissionError, BlockingIOError):

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from errno import EACCES, EBUSY, ENODEV, ENOENT, ENOTEMPTY, EOPNOTSUPP, EPERM
 
-from lowsuper.cgroup.paths import DIRECTORY, directory_of, format_size
+from lowsuper.cgroup.paths import READ_DIRECTORY, directory_of, format_size
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
 from lowsuper.linux.native import move_high
@@ -224,7 +224,7 @@ def remove_cgroup(name: str, dir_fd: int, depth: int = 0) -> bool:
     if not depth:
         return False
     try:
-        directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=dir_fd)
+        directory_fd = os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=dir_fd)
     except (FileNotFoundError, NotADirectoryError):
         return True
     with closing_fd(directory_fd):
@@ -245,7 +245,7 @@ def _list_pids(directory_fd: int, depth: int) -> list[int]:
         if not entry.is_dir(follow_symlinks=False):
             continue
         try:
-            child_fd = os.open(entry.name, DIRECTORY | os.O_NOFOLLOW, dir_fd=directory_fd)
+            child_fd = os.open(entry.name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory_fd)
         except FileNotFoundError:
             continue
         with closing_fd(child_fd):

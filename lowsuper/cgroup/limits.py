@@ -20,9 +20,9 @@ from errno import EACCES, EBUSY, ENOENT, EOPNOTSUPP, EPERM
 
 from lowsuper.cgroup.leaf import is_populated, read_at
 from lowsuper.cgroup.paths import (
-    DIRECTORY,
     MASTER,
     PREFIX,
+    READ_DIRECTORY,
     find_mount,
     is_delegated,
     own_directory,
@@ -218,7 +218,7 @@ def _move_to_master_leaf(tree: CgroupTree) -> None:
     # It may have been created earlier by this or a previous master.
     with kernel_errors("mkdir", f"{tree.path}/{MASTER}"), suppress(FileExistsError):
         os.mkdir(MASTER, 0o755, dir_fd=tree.base_fd)
-    with closing_fd(os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)) as leaf_fd:
+    with closing_fd(os.open(MASTER, READ_DIRECTORY, dir_fd=tree.base_fd)) as leaf_fd:
         for _ in range(MAX_MOVE_PASSES):
             pids = [pid for pid in _members(tree.parent) if _is_movable(pid, os.getpid())]
             if not pids:
@@ -412,8 +412,8 @@ class MasterCgroup:
             return
         parent = self.path.rpartition("/")[0]
         with (
-            closing_fd(os.open(self.path, DIRECTORY)) as directory_fd,
-            closing_fd(os.open(parent, DIRECTORY)) as parent_fd,
+            closing_fd(os.open(self.path, READ_DIRECTORY)) as directory_fd,
+            closing_fd(os.open(parent, READ_DIRECTORY)) as parent_fd,
         ):
             missing = find_controllers(settings) - _read_words(directory_fd, "cgroup.controllers")
             for controller in sorted(missing - _read_words(parent_fd, "cgroup.controllers")):
@@ -445,14 +445,14 @@ class MasterCgroup:
         """
         try:
             _write(None, f"{self.origin}/cgroup.procs", "0")
-            parent_fd = os.open(self.path, DIRECTORY)
+            parent_fd = os.open(self.path, READ_DIRECTORY)
         except OSError:
             return
         name = f"{PREFIX}{self._instance}"
         with (
             closing_fd(parent_fd),
             suppress(FileNotFoundError),  # never created, or already removed
-            closing_fd(os.open(name, DIRECTORY, dir_fd=parent_fd)) as base_fd,
+            closing_fd(os.open(name, READ_DIRECTORY, dir_fd=parent_fd)) as base_fd,
         ):
             remove_instance(name, base_fd, parent_fd)
         if _is_marked(self.path):

@@ -10,7 +10,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
 from lowsuper.linux.files import closing_fd
 
-DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+READ_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 PREFIX = "lowsuper-"  # an instance's directory is PREFIX + instance name
 MASTER = "master"  # leaf cgroup of the master process
 MAX_NAME = 200
@@ -141,7 +141,7 @@ def is_trusted(path: str) -> bool:
     if found is None:
         return False
     try:
-        directory_fd = os.open(found[0], DIRECTORY | os.O_NOFOLLOW)
+        directory_fd = os.open(found[0], READ_DIRECTORY | os.O_NOFOLLOW)
     except OSError:
         return False
     with closing_fd(directory_fd):

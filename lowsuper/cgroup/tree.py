@@ -28,10 +28,10 @@ from lowsuper.cgroup.leaf import (
     write_at,
 )
 from lowsuper.cgroup.paths import (
-    DIRECTORY,
     MASTER,
     MAX_NAME,
     PREFIX,
+    READ_DIRECTORY,
     instance_parent,
     own_directory,
     parse_leaf,
@@ -74,8 +74,8 @@ class CgroupTree:
         self.base_fd: Final = base_fd
         for name in ("dumb", "smart"):
             _make_directory(name, base_fd)
-        self.dumb_fd: Final = os.open("dumb", DIRECTORY, dir_fd=base_fd)
-        self.smart_fd: Final = os.open("smart", DIRECTORY, dir_fd=base_fd)
+        self.dumb_fd: Final = os.open("dumb", READ_DIRECTORY, dir_fd=base_fd)
+        self.smart_fd: Final = os.open("smart", READ_DIRECTORY, dir_fd=base_fd)
         # Controllers enabled by a previous master; `limits.enable` adds to this set.
         self.controllers = set(read_at(self.dumb_fd, "cgroup.subtree_control").decode().split())
 
@@ -117,7 +117,7 @@ class CgroupTree:
             names = [name for _, name in sorted(runs)]
         for name in names:
             try:
-                directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
+                directory_fd = os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
             except (FileNotFoundError, NotADirectoryError):
                 continue  # the listing includes cgroup interface files
             yield LeafCgroup(f"{self.path}/{kind}/{name}", move_high(directory_fd), parent_fd)
@@ -191,7 +191,7 @@ def open_tree(
     parent = instance_parent(instance)
     path = f"{parent.rstrip('/')}/{PREFIX}{instance[:MAX_NAME]}"
     try:
-        parent_fd = os.open(parent, DIRECTORY)
+        parent_fd = os.open(parent, READ_DIRECTORY)
     except OSError as error:
         raise UnsupportedError(f"cgroup v2: cannot open {parent}: {error.strerror}") from error
     base_fd = -1
@@ -227,7 +227,7 @@ def _lock_directory(name: str, parent_fd: int, timeout: float, lock: Callable[[i
     while True:
         _make_directory(name, parent_fd, INSTANCE_MODE)
         try:
-            fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
+            fd = os.open(name, READ_DIRECTORY, dir_fd=parent_fd)
         except FileNotFoundError:
             continue  # the lock holder has just removed it
         try:
@@ -271,8 +271,8 @@ def _remove_abandoned(parent: str, name: str) -> None:
     """Remove an instance's cgroups if they are empty and unlocked."""
     fds: list[int] = []
     try:
-        fds.append(os.open(parent, DIRECTORY))
-        fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
+        fds.append(os.open(parent, READ_DIRECTORY))
+        fds.append(os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
         if is_populated(fds[1]):
             return  # its next master may be starting
         # A starting master tolerates this brief lock; see `_lock_directory`.
@@ -287,7 +287,7 @@ def _remove_abandoned(parent: str, name: str) -> None:
 def _open_new(leaf: str, parent_fd: int) -> int:
     """Open a newly created leaf cgroup, removing it again on failure."""
     try:
-        return move_high(os.open(leaf, DIRECTORY, dir_fd=parent_fd))
+        return move_high(os.open(leaf, READ_DIRECTORY, dir_fd=parent_fd))
     except OSError:
         remove_cgroup(leaf, parent_fd)
         raise

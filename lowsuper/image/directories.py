@@ -9,19 +9,19 @@ from errno import ENOENT
 from lowsuper.linux.native import WITHIN_ROOT, openat2
 from lowsuper.linux.safepath import make_directory
 
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 def make_directories(root: str, path: str) -> None:
     """Create a directory and its parents, resolving symbolic links inside `root`."""
     with ExitStack() as stack, suppress(FileExistsError):  # a dangling symbolic link
-        root_fd = parent_fd = os.open(root, _DIRECTORY)
+        root_fd = parent_fd = os.open(root, _PATH_DIRECTORY)
         stack.callback(os.close, root_fd)
         prefix = "."
         for name in filter(None, path.split("/")):
             prefix += f"/{name}"
             try:
-                parent_fd = openat2(root_fd, prefix, _DIRECTORY, resolve=WITHIN_ROOT)
+                parent_fd = openat2(root_fd, prefix, _PATH_DIRECTORY, resolve=WITHIN_ROOT)
             except OSError as error:
                 if error.errno != ENOENT:
                     return

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import BindMount
 
 _STAGING = ".lowsuper-copy"  # in the volume, so that an interrupted copy is recognized
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_READ_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 def list_volumes(daemons: Iterable[DaemonSpec]) -> list[tuple[str, BindMount, DaemonSpec]]:
@@ -52,7 +52,7 @@ def targets_file(volume: BindMount, root: str) -> bool:
 def check_source(source: str, exposed: bytes) -> None:
     """Raise OSError if `fill_volume` would refuse what exists of a source's path."""
     with suppress(FileNotFoundError):
-        os.close(pathpolicy.open_path(source, "own", _DIRECTORY, exposed=exposed))
+        os.close(pathpolicy.open_path(source, "own", _READ_DIRECTORY, exposed=exposed))
 
 
 def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collection[str]) -> bool:
@@ -67,7 +67,7 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collectio
     if os.path.lexists(volume.source) and _is_complete(volume.source, exposed, outputs):
         return False
     # Another worker may be filling it. Any user could hold a lock on the volume itself.
-    fds = [os.open(f"{ImageCache.containing(root)[0].directory}/roots", _DIRECTORY)]
+    fds = [os.open(f"{ImageCache.containing(root)[0].directory}/roots", _READ_DIRECTORY)]
     try:
         fcntl.flock(fds[0], fcntl.LOCK_EX)
         is_missing = not os.path.lexists(volume.source)
@@ -95,8 +95,8 @@ def fill_volume(volume: BindMount, root: str, exposed: bytes, outputs: Collectio
 
 
 def _open_target(volume: BindMount, root: str) -> int:
-    with closing_fd(os.open(root, _DIRECTORY)) as root_fd:
-        return openat2(root_fd, f".{volume.target}", _DIRECTORY, resolve=WITHIN_ROOT)
+    with closing_fd(os.open(root, _READ_DIRECTORY)) as root_fd:
+        return openat2(root_fd, f".{volume.target}", _READ_DIRECTORY, resolve=WITHIN_ROOT)
 
 
 def _is_complete(path: str, exposed: bytes, outputs: Collection[str]) -> bool:
@@ -118,7 +118,7 @@ def _open_volume(path: str, exposed: bytes) -> int:
                 suppress(FileExistsError),
             ):
                 os.close(make_directory(entry.name, entry.dir_fd, mode))
-    return pathpolicy.open_path(path, "own", _DIRECTORY, exposed=exposed)
+    return pathpolicy.open_path(path, "own", _READ_DIRECTORY, exposed=exposed)
 
 
 def _copy_files(image_fd: int, volume_fd: int) -> None:

@@ -14,7 +14,7 @@ from errno import EOPNOTSUPP
 
 from lowsuper.cgroup import limits
 from lowsuper.cgroup.leaf import read_at, write_at
-from lowsuper.cgroup.paths import DIRECTORY, MASTER
+from lowsuper.cgroup.paths import MASTER, READ_DIRECTORY
 from lowsuper.cgroup.tree import CgroupTree
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import mount
@@ -85,7 +85,7 @@ class InnerCgroups(KillDomainManager):
         self.self_write = True  # a seccomp filter may block clone3
         os.mkdir(MASTER, 0o755, dir_fd=mount_fd)
         write_at(mount_fd, f"{MASTER}/cgroup.procs", b"0")
-        self._tree = CgroupTree("jail", mount_fd, os.open(".", DIRECTORY, dir_fd=mount_fd))
+        self._tree = CgroupTree("jail", mount_fd, os.open(".", READ_DIRECTORY, dir_fd=mount_fd))
         limits.enable(self._tree, set(read_at(mount_fd, "cgroup.controllers").decode().split()))
 
     def choose_type(self, spec: DaemonSpec, master: MasterSpec) -> tuple[str, str]:

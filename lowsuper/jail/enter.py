@@ -64,7 +64,7 @@ NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not
 DEFAULT_SHELL = "/bin/sh"
 CONTAINER_MASK = sum(1 << number for number in CONTAINER_CAPS)
 
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _NEEDS_ROOT = "entering a jail requires root (CAP_SYS_ADMIN, CAP_SYS_CHROOT and CAP_SYS_PTRACE)"
 _JOIN_ADVICE = {
     EPERM: _NEEDS_ROOT,
@@ -219,7 +219,7 @@ def _inspect(pid: int) -> _ProcessInfo | None:
 def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
     path = f"/proc/{pid}"
     try:
-        fd = os.open(path, _DIRECTORY)
+        fd = os.open(path, _PATH_DIRECTORY)
     except OSError as error:
         if error.errno in (ENOENT, ESRCH):
             return None
@@ -227,7 +227,7 @@ def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
     root_fd = -1
     try:
         flags, namespaces = _compare_namespaces(fd)
-        root_fd = os.open("root", _DIRECTORY, dir_fd=fd)
+        root_fd = os.open("root", _PATH_DIRECTORY, dir_fd=fd)
         exe = os.stat("exe", dir_fd=fd)
         stat = proc.stat(dir_fd=fd)
         status = proc.status(dir_fd=fd)

@@ -46,7 +46,7 @@ _LAYER_FD_UNSUPPORTED = (EINVAL, EBADF, EOPNOTSUPP)
 
 Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 """
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _HOST_IDS = (0, 1 << 16)  # the ID range of a jail without a user namespace
 
 
@@ -246,7 +246,7 @@ def attach_and_chdir(tree_fd: int, path: str) -> None:
 def _open_directory(path: str) -> int:
     """Open a directory with O_PATH; the caller closes it."""
     with kernel_errors("open", path):
-        return os.open(path, _DIRECTORY)
+        return os.open(path, _PATH_DIRECTORY)
 
 
 def _make_overlay(root: str, lower_fds: list[int], attributes: int, scratch: str | None) -> int:
@@ -266,7 +266,7 @@ def _make_overlay(root: str, lower_fds: list[int], attributes: int, scratch: str
             attributes |= mount.ATTR_NODEV  # an image may contain any device node
         for name in ("upper", "work"):
             os.mkdir(name, dir_fd=fds[0])
-            fds.append(os.open(name, _DIRECTORY, dir_fd=fds[0]))
+            fds.append(os.open(name, _PATH_DIRECTORY, dir_fd=fds[0]))
         # Before Linux 6.15, a layer cannot be on a detached mount. This mount disappears with the
         # old root; the overlay keeps its own copy.
         mount.attach(fds[0], lower_fds[-1], root)
@@ -554,8 +554,10 @@ def remove_mount_points(root: str, mount_points: Iterable[CreatedMountPoint]) ->
 
 def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
     parent, _, name = mount_point.path.rpartition("/")
-    with closing_fd(pathpolicy.open_path(root, "read", _DIRECTORY)) as root_fd:
-        fd = native.openat2(root_fd, parent.strip("/") or ".", _DIRECTORY, resolve=WITHOUT_LINKS)
+    with closing_fd(pathpolicy.open_path(root, "read", _PATH_DIRECTORY)) as root_fd:
+        fd = native.openat2(
+            root_fd, parent.strip("/") or ".", _PATH_DIRECTORY, resolve=WITHOUT_LINKS
+        )
     try:
         status = os.stat(name, dir_fd=fd, follow_symlinks=False)
         if (status.st_dev, status.st_ino) != (mount_point.device, mount_point.inode):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.jail import JailSpec
 
 _RESTRICTED = mount.ATTR_NOSUID | mount.ATTR_NODEV
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_READ_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _MAX_DEPTH = 32  # of the directories that are copied into a tmpfs
 _DEV_PLACEHOLDERS = {"console", "mqueue", "null", "pts", "shm"}
 
@@ -131,7 +131,7 @@ def make_tmpfs(path: str, owner: int, *, copy: bool) -> int:
     try:
         if copy and os.path.isdir(path):
             fd = native.openat2(
-                mount.AT_FDCWD, path, _DIRECTORY, resolve=native.RESOLVE_NO_MAGICLINKS
+                mount.AT_FDCWD, path, _READ_DIRECTORY, resolve=native.RESOLVE_NO_MAGICLINKS
             )
             _copy_directories(fd, tree_fd, ".")
     except OSError as error:
@@ -150,7 +150,7 @@ def _copy_directories(source_fd: int, tree_fd: int, path: str) -> None:
         os.chmod(path, stat.S_IMODE(status.st_mode), dir_fd=tree_fd)
         for name in os.listdir(source_fd) if path.count("/") < _MAX_DEPTH else ():
             try:
-                child_fd = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=source_fd)
+                child_fd = os.open(name, _READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=source_fd)
             except (NotADirectoryError, FileNotFoundError):
                 continue
             os.mkdir(f"{path}/{name}", dir_fd=tree_fd)

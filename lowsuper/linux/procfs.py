@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 MAX_CMDLINE = 4096
 
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_CLOEXEC
 _GONE = (ENOENT, ESRCH)
 _PF_FORKNOEXEC = 0x0000_0040
@@ -139,7 +139,7 @@ def _open_directory(pid: int) -> int:
         KernelError: No descriptor is available.
     """
     try:
-        return os.open(f"/proc/{pid}", _DIRECTORY)
+        return os.open(f"/proc/{pid}", _PATH_DIRECTORY)
     except OSError as error:
         if error.errno in (*_GONE, EACCES, EPERM):
             return -1

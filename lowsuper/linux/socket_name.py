@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.linux.primitives import _socket
 
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_READ_DIRECTORY_NOFOLLOW = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def bind_by_name(sock: _socket.socket, path: str, dir_fd: int) -> bool:
@@ -41,7 +41,7 @@ def bind_by_name(sock: _socket.socket, path: str, dir_fd: int) -> bool:
     with suppress(OSError), ExitStack() as cleanup:
         os.mkdir(private, 0o700, dir_fd=dir_fd)
         cleanup.callback(os.rmdir, private, dir_fd=dir_fd)
-        root_fd = os.open(private, _DIRECTORY, dir_fd=dir_fd)
+        root_fd = os.open(private, _READ_DIRECTORY_NOFOLLOW, dir_fd=dir_fd)
         cleanup.callback(os.close, root_fd)
         if _is_private(root_fd):
             status = _run_child(sock, path, dir_fd, root_fd)

@@ -23,7 +23,7 @@ DEFAULT_DIRECTORY = "/run/lowsuper/state"
 TMP = "/tmp"  # noqa: S108  # the owner of each entry is checked
 SHM = "/dev/shm"  # noqa: S108  # the owner of each entry is checked
 DIRECTORY_MODE = 0o700
-DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+READ_DIRECTORY_NOFOLLOW = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def _is_own(path: str) -> bool:
@@ -98,7 +98,7 @@ def is_private(path: str) -> bool:
     try:
         with (
             closing_fd(safepath.open_trusted(parent or "/", sticky=True)) as parent_fd,
-            closing_fd(os.open(name, DIRECTORY, dir_fd=parent_fd)) as fd,
+            closing_fd(os.open(name, READ_DIRECTORY_NOFOLLOW, dir_fd=parent_fd)) as fd,
         ):
             status = os.fstat(fd)
             return status.st_uid == os.geteuid() and safepath.is_owned(fd, status)
@@ -182,7 +182,7 @@ def _open_or_create(name: str, parent_fd: int) -> int:
     try:
         return safepath.make_directory(name, parent_fd, DIRECTORY_MODE)
     except FileExistsError:
-        return os.open(name, DIRECTORY, dir_fd=parent_fd)
+        return os.open(name, READ_DIRECTORY_NOFOLLOW, dir_fd=parent_fd)
 
 
 def open_private(name: str, parent_fd: int) -> int:

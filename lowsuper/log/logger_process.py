@@ -218,7 +218,7 @@ def _open_directory(name: str, parent_fd: int) -> int:
         try:
             return safepath.make_directory(name, parent_fd, 0o700)
         except FileExistsError:
-            fd = os.open(name, statedir.DIRECTORY, dir_fd=parent_fd)
+            fd = os.open(name, statedir.READ_DIRECTORY_NOFOLLOW, dir_fd=parent_fd)
     except OSError as error:
         raise KernelError("logger", error.errno or 0, name) from error
     status = os.fstat(fd)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import SpawnPlan
 
 _TARGETS = tuple(map(encode, TMP_DIRECTORIES))
-_DIRECTORY = os.O_PATH | os.O_DIRECTORY
+_PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY
 
 
 class SharedTmp:
@@ -131,8 +131,8 @@ def _excursion() -> Iterator[int]:
         def hold(path: str, flags: int) -> int:
             return stack.enter_context(closing_fd(os.open(path, flags)))
 
-        process_fd, namespace_fd = hold("/proc/self", _DIRECTORY), hold("/proc/self/ns/mnt", 0)
-        root_fd, directory_fd = hold("/", _DIRECTORY), hold(".", _DIRECTORY)
+        process_fd, namespace_fd = hold("/proc/self", _PATH_DIRECTORY), hold("/proc/self/ns/mnt", 0)
+        root_fd, directory_fd = hold("/", _PATH_DIRECTORY), hold(".", _PATH_DIRECTORY)
         mount.setns(namespace_fd, mount.NEWNS)  # do not leave unless there is a way back
         try:
             yield process_fd
