@@ -177,9 +177,9 @@ class LeafCgroup:
         A root process can move itself out. To rule out PID reuse, the caller must hold a pidfd and
         poll it afterwards.
         """
-        from lowsuper.linux import procfs
+        from lowsuper.linux import process_identity
 
-        path = directory_of(procfs.cgroup_of(pid))
+        path = directory_of(process_identity.cgroup_of(pid))
         return path == self.path or path.startswith(f"{self.path}/")
 
     def close(self) -> None:

@@ -163,10 +163,10 @@ def _is_root(path: str) -> bool:
 
 def _is_movable(pid: int, master: int) -> bool:
     """Return whether a process in the master's cgroup belongs to it or to an earlier master."""
-    from lowsuper.linux import procfs
+    from lowsuper.linux import process_identity
 
     first = proc.find_front_process(master) or master
-    if pid == first or systemd.is_main_process(first) or procfs.is_descendant(pid, first):
+    if pid == first or systemd.is_main_process(first) or process_identity.is_descendant(pid, first):
         return True
     is_helper = _read(f"/proc/{pid}/comm").startswith("lowsuper-")
     return is_helper or proc.have_same_command(pid, master)  # the foreground part of `daemonize`

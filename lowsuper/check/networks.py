@@ -16,7 +16,7 @@ from lowsuper.core.spec.model import connector_name, is_connector
 from lowsuper.core.spec.publish import select_for_pasta
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail import resolver
-from lowsuper.linux import proc, procfs, sockdiag
+from lowsuper.linux import proc, process_identity, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.safepath import canonical_path
@@ -166,7 +166,7 @@ def _is_published(spec: MasterSpec, port: PublishedPort) -> bool:
     holder = next((pid for pid, _ in holders if pid), 0)
     if not holder:  # as for an ordinary user, who sees only the command lines of root's processes
         return _has_connector(spec)
-    return any(holder == pid or procfs.is_descendant(holder, pid) for pid in masters)
+    return any(holder == pid or process_identity.is_descendant(holder, pid) for pid in masters)
 
 
 def _runs_file(master: discovery.RunningMaster, spec: MasterSpec) -> bool:

@@ -11,7 +11,7 @@ from errno import EACCES
 from lowsuper.check.file_tree import UnusableError, describe_user
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.procfs import ELF, MAX_INTERPRETERS
+from lowsuper.linux.process_identity import ELF, MAX_INTERPRETERS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

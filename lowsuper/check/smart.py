@@ -10,7 +10,7 @@ from lowsuper.check.conditions import find_directory, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
 from lowsuper.check.programs import read_head
 from lowsuper.linux import pathpolicy, safepath
-from lowsuper.linux.procfs import ELF
+from lowsuper.linux.process_identity import ELF
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from lowsuper.core.master.states import RUNNING, START
 from lowsuper.core.report.log_events import DaemonSignalled
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import STDIN_PIPE
-from lowsuper.linux.procfs import is_descendant
+from lowsuper.linux.process_identity import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -30,7 +30,7 @@ from lowsuper.core.report.log_events import HookFailed, ReloadFailed
 from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import find_hooks, is_scheduled, starts_with_master
-from lowsuper.linux.procfs import is_descendant
+from lowsuper.linux.process_identity import is_descendant
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

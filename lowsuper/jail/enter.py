@@ -33,7 +33,7 @@ from lowsuper.core.base.errors import (
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
-from lowsuper.linux import mount, native, passwd, proc, procfs
+from lowsuper.linux import mount, native, passwd, proc, process_identity
 from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _signal
@@ -444,8 +444,8 @@ def _join_and_fork(
 
 def _open_cgroup(pid: int) -> int:
     """Open cgroup.procs of a process's cgroup; return -1 if it is ours or is inaccessible."""
-    path = procfs.cgroup_of(pid)
-    if path != procfs.cgroup_of(os.getpid()) and (directory := directory_of(path)):
+    path = process_identity.cgroup_of(pid)
+    if path != process_identity.cgroup_of(os.getpid()) and (directory := directory_of(path)):
         try:
             return os.open(f"{directory}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
         except OSError as error:

@@ -15,7 +15,7 @@ from lowsuper.core.base.signals import SIGKILL, exit_code
 from lowsuper.jail import enter
 from lowsuper.linux.capabilities import require_prctl
 from lowsuper.linux.primitives import _socket
-from lowsuper.linux.procfs import is_descendant
+from lowsuper.linux.process_identity import is_descendant
 from lowsuper.linux.unix import peer_credentials
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable

@@ -10,7 +10,7 @@ import os
 import stat
 from contextlib import ExitStack, closing, suppress
 
-from lowsuper.linux import discard, listener, procfs, sockdiag
+from lowsuper.linux import discard, listener, process_identity, sockdiag
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.holders import link_target, read_link, search_holders
 from lowsuper.linux.native import lib, move_high
@@ -66,7 +66,7 @@ def _copy(holder: int, link: str, inodes: list[int], main_pid: int, main_pidfd: 
     except OSError:
         return -1
     with closing_fd(pidfd):
-        is_ours = holder == main_pid or procfs.is_descendant(holder, main_pid)
+        is_ours = holder == main_pid or process_identity.is_descendant(holder, main_pid)
         if not is_ours or has_exited(main_pidfd):
             return -1
         fd = lib.lowsuper_pidfd_getfd(pidfd, int(os.path.basename(link)))

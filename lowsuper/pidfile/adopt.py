@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import PidfileChanged, ProcessFound, ProcessNotFound
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.files import close_all
 from lowsuper.pidfile import records
 from lowsuper.pidfile.domain import (
@@ -72,7 +72,7 @@ class Adopter:
             keeper, leaves = self._open_keeper(entry, leaves)
             if leaves or keeper >= 0 or self._has_commands(entry):
                 self._start_adopted_run(entry, leaves, keeper)
-            opened = procfs.open_process(first) if first else None
+            opened = process_identity.open_process(first) if first else None
             if opened is not None:
                 # The pidfile was removed, or the master was killed before writing it.
                 reason = f"found in the daemon's cgroup, although {decision.finding}"
@@ -170,7 +170,7 @@ class Adopter:
         daemon_run.watch_main(process.id, pidfd)
         if daemon_run.launched_pid != process.id.pid:
             self._children.watch(process.id.pid, daemon_run.on_main_exit)
-        started_at = procfs.monotonic_start_time(process.id.start)
+        started_at = process_identity.monotonic_start_time(process.id.start)
         return ProcessFound(
             daemon_run.run,
             process.id.pid,
@@ -243,5 +243,6 @@ class Adopter:
 
 def _identify_commands(daemon_run: SmartDaemonRun) -> tuple[ProcessId, ...]:
     """Return the shims of the reload commands that have started a successor."""
-    shims = (procfs.find_process(each.pid) for each in daemon_run.commands if each.command is None)
+    pids = [each.pid for each in daemon_run.commands if each.command is None]
+    shims = map(process_identity.find_process, pids)
     return tuple(shim.id for shim in shims if shim is not None)

@@ -6,7 +6,7 @@ import os
 
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.core.spec.model import script_shell_of
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches
@@ -62,11 +62,11 @@ class EvidenceCollector:
         daemon_run = entry.daemon_run
         record = entry.record
         if daemon_run is not None and daemon_run.pid and not daemon_run.has_exited:
-            opened = procfs.open_process(daemon_run.pid)
+            opened = process_identity.open_process(daemon_run.pid)
             if opened is None or is_same_process(opened[1].id, daemon_run.identity):
                 return opened
         elif daemon_run is None and record is not None and record.main is not None:
-            opened = procfs.open_process(record.main.pid)
+            opened = process_identity.open_process(record.main.pid)
             if opened is None or matches(record, opened[1], records.boot_id()):
                 return opened
         else:
@@ -84,12 +84,12 @@ class EvidenceCollector:
         is_inner = is_inner and not self._is_from_command(entry, number)
         if number and is_inner:
             keeper = self._domain_finder.find_keeper(entry.record)
-            number = procfs.translate_pid(number, keeper) if keeper else 0
+            number = process_identity.translate_pid(number, keeper) if keeper else 0
         if not number:
             return None
         if recorded is not None and recorded[1].id.pid == number:
             return recorded
-        opened = procfs.open_process(number)
+        opened = process_identity.open_process(number)
         if opened is not None and is_inner and opened[1].inner_pid != reading.pid:
             # Race: the pid was reused between its translation and pidfd_open(2).
             os.close(opened[0])
@@ -114,7 +114,7 @@ class EvidenceCollector:
             return PidfileClaim(reading, os.getpid())
         if named is None:
             is_outer = reading.pid and not entry.spec.ns_pid
-            zombie_parent = procfs.describe_zombie_parent(reading.pid) if is_outer else ""
+            zombie_parent = process_identity.describe_zombie_parent(reading.pid) if is_outer else ""
             return PidfileClaim(reading, os.getpid(), zombie_parent=zombie_parent)
         spec = entry.spec
         in_domain, is_command, other = self._locate(entry, named)
@@ -168,12 +168,14 @@ class EvidenceCollector:
             else:  # not checked yet, or managed by another master
                 record = self._registry.store.load(locate_file(other.pidfile or ""))[0]
             keeper = self._domain_finder.find_keeper(record)
-            if keeper and (keeper == pid or procfs.is_descendant(pid, keeper)):
+            if keeper and (keeper == pid or process_identity.is_descendant(pid, keeper)):
                 return other.name
             if record is not None and matches(record, process, records.boot_id()):
                 return other.name
-        ancestor = next((each for each in procfs.ancestors_of(pid) if each in self._children), 0)
-        keeper_process = procfs.find_process(ancestor)
+        ancestor = next(
+            (each for each in process_identity.ancestors_of(pid) if each in self._children), 0
+        )
+        keeper_process = process_identity.find_process(ancestor)
         is_helper = keeper_process is not None and keeper_process.exe_id == self.helper
-        has_keeper = is_helper and procfs.is_descendant(pid, ancestor)
+        has_keeper = is_helper and process_identity.is_descendant(pid, ancestor)
         return "another daemon of this master" if has_keeper else ""

@@ -8,7 +8,7 @@ identity and, once it has exited, its status.
 from __future__ import annotations
 
 from lowsuper.core.events import PidfileChanged
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.loop import HANGUP, READ
 from lowsuper.linux.pidfd import exit_status, may_report_status
 from lowsuper.pidfile.domain import open_exact_process
@@ -84,7 +84,7 @@ class LauncherTracker:
             return record.launcher_status
         launcher = record.launcher
         status = run.launcher_status
-        if launcher is None and (process := procfs.find_process(run.launched_pid)) is not None:
+        if launcher is None and (process := process_identity.find_process(run.launched_pid)):
             launcher = process.id
         if status is None and launcher is not None and (is_released or not run.launched_pid):
             status = self._watch(entry, launcher)

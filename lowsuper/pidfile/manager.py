@@ -20,7 +20,7 @@ from lowsuper.core.events import (
     ProcessFound,
     ProcessNotFound,
 )
-from lowsuper.linux import procfs, statedir
+from lowsuper.linux import process_identity, statedir
 from lowsuper.linux.files import close_all
 from lowsuper.linux.pidfd import has_exited
 from lowsuper.linux.safepath import locate_file
@@ -173,8 +173,11 @@ class SmartDaemonManager:
         entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
         if self._registry.store.load(path)[0] is not None:
             return
-        process = procfs.find_process(pid)
-        if process is not None and procfs.monotonic_start_time(process.id.start) <= alive_at:
+        process = process_identity.find_process(pid)
+        if (
+            process is not None
+            and process_identity.monotonic_start_time(process.id.start) <= alive_at
+        ):
             entry.record = DaemonRecord(path, records.boot_id(), main=process.id, exe=process.exe)
 
     # Manual adoption, which overrides the pidfile.
@@ -303,7 +306,7 @@ class SmartDaemonManager:
         assert daemon_run is not None, "the daemon must be running"
         assert entry.run == run, "the pidfile must be checked before the launch"
         pid = daemon_run.pid or daemon_run.launched_pid
-        opened = procfs.open_process(pid) if pid else None
+        opened = process_identity.open_process(pid) if pid else None
         if opened is None:
             return self._unchanged_result(run, daemon_run.known_pid, daemon_run)
         try:
@@ -378,7 +381,7 @@ class SmartDaemonManager:
             return
         entry.survives = launch.channel_fd < 0
         try:
-            keeper = procfs.find_process(launch.pid)
+            keeper = process_identity.find_process(launch.pid)
         except OSError as error:
             # Without a record, the keeper dies with the master.
             consequence = "the next master will restart the daemon instead of adopting it"

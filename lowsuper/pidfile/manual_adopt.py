@@ -6,7 +6,7 @@ import os
 from errno import EPERM
 
 from lowsuper.core.base.errors import AdoptionError, KernelError
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.safepath import locate_file
@@ -68,9 +68,9 @@ class ManualAdoptions:
         Raises:
             AdoptionError: The process does not exist or cannot be adopted.
         """
-        opened = procfs.open_process(pid)
+        opened = process_identity.open_process(pid)
         if opened is None:
-            zombie_parent = procfs.describe_zombie_parent(pid)
+            zombie_parent = process_identity.describe_zombie_parent(pid)
             detail = f"; it is a zombie not yet reaped by {zombie_parent}" if zombie_parent else ""
             raise AdoptionError(f"process {pid} is not running{detail}")
         pidfd, process = opened
@@ -113,7 +113,7 @@ class ManualAdoptions:
         refusal = refusal_reason(process, claim.replace(has_init=spec.ns_pid and spec.ns_init))
         if refusal or in_domain:
             return refusal
-        if procfs.is_descendant(master_pid, process.id.pid):
+        if process_identity.is_descendant(master_pid, process.id.pid):
             return "the process is an ancestor of the master"
         if process.id.pid in self._children:
             return "the process is already managed by this master"
@@ -131,8 +131,8 @@ class ManualAdoptions:
 
     def _find_keeper_of(self, process: ProcessInfo) -> str:
         """Describe the helper of any master that is an ancestor of the process, or return ""."""
-        for ancestor in procfs.ancestors_of(process.id.pid):
-            keeper = procfs.find_process(ancestor) if ancestor > 1 else None
+        for ancestor in process_identity.ancestors_of(process.id.pid):
+            keeper = process_identity.find_process(ancestor) if ancestor > 1 else None
             if keeper is not None and keeper.exe_id == self._helper:
                 return f"the daemon running under lowsuper helper process {ancestor}"
         return ""

@@ -13,7 +13,7 @@ import os
 from contextlib import suppress
 
 from lowsuper.core.base.signals import SIGKILL
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import has_exited, is_running
 from lowsuper.pidfile.domain import open_exact_process
@@ -52,7 +52,7 @@ def _is_exclusive(group: Group, main: int) -> bool:
     if group[1] == main:  # a session can only be entered by inheritance
         return True
     others = (pid for pid in _list_group(group) if pid != main)
-    return all(procfs.is_descendant(pid, main) or not is_running(pid) for pid in others)
+    return all(process_identity.is_descendant(pid, main) or not is_running(pid) for pid in others)
 
 
 def _may_signal(pid: int) -> bool:
@@ -119,7 +119,7 @@ class GroupKillDomain:
     def _watch_another(self, previous: ProcessId, group: Group) -> None:
         """Watch a live member of a group, if there is one, after the exit of `previous`."""
         for pid in sorted(_list_group(group), key=lambda pid: pid != group[0]):
-            opened = procfs.open_process(pid)
+            opened = process_identity.open_process(pid)
             if opened is None:
                 continue
             pidfd, process = opened
@@ -136,9 +136,9 @@ class GroupKillDomain:
         group = _group_of(parent.pid)
         found = []
         for pid in list_descendants(parent.pid):
-            process = procfs.find_process(pid) if _group_of(pid) == group else None
+            process = process_identity.find_process(pid) if _group_of(pid) == group else None
             # The listed pid may have been reused.
-            if process is not None and procfs.is_descendant(pid, parent.pid):
+            if process is not None and process_identity.is_descendant(pid, parent.pid):
                 found.append(process.id)
         if found and _is_member(parent, group):  # and so may the parent's
             self._seen |= dict.fromkeys(found, group)
@@ -184,7 +184,8 @@ class GroupKillDomain:
                 pids.add(process.pid)
                 self._remember_descendants(process)
         known = pids | {each.pid for each in self._seen}
-        for orphan in [each for each in self._seen if procfs.parent_of(each.pid) not in known]:
+        orphans = [each for each in self._seen if process_identity.parent_of(each.pid) not in known]
+        for orphan in orphans:
             self._remember_descendants(orphan)
         self._seen = {each: group for each, group in self._seen.items() if _is_member(each, group)}
         pids.update(each.pid for each in self._seen)

@@ -2,7 +2,7 @@
 
 A pidfile is only as trustworthy as the users who can write it. It is checked against the kernel's
 view of the process, lowsuper's own record and the configured program. This module is pure;
-`linux.procfs`, `pidfile.file` and `pidfile.records` do the I/O.
+`linux.process_identity`, `pidfile.file` and `pidfile.records` do the I/O.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from stat import S_ISREG
 
 from lowsuper.core.spec.command import static_argv
 from lowsuper.core.spec.identity import NO_SCRIPT, ExpectedProgram
-from lowsuper.linux.procfs import (
+from lowsuper.linux.process_identity import (
     ELF,
     ENV_FLAGS,
     ENV_SPECIAL_CHARACTERS,

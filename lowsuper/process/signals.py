@@ -15,7 +15,7 @@ from lowsuper.core.base.signals import SIGABRT, SIGCONT, SIGSTOP
 from lowsuper.linux import native, proc
 from lowsuper.linux.files import close_all
 from lowsuper.linux.pidfd import open_pidfd, send_signal
-from lowsuper.linux.procfs import is_descendant, parent_of
+from lowsuper.linux.process_identity import is_descendant, parent_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from itertools import islice
 
 from lowsuper.cgroup import paths
 from lowsuper.core.daemon.commands import start_timeout
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.pidfd import exit_info, has_exited
 
 TYPE_CHECKING = False
@@ -177,7 +177,7 @@ class NotifyPeerTable:
         info = exit_info(pidfd) if pidfd >= 0 else None
         if info is not None and (peer := self._leaves.get(info.cgroup_id)) is not None:
             return peer
-        path = paths.directory_of(procfs.cgroup_of(pid))
+        path = paths.directory_of(process_identity.cgroup_of(pid))
         leaf_path = paths.find_owner(path) if path else None
         if leaf_path is not None and leaf_path.instance == self._instance():
             leaf = f"{leaf_path.daemon}.{leaf_path.run}"  # distinguishes overlapping runs
@@ -193,7 +193,7 @@ class NotifyPeerTable:
         keepers.pop(0, None)
         if not keepers:
             return None
-        ancestors = islice(procfs.ancestors_of(pid), MAX_ANCESTORS)
+        ancestors = islice(process_identity.ancestors_of(pid), MAX_ANCESTORS)
         return next((keepers[each] for each in ancestors if each in keepers), None)
 
 
@@ -207,7 +207,7 @@ def find_top_pid(daemon_run: TrackedRun) -> int:
 
 def is_from_command(daemon_run: TrackedRun, pid: int) -> bool:
     """Return whether a process was started by the daemon's `reload_command`."""
-    return any(procfs.is_descendant(pid, shim) for shim in daemon_run.command_pids)
+    return any(process_identity.is_descendant(pid, shim) for shim in daemon_run.command_pids)
 
 
 def is_unreported_main(daemon_run: TrackedRun, pid: int) -> bool:
@@ -216,7 +216,7 @@ def is_unreported_main(daemon_run: TrackedRun, pid: int) -> bool:
     Race: a daemon can send its first notification before the master receives that report.
     """
     keeper = daemon_run.keeper_pid
-    return not daemon_run.known_pid and keeper != 0 and procfs.parent_of(pid) == keeper
+    return not daemon_run.known_pid and keeper != 0 and process_identity.parent_of(pid) == keeper
 
 
 def is_main_process(pidfd: int, peer: NotifyPeer, pid: int) -> bool:

@@ -15,7 +15,7 @@ import os
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Ready, WatchdogMissed
-from lowsuper.linux import discard, procfs
+from lowsuper.linux import discard, process_identity
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
@@ -533,13 +533,13 @@ class NotifyServer:
         pid = number
         is_command = is_from_command(daemon_run, number)
         if not is_command:  # commands may use the master's pid namespace
-            pid = procfs.translate_pid(number, find_top_pid(daemon_run)) or number
+            pid = process_identity.translate_pid(number, find_top_pid(daemon_run)) or number
         if pid == daemon_run.known_pid:
             return
         # Another user's process can block a read of its command line, so check the domain first.
         is_helper = number == 1 or pid in (0, daemon_run.keeper_pid)  # 1: an init or the reaper
         is_candidate = not is_helper and self._is_own(peer, pid, -1)
-        opened = procfs.open_process(pid) if is_candidate else None
+        opened = process_identity.open_process(pid) if is_candidate else None
         if opened is not None:
             pidfd, process = opened
             with closing_fd(pidfd):

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from lowsuper.linux import procfs
+from lowsuper.linux import process_identity
 from lowsuper.linux.loop import EventLoop
 from lowsuper.pidfile.process_group import GroupKillDomain
 from tests.support.control import Client, socket_of
@@ -178,7 +178,7 @@ def test_exit_is_reported_even_if_a_query_notices_it_first():
     loop, changes = EventLoop(), []
     domain = GroupKillDomain(loop, lambda: changes.append(domain.is_empty()))
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as child:
-        pidfd, process = procfs.open_process(child.pid)
+        pidfd, process = process_identity.open_process(child.pid)
         os.close(pidfd)
         domain.add(process.id)
     assert domain.members() == []

@@ -16,7 +16,7 @@ import pytest
 from lowsuper.cgroup.paths import parse_proc_cgroup
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.identity import NO_SCRIPT, is_same_process
-from lowsuper.linux import native, procfs
+from lowsuper.linux import native, process_identity
 from lowsuper.pidfile.verify import find_mismatch
 from lowsuper.process.program import look_up_program
 from tests.support.masters import DEADLINE, children_of, find_program, kill_all, needs_root
@@ -55,7 +55,7 @@ def python(*statements, lines=1, **options):
 
 def inspect_process(pid):
     """Return the information about a process, which must be alive."""
-    found = procfs.open_process(pid)
+    found = process_identity.open_process(pid)
     assert found is not None
     pidfd, process = found
     assert native.pid_of(pidfd) == pid
@@ -93,7 +93,7 @@ def test_identity_of_an_ordinary_process():
         assert process.argv == (SLEEP, "1000")
         assert (process.uid, process.gid) == (os.geteuid(), os.getegid())
         assert (process.inner_pid, process.is_kernel, process.comm) == (program.pid, False, "sleep")
-        assert before - 2 * TICK <= procfs.monotonic_start_time(process.id.start) <= after
+        assert before - 2 * TICK <= process_identity.monotonic_start_time(process.id.start) <= after
         assert wall - (after - before) - 10**9 <= process.since <= wall + 10**9
         assert is_same_process(process.id, inspect_process(program.pid).id)
         pidfd = os.pidfd_open(program.pid)
@@ -110,35 +110,35 @@ def test_inode_is_unique_to_the_process_or_unknown():
 def test_inode_of_an_anonymous_file_is_unknown():
     # Before Linux 6.9, every pidfd is an anonymous inode like this one.
     event_fd = os.eventfd(0)
-    assert procfs._inode_of(event_fd) == 0
+    assert process_identity._inode_of(event_fd) == 0
     os.close(event_fd)
 
 
 @pytest.mark.parametrize("number", [0, -1, 2**22 + 1, 2**31 - 1, 2**31, 2**70])
 def test_invalid_pid_has_no_process(number):
-    assert procfs.open_process(number) is None
+    assert process_identity.open_process(number) is None
 
 
 def test_zombie_and_reaped_process_are_not_running():
     with running(SLEEP, "1000", lines=0) as (program, _):
         end(program)
         assert Path(f"/proc/{program.pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-        assert procfs.open_process(program.pid) is None
-    assert procfs.open_process(program.pid) is None
-    assert procfs.parent_of(program.pid) == 0
-    assert procfs.cgroup_of(program.pid) == ""
-    assert procfs.is_descendant(program.pid, os.getpid()) is False
-    assert procfs.translate_pid(1, program.pid) == 0
+        assert process_identity.open_process(program.pid) is None
+    assert process_identity.open_process(program.pid) is None
+    assert process_identity.parent_of(program.pid) == 0
+    assert process_identity.cgroup_of(program.pid) == ""
+    assert process_identity.is_descendant(program.pid, os.getpid()) is False
+    assert process_identity.translate_pid(1, program.pid) == 0
 
 
 def test_zombie_is_reported_with_the_parent_that_does_not_reap_it():
     with running(SLEEP, "1000", lines=0) as (program, _):
-        assert procfs.describe_zombie_parent(program.pid) == ""
+        assert process_identity.describe_zombie_parent(program.pid) == ""
         end(program)
         own_name = Path("/proc/self/comm").read_text().strip()
         expected = f"its parent, pid {os.getpid()} ({own_name})"
-        assert procfs.describe_zombie_parent(program.pid) == expected
-    assert procfs.describe_zombie_parent(program.pid) == ""
+        assert process_identity.describe_zombie_parent(program.pid) == expected
+    assert process_identity.describe_zombie_parent(program.pid) == ""
 
 
 LEADER_ENDS = """
@@ -162,7 +162,7 @@ def test_process_whose_main_thread_has_exited_is_alive():
         assert process.argv == (sys.executable, "-c", LEADER_ENDS)
         assert process.id.start > 0
         end(program)
-        assert procfs.open_process(program.pid) is None
+        assert process_identity.open_process(program.pid) is None
 
 
 def test_thread_is_not_a_process():
@@ -170,7 +170,7 @@ def test_thread_is_not_a_process():
     with python(thread, lines=2) as (program, said):
         thread_id = int(said[0])
         assert os.path.exists(f"/proc/{thread_id}/stat")
-        assert procfs.open_process(thread_id) is None
+        assert process_identity.open_process(thread_id) is None
         assert inspect_process(program.pid).argv[0] == sys.executable
 
 
@@ -212,7 +212,7 @@ def test_name_that_looks_like_fields_is_parsed_correctly():
             before.gid,
             before.inner_pid,
         )
-        assert procfs.parent_of(program.pid) == os.getpid()
+        assert process_identity.parent_of(program.pid) == os.getpid()
 
 
 def test_process_title_replaces_the_command_line(tmp_path):
@@ -271,7 +271,7 @@ def test_effective_user_and_group_are_shown():
 REUSE = """
 import os, subprocess
 from lowsuper.core.spec.identity import is_same_process
-from lowsuper.linux import procfs as inspect
+from lowsuper.linux import process_identity as inspect
 
 def start(number):
     with open("/proc/sys/kernel/ns_last_pid", "w") as file:
@@ -328,12 +328,12 @@ def test_parent_and_ancestors():
     script = f"{SLEEP} 1000 & echo $!; read line; kill $!"
     with running("/bin/sh", "-c", script) as (shell, said):
         grandchild = int(said[0])
-        assert procfs.parent_of(grandchild) == shell.pid
-        assert procfs.parent_of(shell.pid) == os.getpid()
-        assert procfs.is_descendant(grandchild, shell.pid)
-        assert procfs.is_descendant(grandchild, os.getpid())
-        assert not procfs.is_descendant(shell.pid, grandchild)
-        assert not procfs.is_descendant(shell.pid, shell.pid)
+        assert process_identity.parent_of(grandchild) == shell.pid
+        assert process_identity.parent_of(shell.pid) == os.getpid()
+        assert process_identity.is_descendant(grandchild, shell.pid)
+        assert process_identity.is_descendant(grandchild, os.getpid())
+        assert not process_identity.is_descendant(shell.pid, grandchild)
+        assert not process_identity.is_descendant(shell.pid, shell.pid)
         shell.communicate(b"\n")  # the shell terminates the other process before exiting
 
 
@@ -347,7 +347,7 @@ def test_is_below_follows_reparenting_between_reads(monkeypatch):
         )
         orphan = int(middle.stdout.readline())
         looked_at = []
-        look_up = procfs._open_directory
+        look_up = process_identity._open_directory
 
         def end_parent(pid):
             looked_at.append(pid)
@@ -356,9 +356,9 @@ def test_is_below_follows_reparenting_between_reads(monkeypatch):
                 middle.wait()
             return look_up(pid)
 
-        monkeypatch.setattr(procfs, "_open_directory", end_parent)
-        found = procfs.is_descendant(orphan, os.getpid())
-        is_child = procfs.parent_of(orphan) == os.getpid()
+        monkeypatch.setattr(process_identity, "_open_directory", end_parent)
+        found = process_identity.is_descendant(orphan, os.getpid())
+        is_child = process_identity.parent_of(orphan) == os.getpid()
         os.kill(orphan, signal.SIGKILL)
         os.waitpid(orphan, 0)
         return found, is_child, looked_at[:2] == [orphan, middle.pid]
@@ -370,8 +370,8 @@ def test_cgroup_of_a_process(cgroup):
     own = parse_proc_cgroup(Path("/proc/self/cgroup").read_text())
     with running(SLEEP, "1000", lines=0) as (program, _):
         (cgroup / "cgroup.procs").write_text(str(program.pid))
-        assert procfs.cgroup_of(program.pid) == os.path.join(own, cgroup.name)
-        assert procfs.cgroup_of(os.getpid()) == own
+        assert process_identity.cgroup_of(program.pid) == os.path.join(own, cgroup.name)
+        assert process_identity.cgroup_of(os.getpid()) == own
 
 
 INIT = """
@@ -397,22 +397,22 @@ def test_pid_of_an_inner_namespace_is_translated(search, monkeypatch):
         def refuse(*_):
             raise OSError(ENOTTY, "before Linux 6.11")
 
-        monkeypatch.setattr(procfs, "_translate_by_ioctl", refuse)
+        monkeypatch.setattr(process_identity, "_translate_by_ioctl", refuse)
     with namespace(INIT, lines=2) as (outer, said):
         inner, thread = map(int, said)
         (keeper,) = children_of(outer.pid)
-        pid = procfs.translate_pid(inner, keeper)
+        pid = process_identity.translate_pid(inner, keeper)
         assert pid not in (0, inner)
         process = inspect_process(pid)
-        assert (process.inner_pid, procfs.parent_of(pid)) == (inner, keeper)
+        assert (process.inner_pid, process_identity.parent_of(pid)) == (inner, keeper)
         assert inspect_process(keeper).inner_pid == 1
-        assert procfs.translate_pid(1, keeper) == keeper
-        assert procfs.translate_pid(thread, keeper) == 0
-        assert procfs.translate_pid(30_000, keeper) == 0
+        assert process_identity.translate_pid(1, keeper) == keeper
+        assert process_identity.translate_pid(thread, keeper) == 0
+        assert process_identity.translate_pid(30_000, keeper) == 0
         # A keeper without a child must not cause the pid to be resolved in the test's namespace.
-        assert procfs.translate_pid(inner, outer.pid) == 0
-        assert procfs.translate_pid(os.getpid(), os.getpid()) == 0
-        assert procfs.translate_pid(inner, pid) == 0
+        assert process_identity.translate_pid(inner, outer.pid) == 0
+        assert process_identity.translate_pid(os.getpid(), os.getpid()) == 0
+        assert process_identity.translate_pid(inner, pid) == 0
 
 
 @needs_root
@@ -421,7 +421,7 @@ def test_namespace_pid_is_found_after_many_groups():
         assert said == ["ready"]
         (keeper,) = children_of(outer.pid)
         assert inspect_process(keeper).inner_pid == 1
-        assert procfs.translate_pid(1, keeper) == keeper
+        assert process_identity.translate_pid(1, keeper) == keeper
 
 
 # The configured program.
@@ -594,7 +594,7 @@ def test_descendant_whose_parent_exits_during_the_search(monkeypatch):
     command = [sys.executable, "-c", reaper, "sh", "-c", script]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
         parent, child = map(int, shell.stdout.readline().split())
-        read_stat, seen = procfs.proc.stat, []
+        read_stat, seen = process_identity.proc.stat, []
 
         def end_parent_after_its_confirmation(**keywords):
             stat = read_stat(**keywords)
@@ -606,8 +606,8 @@ def test_descendant_whose_parent_exits_during_the_search(monkeypatch):
 
         try:
             with monkeypatch.context() as patch:
-                patch.setattr(procfs.proc, "stat", end_parent_after_its_confirmation)
-                assert procfs.is_descendant(child, shell.pid)
+                patch.setattr(process_identity.proc, "stat", end_parent_after_its_confirmation)
+                assert process_identity.is_descendant(child, shell.pid)
         finally:
             kill_all([child])
     with contextlib.suppress(ChildProcessError):
