@@ -7,7 +7,8 @@ from lowsuper.control.discovery import NO_SOCKET
 from lowsuper.control.instance_lock import find_socket_path
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import Endpoint
-from lowsuper.linux.listener import ConnectionAcceptor, Listener
+from lowsuper.linux.acceptor import ConnectionAcceptor
+from lowsuper.linux.listener import Listener
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -20,7 +20,8 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.jail.chroot import NamespaceFd, unshare_flags
 from lowsuper.linux import discard, mount, pathpolicy, unix
-from lowsuper.linux.listener import ConnectionAcceptor, Listener
+from lowsuper.linux.acceptor import ConnectionAcceptor
+from lowsuper.linux.listener import Listener
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _socket
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedAccess
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.setns import NamespaceServer
-    from lowsuper.linux.listener import ConnectionAcceptor
+    from lowsuper.linux.acceptor import ConnectionAcceptor
     from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.process.plan import UserIdentity
     from lowsuper.sdnotify.send import NotifyClient

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from lowsuper.linux.listener import IN_ATTRIB
+from lowsuper.linux.acceptor import IN_ATTRIB
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

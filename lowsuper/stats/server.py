@@ -17,7 +17,8 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.master import find_waiting
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux import discard
-from lowsuper.linux.listener import ConnectionAcceptor, Listener, close_each, is_inherited
+from lowsuper.linux.acceptor import ConnectionAcceptor
+from lowsuper.linux.listener import Listener, close_each, is_inherited
 from lowsuper.linux.loop import READ, WRITE
 from lowsuper.linux.primitives import _socket
 from lowsuper.stats.pages import (
