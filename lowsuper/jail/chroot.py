@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.jail.root import CreatedMountPoint
+    from lowsuper.jail.mount_points import CreatedMountPoint
 
 CLONE_FLAGS = {
     "mount": mount.NEWNS,

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigProblem
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.jail.chroot import NamespaceFd
-    from lowsuper.jail.root import CreatedMountPoint
+    from lowsuper.jail.mount_points import CreatedMountPoint
 
     class MasterRunner(Protocol):
         """A function that runs a master to completion and returns its exit code."""

@@ -6,8 +6,8 @@ import os
 from errno import ENOMEM
 
 from lowsuper.core.base.errors import EXIT_FAILED, KernelError
-from lowsuper.jail import root
 from lowsuper.jail.lifecycle import JailExited
+from lowsuper.jail.mount_points import remove_mount_points
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pinning import pin_modules
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.jail.chroot import NamespaceFd
+    from lowsuper.jail.mount_points import CreatedMountPoint
     from lowsuper.jail.resolver import ResolverFile
-    from lowsuper.jail.root import CreatedMountPoint
 
 
 class JailProcess:
@@ -81,7 +81,7 @@ class JailProcess:
             self.resolver.close()
         for fd in self.lock_fds:
             os.close(fd)
-        return root.remove_mount_points(self.jail.root or "/", self.mount_points)
+        return remove_mount_points(self.jail.root or "/", self.mount_points)
 
 
 def _fork(new_namespace: bool, joined: Sequence[NamespaceFd]) -> int:

@@ -1,9 +1,7 @@
 """Set up the namespaces, mounts and root directory of a `namespace` jail.
 
 `enter` runs in the jail's first process. Its only effect on the host is to create missing mount
-points in the jail's root. `remove_mount_points` deletes them, but only after the jail exits,
-because deleting a mount point unmounts it in other namespaces. To protect other jails with the same
-root, each jail holds a shared lock on its mount points, and removal requires an exclusive lock.
+points in the jail's root; see `jail.mount_points`.
 
 The order matters. Propagation is made private first; a tree cloned earlier would stay shared and
 leak mounts to the host. Bind mounts are attached after the pivot, so that a symbolic link cannot
@@ -16,15 +14,14 @@ from __future__ import annotations
 import os
 import stat
 from contextlib import ExitStack, suppress
-from errno import EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
+from errno import EBADF, EINVAL, ENOENT, EOPNOTSUPP
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
-from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
+from lowsuper.jail.mount_points import MountPoints, read_mount_ids
+from lowsuper.linux import mount, pathpolicy, safepath
 from lowsuper.linux.files import closing_fd, kernel_errors
-from lowsuper.linux.native import WITHOUT_LINKS
 from lowsuper.linux.primitives import _socket
 from lowsuper.log import reopen
 from lowsuper.network import namespace
@@ -32,15 +29,14 @@ from lowsuper.process.container import find_inode_layer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterator
 
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.paths import PathUse
     from lowsuper.core.spec.values import BindMount
+    from lowsuper.jail.mount_points import CreatedMountPoint
 
 DEV_PTS = "/dev/pts"
 PTMX = "/dev/ptmx"
-_PATH_FLAGS = os.O_PATH | os.O_CLOEXEC
 _LAYER_FD_UNSUPPORTED = (EINVAL, EBADF, EOPNOTSUPP)
 """Errors from fsconfig(2) before Linux 6.13 when an overlay layer is a descriptor.
 
@@ -48,15 +44,6 @@ Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 """
 _PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _HOST_IDS = (0, 1 << 16)  # the ID range of a jail without a user namespace
-
-
-class CreatedMountPoint(Record):
-    """A mount point, or one of its parent directories, created in a jail's root."""
-
-    path: str  # canonical absolute path inside the jail
-    device: int
-    inode: int
-    is_directory: bool
 
 
 def enter(
@@ -302,7 +289,7 @@ def _attach_all(  # noqa: C901  # one loop per type of mount
     hold_lock: Callable[[int], None],
 ) -> None:
     """Attach the private file systems, then the bind mounts, in the new root."""
-    points = _MountPoints(_ignore, _ignore) if jail.overlay else _MountPoints(on_created, hold_lock)
+    points = MountPoints(_ignore, _ignore) if jail.overlay else MountPoints(on_created, hold_lock)
     points.is_image = jail.image is not None
     if jail.users is not None:
         points.root_id = jail.users[0]
@@ -327,13 +314,13 @@ def _attach_all(  # noqa: C901  # one loop per type of mount
         _attach_ptmx(points)
 
 
-def _attach_tmpfs(jail: JailSpec, points: _MountPoints, path: str) -> None:
+def _attach_tmpfs(jail: JailSpec, points: MountPoints, path: str) -> None:
     copy = path in jail.tmpfs or path == "/run"
     with closing_fd(standard_mounts.make_tmpfs(path, points.root_id, copy=copy)) as tree_fd:
         points.attach_private(tree_fd, path)
 
 
-def _attach_ptmx(points: _MountPoints) -> None:
+def _attach_ptmx(points: MountPoints) -> None:
     """Bind /dev/pts/ptmx to /dev/ptmx so that the jail can allocate pseudoterminals.
 
     The host's /dev/ptmx would not work, because the kernel looks for `pts` next to the node.
@@ -349,239 +336,8 @@ def attach_proc(
     proc_fd: int, on_created: Callable[[CreatedMountPoint], None], hold_lock: Callable[[int], None]
 ) -> None:
     """Attach a mount at /proc, creating and reporting the directory if it is missing."""
-    _MountPoints(on_created, hold_lock).attach(proc_fd, "/proc")
+    MountPoints(on_created, hold_lock).attach(proc_fd, "/proc")
 
 
 def _ignore(_mount_point: object) -> None:
     """Ignore a mount point in an overlay, which needs no locking or cleanup."""
-
-
-def read_mount_ids() -> frozenset[int]:
-    """Return the ids of all mounts of this namespace. See proc_pid_mountinfo(5)."""
-    return frozenset(mount.mount_id for mount in proc.mounts())
-
-
-def read_mount_id(fd: int) -> int:
-    """Return the id of the mount that a descriptor is on. See proc_pid_fdinfo(5)."""
-    for line in proc.read_file(f"/proc/self/fdinfo/{fd}").splitlines():
-        if line.startswith("mnt_id:"):
-            return int(line[7:])
-    raise KernelError("fdinfo", EINVAL, str(fd))
-
-
-class _MountPoints:
-    """Attaches mounts in the jail's root, creating missing mount points."""
-
-    def __init__(
-        self, on_created: Callable[[CreatedMountPoint], None], hold_lock: Callable[[int], None]
-    ) -> None:
-        """Store the callbacks. Setting `own_mount_ids` restricts creation to those mounts."""
-        self._on_created = on_created
-        self._hold_lock = hold_lock
-        self.own_mount_ids: frozenset[int] | None = None
-        self.is_image = False
-        self.root_id = 0  # the host UID of the jail's root user
-        self._private_devices: set[int] = set()
-
-    def attach_private(self, tree_fd: int, path: str) -> None:
-        """Attach a file system that disappears with the jail, along with its mount points."""
-        self.attach(tree_fd, path)
-        self._private_devices.add(os.fstat(tree_fd).st_dev)
-        if self.own_mount_ids is not None:
-            self.own_mount_ids |= {read_mount_id(tree_fd)}
-
-    def attach(self, tree_fd: int, path: str) -> None:
-        """Attach a mount tree at an absolute path that contains no `..`.
-
-        Raises:
-            KernelError: The mount point has the wrong file type or cannot be created.
-        """
-        is_directory = stat.S_ISDIR(os.fstat(tree_fd).st_mode)
-        target_fd = self._find(path, is_directory)
-        try:
-            # Another jail with the same root may be removing its mount points concurrently.
-            while not self._lock(target_fd, is_directory):
-                os.close(target_fd)
-                target_fd = -1
-                target_fd = self._find(path, is_directory)
-            mount.attach(tree_fd, target_fd, path)
-        finally:
-            if target_fd >= 0:
-                os.close(target_fd)
-
-    def _lock(self, target_fd: int, is_directory: bool) -> bool:
-        """Lock a mount point against removal; return False if it was already removed."""
-        lock_fd = _open_lock(target_fd, is_directory)
-        if lock_fd >= 0:
-            with closing_fd(lock_fd):
-                self._hold_lock(lock_fd)
-        return os.fstat(target_fd).st_nlink > 0
-
-    def _find(self, path: str, is_directory: bool) -> int:
-        """Open a mount point with O_PATH, creating it if missing; the caller closes it."""
-        names = [name for name in path.split("/") if name]
-        try:
-            for count in range(1, len(names)):
-                os.close(self._open_component("/" + "/".join(names[:count]), path, is_parent=True))
-            fd = self._open_component(path, path, as_directory=is_directory)
-        except KernelError:
-            raise
-        except OSError as error:
-            raise pathpolicy.wrap("open", path, error) from None
-        try:
-            _check_kind(fd, path, is_directory)
-        except KernelError:
-            os.close(fd)
-            raise
-        return fd
-
-    def _open_component(
-        self, prefix: str, path: str, *, is_parent: bool = False, as_directory: bool = True
-    ) -> int:
-        """Open the first components of `path` with O_PATH, creating the last one if missing."""
-        with (
-            suppress(FileNotFoundError),
-            self._resolve(prefix, "enter" if is_parent else "replace") as file,
-        ):
-            if file.fd >= 0:
-                return os.dup(file.fd)
-        with self._resolve(prefix, "entry") as entry:
-            if entry.fd < 0:
-                return self._create(entry.dir_fd, entry.name, path, as_directory)
-            if as_directory and stat.S_ISLNK(os.fstat(entry.fd).st_mode):
-                advice = "the path contains a dangling symbolic link"
-                raise KernelError("open", ELOOP, path, advice)
-            return os.dup(entry.fd)  # a file can be mounted on the dangling link itself
-
-    def _resolve(self, path: str, use: PathUse) -> pathpolicy.ResolvedPath:
-        return pathpolicy.ResolvedPath(
-            path, use, confined=True, is_image=self.is_image, trusted_uid=self.root_id
-        )
-
-    def _create(self, parent_fd: int, name: str, path: str, as_directory: bool) -> int:
-        """Create a mount point or one of its parents, and open it with O_PATH."""
-        flags = _PATH_FLAGS | os.O_NOFOLLOW
-        if self.own_mount_ids is not None and read_mount_id(parent_fd) not in self.own_mount_ids:
-            advice = "cannot create a mount point inside another namespace-keep-mount directory"
-            raise KernelError("mkdir", ENOENT, path, advice)
-        if not _make_entry(parent_fd, name, path, as_directory):
-            return os.open(name, flags, dir_fd=parent_fd)  # another jail created it and removes it
-        fd = os.open(name, flags, dir_fd=parent_fd)
-        status = os.fstat(fd)
-        if status.st_dev in self._private_devices:
-            return fd
-        self._on_created(
-            CreatedMountPoint(_path_of(fd, path), status.st_dev, status.st_ino, as_directory)
-        )
-        return fd
-
-
-def _check_kind(fd: int, path: str, is_directory: bool) -> None:
-    if stat.S_ISDIR(os.fstat(fd).st_mode) != is_directory:
-        expected = "a directory" if is_directory else "a file"
-        advice = f"the mount point must be {expected} to match the source"
-        errno = ENOTDIR if is_directory else EISDIR
-        raise KernelError("namespace-keep-mount", errno, path, advice)
-
-
-def _open_lock(target_fd: int, is_directory: bool) -> int:
-    """Take a shared lock on a mount point; return a descriptor to close, or -1.
-
-    Only directories and empty files are locked, because jails create nothing else.
-    """
-    status = os.fstat(target_fd)
-    fd = -1
-    try:
-        if is_directory:
-            fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=target_fd)
-        elif stat.S_ISREG(status.st_mode) and not status.st_size:
-            fd = os.open(f"/proc/self/fd/{target_fd}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        else:
-            return -1
-        locks.lock_shared(fd)
-    except OSError:
-        # Some network file systems do not support locks.
-        if fd >= 0:
-            os.close(fd)
-        return -1
-    return fd
-
-
-def _make_entry(parent_fd: int, name: str, path: str, as_directory: bool) -> bool:
-    """Create a mount point; return False if the name already exists."""
-    call = "mkdir" if as_directory else "open"
-    try:
-        if as_directory:
-            os.close(safepath.make_directory(name, parent_fd, 0o755))
-        else:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-            os.close(os.open(name, flags, 0o600, dir_fd=parent_fd))
-    except FileExistsError:
-        return False
-    except OSError as error:
-        advice = ""
-        if error.errno == EROFS:
-            advice = "create the mount point in advance, or set namespace-overlay = true"
-        raise KernelError(call, error.errno or 0, path, advice) from None
-    return True
-
-
-def _path_of(fd: int, path: str) -> str:
-    """Return a descriptor's canonical path, or `path` if /proc is not mounted yet."""
-    try:
-        return os.readlink(f"/proc/self/fd/{fd}")
-    except OSError:
-        return path
-
-
-def remove_mount_points(root: str, mount_points: Iterable[CreatedMountPoint]) -> list[str]:
-    """Remove the mount points that an exited jail created; return any error messages.
-
-    An entry is removed only if it is empty and still has the same inode. Symbolic links are not
-    followed, because the jail may have planted them.
-    """
-    problems = []
-    for mount_point in reversed(list(mount_points)):
-        try:
-            _remove_mount_point(root, mount_point)
-        except OSError as error:
-            reason = error.strerror
-            if isinstance(error, BlockingIOError):
-                reason = "in use by another jail"
-            problems.append(f"cannot remove mount point {root}{mount_point.path}: {reason}")
-    return problems
-
-
-def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
-    parent, _, name = mount_point.path.rpartition("/")
-    with closing_fd(pathpolicy.open_path(root, "read", _PATH_DIRECTORY)) as root_fd:
-        fd = native.openat2(
-            root_fd, parent.strip("/") or ".", _PATH_DIRECTORY, resolve=WITHOUT_LINKS
-        )
-    try:
-        status = os.stat(name, dir_fd=fd, follow_symlinks=False)
-        if (status.st_dev, status.st_ino) != (mount_point.device, mount_point.inode):
-            return
-        if not mount_point.is_directory and (not stat.S_ISREG(status.st_mode) or status.st_size):
-            return
-        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-        with closing_fd(os.open(name, flags, dir_fd=fd)) as lock_fd:
-            _lock_exclusive(lock_fd)
-            if mount_point.is_directory:
-                os.rmdir(name, dir_fd=fd)
-            else:
-                os.unlink(name, dir_fd=fd)
-    except FileNotFoundError:
-        pass
-    finally:
-        os.close(fd)
-
-
-def _lock_exclusive(fd: int) -> None:
-    """Lock a mount point exclusively; raise BlockingIOError if a jail is using it."""
-    try:
-        locks.try_lock_idle(fd)
-    except BlockingIOError:
-        raise
-    except OSError:
-        return  # the file system does not support locks

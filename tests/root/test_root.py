@@ -19,6 +19,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.values import BindMount
 from lowsuper.jail import root
+from lowsuper.jail.mount_points import CreatedMountPoint, remove_mount_points
 from lowsuper.linux import mount, native
 from lowsuper.linux.native import lib
 from tests.support.effort import times
@@ -101,7 +102,7 @@ def jail_and_compare(setup, jail, inside):
     mount.unshare(mount.NEWPID)
     pid = os.fork()
     if pid == 0:
-        places: list[root.CreatedMountPoint] = []
+        places: list[CreatedMountPoint] = []
         try:
             root.enter(jail, places.append, ignore)
             answer = {"inside": inside()}
@@ -121,8 +122,8 @@ def jail_and_compare(setup, jail, inside):
     os.waitpid(pid, 0)
     assert not during
     assert not before.list_changes()
-    places = [root.CreatedMountPoint(*values) for values in answer["places"]]
-    answer["problems"] = root.remove_mount_points(jail.root, places)
+    places = [CreatedMountPoint(*values) for values in answer["places"]]
+    answer["problems"] = remove_mount_points(jail.root, places)
     assert not before.list_changes()
     return answer
 
@@ -293,15 +294,15 @@ def test_swapping_the_root_path_does_not_change_the_mounted_root(tree, tmp_path)
 def test_mount_point_used_by_another_jail_is_kept_and_reported(tree):
     status = (tree / "etc").stat()
     (tree / "etc" / "name").unlink()
-    places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
+    places = [CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
     fd = os.open(tree / "etc", os.O_RDONLY)
     try:
         fcntl.flock(fd, fcntl.LOCK_SH)
         problem = f"cannot remove mount point {tree}/etc: in use by another jail"
-        assert root.remove_mount_points(str(tree), places) == [problem]
+        assert remove_mount_points(str(tree), places) == [problem]
     finally:
         os.close(fd)
-    assert root.remove_mount_points(str(tree), places) == []
+    assert remove_mount_points(str(tree), places) == []
     assert names(tree) == []
 
 
@@ -435,17 +436,17 @@ def test_mount_points_that_the_jail_replaced_are_not_removed(tree, tmp_path):
     place = (tree / "new").stat()
     (tree / "new").rmdir()
     (tree / "new").symlink_to(outside)
-    places = [root.CreatedMountPoint("/new/dev", place.st_dev, place.st_ino, True)]
-    assert len(root.remove_mount_points(str(tree), places)) == 1
-    places = [root.CreatedMountPoint("/new", place.st_dev, 0, True)]
-    assert root.remove_mount_points(str(tree), places) == []
+    places = [CreatedMountPoint("/new/dev", place.st_dev, place.st_ino, True)]
+    assert len(remove_mount_points(str(tree), places)) == 1
+    places = [CreatedMountPoint("/new", place.st_dev, 0, True)]
+    assert remove_mount_points(str(tree), places) == []
     assert names(outside) == ["dev"]
 
 
 def test_nonempty_mount_point_is_kept_and_reported(tree):
     status = (tree / "etc").stat()
-    places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
-    assert root.remove_mount_points(str(tree), places) == [
+    places = [CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
+    assert remove_mount_points(str(tree), places) == [
         f"cannot remove mount point {tree}/etc: Directory not empty"
     ]
 
@@ -477,10 +478,7 @@ def make_many(jail, count):
         with os.fdopen(read_fd, "rb") as file:
             rows = json.loads(file.read())
         statuses.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
-        assert (
-            root.remove_mount_points(jail.root, [root.CreatedMountPoint(*row) for row in rows])
-            == []
-        )
+        assert remove_mount_points(jail.root, [CreatedMountPoint(*row) for row in rows]) == []
     assert not before.list_changes()
     assert names(jail.root) == entries
     return statuses, len(names("/proc/self/fd"))

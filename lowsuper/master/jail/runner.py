@@ -11,8 +11,9 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.jail import cgroups, ids, lifecycle, resolver, setns
 from lowsuper.jail.channel import InnerChannel, receive, send
 from lowsuper.jail.inside import run_jail
+from lowsuper.jail.mount_points import CreatedMountPoint
 from lowsuper.jail.process import JailProcess
-from lowsuper.jail.root import CreatedMountPoint, locate_sources
+from lowsuper.jail.root import locate_sources
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import READ
 from lowsuper.master.jail.output import JailOutput
