@@ -1,4 +1,4 @@
-"""Find a running jail, join its namespaces and execute a command in it.
+"""Join the namespaces of a running jail and execute a command in it; `jail.target` finds it.
 
 Three processes are involved. The invoked process stays on the host and manages the terminal
 (`process.terminal`). Its child, the intermediate process, joins the namespaces and root directory,
@@ -17,7 +17,7 @@ See setns(2), pid_namespaces(7) and user_namespaces(7). setns(2) accepts a pidfd
 from __future__ import annotations
 
 import os
-from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
+from errno import EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
 from lowsuper import importer
 from lowsuper.cgroup.paths import directory_of
@@ -33,9 +33,9 @@ from lowsuper.core.base.errors import (
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
+from lowsuper.jail.target import NEEDS_ROOT, NoJailError
 from lowsuper.linux import mount, native, passwd, proc, process_identity
 from lowsuper.linux.files import kernel_errors
-from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH, Environment
 from lowsuper.process.spawn import wait_readable
@@ -47,53 +47,18 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from typing import Never
 
+    from lowsuper.jail.target import TargetProcess
     from lowsuper.linux.passwd import User
 
-CLONE_FLAGS = (
-    ("user", mount.NEWUSER),
-    ("cgroup", 0x02000000),
-    ("ipc", mount.NEWIPC),
-    ("uts", mount.NEWUTS),
-    ("net", mount.NEWNET),
-    ("pid", mount.NEWPID),
-    ("mnt", mount.NEWNS),
-    ("time", 0x00000080),
-)
-"""Names in /proc/PID/ns, and the flags of setns(2)."""
 NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not log in
 DEFAULT_SHELL = "/bin/sh"
 CONTAINER_MASK = sum(1 << number for number in CONTAINER_CAPS)
 
-_PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_NEEDS_ROOT = "entering a jail requires root (CAP_SYS_ADMIN, CAP_SYS_CHROOT and CAP_SYS_PTRACE)"
 _JOIN_ADVICE = {
-    EPERM: _NEEDS_ROOT,
+    EPERM: NEEDS_ROOT,
     ESRCH: "the process has just exited",
     EINVAL: "setns with a pidfd requires Linux 5.8",
 }
-
-
-class NoJailError(LowsuperError):
-    """The jail to enter, or the requested user in it, cannot be found."""
-
-
-class TargetProcess(Record):
-    """A jailed process whose namespaces and restrictions `lowsuper enter` adopts."""
-
-    pid: int  # in our PID namespace
-    pidfd: int
-    root_fd: int  # the target's root directory
-    namespace_flags: int  # CLONE_NEW* flags of the namespaces that differ from ours
-    dropped_caps: int  # mask of capabilities in our bounding set but not in the target's
-    no_new_privs: bool
-    is_filtered: bool  # the target has a seccomp filter and this process has none
-    unheld_caps: int  # mask of capabilities in the target's bounding set but not its permitted set
-    owner: tuple[int, int] | None  # uid and gid of an unprivileged target that owns its root
-
-    def close(self) -> None:
-        """Close the descriptors."""
-        os.close(self.pidfd)
-        os.close(self.root_fd)
 
 
 class EnterCommand(Record):
@@ -104,203 +69,6 @@ class EnterCommand(Record):
     environment: dict[str, str]
     user: User
     groups: tuple[int, ...]
-
-
-class _ProcessInfo(Record):
-    """Process attributes used to recognize the first process of a jail."""
-
-    target: TargetProcess
-    namespace_ids: tuple[tuple[int, int], ...]  # device and inode of its root and its namespaces
-    is_isolated: bool  # its root or namespaces differ from ours
-    is_lowsuper: bool  # same executable and UID as this process
-    exe: tuple[int, int]  # device and inode
-    start_stack: int  # randomized by exec but preserved by fork
-    name: str
-
-
-# Finding the jail.
-
-
-def find_jail(pid: int, *, is_master: bool = False) -> TargetProcess:
-    """Return the jailed process to join for a PID; the caller closes the result.
-
-    If the process is itself in a container or namespace and has also created a jail, that inner
-    jail is chosen.
-
-    Args:
-        pid: The outer process or any process in the jail.
-        is_master: The PID comes from an untrusted file, so the process must have our executable and
-            UID.
-
-    Raises:
-        NoJailError: The process or the jail does not exist.
-        KernelError: The process cannot be inspected.
-    """
-    info = _inspect(pid)
-    if info is None:
-        raise NoJailError(f"process {pid} does not exist")
-    if is_master and not info.is_lowsuper:
-        info.target.close()
-        raise NoJailError(f"process {pid} ({info.name}) is not a lowsuper master run by this user")
-    candidates = [info]
-    try:
-        for child in proc.list_children(pid):
-            child_info = _inspect(child)
-            if child_info is None:
-                continue
-            if child_info.namespace_ids == info.namespace_ids:
-                child_info.target.close()
-            else:
-                candidates.append(child_info)
-        if has_exited(info.target.pidfd):
-            raise NoJailError(f"process {pid} has just exited")
-        chosen = _choose(info, candidates[1:])
-        candidates.remove(chosen)
-    finally:
-        for each in candidates:
-            each.target.close()
-    return chosen.target
-
-
-def _choose(outer: _ProcessInfo, candidates: list[_ProcessInfo]) -> _ProcessInfo:
-    """Select the jail's first process among the children of the outer process.
-
-    That child is a fork of the outer process or, after a re-exec, at least has the same executable.
-    Neither is true of daemons with private namespaces. If there is no such fork and `outer` is
-    itself jailed, `outer` is returned.
-    """
-    same = [each for each in candidates if each.exe == outer.exe]
-    forks = [each for each in same if each.start_stack == outer.start_stack]
-    if outer.is_isolated and len(forks) != 1:
-        return outer
-    chosen = forks or same
-    if len(chosen) == 1:
-        return chosen[0]
-    pid = outer.target.pid
-    text = f"process {pid} ({outer.name}) is not in a jail and has not created one"
-    if chosen:
-        text = f"process {pid} ({outer.name}) has several jails"
-    # A keeper has the host's root directory and privileges, whatever its daemon has.
-    children = [each for each in candidates if each.name != "lowsuper-nsinit"]
-    if len(children) < len(candidates):
-        text += "; to run a command in the context of a daemon, use lowsuper exec"
-    if children:
-        names = ", ".join(f"{each.target.pid} ({each.name})" for each in children)
-        text += f"; to enter the namespaces of a child, specify its pid: {names}"
-    raise NoJailError(text)
-
-
-def _inspect(pid: int) -> _ProcessInfo | None:
-    """Open a pidfd for a process and read its attributes; return None if it has exited."""
-    try:
-        pidfd = open_pidfd(pid)
-    except KernelError as error:
-        # A thread ID gives EINVAL, or ENOENT since Linux 6.15.
-        if error.errno not in (ESRCH, EINVAL, ENOENT):
-            raise
-        return None
-    except OverflowError:
-        return None  # larger than any pid
-    try:
-        info = _read_info(pid, pidfd)
-    except BaseException:
-        os.close(pidfd)
-        raise
-    if info is None:
-        os.close(pidfd)
-        return None
-    # The process may have exited, and its PID been reused, before /proc was read.
-    if has_exited(pidfd):
-        info.target.close()
-        return None
-    return info
-
-
-def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
-    path = f"/proc/{pid}"
-    try:
-        fd = os.open(path, _PATH_DIRECTORY)
-    except OSError as error:
-        if error.errno in (ENOENT, ESRCH):
-            return None
-        raise KernelError("open", error.errno or 0, path) from None
-    root_fd = -1
-    try:
-        flags, namespaces = _compare_namespaces(fd)
-        root_fd = os.open("root", _PATH_DIRECTORY, dir_fd=fd)
-        exe = os.stat("exe", dir_fd=fd)
-        stat = proc.stat(dir_fd=fd)
-        status = proc.status(dir_fd=fd)
-        no_new_privs = status.get("NoNewPrivs") == "1"
-    except OSError as error:
-        if root_fd >= 0:
-            os.close(root_fd)
-        if error.errno in (ENOENT, ESRCH):
-            return None  # the process has exited
-        advice = _NEEDS_ROOT if error.errno in (EACCES, EPERM) else ""
-        raise KernelError("open", error.errno or 0, path, advice) from None
-    finally:
-        os.close(fd)
-    dropped_caps = _find_dropped_caps(status, has_user_namespace=bool(flags & mount.NEWUSER))
-    unheld_caps = int(status["CapBnd"], 16) & ~int(status["CapPrm"], 16)
-    root = os.fstat(root_fd)
-    uid, gid = (int(status[name].split()[0]) for name in ("Uid", "Gid"))
-    owner = (uid, gid) if 0 != uid == root.st_uid and not flags & mount.NEWUSER else None
-    target = TargetProcess(
-        pid,
-        pidfd,
-        root_fd,
-        flags,
-        dropped_caps,
-        no_new_privs,
-        _is_filtered(status),
-        unheld_caps,
-        owner,
-    )
-    namespace_ids = ((root.st_dev, root.st_ino), *namespaces)
-    is_isolated = bool(flags) or not os.path.samestat(root, os.stat("/"))
-    name = os.fsencode(stat.comm).decode("utf-8", "backslashreplace")
-    is_lowsuper = os.path.samestat(exe, os.stat("/proc/self/exe")) and uid == os.getuid()
-    exe_id = exe.st_dev, exe.st_ino
-    return _ProcessInfo(
-        target, namespace_ids, is_isolated, is_lowsuper, exe_id, stat.startstack, name
-    )
-
-
-def _find_dropped_caps(status: dict[str, str], *, has_user_namespace: bool) -> int:
-    """Return the mask of capabilities in our bounding set that the target process lacks.
-
-    Joining a user namespace grants a full set, regardless of the previous one.
-    """
-    if has_user_namespace:
-        ours = (2 << int(proc.read_file("/proc/sys/kernel/cap_last_cap"))) - 1
-    else:
-        ours = int(proc.status()["CapBnd"], 16)
-    return ours & ~int(status["CapBnd"], 16)
-
-
-def _is_filtered(status: dict[str, str]) -> bool:
-    """Return whether the target process has a seccomp filter while this process has none."""
-    return proc.status().get("Seccomp", "0") == "0" and status.get("Seccomp", "0") != "0"
-
-
-def _compare_namespaces(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
-    """Compare a process's namespaces with ours.
-
-    Return the CLONE_NEW* flags of those that differ, and the device and inode of every namespace.
-    """
-    flags = 0
-    namespace_ids = []
-    for name, flag in CLONE_FLAGS:
-        try:
-            ours = os.stat(f"/proc/self/ns/{name}")
-        except FileNotFoundError:
-            continue  # the kernel lacks this namespace type
-        theirs = os.stat(f"ns/{name}", dir_fd=directory_fd)
-        namespace_ids.append((theirs.st_dev, theirs.st_ino))
-        if not os.path.samestat(theirs, ours):
-            flags |= flag
-    return flags, namespace_ids
 
 
 # Preparing the command.
@@ -477,7 +245,7 @@ def _join(target: TargetProcess) -> None:
         os.fchdir(target.root_fd)
         os.chroot(".")
     except OSError as error:
-        advice = _NEEDS_ROOT if error.errno == EPERM else ""
+        advice = NEEDS_ROOT if error.errno == EPERM else ""
         raise KernelError("chroot", error.errno or 0, "the root of the jail", advice) from None
     os.chdir("/")
 

@@ -13,6 +13,7 @@ from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.core.base.options import HELP, OptionError, OptionParser, OptionSpec
 from lowsuper.core.base.signals import SIGKILL, exit_code
 from lowsuper.jail import enter
+from lowsuper.jail.target import NoJailError, find_jail
 from lowsuper.linux.capabilities import require_prctl
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.process_identity import is_descendant
@@ -27,7 +28,8 @@ if TYPE_CHECKING:
     from typing import Never
 
     from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.jail.enter import EnterCommand, TargetProcess
+    from lowsuper.jail.enter import EnterCommand
+    from lowsuper.jail.target import TargetProcess
 
 USAGE = """\
 Usage: lowsuper enter [--user NAME] FILE|NAME|PID [--] [COMMAND [ARGUMENT]...]
@@ -82,22 +84,22 @@ def _usage_error(text: str) -> int:
 def _find_jail(target: str) -> tuple[TargetProcess, str | None]:
     """Return the process to join and any configured runtime directory, for a PID, name or file."""
     if target.isascii() and target.isdigit():
-        return enter.find_jail(int(target)), None
+        return find_jail(int(target)), None
     directory = None
     pid = _find_instance(target, None)
     if not pid:
         if "/" not in target and not os.path.exists(target.partition(":")[0]):
-            raise enter.NoJailError(f"{target}: no such file or running instance")
+            raise NoJailError(f"{target}: no such file or running instance")
         spec = load_config([target], os.environ, runs_commands=False)
         directory = spec.runtime_dir
         pid = _find_instance(target, directory) if directory else 0
         if not pid:
-            return enter.find_jail(_read_pidfiles(target, spec), is_master=True), directory
-    process = enter.find_jail(pid)
+            return find_jail(_read_pidfiles(target, spec), is_master=True), directory
+    process = find_jail(pid)
     # The master may have exited, and its PID been reused, before the pidfd was opened.
     if _find_instance(target, directory) != pid:
         process.close()
-        raise enter.NoJailError(f"the master of {target} has just exited")
+        raise NoJailError(f"the master of {target} has just exited")
     return process, directory
 
 
@@ -126,7 +128,7 @@ def _read_pidfiles(file: str, spec: MasterSpec) -> int:
             if reading.pid:
                 return reading.pid
             reasons.append(f"its pidfile {path} {reading.reason}")
-    raise enter.NoJailError(f"cannot find a running master for {file}: {', '.join(reasons)}")
+    raise NoJailError(f"cannot find a running master for {file}: {', '.join(reasons)}")
 
 
 def _query_image_env(pid: int, directory: str | None) -> dict[str, str]:

@@ -20,8 +20,8 @@ from lowsuper.check.doctor.kernel_features import (
 from lowsuper.check.users import check_idmapped_mount
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import AUTO_ID_RANGE
-from lowsuper.jail.enter import CLONE_FLAGS
 from lowsuper.jail.root import attach_and_chdir
+from lowsuper.jail.target import CLONE_FLAGS
 from lowsuper.linux import mount
 
 TYPE_CHECKING = False

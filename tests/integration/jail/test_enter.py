@@ -365,7 +365,7 @@ def test_unprivileged_user_is_refused(master):
 
 REUSE = """
 import os, signal, sys
-from lowsuper.jail import enter
+from lowsuper.jail import target
 from lowsuper.linux import mount
 
 def make(pid=0):
@@ -393,11 +393,11 @@ def open_and_replace(pid):
     return pidfd
 
 pid = make()
-enter.find_jail(pid).close()
-real, enter.open_pidfd = enter.open_pidfd, open_and_replace
+target.find_jail(pid).close()
+real, target.open_pidfd = target.open_pidfd, open_and_replace
 try:
-    enter.find_jail(pid)
-except enter.NoJailError as error:
+    target.find_jail(pid)
+except target.NoJailError as error:
     print(error)
 """
 
