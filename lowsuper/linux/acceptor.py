@@ -5,7 +5,7 @@ from __future__ import annotations
 from errno import ECONNABORTED, ENOENT
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.linux import discard
+from lowsuper.linux import discard, inotify
 from lowsuper.linux.listener import is_displaced
 from lowsuper.linux.loop import READ
 
@@ -34,8 +34,6 @@ MAX_ACCEPTS = 8  # per event loop iteration
 ACCEPT_RETRY_DELAY: Ns = 1_000_000_000  # after running out of descriptors
 RECHECK_DELAY: Ns = 50_000_000  # when a file is removed again before it can be watched
 RECREATE_RETRY_DELAY: Ns = 10_000_000_000  # after a failure to recreate the socket file
-IN_ATTRIB = 0x4
-IN_MOVE_SELF = 0x800
 
 
 class ConnectionAcceptor:
@@ -154,7 +152,8 @@ class ConnectionAcceptor:
                 continue
             try:
                 # Unlinking an open file only changes its link count, which raises IN_ATTRIB.
-                watch_id = self._watcher.add(path, self._check_files, IN_ATTRIB | IN_MOVE_SELF)
+                mask = inotify.IN_ATTRIB | inotify.IN_MOVE_SELF
+                watch_id = self._watcher.add(path, self._check_files, mask)
             except OSError as error:
                 if error.errno != ENOENT:
                     self._log_line(f"cannot watch {path}: {error.strerror}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from lowsuper.linux.acceptor import IN_ATTRIB
+from lowsuper.linux import inotify
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -53,7 +53,9 @@ class SocketFileGuard:
             return file
         with suppress(OSError):  # without a watch, the file returns at the end of the stop
             # IN_ATTRIB reports a change of the link count.
-            file.watch = self._watcher().add(listener.path, partial(_restore, listener), IN_ATTRIB)
+            file.watch = self._watcher().add(
+                listener.path, partial(_restore, listener), inotify.IN_ATTRIB
+            )
         return file
 
     def catch_up(self, listener: Listener) -> None:
