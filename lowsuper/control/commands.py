@@ -70,41 +70,66 @@ class CommandHandler:
         names = yield from self._context.resolve(request.names)
         names = self._context.exclude_old_instances(names, stops=request.command == "stop")
         if request.command in ("start", "restart"):
-            eligible = self._exclude_standby(self._exclude_disabled(names, request), connection)
-            names = self._context.exclude_triggered(eligible, request)
-            if len(names) < len(eligible):
-                # `start '*'` re-enables a scheduled daemon without running it now.
-                self._context.post(
-                    connection, "allow", *(each for each in eligible if each not in names)
-                )
+            names = self._select_startable(names, request, connection)
         command = request.command
-        warnings = []
         if command == "restart" and request.rolling:
             command = "rolling-restart"
+        warnings = []
         if request.command in ("restart", "try-restart"):
             warnings = yield from self._check_restart(command, names, connection)
+            # A reload may have removed a daemon during the check.
             names = [name for name in names if name in self._supervisor.table.configured]
+        runs = self._list_previous_runs(command, names)
+        targets = names
+        if command == "start":
+            targets = self._exclude_finished(names, request)
+        elif command == "reset-failed":
+            self._forget_losses(names, request)
+        self._context.post(connection, command, *targets)
+        yield LATER
+        fields = self._describe_outlook(command, connection)
+        if warnings:
+            fields["warnings"] = warnings
+        yield success_response(names=names, runs=runs, **fields)
+
+    def _select_startable(
+        self, names: list[str], request: ControlRequest, connection: ClientConnection
+    ) -> list[str]:
+        """Return the daemons that a start or restart runs now, and re-enable the triggered ones."""
+        enabled = self._exclude_disabled(names, request)
+        eligible = self._exclude_standby(enabled, connection)
+        startable = self._context.exclude_triggered(eligible, request)
+        if len(startable) < len(eligible):
+            # `start '*'` re-enables a scheduled daemon without running it now.
+            triggered = [name for name in eligible if name not in startable]
+            self._context.post(connection, "allow", *triggered)
+        return startable
+
+    def _list_previous_runs(self, command: str, names: list[str]) -> dict[str, RunId]:
+        """Return each daemon's last run before the command. A client waits for a later one."""
         states = self._supervisor.states
         runs = {name: describe.run_of(states[name]) for name in names if name in states}
-        targets = names
-        if request.command == "start":  # a pattern or group does not rerun a finished oneshot
-            targets = [
-                n
-                for n in names
-                if self._context.is_named(n, request) or not has_finished(states.get(n))
-            ]
         if command == "restart":  # the lookup of a process that was started by hand counts as a run
             spec = self._supervisor.spec
             master = self._supervisor.master
             for each in find_stopped_smart(spec, master, names, states):
                 runs[each.name] += 1
-        elif command == "reset-failed":  # "*" also covers removed daemons and shared logs
-            self._master.forget_losses(None if "*" in request.names else set(names))
-        self._context.post(connection, command, *targets)
-        yield LATER
-        fields = self._describe_outlook(command, connection)
-        fields |= {"warnings": warnings} if warnings else {}
-        yield success_response(names=names, runs=runs, **fields)
+        return runs
+
+    def _exclude_finished(self, names: list[str], request: ControlRequest) -> list[str]:
+        """Drop the finished oneshots that only a pattern or group has selected."""
+        states = self._supervisor.states
+        return [
+            name
+            for name in names
+            if self._context.is_named(name, request) or not has_finished(states.get(name))
+        ]
+
+    def _forget_losses(self, names: list[str], request: ControlRequest) -> None:
+        if "*" in request.names:
+            self._master.forget_losses(None)  # also those of removed daemons and shared logs
+        else:
+            self._master.forget_losses(set(names))
 
     def _check_restart(
         self, command: str, names: list[str], connection: ClientConnection
