@@ -282,7 +282,9 @@ class Launched(Client):
                     with suppress(ClientError):  # the output is not stored
                         texts = self._select_new(why, connection.logs(name, MARK_CONTEXT))
                     if texts or why.state in FAILED_STATES or (why.state == "stopped" and why.run):
-                        shown = ["..."] * (len(texts) > lines) + bound(texts[-lines:])
+                        shown = bound(texts[-lines:])
+                        if len(texts) > lines:
+                            shown = ["...", *shown]
                         yield f"Daemon {name}", escape_output("\n".join([_summarize(why), *shown]))
                     events = [x["line"] for x in why.history if x["monotonic"] > self._marked_at]
                     if events:
@@ -312,7 +314,8 @@ def count_old_lines(before: list[str], after: list[str]) -> int:
     for count in range(min(len(before), len(after)), 0, -1):
         # The last line may have been incomplete.
         if before[-count:-1] == after[: count - 1] and after[count - 1].startswith(before[-1]):
-            return count - (after[count - 1] != before[-1])
+            has_grown = after[count - 1] != before[-1]
+            return count - 1 if has_grown else count
     return 0
 
 
@@ -344,9 +347,10 @@ def launch(
         ValueError: The dictionary cannot be represented as a configuration file.
     """
     __tracebackhide__ = True  # omit this frame from pytest tracebacks
-    launcher = LauncherProcess(
-        configuration, [*map(_to_text, options), *[KEEP_FAILED] * keep_failed]
-    )
+    arguments = [_to_text(each) for each in options]
+    if keep_failed:
+        arguments.append(KEEP_FAILED)
+    launcher = LauncherProcess(configuration, arguments)
     launcher.start(_state or {}, timeout)
     _launchers.append(launcher)
     try:

@@ -218,7 +218,11 @@ def _zsh_options(subcommand: str) -> Iterator[str]:
             taken.add(each.letter)
             words.append(f"-{each.letter}")
         values = _VALUES.get(each.name, "")
-        action = f"({values})" if values else "_lowsuper_instances" * (each.name == "instance")
+        action = ""
+        if values:
+            action = f"({values})"
+        elif each.name == "instance":
+            action = "_lowsuper_instances"
         tail = f":{each.metavar}:{action}" if each.metavar else ""
         for word in words:
             mark = "=" if each.metavar and word.startswith("--") else ""

@@ -122,7 +122,10 @@ class StreamRelay:
         for fd in (self._channel_fd, self._signal_fd, *self._outputs):
             poller.register(fd, POLLIN)
         if self._pending:
-            poller.register(self._input_fd, POLLOUT | (POLLIN * (self._input_fd in self._outputs)))
+            events = POLLOUT
+            if self._input_fd in self._outputs:
+                events |= POLLIN  # a second registration replaces the first
+            poller.register(self._input_fd, events)
         elif self._has_input and not _is_in_background():
             poller.register(0, POLLIN)
         return {fd for fd, _ in poller.poll(timeout_ms)}

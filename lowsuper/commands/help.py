@@ -107,7 +107,9 @@ def _suggest(word: str) -> str:
     found = list(dict.fromkeys(filter(None, names)))
     if not found:
         return advice or "see the index in lowsuper.conf(5)"
-    shown = ", ".join(found[:_MAX_SUGGESTIONS]) + ", ..." * (len(found) > _MAX_SUGGESTIONS)
+    shown = ", ".join(found[:_MAX_SUGGESTIONS])
+    if len(found) > _MAX_SUGGESTIONS:
+        shown += ", ..."
     return f"{advice}; related settings: {shown}" if advice else f"did you mean {shown}?"
 
 

@@ -85,7 +85,8 @@ def _find_log_files(call: Invocation) -> list[str]:
         return []
     paths = []
     for daemon in spec.daemons:
-        names = (daemon.name, daemon.name.rpartition("-")[0] * bool(daemon.replica), *daemon.groups)
+        set_name = daemon.name.rpartition("-")[0] if daemon.replica else ""
+        names = (daemon.name, set_name, *daemon.groups)
         if any(fnmatchcase(name, each) for name in names for each in call.names or "*"):
             paths += list_log_files(spec, daemon)
             paths += list_log_files(spec, None) if is_master_output(daemon.log) else ()

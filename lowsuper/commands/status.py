@@ -40,7 +40,9 @@ def status(call: Invocation) -> int:
         if not all(each["available"] for each in select_devices(response, call.names)):
             code = code or STATUS_NOT_RUNNING
         if len(results) > 1 and not call.has("json"):
-            text = "\n" * (number > 0) + f"{heading}\n{text}"
+            text = f"{heading}\n{text}"
+            if number > 0:
+                text = f"\n{text}"
         if not call.has("quiet"):
             screen.write(text)
     return code or status_exit_code(daemons)
