@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from os import getpid
 
-from lowsuper.control import describe
+from lowsuper.control import describe, explanations
 from lowsuper.control.adopt import adopt
 from lowsuper.control.execute import execute, image_env
 from lowsuper.control.permissions import read_user
@@ -364,7 +364,7 @@ class CommandHandler:
             if (legion, names[0]) in self._supervisor.master.resigned:
                 text += f"; use lowsuper reset-failed {names[0]} to end its resignation"
             elif (view := self._master.legions.get(legion or "")) and view.state == "lord":
-                text = f"{names[0]}: {describe.explain_standby(view.legion, view)}"
+                text = f"{names[0]}: {explanations.explain_standby(view.legion, view)}"
             raise RequestError(NOT_POSSIBLE, text)
         return eligible
 

@@ -39,6 +39,7 @@ PURE = {
     *(
         "control.protocol",
         "control.describe",
+        "control.explanations",
         "jail.lifecycle",
         "init.steps",
         "session.state_machine",
