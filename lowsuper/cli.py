@@ -56,14 +56,16 @@ def _undo_locale_coercion() -> None:
         with open("/proc/self/environ", "rb") as file:
             original = file.read()
     except OSError:
-        if not sys.flags.utf8_mode:  # which the C locale also turns on
+        # Without /proc, go by UTF-8 mode, which the C locale also turns on.
+        if not sys.flags.utf8_mode:
             return
         original = b""
-    _, was_set, rest = (b"\0" + original).partition(b"\0LC_CTYPE=")
-    if was_set:
-        os.environb[b"LC_CTYPE"] = rest.partition(b"\0")[0]
-    else:
-        del os.environ["LC_CTYPE"]
+    # That file shows the environment as it was before Python changed it.
+    for variable in original.split(b"\0"):
+        if variable.startswith(b"LC_CTYPE="):
+            os.environb[b"LC_CTYPE"] = variable.removeprefix(b"LC_CTYPE=")
+            return
+    del os.environ["LC_CTYPE"]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -73,7 +75,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
         return _run_reporting_errors(_resume)
     args = list(sys.argv[1:] if arguments is None else arguments)
-    if args[:1] != ["boot"]:  # `boot` must mount /dev first
+    is_boot = bool(args) and args[0] == "boot"
+    if not is_boot:  # `boot` must mount /dev first
         _fill_standard_descriptors()
     return _run_reporting_errors(lambda: _dispatch(args))
 
@@ -81,11 +84,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def main_and_exit(arguments: Sequence[str] | None = None) -> Never:
     """Run the `lowsuper` command, and exit without the milliseconds of freeing every object."""
     code = main(arguments)
-    if sys.gettrace() or sys.getprofile() or any(name in sys.modules for name in _NEED_NORMAL_EXIT):
+    is_observed = sys.gettrace() or sys.getprofile()  # by a debugger, coverage.py or a profiler
+    if is_observed or any(name in sys.modules for name in _NEED_NORMAL_EXIT):
         sys.exit(code)
     try:
-        for stream in filter(None, (sys.stdout, sys.stderr)):
-            stream.flush()
+        for stream in (sys.stdout, sys.stderr):
+            if stream:  # None if its descriptor was closed at startup
+                stream.flush()
     except (OSError, ValueError):
         sys.exit(code)  # the interpreter reports the error
     os._exit(code)
@@ -115,6 +120,7 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
 
 
 def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
+    """Run the subcommand or master that the arguments select, and return its exit code."""
     match args:
         case ["help", arg, *_] if arg not in ("--help", "-h"):
             return _load("help")(args[1:])
@@ -126,7 +132,7 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
             from lowsuper.init.command import main as boot
 
             return boot(rest, _serve)
-        case ["run", *rest] if "--" in rest or rest[:1] in (["--help"], ["-h"]):
+        case ["run", *rest] if _has_command_or_help(rest):
             from lowsuper.session.command import main as run
 
             return run(rest, _serve)
@@ -134,10 +140,17 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
             return _start(args)
         case [name, *rest] if name in _LOCAL_SUBCOMMANDS:
             if name == "check":
+                # It loads as much as a master, and no daemon waits while it renews the archive.
                 _prepare_many_imports().update()
             return _load(name)(rest)
         case _:
             return _control_or_start(args)
+
+
+def _has_command_or_help(run_args: list[str]) -> bool:
+    """Return whether the arguments of `run` contain `-- COMMAND`, or begin with --help."""
+    asks_for_help = bool(run_args) and run_args[0] in ("--help", "-h")
+    return asks_for_help or "--" in run_args
 
 
 def _load(subcommand: str) -> Callable[[Sequence[str]], int]:
@@ -201,7 +214,7 @@ def _control_or_start(args: list[str]) -> int:
         from lowsuper.commands.main import main as control
 
         code = control(args)
-        if code is not None:
+        if code is not None:  # None: they were the options of a master after all
             return code
     return _start(args)
 
@@ -214,7 +227,8 @@ def _may_contain_subcommand(args: list[str]) -> bool:
         return False
     from lowsuper.core.verbs import SUBCOMMANDS
 
-    return args[0] in words or not SUBCOMMANDS.keys().isdisjoint(words)
+    begins_with_word = args[0] in words  # perhaps a misspelt subcommand
+    return begins_with_word or any(word in SUBCOMMANDS for word in words)
 
 
 def _prepare_many_imports() -> Archive:
@@ -229,8 +243,10 @@ def _prepare_many_imports() -> Archive:
 def _start(
     args: Sequence[str], listener: ControllerChannel | None = None, *, has_default: bool = False
 ) -> int:
+    """Run a master until it exits. With `has_default`, it may use ./lowsuper.ini."""
     archive = _prepare_many_imports()
-    if has_default and (not args or args[0].startswith("-")):
+    begins_with_file = bool(args) and not args[0].startswith("-")
+    if has_default and not begins_with_file:
         from lowsuper.control.default_file import add_default_file
 
         args = add_default_file(list(args))
@@ -243,6 +259,7 @@ def _start(
 
 
 def _resume() -> int:
+    """Continue as the master whose state `lowsuper reexec` has saved."""
     _prepare_many_imports()
     from lowsuper.master.reexec.resume import main as resume
 
@@ -263,6 +280,7 @@ def _serve(arguments: Sequence[str], listener: ControllerChannel) -> int:
 
 def _fill_standard_descriptors() -> None:
     """Open closed descriptors 0 to 2 on /dev/null, so that no other file gets their numbers."""
+    # open(2) returns the lowest free number, so the first one above 2 shows that all are in use.
     fd = os.open("/dev/null", os.O_RDWR)
     while fd <= 2:
         fd = os.open("/dev/null", os.O_RDWR)
@@ -270,6 +288,7 @@ def _fill_standard_descriptors() -> None:
 
 
 def _print_error(text: str) -> None:
+    """Write a line to standard error, with its priority if that leads to systemd's journal."""
     from lowsuper.linux.systemd import is_journal
 
     priority = f"<{ERROR}>" if is_journal(2) else ""
