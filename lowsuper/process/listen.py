@@ -12,6 +12,8 @@ from select import POLLRDHUP
 
 from lowsuper.core.base.aliases import is_alias_of
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.daemon import Stopping
+from lowsuper.core.master.conditions import is_inactive
 from lowsuper.core.reload.succession import addresses_conflict
 from lowsuper.core.spec.values import ListenSocket
 from lowsuper.linux import socket_recovery
@@ -25,6 +27,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
+    from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import Endpoint
     from lowsuper.linux.inotify import FileWatcher
@@ -63,9 +66,11 @@ class ListenSockets:
         find_user: Callable[[DaemonSpec], UserIdentity | None],
         log_line: Callable[[str], None],
         watcher: Callable[[], FileWatcher],
+        states: Callable[[], Mapping[str, State]],
     ) -> None:
         """`started` returns the specification that each daemon was last started with."""
         self._started = started
+        self._states = states
         self._find_user = find_user
         self._log_line = log_line
         self._listeners: dict[Endpoint, Listener] = {}
@@ -74,7 +79,7 @@ class ListenSockets:
         self._mode: int | None = None
         self._owners: dict[Endpoint, list[tuple[int, int]]] = {}  # of a socket file's daemons
         self._guarded: set[Endpoint] = set()  # socket files of daemons with overlap or replicas
-        self._file_guard = SocketFileGuard(watcher, log_line)
+        self._file_guard = SocketFileGuard(watcher, self._is_served, log_line)
 
     def configure(self, spec: MasterSpec, users: Collection[DaemonSpec]) -> None:
         """Apply a configuration: open new sockets and close those that none of `users` has.
@@ -135,6 +140,16 @@ class ListenSockets:
         endpoints = self._guarded.intersection(x.endpoint for x in self._started()[name].listen)
         listeners = [self._listeners[each] for each in endpoints if each in self._listeners]
         self._file_guard.begin(name, listeners)
+
+    def _is_served(self, listener: Listener) -> bool:
+        """Return whether a daemon with this socket is running or starting, and not stopping."""
+        states = self._states()
+        for name, daemon in self._started().items():
+            has_socket = any(self._listeners.get(x.endpoint) is listener for x in daemon.listen)
+            state = states.get(name)
+            if has_socket and not is_inactive(state) and not isinstance(state, Stopping):
+                return True
+        return False
 
     def _has_old_binder(self, daemon: DaemonSpec, endpoint: Endpoint) -> bool:
         """Return whether an old process that may have bound an address itself is to overlap."""

@@ -31,8 +31,15 @@ class _GuardedFile:
 class SocketFileGuard:
     """Guards each socket file from the start of a stop until no process with it is stopping."""
 
-    def __init__(self, watcher: Callable[[], FileWatcher], log_line: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        watcher: Callable[[], FileWatcher],
+        is_served: Callable[[Listener], bool],
+        log_line: Callable[[str], None],
+    ) -> None:
+        """`is_served` returns whether a daemon that is not stopping uses a socket."""
         self._watcher = watcher
+        self._is_served = is_served
         self._log_line = log_line
         self._files: dict[Listener, _GuardedFile] = {}
 
@@ -45,7 +52,7 @@ class SocketFileGuard:
 
     def _guard(self, listener: Listener) -> _GuardedFile:
         file = _GuardedFile()
-        _restore(listener)  # it may have been removed during a re-exec
+        self._restore_if_served(listener)  # it may have been removed during a re-exec
         try:
             listener.add_spare_name()
         except OSError as error:
@@ -54,7 +61,7 @@ class SocketFileGuard:
         with suppress(OSError):  # without a watch, the file returns at the end of the stop
             # IN_ATTRIB reports a change of the link count.
             file.watch = self._watcher().add(
-                listener.path, partial(_restore, listener), inotify.IN_ATTRIB
+                listener.path, partial(self._restore_if_served, listener), inotify.IN_ATTRIB
             )
         return file
 
@@ -73,11 +80,17 @@ class SocketFileGuard:
     def _release(self, listener: Listener) -> None:
         file = self._files.pop(listener)
         self._watcher().remove(file.watch)
-        _restore(listener)
+        self._restore_if_served(listener)
         with suppress(OSError):  # the listener was closed, or the directory is inaccessible
-            if file.problem and not listener.is_file_intact():
+            if file.problem and self._is_served(listener) and not listener.is_file_intact():
                 self._log_line(f"cannot restore the socket file {listener.path}: {file.problem}")
             listener.remove_spare_name()
+
+    def _restore_if_served(self, listener: Listener) -> None:
+        with suppress(OSError):  # the listener was closed, or the directory is inaccessible
+            # Without a server, clients would hang rather than fail. The next start binds again.
+            if not listener.is_file_intact() and self._is_served(listener):
+                _restore(listener)
 
 
 def _restore(listener: Listener) -> None:

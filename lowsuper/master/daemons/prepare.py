@@ -358,6 +358,7 @@ class StartPreparer:
                 self._users.find,
                 context.log_line,
                 lambda: context.watcher,
+                lambda: context.supervisor.table.states,
             )
         return self._sockets
 

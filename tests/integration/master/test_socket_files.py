@@ -91,14 +91,18 @@ def test_file_returns_after_a_reexec_during_the_stop(masters, path):
     assert master.stop() == 0
 
 
-def test_file_of_a_single_process_is_left_alone(masters, path):
-    master = masters.start(WEB)
+@pytest.mark.parametrize("settings", ["", "overlap = true"], ids=["single", "overlap"])
+def test_file_of_the_last_process_stays_removed_until_the_next_start(masters, path, settings):
+    master = masters.start(f"{WEB}{settings}\n")
     with Client(socket_of(masters)) as client:
         client.done("stop", "web")
         remove_while_stopping(masters)
         (masters.directory / "leave").touch()
         client.wait("stopped", "web")
-    assert os.listdir(path.parent) == []
+        assert os.listdir(path.parent) == []
+        client.done("start", "web")
+        client.wait("ready", "web")
+    connect(path)
     assert master.stop() == 0
 
 
