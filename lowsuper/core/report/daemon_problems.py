@@ -26,7 +26,7 @@ from lowsuper.core.master.pending import (
 )
 from lowsuper.core.master.states import SKIPPED, START, reuse_latest
 from lowsuper.core.report import log_events
-from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS, stays_down
+from lowsuper.core.report.evidence import LOOP_WINDOW, NO_SYMPTOMS, has_ended_by_design
 from lowsuper.core.report.messages import describe_failed_checks, format_log_event, format_status
 from lowsuper.core.report.problem_types import Note, Problem
 from lowsuper.core.spec.index import index_of
@@ -92,7 +92,7 @@ class DaemonExaminer:
                 yield from self._examine_deployment(spec, state)
             if not causes:  # which already say why it is not ready
                 yield from self._examine_progress(spec, state, symptoms)
-            yield from self._examine_reload(spec, state, symptoms)
+            yield from self._find_remarks(spec, state, symptoms)
 
     def _since(self, name: str) -> Ns:
         return self._facts.evidence.stage_since.get(name, self._master.since)
@@ -101,7 +101,7 @@ class DaemonExaminer:
         """Say where to look for the cause of the last failure."""
         return "correct that" if _is_setup_error(symptoms) else self._facts.advise_on_output(spec)
 
-    def _examine_reload(self, spec: DaemonSpec, state: State, symptoms: Symptoms) -> Iterator[Note]:
+    def _find_remarks(self, spec: DaemonSpec, state: State, symptoms: Symptoms) -> Iterator[Note]:
         name = spec.name
         fault = symptoms.failed_reload
         if fault is not None and not is_inactive(state):
@@ -110,18 +110,14 @@ class DaemonExaminer:
                 f"{self._facts.advise_on_output(spec)}, then run lowsuper reload {name}"
             )
             yield Note(name, "reload-failed", fault.since, text)
-
-    def _examine_exit(self, spec: DaemonSpec, symptoms: Symptoms) -> Problem | Note:
-        name = spec.name
-        setting = "no_restart_codes" if spec.restart == "always" else "restart"
-        outcome = f"stays down by its {setting} setting"
-        if self._has_failed_restart(name, symptoms):
-            advice = f"{self._facts.advise_on_output(spec)}, then run lowsuper start {name}"
-            text = f"it has exited before it was ready again, and {outcome}; {advice}"
-            return Problem(name, "stuck", self._since(name), text)
-        advice = f"run lowsuper start {name} or stop {name}"
-        text = f"it has exited successfully, and {outcome}; {advice}"
-        return Note(name, "exited", self._since(name), text)
+        is_started_again = spec.start == ON_DEMAND or self._is_waiting(spec, state)
+        if has_ended_by_design(state) and not is_started_again:
+            setting = "no_restart_codes" if spec.restart == "always" else "restart"
+            text = (
+                f"it has exited successfully, and stays down by its {setting} setting; "
+                f"run lowsuper start {name} or stop {name}"
+            )
+            yield Note(name, "exited", self._since(name), text)
 
     # Failures.
 
@@ -251,8 +247,6 @@ class DaemonExaminer:
             yield self._examine_wait(spec, symptoms)
         elif _is_in_transit(spec, state, symptoms):
             yield self._examine_transit(spec, state, symptoms)
-        elif stays_down(state) and spec.start != ON_DEMAND:
-            yield self._examine_exit(spec, symptoms)
         elif symptoms.is_reset and type(state) is Down and _is_permanent(spec):
             text = f"still down after reset-failed; run lowsuper start {name} or stop {name}"
             if self._now - since >= DEFAULT_START_TIMEOUT:

@@ -190,15 +190,16 @@ class Evidence:
     ) -> None:
         """Record the failures that a transition reports."""
         for action in actions:
-            if type(action) is not Log:
-                continue
-            if _is_unwanted_end(action.event):
-                uptime = now - self.stage_since.get(name, now) if _was_ready(before) else None
+            if type(action) is Log and _is_unwanted_end(action.event):
+                was_ready = is_ready(before) or (
+                    isinstance(before, AwaitingPidfile) and before.was_ready
+                )
+                uptime = now - self.stage_since.get(name, now) if was_ready else None
                 symptoms = self.symptoms.get(name, NO_SYMPTOMS)
-                self.symptoms[name] = _after_end(symptoms, spec, action.event, uptime, now)
-            if spec.kind != ONESHOT and _is_failed_start(spec, before, action.event):
-                symptoms = self.symptoms.get(name, NO_SYMPTOMS)
-                self.symptoms[name] = symptoms.replace(has_failed_start=True)
+                symptoms = _after_end(symptoms, spec, action.event, uptime, now)
+                if _is_failed_start(spec, before, action.event, was_ready=was_ready):
+                    symptoms = symptoms.replace(has_failed_start=True)
+                self.symptoms[name] = symptoms
 
     def reconstruct(
         self, spec: DaemonSpec, state: State, events: Iterable[tuple[Ns, LogEvent]], now: Ns
@@ -336,7 +337,7 @@ def _stage_of(state: State) -> object:
     return type(state)
 
 
-def stays_down(state: State) -> bool:
+def has_ended_by_design(state: State) -> bool:
     """Return whether a service has exited successfully, and its restart policy leaves it down."""
     return type(state) is Finished and state.outcome == EXITED
 
@@ -356,19 +357,11 @@ def _completes_start(before: State, after: State) -> bool:
     return is_ready(after) and _stage_of(before) != _stage_of(after) and not is_adopted
 
 
-def _was_ready(state: State) -> bool:
-    return is_ready(state) or (isinstance(state, AwaitingPidfile) and state.was_ready)
-
-
-def _is_failed_start(spec: DaemonSpec, before: State, event: LogEvent) -> bool:
+def _is_failed_start(spec: DaemonSpec, before: State, end: LogEvent, *, was_ready: bool) -> bool:
     """Return whether a run has ended before it was ready, or has failed within `min_uptime`."""
-    if isinstance(event, log_events.DaemonCompleted):
-        return not _was_ready(before)
-    if not _is_unwanted_end(event):
-        return False
-    if not _was_ready(before):
+    if not was_ready:
         return True
-    is_clean = isinstance(event, log_events.DaemonDied) and has_succeeded(spec, event.status)
+    is_clean = isinstance(end, log_events.DaemonDied) and has_succeeded(spec, end.status)
     return type(before) is Up and bool(before.confirm_at) and not is_clean
 
 
@@ -407,9 +400,8 @@ def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> 
         symptoms = _end_loop(symptoms).replace(is_retrying=False)
     if is_ready(after):
         symptoms = symptoms.replace(failing_since=None, is_retrying=False, is_reset=False)
+    if is_ready(after) or has_ended_by_design(after):
         symptoms = _end_outage(symptoms)
-    if stays_down(after):
-        symptoms = symptoms.replace(has_exited=False)
     if type(after) is Starting:
         symptoms = symptoms.replace(skipped_runs=0, late=None)
     return symptoms
@@ -417,8 +409,7 @@ def _after_step(symptoms: Symptoms, event: DaemonEvent | None, after: State) -> 
 
 def _after_reset(symptoms: Symptoms, state: State, has_failed_attempt: bool) -> Symptoms:
     symptoms = symptoms.replace(failed_reload=None)
-    has_given_up = stays_down(state) and symptoms.has_failed_start
-    if has_failed_attempt or has_failed(state) or has_given_up:
+    if has_failed_attempt or has_failed(state):
         symptoms = _end_outage(symptoms).replace(is_reset=True, failing_since=None)
     is_overrun = symptoms.late is not None and not symptoms.late.detail
     if is_overrun and is_inactive(state):  # the run that took too long is over
