@@ -57,7 +57,7 @@ DEFERRED = {
     ),
     "lowsuper.config.instance": ("control", "hooks", "stats"),
     "lowsuper.config.read": ("keyval", "shared"),
-    "lowsuper.control": ("default_file", "permissions", "socket"),
+    "lowsuper.control": ("default_file", "explanations", "permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
     "lowsuper.core.master": (
         *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),
