@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.machine import FormatDisk, MachineSpec
     from lowsuper.core.spec.values import Command
     from lowsuper.init.disk_plan import AnyMount
+    from lowsuper.init.steps import MountedFileSystem
 
 SHELL_ERRORS = (126, 127)  # the shell could not execute the program
 
@@ -66,33 +67,62 @@ class DiskManager:
         checks = self._machine.fsck
         keys = (*map(format_key, formats), *map(check_key, checks), *map(mount_key, self.mounts))
         states = {key: jobs.read(key) for key in keys}
-        mounts = list(map(mount_points.describe_mount, proc.mounts()))
-        table = {each.target: each for each in mounts}
-        mounted = {
-            target: table[path]
-            for target in ("/", *(each.target for each in self.mounts))
-            if (path := devices.resolve_mount_point(target, table)) in table
-        }
-        numbers = {
-            path: number
-            for path in (*list_devices(self._machine), *(each.source for each in self.mounts))
-            if path.startswith("/dev/")
-            and ((number := devices.device_number(path)) or not os.path.exists(path))
-        }
+        table = list(map(mount_points.describe_mount, proc.mounts()))
+        mounted = self._find_mounted(table)
+        numbers = self._read_device_numbers()
         media = devices.list_media()
-        if media is None:
+        if media is None:  # without sysfs, assume that every device has a medium
             media = {number: number for number in numbers.values() if number}
+
         # If a data disk is missing, the kernel gives its name to the next disk.
         record = devices.device_number(devices.boot_record_path())
         reserved = frozenset(path for path in numbers if record and numbers[path] == record)
         media.pop(record, None)
-        numbers = {path: number if number in media else "" for path, number in numbers.items()}
-        busy = {each.device for each in mounts} | {numbers.get(each.source, "") for each in mounts}
-        state = DiskState(
-            checks, self.mounts, states, mounted, numbers, media, frozenset(busy), reserved
+        for path, number in numbers.items():
+            if number not in media:
+                numbers[path] = ""  # an empty drive and the boot record count as missing
+
+        busy = {each.device for each in table}
+        busy.update(numbers.get(each.source, "") for each in table)
+        disks = {}
+        if formats:
+            disks = {number: devices.find_disk(number) for number in media}
+        return DiskState(
+            checks=checks,
+            mounts=self.mounts,
+            jobs=states,
+            mounted=mounted,
+            numbers=numbers,
+            media=media,
+            busy=frozenset(busy),
+            reserved=reserved,
+            formats=formats,
+            disks=disks,
         )
-        disks = {number: devices.find_disk(number) for number in media} if formats else {}
-        return state.replace(formats=formats, disks=disks)
+
+    def _find_mounted(self, table: list[MountedFileSystem]) -> dict[str, MountedFileSystem]:
+        """Return the top mount at the root and at each configured target that has one."""
+        by_path = {each.target: each for each in table}  # a later mount hides an earlier one
+        mounted = {}
+        for target in ("/", *(each.target for each in self.mounts)):
+            path = devices.resolve_mount_point(target, by_path)
+            if path in by_path:
+                mounted[target] = by_path[path]
+        return mounted
+
+    def _read_device_numbers(self) -> dict[str, str]:
+        """Return MAJOR:MINOR of each configured path in /dev, or "" if the path is missing.
+
+        A path that exists but is not a block device gets no entry.
+        """
+        numbers = {}
+        for path in (*list_devices(self._machine), *(each.source for each in self.mounts)):
+            if not path.startswith("/dev/"):
+                continue
+            number = devices.device_number(path)
+            if number or not os.path.exists(path):
+                numbers[path] = number
+        return numbers
 
     def start_format(self, action: FormatDisk, state: DiskState) -> None:
         """Start formatting a device if it is blank, or record that it has yet to appear."""
