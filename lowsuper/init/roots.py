@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from lowsuper.core.base.record import Record
 from lowsuper.linux.devices import boot_record_path
 from lowsuper.linux.proc import read_optional
 
@@ -19,20 +20,30 @@ MAX_FAILURES = "3"
 _NO_REASON = "a reboot, kernel panic, watchdog reset or power failure preceded its confirmation"
 
 
+class _BootState(Record):
+    """The first line of the record, such as "a b tried"."""
+
+    good_root: str  # the confirmed root
+    other_root: str
+    update_root: str  # where an update was installed, or ""
+    update_status: str  # "new", "tried" or "failed"; "" if there is no update
+
+
 def is_trial_boot() -> bool:
     """Return whether the active root is unconfirmed, and a reboot returns to a working one."""
-    words = _read_words(STATE)
-    return words[2:] == ["tried"] and _is_active(words[1]) and not _find_abandoned_root()
+    state = _read_state()
+    if state.update_status != "tried":
+        return False
+    return _is_active(state.update_root) and not _find_abandoned_root()
 
 
 def describe_failed_root() -> str:
     """Return why the system has left its confirmed root, or "" if it has not."""
     if root := _find_abandoned_root():
         return f"root {root} repeatedly failed to boot; running the other root"
-    words = _read_words(STATE)
-    good, other = "ba" if words[:1] == ["b"] else "ab"
-    if _is_active(other) and words[2:] != ["tried"]:
-        return f"root {good} is missing or damaged; running the other root"
+    state = _read_state()
+    if _is_active(state.other_root) and state.update_status != "tried":
+        return f"root {state.good_root} is missing or damaged; running the other root"
     return ""
 
 
@@ -47,21 +58,36 @@ def record_trial_failure(reason: str) -> None:
 
 def describe_rollback() -> str:
     """Return why the last update was rolled back, or "" if it was not."""
-    words = _read_words(STATE)
-    if words[2:] != ["failed"]:
+    state = _read_state()
+    if state.update_status != "failed":
         return ""
     reason = "".join(filter(str.isprintable, " ".join(_read_words(REASON))))
-    return f"the update on root {words[1]} was rolled back: {reason or _NO_REASON}"
+    return f"the update on root {state.update_root} was rolled back: {reason or _NO_REASON}"
 
 
 def _find_abandoned_root() -> str:
     """Return the root that lowsuper-init has switched away from, or ""."""
-    words = _read_words(FAILURES)
-    return words[0] if words[1:] == [MAX_FAILURES] and not _is_active(words[0]) else ""
+    match _read_words(FAILURES):
+        case [root, failures] if failures == MAX_FAILURES and not _is_active(root):
+            return root
+        case _:
+            return ""
 
 
 def _is_active(root: str) -> bool:
     return f"--root={root}" in read_optional("/proc/1/cmdline").split("\0")
+
+
+def _read_state() -> _BootState:
+    """Parse the first sector. If it is missing or damaged, root a counts as confirmed."""
+    words = _read_words(STATE)
+    update_root = ""
+    update_status = ""
+    if len(words) == 3:
+        _, update_root, update_status = words
+    if words and words[0] == "b":
+        return _BootState("b", "a", update_root, update_status)
+    return _BootState("a", "b", update_root, update_status)
 
 
 def _read_words(sector: int) -> list[str]:
