@@ -155,7 +155,9 @@ class _Writer:
         for group in groups.values():
             index, first, _ = group[0]
             text = _resolve_marks(display_text(_merge(group)), self._directory, "")
-            location = self._path * (first.location[:1] in ("", ":")) + first.location
+            location = first.location
+            if not location or location.startswith(":"):  # in the main file
+                location = self._path + location
             if first.is_announced:
                 on_note(f"{location}: note: {text}")
             if first.is_loss:
@@ -177,7 +179,11 @@ def _merge(group: list[tuple[int, Comment, str]]) -> str:
     settings = (f"{key} = {', '.join(filter(None, each))}" for key, each in values.items())
     subject = ", ".join(each.removesuffix(" = ") for each in settings)
     daemons = ", ".join(dict.fromkeys(name for _, _, name in group if name))
-    return f"{subject}: {first.text}" + f" [{daemons}]" * bool(daemons) if subject else first.text
+    if not subject:
+        return first.text
+    if not daemons:
+        return f"{subject}: {first.text}"
+    return f"{subject}: {first.text} [{daemons}]"
 
 
 def _describe_refusal(problem: ConfigProblem, location: str) -> Comment:

@@ -232,7 +232,12 @@ def _check(command: Command) -> JobState:
 def _attach(mount: AnyMount, *, read_only: bool) -> JobState:
     is_root = mount.target == "/"
     if isinstance(mount, Mount):
-        perform_action(mount.replace(flags=mount.flags | READ_ONLY * read_only | REMOUNT * is_root))
+        flags = mount.flags
+        if read_only:
+            flags |= READ_ONLY
+        if is_root:
+            flags |= REMOUNT
+        perform_action(mount.replace(flags=flags))
         return JobState(DONE)
     options = f"{mount.data},ro" if read_only else mount.data
     if is_root:

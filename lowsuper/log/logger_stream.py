@@ -65,7 +65,8 @@ class LoggerStream:
         message.name, message.uid = self.name.encode(), settings.writer
         message.max_bytes, message.max_age_ns = settings.max_bytes, settings.max_age
         message.naming, message.backups = settings.naming, settings.backups
-        message.value = lib.LOWSUPER_LOG_STAMPS * settings.has_stamps
+        if settings.has_stamps:
+            message.value = lib.LOWSUPER_LOG_STAMPS
         is_held = self.read_fd >= 0
         if (is_held and not self.is_run) or (may_hold and not is_held):
             self._hold(self._open_fifo())  # a daemon FIFO may have been deleted

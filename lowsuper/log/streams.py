@@ -118,8 +118,11 @@ def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
 
 def run_stream_of(spec: DaemonSpec, uid: int, path: str) -> LogStream:
     """Return the settings of a run FIFO for `spec.log`, whose absolute path is `path`."""
+    name = daemon_of(spec.name)
+    if spec.name.endswith(STDERR_SUFFIX):
+        name += STDERR_SUFFIX
     return LogStream(
-        daemon_of(spec.name) + STDERR_SUFFIX * spec.name.endswith(STDERR_SUFFIX),
+        name,
         path=path,
         uid=uid,
         max_bytes=spec.log_maxsize or 0,

@@ -140,7 +140,10 @@ class Machine:
         try:
             self._call("hello")
         except MachineError:
-            boot, end = self._guest["boot"], monotonic() + timeout * (not self._has_given_up)
+            boot = self._guest["boot"]
+            end = monotonic()
+            if not self._has_given_up:
+                end += timeout
             self._has_given_up = True
             self._reconnect(end)
             self._has_given_up = False

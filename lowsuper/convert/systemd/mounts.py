@@ -38,7 +38,7 @@ def apply(unit: Unit, writable: list[str]) -> None:
         for word, source, target in _read_paths(unit, key):
             is_covered = daemon.get("protect_home") == "true" and _find_parent(target, _HOMES)
             if not is_covered and _is_mounted(unit, key, word, source):
-                mounts[target] = f"{source}:{target}" + ":ro" * ("ReadOnly" in key)
+                mounts[target] = _format_mount(key, source, target)
                 binds[target] = source
                 _create_mount_point(unit, source, root + target)
     for key in ("ReadWritePaths", "ReadOnlyPaths"):
@@ -49,9 +49,16 @@ def apply(unit: Unit, writable: list[str]) -> None:
                 continue
             source = binds[parent] + target.removeprefix(parent) if parent else root + target
             if not mounts.get(target, "").endswith(":ro") and _is_mounted(unit, key, word, source):
-                mounts[target] = f"{source}:{target}" + ":ro" * ("ReadOnly" in key)
+                mounts[target] = _format_mount(key, source, target)
     for target in sorted(mounts, key=canonical_path):  # parents first
         daemon.set("mounts", mounts[target])
+
+
+def _format_mount(key: str, source: str, target: str) -> str:
+    """Return the value of `mounts` for a path in one of systemd's keys."""
+    if "ReadOnly" in key:
+        return f"{source}:{target}:ro"
+    return f"{source}:{target}"
 
 
 def _read_paths(unit: Unit, key: str) -> Iterator[tuple[str, str, str]]:

@@ -23,7 +23,11 @@ def triggered_service(trigger: Unit) -> str:
     stem, _, kind = trigger.name.rpartition(".")
     if kind == "timer":
         return trigger.text("Unit") or f"{stem}.service"
-    return trigger.text("Service") or f"{stem}{'@' * trigger.flag('Accept')}.service"
+    if service := trigger.text("Service"):
+        return service
+    if trigger.flag("Accept"):
+        return f"{stem}@.service"
+    return f"{stem}.service"
 
 
 class Triggers:
