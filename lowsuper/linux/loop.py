@@ -67,6 +67,7 @@ class DuplicateSignals:
 
     def is_duplicate(self, info: native.SignalInfo) -> bool:
         """Record a signal, and return whether it repeats an earlier one within the window."""
+        # Both numbers are 0 for processes outside our PID namespace, which need not be the same.
         if info.pid == 0 or info.pid != os.getpgrp():
             return False
         now = monotonic_ns()
@@ -89,13 +90,16 @@ class EventLoop:
         self._epoll = select.epoll(sizehint=MAX_EVENTS, flags=select.EPOLL_CLOEXEC)
         self._callbacks: dict[int, tuple[Callable[[], None], int]] = {}  # with their masks
         self._suspended: dict[int, Ns] = {}  # resume times of suspended descriptors
-        self._last_error: tuple[str, Ns] = "", 0  # last error, and until when it is suppressed
-        self._unwatched: set[int] = set()
-        self._run_last: set[int] = set()
+        self._last_error = ""
+        self._repeat_error_at: Ns = 0  # `_last_error` is not reported again before this time
+        self._unwatched: set[int] = set()  # since the last poll, whose events for them are stale
+        self._run_last: set[int] = set()  # the descriptors that deliver commands
         self._timers: dict[TimerKey, tuple[Ns, Callable[[], None]]] = {}
+        # The entry of a cancelled or replaced timer stays in the heap until it reaches the top. It
+        # is recognized by a deadline that `_timers` does not have for its key.
         self._heap: list[tuple[Ns, int, TimerKey]] = []
         self._serial = 0  # orders timers with equal deadlines
-        self._armed: Ns = 0
+        self._armed: Ns = 0  # the expiry time of the timerfd, or 0
         self._polled_at: Ns = 0  # the last poll took place at or after this time
         self._is_backlogged = False  # the last poll may have left ready descriptors unreported
         self._postponed: Ns = 0  # `_polled_at` of an expiry that waits for that backlog, or 0
@@ -131,11 +135,15 @@ class EventLoop:
 
     def unwatch(self, fd: int) -> None:
         """Stop watching `fd` so that it can be closed. An unknown descriptor is ignored."""
-        if self._callbacks.pop(fd, None) is not None:
-            if self._suspended.pop(fd, None) is None:
-                self._unregister(fd)
-            self._unwatched.add(fd)
-            self._run_last.discard(fd)
+        if fd not in self._callbacks:
+            return
+        del self._callbacks[fd]
+        if fd in self._suspended:
+            del self._suspended[fd]  # epoll does not have it
+        else:
+            self._unregister(fd)
+        self._unwatched.add(fd)
+        self._run_last.discard(fd)
 
     def close_fd(self, fd: int) -> int:
         """Stop watching a descriptor and close it, unless it is -1. Return -1."""
@@ -162,7 +170,7 @@ class EventLoop:
 
         def on_signals() -> None:
             pending.extend(native.signalfd_read_infos(self._signal_fd))
-            while pending:
+            while pending:  # a failure for one signal must not lose the others
                 self.call_guarded(dispatch_next)
 
         self.watch(self._signal_fd, READ, on_signals, run_last=True)
@@ -176,7 +184,10 @@ class EventLoop:
     def timer_deadline(self, key: TimerKey) -> Ns:
         """Return a timer's expiry time, or 0 if it is not set."""
         timer = self._timers.get(key)
-        return 0 if timer is None else timer[0]
+        if timer is None:
+            return 0
+        deadline, _ = timer
+        return deadline
 
     def cancel_timer(self, key: TimerKey) -> None:
         """Cancel a timer if it is set."""
@@ -193,23 +204,38 @@ class EventLoop:
         self._arm()
         if self._suspended:
             self._resume_suspended()
-        timeout = SUSPEND_TIME / 1e9 if self._suspended else -1
+        if not block:
+            timeout = 0.0
+        elif self._suspended:
+            timeout = SUSPEND_TIME / 1e9  # no timer wakes the loop to resume them
+        else:
+            timeout = -1
         self._polled_at = monotonic_ns()
-        events = self._epoll.poll(timeout if block else 0, MAX_EVENTS)
+        events = self._epoll.poll(timeout, MAX_EVENTS)
         self._is_backlogged = len(events) == MAX_EVENTS
         self._unwatched.clear()
         self._may_yield = block and len(events) <= MAX_IDLE_EVENTS
         if len(events) > 1:
-            events.sort(key=lambda event: (event[0] in self._run_last, event[0] == self._timer_fd))
+            events.sort(key=self._rank_event)
         for fd, _ in events:
             if fd in self._unwatched:
                 continue
             if fd not in self._callbacks:
                 self._unregister(fd)  # `unwatch` failed to unregister it
                 continue
-            if not self.call_guarded(self._callbacks[fd][0]):
+            callback, _ = self._callbacks[fd]
+            if not self.call_guarded(callback):
                 self._suspend(fd)
             after()
+
+    def _rank_event(self, event: tuple[int, int]) -> int:
+        """Return an event's place in the order: ordinary descriptors, timers, commands."""
+        fd, _ = event
+        if fd in self._run_last:
+            return 2
+        if fd == self._timer_fd:
+            return 1
+        return 0
 
     def yield_cpu(self) -> None:
         """Sleep briefly so that a newly started process can run, unless the loop is busy.
@@ -236,15 +262,17 @@ class EventLoop:
                 f"continuing: {format_traceback(error)}"
             )
             now = monotonic_ns()
-            if line != self._last_error[0] or now >= self._last_error[1]:
-                self._last_error = line, now + ERROR_REPEAT_INTERVAL
+            if line != self._last_error or now >= self._repeat_error_at:
+                self._last_error = line
+                self._repeat_error_at = now + ERROR_REPEAT_INTERVAL
                 self._on_error(line)
             return False
         return True
 
     def _suspend(self, fd: int) -> None:
         """Stop polling a descriptor temporarily. The timerfd is never suspended."""
-        if fd in self._callbacks and fd not in (self._timer_fd, *self._suspended):
+        is_polled = fd in self._callbacks and fd not in self._suspended
+        if is_polled and fd != self._timer_fd:
             self._unregister(fd)
             self._suspended[fd] = monotonic_ns() + SUSPEND_TIME
 
@@ -254,8 +282,9 @@ class EventLoop:
         for fd, until in tuple(self._suspended.items()):
             if until > now:
                 continue
+            _, mask = self._callbacks[fd]
             try:
-                self._epoll.register(fd, self._callbacks[fd][1])
+                self._epoll.register(fd, mask)
             except OSError as error:
                 if error.errno in (ENOMEM, ENOSPC):
                     self._suspended[fd] = now + SUSPEND_TIME
@@ -275,19 +304,23 @@ class EventLoop:
         """Arm the timerfd for the earliest timer that has not been cancelled."""
         heap = self._heap
         timers = self._timers
+        earliest = 0  # disarms the timerfd
         while heap:
             at, _, key = heap[0]
             timer = timers.get(key)
-            if timer is not None and timer[0] == at:
-                break
+            if timer is not None:
+                deadline, _ = timer
+                if deadline == at:
+                    earliest = at
+                    break
             heappop(heap)
-        earliest = heap[0][0] if heap else 0
         if earliest != self._armed:
             native.timerfd_settime(self._timer_fd, earliest)
             self._armed = earliest
 
     def _on_timer(self) -> None:
         """Fire the timers that were already due at the last poll."""
+        # A poll that blocked has lasted until the timerfd expired.
         due = max(self._polled_at, self._armed)
         if self._is_backlogged:
             # epoll(7) serves ready descriptors in rotation, so it reports all the others before it
@@ -297,24 +330,34 @@ class EventLoop:
                 return
             due = self._postponed
         native.timerfd_read(self._timer_fd)
-        self._armed = self._postponed = 0
+        self._armed = 0
+        self._postponed = 0
         heap = self._heap
         timers = self._timers
         fired = 0
-        while heap and heap[0][0] <= due and fired != self.max_timers:
-            at, _, key = heappop(heap)
+        while heap and fired != self.max_timers:
+            at, _, key = heap[0]
+            if at > due:
+                break
+            heappop(heap)
             timer = timers.get(key)
-            if timer is not None and timer[0] == at:
-                del timers[key]
+            if timer is None:
+                continue
+            deadline, callback = timer
+            if deadline == at:
+                del timers[key]  # first, because the callback may set it again
                 fired += 1
-                self.call_guarded(timer[1])
+                self.call_guarded(callback)
 
 
 def _callback_name(function: Callable[..., object]) -> str:
     """Return a callback's name for error messages, such as `DaemonRun.on_exit of web`."""
-    owner = getattr(getattr(function, "__self__", None), "name", "")
+    instance = getattr(function, "__self__", None)
+    owner = getattr(instance, "name", "")
     name = getattr(function, "__qualname__", "").replace(".<locals>", "").replace(".<lambda>", "")
-    return f"{name} of {owner}" if isinstance(owner, str) and owner else name
+    if isinstance(owner, str) and owner:
+        return f"{name} of {owner}"
+    return name
 
 
 def format_traceback(error: BaseException) -> str:
@@ -323,6 +366,7 @@ def format_traceback(error: BaseException) -> str:
     traceback = error.__traceback__
     while traceback is not None:
         code = traceback.tb_frame.f_code
-        frames.append(f"{code.co_filename.rpartition('/')[2]}:{traceback.tb_lineno} {code.co_name}")
+        file = os.path.basename(code.co_filename)
+        frames.append(f"{file}:{traceback.tb_lineno} {code.co_name}")
         traceback = traceback.tb_next
     return f"{type(error).__name__}: {error} ({', '.join(frames)})"
