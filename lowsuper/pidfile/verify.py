@@ -62,7 +62,9 @@ def matches(recorded: DaemonRecord, process: ProcessInfo, boot_id: str) -> bool:
     if main.inode and process.id.inode:
         return True
     # Without pidfd inodes, a pid reused within one clock tick (10 ms) would look identical.
-    return not (recorded.exe and process.exe) or recorded.exe == process.exe
+    if recorded.exe and process.exe:
+        return recorded.exe == process.exe
+    return True
 
 
 # Verifying a process.
@@ -97,6 +99,7 @@ class VerificationResult(Record):
 
 IN_DOMAIN = "the process is in the daemon's kill domain"
 RECORDED = "recorded by lowsuper"
+_MAX_SHOWN = 200  # characters of untrusted text in a message
 _CLOCK_SLACK = 5_000_000_000
 """Nanoseconds by which a process may be newer than its pidfile, to allow for clock changes."""
 
@@ -130,13 +133,20 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     if doubt := _doubt_file(process, claim):
         return VerificationResult(False, doubt)
     if reading.safe and reading.complete:
-        other_writer = f" and uid {reading.owner}" if reading.owner > 0 else ""
-        return VerificationResult(True, f"only root{other_writer} can write the pidfile")
+        writers = "root"
+        if reading.owner > 0:
+            writers += f" and uid {reading.owner}"
+        return VerificationResult(True, f"only {writers} can write the pidfile")
+    return _verify_program(process, claim)
+
+
+def _verify_program(process: ProcessInfo, claim: PidfileClaim) -> VerificationResult:
+    """Decide by what a process runs, because the pidfile alone proves nothing."""
     if _is_uwsgi_shell(process, claim.text):
         return VerificationResult(True, "the process is a shell running the configured command")
-    mismatch = find_mismatch(process, claim.program)
-    reason = mismatch or f"the process runs {_name_of(claim.program)}"
-    return VerificationResult(not mismatch, reason)
+    if mismatch := find_mismatch(process, claim.program):
+        return VerificationResult(False, mismatch)
+    return VerificationResult(True, f"the process runs {_name_of(claim.program)}")
 
 
 def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
@@ -145,7 +155,8 @@ def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
     if reading.changed and process.since > reading.changed + _CLOCK_SLACK:
         return "the file is older than the process"
     is_privileged = reading.owner in (0, *claim.owners)
-    if is_privileged and not reading.safe and claim.user not in (0, process.uid):
+    has_wrong_user = claim.user not in (0, process.uid)
+    if is_privileged and not reading.safe and has_wrong_user:
         return f"other users can replace the file, and the daemon runs as uid {claim.user}"
     return ""
 
@@ -164,7 +175,10 @@ def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
         (bool(claim.other), f"the process belongs to {claim.other}"),
         (owner not in (0, process.uid, *claim.owners), owner_mismatch),
     )
-    return next((reason for applies, reason in rules if applies), "")
+    for applies, reason in rules:
+        if applies:
+            return reason
+    return ""
 
 
 def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
@@ -174,13 +188,22 @@ def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
     """
     if not (argv and process.argv):
         return False
-    name = argv[0].rpartition("/")[2]
-    words = process.argv[-len(argv) :]
-    if process.argv[0].startswith(f"{name}: master"):
+    program, *arguments = argv
+    name = _basename(program)
+    title = process.argv[0]
+    if title.startswith(f"{name}: master"):
         return True
-    if len(words) < len(argv) or words[0].rpartition("/")[2] != name:
+    if len(process.argv) < len(argv):
         return False
-    return all(wanted in ("", word) for wanted, word in zip(argv[1:], words[1:], strict=True))
+    actual_program, *actual_arguments = process.argv[-len(argv) :]
+    if _basename(actual_program) != name:
+        return False
+    pairs = zip(arguments, actual_arguments, strict=True)
+    return all(wanted in ("", actual) for wanted, actual in pairs)
+
+
+def _basename(path: str) -> str:
+    return path.rpartition("/")[2]
 
 
 def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
@@ -188,7 +211,7 @@ def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
 
     If /bin/sh is dash, the shell waits for the program and its pid is in the pidfile.
     """
-    is_shell = process.exe.rpartition("/")[2] in ("sh", "dash", "bash", "busybox")
+    is_shell = _basename(process.exe) in ("sh", "dash", "bash", "busybox")
     return is_shell and bool(text) and process.argv == ("/bin/sh", "-c", text)
 
 
@@ -199,14 +222,20 @@ def find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
     exe = _sanitize(process.exe) or "an unnamed executable"
     if program is None:
         return f"the process runs {exe}, and the configured program cannot be determined"
-    if process.exe_id not in program.exe_ids:
-        if process.exe == program.path:
-            return f"the process's executable {exe} has been replaced"
-        return f"the process runs {exe}, not {_name_of(program)}"
+    if process.exe_id in program.exe_ids:
+        return _find_script_mismatch(process, program, exe)
+    if process.exe == program.path:
+        return f"the process's executable {exe} has been replaced"
+    return f"the process runs {exe}, not {_name_of(program)}"
+
+
+def _find_script_mismatch(process: ProcessInfo, program: ExpectedProgram, exe: str) -> str:
+    """Return why the right executable, named `exe`, does not identify the daemon, or ""."""
     if program.script == NO_SCRIPT:
         return f"the process runs {exe}, which is too generic to identify the daemon"
-    is_right = not program.script or _runs_script(process, program)
-    return "" if is_right else f"the process runs {exe}, but not the script {_name_of(program)}"
+    if program.script and not _runs_script(process, program):
+        return f"the process runs {exe}, but not the script {_name_of(program)}"
+    return ""
 
 
 def _runs_script(process: ProcessInfo, program: ExpectedProgram) -> bool:
@@ -218,8 +247,9 @@ def _name_of(program: ExpectedProgram | None) -> str:
     """Return a program's script or executable path for use in messages."""
     if program is None:
         return ""
-    has_script = program.script not in ("", NO_SCRIPT)
-    return _sanitize(program.script_path or program.script if has_script else program.path)
+    if program.script in ("", NO_SCRIPT):
+        return _sanitize(program.path)
+    return _sanitize(program.script_path or program.script)
 
 
 # Choosing between the pidfile and the record.
@@ -252,24 +282,22 @@ def decide(
     Returns:
         The decision, which is "recorded" if both are the same process.
     """
-    verdict = None if named is None else verify_process(named, claim)
-    if recorded is not None:
-        if named is not None and is_same_process(named.id, recorded.id):
+    rejection = ""
+    if named is not None:
+        if recorded is not None and is_same_process(named.id, recorded.id):
             return AdoptionDecision("recorded", RECORDED)
-        if named is not None and verdict is not None and verdict.trusted:
-            doubt = _doubt_succession(claim, named, recorded)
-            if not doubt:
-                return AdoptionDecision("named", verdict.reason)
-            verdict = VerificationResult(False, doubt)
-        which = "recorded"
-        reason = RECORDED
-    elif verdict is not None and verdict.trusted:
-        return AdoptionDecision("named", verdict.reason)
-    else:
-        which = ""
-        reason = ""
-    finding = f"the pidfile {path} {_describe(claim, named, verdict)}"
-    return AdoptionDecision(which, reason, finding, not claim.reading.missing)
+        verdict = verify_process(named, claim)
+        if not verdict.trusted:
+            rejection = verdict.reason
+        elif recorded is not None and (doubt := _doubt_succession(claim, named, recorded)):
+            rejection = doubt
+        else:
+            return AdoptionDecision("named", verdict.reason)
+    finding = f"the pidfile {path} {_describe(claim, named, rejection)}"
+    noteworthy = not claim.reading.missing
+    if recorded is not None:
+        return AdoptionDecision("recorded", RECORDED, finding, noteworthy)
+    return AdoptionDecision("", "", finding, noteworthy)
 
 
 def _doubt_succession(claim: PidfileClaim, named: ProcessInfo, main: ProcessInfo) -> str:
@@ -277,27 +305,29 @@ def _doubt_succession(claim: PidfileClaim, named: ProcessInfo, main: ProcessInfo
     is_older = named.id.start < main.id.start
     if claim.in_domain:
         # After a handover with MAINPID=, the pidfile may still name the predecessor.
-        is_outdated = is_older and 0 < claim.reading.changed < main.since
-        return "the file is older than the main process" if is_outdated else ""
-    is_same_program = not find_mismatch(named, claim.program) or "" != named.exe == main.exe
+        is_outdated = 0 < claim.reading.changed < main.since
+        if is_older and is_outdated:
+            return "the file is older than the main process"
+        return ""
+    is_configured_program = not find_mismatch(named, claim.program)
+    has_same_exe = named.exe != "" and named.exe == main.exe
+    is_same_program = is_configured_program or has_same_exe
     if is_same_program and named.uid == main.uid and not is_older:
         return ""
     return "the process is not in the daemon's kill domain"
 
 
-def _describe(
-    claim: PidfileClaim, named: ProcessInfo | None, verdict: VerificationResult | None
-) -> str:
+def _describe(claim: PidfileClaim, named: ProcessInfo | None, rejection: str) -> str:
     """Describe a pidfile's problem without disclosing any contents except the pid."""
     reading = claim.reading
     if not reading.pid:
         return reading.reason
-    if (named is None or verdict is None) and claim.zombie_parent:
+    if named is not None:
+        process = describe_process(reading.pid, named)
+        return f"refers to pid {process}, which is not trusted: {rejection}"
+    if claim.zombie_parent:
         return f"refers to pid {reading.pid}, a zombie not yet reaped by {claim.zombie_parent}"
-    if named is None or verdict is None:
-        return f"refers to pid {reading.pid}, which is not running"
-    process = describe_process(reading.pid, named)
-    return f"refers to pid {process}, which is not trusted: {verdict.reason}"
+    return f"refers to pid {reading.pid}, which is not running"
 
 
 def describe_process(number: int, process: ProcessInfo) -> str:
@@ -305,12 +335,16 @@ def describe_process(number: int, process: ProcessInfo) -> str:
 
     `number` is the pid in the pidfile. The pid in the master's namespace is added if it differs.
     """
-    name = _sanitize(process.exe.rpartition("/")[2] or process.comm or "?")
-    outer = f", outer pid {process.id.pid}" if number != process.id.pid else ""
-    return f"{number} ({name}, uid {process.uid}{outer})"
+    name = _sanitize(_basename(process.exe) or process.comm or "?")
+    details = f"{name}, uid {process.uid}"
+    if number != process.id.pid:
+        details += f", outer pid {process.id.pid}"
+    return f"{number} ({details})"
 
 
 def _sanitize(text: str) -> str:
     """Sanitize and truncate untrusted text for a log line."""
     shown = "".join(char if char.isprintable() else "?" for char in text)
-    return shown if len(shown) <= 200 else shown[:199] + "…"
+    if len(shown) > _MAX_SHOWN:
+        return shown[: _MAX_SHOWN - 1] + "…"
+    return shown
