@@ -63,11 +63,17 @@ from lowsuper.legion.udp.states import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from lowsuper.core.base.units import Ns
     from lowsuper.legion.udp.states import Action, ElectionConfig, Event
 
     Result = tuple[NodeState, tuple[Action, ...]]
     Vote = tuple[int, str]  # valor and uuid
+
+
+NO_VOTE = (0, NULL_UUID)
+_CHECKSUM_MODULUS = 1 << 64
 
 
 def safety_margin(config: ElectionConfig) -> Ns:
@@ -102,7 +108,9 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns, wall: i
 
 def startup_delay(config: ElectionConfig) -> Ns:
     """Return how long a newly started node waits before it helps to elect a new lord."""
-    return config.tolerance if config.quorum > 1 else 2 * config.freq
+    if config.quorum > 1:
+        return config.tolerance
+    return 2 * config.freq
 
 
 def is_waiting(config: ElectionConfig, node: NodeState, now: Ns) -> bool:
@@ -123,7 +131,9 @@ def _adopt_quorum(config: ElectionConfig, node: NodeState) -> ElectionConfig:
     if config.valor or config.quorum > 1:
         return config
     quorum = min((m.quorum for m in node.members if m.is_confirmed and m.valor), default=0)
-    return config.replace(quorum=quorum) if quorum > 1 else config
+    if quorum > 1:
+        return config.replace(quorum=quorum)
+    return config
 
 
 def last_confirmed_time(members: list[Member], count: int) -> Ns:
@@ -161,21 +171,23 @@ def _knows_all_nodes(config: ElectionConfig, members: list[Member], checksum: in
     The quorum is assumed to be a majority, which bounds the size of the legion. Once that many
     nodes agree on the membership, all outstanding promises are known.
     """
-    return (
-        config.quorum > 1
-        and len(members) + 1 >= 2 * config.quorum - 1
-        and all(m.checksum == checksum for m in members)
-        # All were seen after the newest joined, so no two are runs of the same node.
-        and min(m.seen for m in members) >= max(m.since for m in members)
-    )
+    max_nodes = 2 * config.quorum - 1
+    if config.quorum <= 1 or len(members) + 1 < max_nodes:
+        return False
+    if any(m.checksum != checksum for m in members):
+        return False
+    # If all were seen after the newest joined, no two are runs of the same node.
+    newest_joined_at = max(m.since for m in members)
+    return all(m.seen >= newest_joined_at for m in members)
 
 
 def _checksum(config: ElectionConfig, node: NodeState) -> int:
+    """Return the checksum of the membership: this node and its confirmed members."""
     total = node_checksum(config.valor, config.uuid)
     for m in node.members:
         if m.is_confirmed:
             total += node_checksum(m.valor, m.uuid)
-    return total % (1 << 64)
+    return total % _CHECKSUM_MODULUS
 
 
 class _UdpElectionStep(AnnounceStep):
@@ -217,6 +229,7 @@ class _UdpElectionStep(AnnounceStep):
         if self.node.is_preparing:
             actions = tuple(action for action in actions if not isinstance(action, TriggerHooks))
         if any(isinstance(action, SendPacket | ExtendLease) for action in actions):
+            # A restarted agent must know every promise that has left this one.
             actions = (SavePromises(self._promises_to_save()), *actions)
         if self.node.state == ENDED:
             return self.node, actions
@@ -230,7 +243,7 @@ class _UdpElectionStep(AnnounceStep):
             return None
         if not node.is_vote_binding or config.quorum <= 1:
             return None
-        chosen = next((m for m in node.members if m.uuid == node.vote[1]), None)
+        chosen = _find_member(node.members, node.vote)
         if chosen is not None:
             # The vote stays binding until the candidate withdraws or times out.
             until = _member_expiry(config, chosen)
@@ -241,15 +254,14 @@ class _UdpElectionStep(AnnounceStep):
         """Apply pending state transitions, run the election and send a packet if one is due."""
         self._expire()
         self.config = _adopt_quorum(self.config, self.node)
-        if self.node.state == RESIGNING and (
-            not self.node.busy or self.now >= self.resign_deadline(safety_margin(self.config))
-        ):
+        if self.node.state == RESIGNING and self._have_daemons_ended():
             self._finish_resigning()
         if self.node.quits and self.node.state in (FOLLOWER, SUSPENDED):
             self._shut_down()
             return
         if self.node.state == SUSPENDED:
-            if 0 < self.node.suspended <= self.now and not self.node.is_preparing:
+            has_expired = 0 < self.node.suspended <= self.now
+            if has_expired and not self.node.is_preparing:
                 self.emit(LogLine("this node rejoined the legion"))
                 self._end_suspension()
             else:
@@ -257,6 +269,12 @@ class _UdpElectionStep(AnnounceStep):
         if not self.node.is_absent:
             self._elect()
             self.announce()
+
+    def _have_daemons_ended(self) -> bool:
+        """Return whether a resigning lord's daemons have exited, or must have been killed."""
+        if not self.node.busy:
+            return True
+        return self.now >= self.resign_deadline(safety_margin(self.config))
 
     def _end_suspension(self) -> None:
         if self.node.is_absent:
@@ -270,11 +288,11 @@ class _UdpElectionStep(AnnounceStep):
         tolerance = self.config.tolerance
         for member in self.node.members:
             if self.now > _member_expiry(self.config, member):
-                if not member.seq:
+                if _is_uwsgi(member):
                     # Its packets can be replayed until they fail the age check.
                     until = self.now + self.config.skew * SECOND
                     self.add_tombstone(Tombstone(member.uuid, 0, member.unix, until))
-                if member.lord and not member.seq:
+                if member.lord and _is_uwsgi(member):
                     # A partitioned uWSGI lord notices the partition later than this node.
                     self.delay_takeover(self.now + self.config.freq)
                 self.remove(member, f"no packet received for {format_duration(tolerance)}")
@@ -295,7 +313,7 @@ class _UdpElectionStep(AnnounceStep):
             TriggerHooks("unlord"),
             ReportStatus(),
         )
-        self.node = node.replace(state=FOLLOWER, lord=0, until=0, due=self.now, vote=(0, NULL_UUID))
+        self.node = node.replace(state=FOLLOWER, lord=0, until=0, due=self.now, vote=NO_VOTE)
         self.suspend_if_needed()
 
     def leave(self) -> None:
@@ -308,7 +326,8 @@ class _UdpElectionStep(AnnounceStep):
         is_binding = uses_binding_votes(config, members) and all(m.quorum > 1 for m in members)
         if self.node.is_absent or is_binding or not config.valor:
             return
-        if all(_rank((m.valor, m.uuid)) < _rank((config.valor, config.uuid)) for m in members):
+        own_rank = _rank((config.valor, config.uuid))
+        if all(_rank((m.valor, m.uuid)) < own_rank for m in members):
             self.send(dead=True)
             self.node = self.node.replace(is_absent=True)
 
@@ -322,52 +341,62 @@ class _UdpElectionStep(AnnounceStep):
     # Choosing the lord.
 
     def _elect(self) -> None:
+        """Count the votes, take or give up the lord's role, and update this node's vote."""
         config = self.config
-        node = self.node
-        members = [m for m in node.members if m.is_confirmed]
+        before = self.node
+        members = [m for m in before.members if m.is_confirmed]
         binding = uses_binding_votes(config, members)
-        me = (config.valor, config.uuid)
         best = self._find_best(members, binding=binding)
-        checksum = _checksum(config, node)
+        checksum = _checksum(config, before)
         if _knows_all_nodes(config, members, checksum):
-            node = self.node = node.replace(settled=True)
+            self.node = self.node.replace(settled=True)
         if binding:
             self._vote(members, best, checksum, binding=True)
-            vote = self.node.vote
-            votes = 1 + sum(m.vote == vote for m in members) if vote[0] else 0
+            votes = _count_binding_votes(members, self.node.vote)
         else:
-            agree = all(m.checksum == checksum and m.vote == best for m in members)
-            votes = 1 + len(members) if best[0] and agree else 0
-        if (best, checksum, votes) != (node.best, node.checksum, node.votes):
+            votes = _count_unanimous_votes(members, best, checksum)
+        if best != before.best or checksum != before.checksum or votes != before.votes:
             self.emit(ReportStatus())
-        due = self.now if binding and best != node.best else self.node.due
-        node = self.node = self.node.replace(best=best, votes=votes, due=due)
-        if votes and votes >= config.quorum and not node.joined and node.state != RESIGNING:
-            self.node = node.replace(joined=True)
+        self.node = self.node.replace(best=best, votes=votes)
+        if binding and best != before.best:
+            self.node = self.node.replace(due=self.now)  # announce the new wish
+        has_quorum = votes >= max(1, config.quorum)
+        if has_quorum and not self.node.joined and self.node.state != RESIGNING:
+            self.node = self.node.replace(joined=True)
             self.emit(TriggerHooks("join"))
+        self._update_role(members, best, checksum, binding=binding)
+        self._vote(members, best, checksum, binding=binding)  # it depends on the new role
+
+    def _update_role(
+        self, members: list[Member], best: Vote, checksum: int, *, binding: bool
+    ) -> None:
+        """Stay lord, resign, become lord, or warn that no node can."""
+        me = (self.config.valor, self.config.uuid)
         if self.node.state == LORD:
             self._renew_or_resign(members, best, checksum, binding=binding)
         if self.node.state == FOLLOWER and best == me:
             self._try_become_lord(members, binding=binding)
         if self.node.state == FOLLOWER:
             self._warn_no_quorum()
-        self._vote(members, best, checksum, binding=binding)
 
     def _find_best(self, members: list[Member], *, binding: bool) -> Vote:
         """Return the valor and UUID of the highest-ranking candidate."""
         config = self.config
         node = self.node
-        is_candidate = self._is_candidate(members, binding=binding)
-        candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
+        candidates = []
+        if config.valor and self._is_candidate(members, binding=binding):
+            candidates.append((config.valor, config.uuid))
         # A node that returns from a partition is a candidate until it learns of this lord.
         may_yield = not (config.nopreempt and node.state == LORD)
         # A member that uses binding votes may decline to stand, even if this node has no quorum.
         has_wishes = all(m.wish for m in members)
         for m in members:
             may_decline = binding or (has_wishes and m.quorum > 1)
-            if m.valor and (not may_decline or m.lord or (may_yield and m.wish == m.uuid)):
+            is_challenger = may_yield and m.wish == m.uuid
+            stands = not may_decline or m.lord or is_challenger
+            if m.valor and stands:
                 candidates.append((m.valor, m.uuid))
-        return max(candidates, key=_rank, default=(0, NULL_UUID))
+        return max(candidates, key=_rank, default=NO_VOTE)
 
     def _is_candidate(self, members: list[Member], *, binding: bool) -> bool:
         """Return whether this node stands for election.
@@ -381,13 +410,13 @@ class _UdpElectionStep(AnnounceStep):
             return False
         if not binding or node.state == LORD:
             return True
+        if self.now < node.withdrawn_until:
+            return False
+        if config.nopreempt and self._may_have_lord(members):
+            return False
         # The votes of a node without a quorum are never binding.
         voters = [m for m in members if m.quorum > 1 and _can_sustain_lease(config, m)]
-        return (
-            self.now >= node.withdrawn_until
-            and self.find_quorum(voters) > 0
-            and not (config.nopreempt and self._may_have_lord(members))
-        )
+        return self.find_quorum(voters) > 0
 
     def _may_have_lord(self, members: list[Member]) -> bool:
         """Return whether a member is the lord, or this new node may have yet to hear the lord."""
@@ -398,7 +427,7 @@ class _UdpElectionStep(AnnounceStep):
         if self.now >= node.since + startup_delay(config):
             return False
         heard = {NULL_UUID, config.uuid, *(m.uuid for m in members if m.seen >= node.since)}
-        return any(m.vote[1] not in heard for m in members)
+        return any(_uuid_of(m.vote) not in heard for m in members)
 
     def _renew_or_resign(
         self, members: list[Member], best: Vote, checksum: int, *, binding: bool
@@ -407,17 +436,19 @@ class _UdpElectionStep(AnnounceStep):
         config = self.config
         me = (config.valor, config.uuid)
         if best != me and self._would_be_elected(members, best, checksum, binding=binding):
-            name = next(m.name for m in members if m.uuid == best[1])
-            self.resign(f"{name} has a higher {'valor' if best[0] > me[0] else 'uuid'}")
+            best_valor, best_uuid = best
+            name = next(m.name for m in members if m.uuid == best_uuid)
+            advantage = "valor" if best_valor > config.valor else "uuid"
+            self.resign(f"{name} has a higher {advantage}")
             return
         if len(members) + 1 < config.quorum:
             node_count = format_count(len(members) + 1, "node")
             self.resign(f"no quorum: {node_count}, {config.quorum} needed")
             return
         # uWSGI makes no promises: once its checksum excludes this node, it may elect another.
-        without = (checksum - node_checksum(*me)) % (1 << 64)
-        lost = sum(not m.seq and m.checksum == without and m.vote != me for m in members)
-        if len(members) - lost + 1 < config.quorum:
+        without_me = (checksum - node_checksum(*me)) % _CHECKSUM_MODULUS
+        lost = [m for m in members if _is_uwsgi(m) and m.checksum == without_me and m.vote != me]
+        if len(members) - len(lost) + 1 < config.quorum:
             self.resign("the other nodes are not receiving this node's packets", self.now)
             return
         until = self._lease_expiry(members, binding=binding)
@@ -430,9 +461,9 @@ class _UdpElectionStep(AnnounceStep):
         self, members: list[Member], best: Vote, checksum: int, *, binding: bool
     ) -> bool:
         """Return whether a better node would be elected if this one stepped down."""
-        if best[1] == NULL_UUID:
+        if _uuid_of(best) == NULL_UUID:
             return False
-        supports = [m.wish == best[1] if m.wish else m.vote == best for m in members]
+        supports = [_prefers(m, best) for m in members]
         if binding:
             return 1 + sum(supports) >= self.config.quorum
         agree = all(supports) and all(m.checksum == checksum for m in members)
@@ -458,10 +489,12 @@ class _UdpElectionStep(AnnounceStep):
             return -1
         if needed <= 1:
             return self.now + config.tolerance - safety_margin(config)
+        # A quorum of long promises may outlast a quorum of newer but shorter ones.
         expiry = -1
         for duration in {_promise_duration(config, m) for m in members}:
             voters = [m for m in members if _promise_duration(config, m) >= duration]
-            if (confirmed_at := last_confirmed_time(voters, needed - 1)) >= 0:
+            confirmed_at = last_confirmed_time(voters, needed - 1)  # this node has the other vote
+            if confirmed_at >= 0:
                 expiry = max(expiry, confirmed_at + duration - safety_margin(config))
         return expiry
 
@@ -469,13 +502,11 @@ class _UdpElectionStep(AnnounceStep):
         """Become lord if this node has won the election and no other lord can be active."""
         config = self.config
         node = self.node
-        if (
-            not (self._has_votes(members) if binding else self._has_agreement(members))
-            or node.quits
-            or is_waiting(config, node, self.now)
-            or any(m.lord for m in node.members if m.is_confirmed)
-            or self.now < node.takeover_at
-        ):
+        if node.quits or not self._has_won(members, binding=binding):
+            return
+        has_other_lord = any(m.lord for m in node.members if m.is_confirmed)
+        may_have_old_lord = is_waiting(config, node, self.now) or self.now < node.takeover_at
+        if has_other_lord or may_have_old_lord:
             return
         until = self._lease_expiry(members, binding=binding)
         if until - config.stop_timeout <= self.now or not self._extends_lease(until):
@@ -498,6 +529,11 @@ class _UdpElectionStep(AnnounceStep):
             ReportStatus(),
         )
 
+    def _has_won(self, members: list[Member], *, binding: bool) -> bool:
+        if binding:
+            return self._has_votes(members)
+        return self._has_agreement(members)
+
     def _has_votes(self, members: list[Member]) -> bool:
         """Return whether a quorum has promised to vote only for this node."""
         is_free = self.node.is_vote_binding and self.shared_promises_expired()
@@ -508,15 +544,11 @@ class _UdpElectionStep(AnnounceStep):
         """Return whether all members vote for this node, as uWSGI's election rules require."""
         config = self.config
         node = self.node
-        return (
-            node.votes >= max(1, config.quorum)
-            and not self._is_bound(members)
-            # An expired vote may predate the election of another lord.
-            and not any(
-                m.seq and m.acked_at < self.now - config.tolerance + safety_margin(config)
-                for m in members
-            )
-        )
+        if node.votes < max(1, config.quorum) or self._is_bound(members):
+            return False
+        # An expired vote may predate the election of another lord.
+        oldest_valid = self.now - config.tolerance + safety_margin(config)
+        return all(m.acked_at >= oldest_valid for m in members if not _is_uwsgi(m))
 
     def _warn_no_quorum(self) -> None:
         config = self.config
@@ -540,10 +572,13 @@ class _UdpElectionStep(AnnounceStep):
     def _is_bound(self, members: list[Member]) -> bool:
         """Return whether another node may still rely on this node's vote."""
         node = self.node
-        if not node.is_vote_binding or node.vote[1] == self.config.uuid:
+        if not node.is_vote_binding or _uuid_of(node.vote) == self.config.uuid:
             return False
-        chosen = next((m for m in members if m.uuid == node.vote[1]), None)
-        return chosen is not None and (chosen.lord != 0 or chosen.vote[1] == chosen.uuid)
+        chosen = _find_member(members, node.vote)
+        if chosen is None:
+            return False
+        is_still_candidate = _uuid_of(chosen.vote) == chosen.uuid
+        return chosen.lord != 0 or is_still_candidate
 
     def _choose(self, members: list[Member], best: Vote, *, binding: bool) -> Vote:
         """Return the candidate to vote for."""
@@ -557,7 +592,7 @@ class _UdpElectionStep(AnnounceStep):
         if binding and lords:
             return max(lords, key=_rank)
         if is_waiting(config, node, self.now) and best not in lords:
-            return (0, NULL_UUID)
+            return NO_VOTE
         return best
 
     def _vote(self, members: list[Member], best: Vote, checksum: int, *, binding: bool) -> None:
@@ -565,40 +600,43 @@ class _UdpElectionStep(AnnounceStep):
         config = self.config
         node = self.node
         vote = self._choose(members, best, binding=binding)
-        stays_binding = node.is_vote_binding and (
-            self._is_bound(members) or node.state in (LORD, RESIGNING)
-        )
-        if vote != node.vote and vote[1] == config.uuid:
+        is_committed = self._is_bound(members) or node.state in (LORD, RESIGNING)
+        stays_binding = node.is_vote_binding and is_committed
+        is_for_itself = _uuid_of(vote) == config.uuid
+        if vote != node.vote and is_for_itself:
             node = node.replace(candidate_since=self.now)
-        if (vote, checksum) != (node.vote, node.checksum):
+        if vote != node.vote or checksum != node.checksum:
             node = node.replace(vote=vote, checksum=checksum, due=self.now)
         self.node = node.replace(is_vote_binding=binding or stays_binding)
-        if binding and node.state == FOLLOWER and vote[1] == config.uuid:
+        if binding and node.state == FOLLOWER and is_for_itself:
             self._withdraw_if_defeated(members)
 
     def _withdraw_if_defeated(self, members: list[Member]) -> None:
         """Withdraw as a candidate after losing an election, so that another node can win."""
         config = self.config
         node = self.node
-        if any(m.vote == (0, NULL_UUID) for m in members) or self._has_votes(members):
+        if any(m.vote == NO_VOTE for m in members) or self._has_votes(members):
             return
-        # Some votes may still be bound to a dead lord.
-        is_unanimous = all(m.vote == node.vote for m in members)
-        if self.now >= node.candidate_since + (
-            2 * config.freq if is_unanimous else config.tolerance + config.freq
-        ):
+        if all(m.vote == node.vote for m in members):
+            patience = 2 * config.freq
+        else:
+            patience = config.tolerance + config.freq  # some votes may be bound to a dead lord
+        if self.now >= node.candidate_since + patience:
             self.node = node.replace(
-                vote=(0, NULL_UUID), withdrawn_until=self.now + config.tolerance, due=self.now
+                vote=NO_VOTE, withdrawn_until=self.now + config.tolerance, due=self.now
             )
 
     def _next_wake(self) -> Ns:
+        """Return the earliest time at which this node has to act without an event."""
         config = self.config
         node = self.node
         times = [_member_expiry(config, m) + 1 for m in node.members]
         times += [at for at in (node.takeover_at, node.withdrawn_until) if at > self.now]
         if node.state == SUSPENDED:
-            is_timed = node.suspended > self.now
-            times.append(node.suspended if is_timed else self.now + config.tolerance)
+            if node.suspended > self.now:
+                times.append(node.suspended)
+            else:
+                times.append(self.now + config.tolerance)
         if not node.is_absent:
             times.append(self.next_send(node))
         if node.state == LORD:
@@ -608,6 +646,45 @@ class _UdpElectionStep(AnnounceStep):
         elif self.now < node.since + startup_delay(config):
             times.append(node.since + startup_delay(config))
         return min(times)
+
+
+def _count_binding_votes(members: list[Member], vote: Vote) -> int:
+    """Return how many nodes vote as this one does, including itself, or 0 if it abstains."""
+    valor, _ = vote
+    if not valor:
+        return 0
+    return 1 + sum(m.vote == vote for m in members)
+
+
+def _count_unanimous_votes(members: list[Member], best: Vote, checksum: int) -> int:
+    """Return the number of nodes if all agree on the membership and a candidate, or else 0."""
+    valor, _ = best
+    if valor and all(m.checksum == checksum and m.vote == best for m in members):
+        return 1 + len(members)
+    return 0
+
+
+def _prefers(member: Member, candidate: Vote) -> bool:
+    """Return whether a member would vote for a candidate if no promise bound it."""
+    if member.wish:
+        return member.wish == _uuid_of(candidate)
+    return member.vote == candidate
+
+
+def _is_uwsgi(member: Member) -> bool:
+    """Return whether a member runs uWSGI, whose packets have no sequence numbers."""
+    return not member.seq
+
+
+def _find_member(members: Iterable[Member], vote: Vote) -> Member | None:
+    """Return the member that a vote is for, if it is known."""
+    _, uuid = vote
+    return next((m for m in members if m.uuid == uuid), None)
+
+
+def _uuid_of(vote: Vote) -> str:
+    _, uuid = vote
+    return uuid
 
 
 def _rank(candidate: Vote) -> tuple[int, bytes]:
