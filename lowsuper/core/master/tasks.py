@@ -259,63 +259,101 @@ def shut_down(
         if requested:  # a second request also cancels the wait for a slow log reader
             state = state.replace(stop_requested=True, forced_stop=state.stop_requested)
         return state, ()
-    hook: Actions = (KillHook(),) if state.hook is not None else ()
-    load: Actions = (CancelLoad(),) if state.reload.loading else ()
-    if state.phase == STOPPING and state.forced_stop:
-        state, kills = _kill_spared(state, reason, daemons)
-        # Each further request kills one hook, since any of them may hang.
-        return state, (*kills, *hook)
-    if state.phase == STOPPING and not state.stop_requested:
-        # Race: the cause of the shutdown can coincide with the first request, as when an init
-        # system signals the whole cgroup.
-        return state.replace(stop_requested=True), (
-            Log(RequestIgnored(reason, "the master is already shutting down")),
-        )
     if state.phase == STOPPING:
-        spared = NONE if kills_all else stop_order.find_queued_smart(spec, state)
-        state, kills = _kill_daemons(spec, state, reason, spared, daemons)
-        return state, (*kills, *hook)
-    surviving = {
-        each.name
-        for each in spec.daemons
-        if outlives_master(each) and state.smart_fate != STOP
-        if not isinstance(daemons.get(each.name, Down()), Down | Finished | Backoff)
-    }
-    smart = min(state.active_count - already_down, len(surviving))
-    log_event = ShutdownStarted(reason, state.active_count - already_down - smart, smart)
-    lost: Actions = ()
-    if state.lord_of:
-        cause = "shutdown" if requested else "cut-off"
-        state, lost = legion.jobs.cut_off(spec, state, state.lord_of, daemons, cause)
-    state, timer = stop_order.begin_smart_wait(spec, state.replace(since=now), now)
-    state, stop_actions = _stop_daemons(spec, state, surviving, daemons)
-    shutdown_actions: Actions = (Log(log_event), *load, *lost, *timer, *stop_actions, *hook)
-    # Hooks meant for the unprivileged user must not run if privileges were never dropped.
-    exit_hooks = (
-        ()
-        if DROP_PRIVILEGES in state.tasks and _drops_privileges(spec)
-        else find_hooks(spec, "as-user-atexit")
-    )
-    tasks: tuple[Task | Hook, ...] = (DRAIN, *exit_hooks, FINISH)
-    state = state.replace(
-        phase=STOPPING,
-        tasks=tasks,
-        touch_hooks=(),
-        due=(),
-        order=state.order.replace(
-            waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, waits=()
-        ),
-        reload=Reloading(),
-        deployment=state.with_rejected(NONE).deployment.replace(
-            replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
-        ),
-        files=FileChanges(),
-        stop_requested=requested,
+        return _escalate_shutdown(spec, state, reason, daemons, kills_all=kills_all)
+    state, shutdown_actions = _begin_shutdown(
+        spec, state, reason, daemons, now, requested=requested, already_down=already_down
     )
     if state.hook is not None or state.active_count:
         return state, shutdown_actions
     state, actions = advance_tasks(spec, state, daemons, now)
     return state, (*shutdown_actions, *actions)
+
+
+def _escalate_shutdown(
+    spec: MasterSpec, state: MasterState, reason: str, daemons: Daemons, *, kills_all: bool
+) -> Result:
+    """Handle a request that arrives while the master is already shutting down."""
+    # Each further request kills one hook, since any of them may hang.
+    hook = _kill_running_hook(state)
+    if state.forced_stop:
+        state, kills = _kill_spared(state, reason, daemons)
+        return state, (*kills, *hook)
+    if not state.stop_requested:
+        # Race: the cause of the shutdown can coincide with the first request, as when an init
+        # system signals the whole cgroup.
+        ignored = RequestIgnored(reason, "the master is already shutting down")
+        return state.replace(stop_requested=True), (Log(ignored),)
+    spared = NONE if kills_all else stop_order.find_queued_smart(spec, state)
+    state, kills = _kill_daemons(spec, state, reason, spared, daemons)
+    return state, (*kills, *hook)
+
+
+def _begin_shutdown(
+    spec: MasterSpec,
+    state: MasterState,
+    reason: str,
+    daemons: Daemons,
+    now: Ns,
+    *,
+    requested: bool,
+    already_down: int,
+) -> Result:
+    """Stop the daemons, and replace whatever the master was doing by the tasks of a shutdown."""
+    hook = _kill_running_hook(state)
+    load: Actions = (CancelLoad(),) if state.reload.loading else ()
+    surviving = _find_surviving(spec, state, daemons)
+    active = state.active_count - already_down
+    smart = min(active, len(surviving))
+    log_event = ShutdownStarted(reason, active - smart, smart)
+    lost: Actions = ()
+    if state.lord_of:
+        cause = "shutdown" if requested else "cut-off"
+        state, lost = legion.jobs.cut_off(spec, state, state.lord_of, daemons, cause)
+    state, timer = stop_order.begin_smart_wait(spec, state.replace(since=now), now)
+    state, stops = _stop_daemons(spec, state, surviving, daemons)
+    tasks = _shutdown_tasks(spec, state)
+    state = _drop_pending_work(state).replace(phase=STOPPING, tasks=tasks, stop_requested=requested)
+    return state, (Log(log_event), *load, *lost, *timer, *stops, *hook)
+
+
+def _kill_running_hook(state: MasterState) -> Actions:
+    return () if state.hook is None else (KillHook(),)
+
+
+def _find_surviving(spec: MasterSpec, state: MasterState, daemons: Daemons) -> set[str]:
+    """Return the active smart daemons that a shutdown may leave running."""
+    if state.smart_fate == STOP:
+        return set()
+    smart = (each.name for each in spec.daemons if outlives_master(each))
+    inactive = (Down, Finished, Backoff)
+    return {name for name in smart if not isinstance(daemons.get(name, Down()), inactive)}
+
+
+def _shutdown_tasks(spec: MasterSpec, state: MasterState) -> tuple[Task | Hook, ...]:
+    """Return the tasks that replace the pending ones in a shutdown."""
+    if DROP_PRIVILEGES in state.tasks and _drops_privileges(spec):
+        # Hooks meant for the unprivileged user must not run if privileges were never dropped.
+        return (DRAIN, FINISH)
+    return (DRAIN, *find_hooks(spec, "as-user-atexit"), FINISH)
+
+
+def _drop_pending_work(state: MasterState) -> MasterState:
+    """Forget the queued starts, restarts and touch hooks, and any reload or `apply`."""
+    order = state.order.replace(
+        waiting=NONE, blocked=NONE, restarting=NONE, restart_waiting=NONE, waits=()
+    )
+    deployment = state.with_rejected(NONE).deployment.replace(
+        replacements=(), removals=(), undone=NONE, rollouts=(), trials=()
+    )
+    return state.replace(
+        touch_hooks=(),
+        due=(),
+        order=order,
+        reload=Reloading(),
+        deployment=deployment,
+        files=FileChanges(),
+    )
 
 
 def _stop_daemons(
