@@ -125,6 +125,8 @@ MASTER_TIMER = ""
 """The name of the master's timer, which cannot be the name of a daemon."""
 
 _BASIC_EVENTS = (*NOTIFICATIONS, Boot, HookFinished, ControlDaemonExited, SmartFateChanged)
+_CONFIG_EVENTS = (ConfigApplied, ConfigReloaded, ConfigRestored)
+_INCOMPLETE_EVENTS = (DaemonStateChanged, LordChanged, RunLost)  # see `_complete_event`
 
 
 class PendingConfig(Record):
@@ -465,28 +467,18 @@ class Supervisor:
                 assert_never(action)
 
     def _step_master(self, event: MasterEvent) -> None:
-        if type(event) is DaemonStateChanged and self._state_change_queued:
-            event = DaemonStateChanged(None if self._changed is None else frozenset(self._changed))
-            self._state_change_queued, self._changed = False, set()
-        elif type(event) is LordChanged:
-            started = (x.name for x in self.table.specs.values() if x.legion == event.legion)
-            event = event.replace(started=tuple(started))
-        elif type(event) is RunLost:
-            event = event.replace(next_in=self._effects.time_to_next_run(event.name))
+        if type(event) in _INCOMPLETE_EVENTS:
+            event = self._complete_event(event)
         if not _is_basic_event(self.spec, event):
             self._effects.load_state_machines()
         now = self._effects.now()
-        pinned = self.master.deployment.pinned
         before = self.master
-        self.master, actions = master.step(self.spec, self.master, event, self.table.states, now)
+        self.master, actions = master.step(self.spec, before, event, self.table.states, now)
         self._observe_master(before, event, now)
-        if isinstance(event, ConfigApplied | ConfigReloaded | ConfigRestored):
-            is_applied = isinstance(event, ConfigApplied)
-            names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
-            self._refresh(n for n in names if not self._awaits_lookup(n))
-        elif pinned is not self.master.deployment.pinned:
-            unpinned = pinned - self.master.deployment.pinned
-            self._refresh(n for n in unpinned if not self._awaits_lookup(n))
+        if isinstance(event, _CONFIG_EVENTS):
+            self._refresh_configured(is_applied=isinstance(event, ConfigApplied))
+        elif before.deployment.pinned is not self.master.deployment.pinned:
+            self._refresh_unpinned(before)
         for action in actions:
             try:
                 self._perform_master(action)
@@ -496,6 +488,30 @@ class Supervisor:
                 if failure is not None:
                     self._followups.append((None, failure))
         self._finish_master_step(event, actions)
+
+    def _complete_event(self, event: MasterEvent) -> MasterEvent:
+        """Add what the sender of an event does not know, and the state machine cannot look up."""
+        if type(event) is DaemonStateChanged and self._state_change_queued:
+            names = None if self._changed is None else frozenset(self._changed)
+            self._state_change_queued = False
+            self._changed = set()
+            return DaemonStateChanged(names)
+        if type(event) is LordChanged:
+            started = (x.name for x in self.table.specs.values() if x.legion == event.legion)
+            return event.replace(started=tuple(started))
+        if type(event) is RunLost:
+            return event.replace(next_in=self._effects.time_to_next_run(event.name))
+        return event
+
+    def _refresh_configured(self, *, is_applied: bool) -> None:
+        """Offer a new configuration to its daemons; in a reload, only to those left alone."""
+        names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
+        self._refresh(n for n in names if not self._awaits_lookup(n))
+
+    def _refresh_unpinned(self, before: master.MasterState) -> None:
+        """Offer the current configuration to the daemons that the latest step has unpinned."""
+        unpinned = before.deployment.pinned - self.master.deployment.pinned
+        self._refresh(n for n in unpinned if not self._awaits_lookup(n))
 
     def _observe_master(self, before: master.MasterState, event: MasterEvent, now: Ns) -> None:
         self.evidence.observe_master(before, event, self.master, self.table, now)
