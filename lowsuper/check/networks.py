@@ -10,6 +10,7 @@ from lowsuper.control import discovery
 from lowsuper.control.disabled_record import find_record
 from lowsuper.control.instance_lock import InstanceLock, sets_instance
 from lowsuper.core.base.errors import KernelError, UnsupportedError
+from lowsuper.core.base.record import Record
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.published_ports import is_occasional
 from lowsuper.core.spec.model import connector_name, is_connector
@@ -33,6 +34,13 @@ if TYPE_CHECKING:
     from lowsuper.linux.sockdiag import BoundSocket
 
     MemberPorts = list[tuple[DaemonSpec, PublishedPort]]
+
+
+class BusyPort(Record):
+    """The outlook for a port that is in use now."""
+
+    will_be_free: bool  # by the time that the connector needs it
+    advice: str = ""  # "": that of the failed bind(2)
 
 
 def list_host_faults(path: str) -> list[str]:
@@ -101,13 +109,13 @@ def _read_disabled(spec: MasterSpec) -> Container[str]:
 def find_obstacles(
     spec: MasterSpec,
     connector: DaemonSpec,
-    explain_busy: Callable[[PublishedPort], str | None],
+    explain_busy: Callable[[PublishedPort], BusyPort],
     is_deferred: Callable[[DaemonSpec, PublishedPort], bool],
 ) -> Iterator[ConfigProblem]:
     """Yield a problem for each reason why a connector could not start or publish its ports.
 
     Args:
-        explain_busy: Returns None for a port that will be free by then, and otherwise advice or "".
+        explain_busy: Returns the outlook for a port that is in use.
         is_deferred: Returns whether a member's TCP port is only bound at some later time.
     """
     try:
@@ -122,11 +130,14 @@ def find_obstacles(
             is_needed = not (port.is_forwarded and is_deferred(member, port))
             if error.errno == EADDRNOTAVAIL and member.legion and not is_needed:
                 continue  # a hook of the lord may add the address
-            advice = explain_busy(port) if error.errno == EADDRINUSE else ""
-            if advice is not None:
-                reason = f"cannot publish {error.subject}: {error.strerror}"
-                problem = _report(member, port, reason, advice or error.advice)
-                yield problem.replace(is_error=is_needed)
+            advice = error.advice
+            if error.errno == EADDRINUSE:
+                busy = explain_busy(port)
+                if busy.will_be_free:
+                    continue
+                advice = busy.advice or advice
+            reason = f"cannot publish {error.subject}: {error.strerror}"
+            yield _report(member, port, reason, advice).replace(is_error=is_needed)
 
 
 def host_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem]:
@@ -134,7 +145,7 @@ def host_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem
     found = find_obstacles(
         spec,
         connector,
-        lambda port: None if _is_published(spec, port) else "",
+        lambda port: BusyPort(will_be_free=_is_published(spec, port)),
         lambda member, _port: is_occasional(member),
     )
     return [each.replace(is_error=False) for each in found]
