@@ -70,7 +70,7 @@ def _join(base: str, path: str) -> str:
 
 def _move_envfile(value: str, base: str, link: str, target: str) -> str:
     """Return an `envfile` that is in the release's directory, if it is below the link."""
-    optional = "-" * value.startswith("-")
+    optional = "-" if value.startswith("-") else ""
     path = _join(base, value.removeprefix("-"))
     rest = path.removeprefix(f"{link}/")
     # The link's owner need not control a parent of the target, so the policy must see the link.

@@ -123,13 +123,14 @@ def preview_files(request: ReadDaemonVariables, environ: Mapping[str, str]) -> R
     if spec.jail is not None and spec.jail.has_separate_root:
         return RequestFailure("the files are in the jail")
 
-    def locate(paths: Sequence[str]) -> tuple[str, ...]:
-        return tuple(
-            "-" * each.startswith("-") + os.path.join(spec.chdir or ".", each.removeprefix("-"))
-            for each in paths
-        )
+    def locate(value: str) -> str:
+        optional = "-" if value.startswith("-") else ""
+        return optional + os.path.join(spec.chdir or ".", value.removeprefix("-"))
 
-    daemon = daemon.replace(envfile=locate(daemon.envfile), expand_file=locate(daemon.expand_file))
+    daemon = daemon.replace(
+        envfile=tuple(map(locate, daemon.envfile)),
+        expand_file=tuple(map(locate, daemon.expand_file)),
+    )
     try:
         user = daemon.user or spec.user
         uid = os.geteuid() if user is None else resolve_uid(user)
