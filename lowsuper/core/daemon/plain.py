@@ -183,11 +183,9 @@ def _on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) ->
     new_state, actions = _on_main_exit(spec, up, event, now)
     if isinstance(new_state, Up):  # the program forked into the background
         return new_state, (CancelTimer(), *actions, *report)
-    # `handle_exit` reports the failed start only for a daemon that was not ready yet.
-    return new_state, (
-        *(report_failed_start(spec, state.first_attempt) if up.ready else ()),
-        *actions,
-    )
+    if not up.ready:  # only then has `handle_exit` reported the failed start
+        return new_state, actions
+    return new_state, (*report_failed_start(spec, state.first_attempt), *actions)
 
 
 def _on_spawn_failure(
@@ -257,6 +255,7 @@ def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result
             return stop_for_reload(spec, state, now)
         case Kill():
             stopping, actions = kill_now(state, DOWN, now)
+            # A container that is killed before it is ready may be left half initialized.
             is_early = bool(spec.image_env and spec.ready) and not state.ready
             stopping = stopping.replace(main_exited=state.background, may_be_initializing=is_early)
             killed = Log(DaemonKilled(spec.name, state.pid, 0))
@@ -281,12 +280,7 @@ def _step_stopping(  # noqa: C901, PLR0912
 ) -> Result:
     match event:
         case Exited():
-            exited = state.replace(main_exited=True, status=event.status)
-            if not event.has_processes:
-                return on_stopped(spec, exited, now)
-            # Signal the remaining processes too, since they may not notice the main process's exit.
-            actions = () if state.killed else (SendSignal(state.run, spec.stop_signal),)
-            return exited, actions
+            return _on_exit_during_stop(spec, state, event, now)
         case KillDomainEmpty() if state.main_exited:
             return on_stopped(spec, state, now)
         case TimerExpired() if now >= state.deadline:
@@ -301,9 +295,11 @@ def _step_stopping(  # noqa: C901, PLR0912
             return _kill(spec, state.replace(then=DOWN), now)
         case Start():
             # Start the daemon again once its last process has exited.
-            return state.replace(then=RESTART if state.then == DOWN else state.then), ()
+            then = RESTART if state.then == DOWN else state.then
+            return state.replace(then=then), ()
         case Restart():
-            return state.replace(then=RELOADED if state.then == RELOADED else RESTART), ()
+            then = RELOADED if state.then == RELOADED else RESTART
+            return state.replace(then=then), ()
         case ResetFailures():
             return state.replace(spawns=0, restart_times=()), ()
         case ExecOk():
@@ -313,6 +309,17 @@ def _step_stopping(  # noqa: C901, PLR0912
             return on_stopped(spec, state, now)
         case _:
             return state, ()
+
+
+def _on_exit_during_stop(spec: DaemonSpec, state: Stopping, event: Exited, now: Ns) -> Result:
+    """Complete a stop at the exit of the main process, unless other processes remain."""
+    exited = state.replace(main_exited=True, status=event.status)
+    if not event.has_processes:
+        return on_stopped(spec, exited, now)
+    if state.killed:
+        return exited, ()
+    # Signal the remaining processes too, since they may not notice the main process's exit.
+    return exited, (SendSignal(state.run, spec.stop_signal),)
 
 
 def _cancel_restart(state: Stopping, now: Ns) -> Result:
@@ -325,25 +332,27 @@ def _cancel_restart(state: Stopping, now: Ns) -> Result:
 
 
 def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
-    """Send SIGKILL or, if that was already sent, report or abandon the stuck processes."""
+    """Send SIGKILL or, if that was already sent, deal with the stuck processes."""
     if not state.killed:
         if state.escalates and not state.main_exited:
             reason = "still running after reloadsignal"
             return send_stop_signal(spec, state, graceful_signal(spec), reason, now)
         return _kill(spec, state, now)
-    waited = now - state.since
-    if state.then == DOWN and state.stuck_logged:
-        log_event = DaemonStuck(spec.name, state.pid, waited, abandoned=True)
+    return _on_stuck(spec, state, now)
+
+
+def _on_stuck(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+    """Report processes that survive SIGKILL. At the next timeout, a final stop abandons them."""
+    abandons = state.then == DOWN and state.stuck_logged
+    log = Log(DaemonStuck(spec.name, state.pid, now - state.since, abandoned=abandons))
+    if abandons:
         down, actions = enter_down(spec, state.run, abandoned=True)
-        return down, (Log(log_event), *actions)
-    log_event = DaemonStuck(spec.name, state.pid, waited, abandoned=False)
+        return down, (log, *actions)
+    stuck = state.replace(stuck_logged=True)
     if state.then != DOWN:
-        return state.replace(stuck_logged=True), (Log(log_event),)
+        return stuck, (log,)  # no timer: the next run waits for as long as they exist
     deadline = now + KILL_TIMEOUT
-    return state.replace(stuck_logged=True, deadline=deadline), (
-        Log(log_event),
-        SetTimer(state.run, deadline),
-    )
+    return stuck.replace(deadline=deadline), (log, SetTimer(state.run, deadline))
 
 
 def _kill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
