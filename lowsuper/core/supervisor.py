@@ -154,7 +154,7 @@ class Supervisor:
         self._skipped_starts: list[str] = []  # starts skipped because of that request
         self._previous = spec  # the configuration to which a failed reload returns
         self._state_change_queued = False  # a DaemonStateChanged event is queued
-        self._changed: set[str] | None = set()  # the `names` of that event
+        self._changed: set[str] | None = set()  # the `names` of that event; None: any daemon
         self.handled = 0  # total number of events taken from the queue, without their consequences
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
@@ -217,6 +217,7 @@ class Supervisor:
 
     def _post_leadership_loss(self, event: LordChanged) -> None:
         """Queue a loss of leadership ahead of the exits that it may have caused."""
+        # A gain that is still queued would otherwise be handled after the loss, and undo it.
         gain = (None, LordChanged(event.legion, lord=True))
         while gain in self._queue:
             self._queue.remove(gain)
@@ -225,7 +226,7 @@ class Supervisor:
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
         """Queue an event for a daemon. The event is dropped if the daemon no longer exists."""
         self.posted += 1
-        self._queue.append((name or None, event))
+        self._queue.append((name or None, event))  # MASTER_TIMER thus reaches the master
 
     def process_events(self, until: Ns | None = None) -> None:
         """Handle queued events, completing all consequences of each before the next.
@@ -241,8 +242,11 @@ class Supervisor:
             if self._activation is not None:
                 self._continue_activation()
                 continue
-            self.handled += not followups
-            name, event = (followups or queue).popleft()
+            if followups:
+                name, event = followups.popleft()
+            else:
+                name, event = queue.popleft()
+                self.handled += 1
             if type(event) is PendingConfig:
                 if self.master.reload.loading:  # otherwise a shutdown has just begun
                     self._activation = self._activate(event.spec, incremental=event.incremental)
@@ -292,22 +296,24 @@ class Supervisor:
     def _awaits_lookup(self, name: str) -> bool:
         """Return whether a smart daemon's specification is needed to find and stop its process."""
         order = self.master.order
-        is_due = name in order.outdated or name in order.stopping
-        is_down = is_due and type(self.states.get(name)) is machine.Down
+        if name not in order.outdated and name not in order.stopping:
+            return False
+        is_down = type(self.states.get(name)) is machine.Down
         return is_down and self.specs[name].pidfile is not None
 
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
         table = self.table
         spec = table.specs[name]
         before = table.states[name]
-        if spec.legion is not None and (
-            stop := legion.stop_before(self.master, spec, before, event)
-        ):
-            self._step_daemon(name, stop)
-            spec = table.specs[name]
-            before = table.states[name]
-        has_trials = self.master.deployment.trials  # otherwise that module need not be loaded
-        limited = trials.limit_start(self.spec, self.master, spec) if has_trials else spec
+        if spec.legion is not None:
+            stop = legion.stop_before(self.master, spec, before, event)
+            if stop:
+                self._step_daemon(name, stop)
+                spec = table.specs[name]
+                before = table.states[name]
+        limited = spec
+        if self.master.deployment.trials:  # otherwise that module need not be loaded
+            limited = trials.limit_start(self.spec, self.master, spec)
         now = self._effects.now()
         state, actions = machine.step(limited, before, event, now)
         if state is not before:
@@ -351,8 +357,10 @@ class Supervisor:
 
     def _mark_oneshot(self, name: str, *, has_failed: bool) -> None:
         failed = self.master.failed_oneshots
-        if has_failed != (name in failed):
-            self.master = self.master.replace(failed_oneshots=failed ^ {name})
+        if has_failed and name not in failed:
+            self.master = self.master.replace(failed_oneshots=failed | {name})
+        elif not has_failed and name in failed:
+            self.master = self.master.replace(failed_oneshots=failed - {name})
 
     def _report_failed_run(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
@@ -529,6 +537,7 @@ class Supervisor:
         elif master.awaits_state_changes(self.master) and master.has_dispatch(actions):
             self._queue_state_change()
         if self._skipped_starts and self.master.phase == master.STOPPING:
+            # The master counts these daemons as active, and would wait for them.
             skipped = self._skipped_starts
             self._skipped_starts = []
             self._followups.extend((None, DaemonDown(name)) for name in skipped)
@@ -537,9 +546,10 @@ class Supervisor:
         effects = self._effects
         match action:
             case Dispatch(name=name, event=event):
-                if isinstance(event, Start) or (
-                    isinstance(event, StopIfRunning) and not self._awaits_lookup(name)
-                ):
+                uses_current_spec = isinstance(event, Start)
+                if isinstance(event, StopIfRunning):
+                    uses_current_spec = not self._awaits_lookup(name)
+                if uses_current_spec:
                     self._move(name)
                 if name in self.table.specs:
                     self._followups.append((name, self._adapt_stop(name, event)))
@@ -611,17 +621,25 @@ class Supervisor:
         if is_last and pidfile is not None and isinstance(event, Stop):
             return Terminate()
         if configured is None:
-            if pidfile is None or not is_surplus(self.specs[name], self.table.configured):
-                return event
-            if isinstance(event, Reload):
-                return Reload(pidfile_changed=True)
-            return Terminate() if isinstance(event, Stop) else event
-        if not isinstance(event, Reload) or (pidfile is None and configured.pidfile is None):
+            return event if pidfile is None else self._adapt_removed_stop(name, event)
+        is_smart = pidfile is not None or configured.pidfile is not None
+        if not (is_smart and isinstance(event, Reload)):
             return event
         inherited = master_of(self.table.specs[name], self.spec)
-        moved = inherited.chdir != self.spec.chdir and not (pidfile or "/").startswith("/")
+        is_relative = bool(pidfile and not pidfile.startswith("/"))
+        moved = is_relative and inherited.chdir != self.spec.chdir
         joins = configured.legion is not None  # only the lord would look for the process again
         return Reload(pidfile_changed=moved or joins or configured.pidfile != pidfile)
+
+    def _adapt_removed_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
+        """End a removed smart daemon if it is a surplus replica. Any other keeps running."""
+        if not is_surplus(self.specs[name], self.table.configured):
+            return event
+        if isinstance(event, Reload):
+            return Reload(pidfile_changed=True)
+        if isinstance(event, Stop):
+            return Terminate()
+        return event
 
     def _perform_process(
         self,
@@ -661,9 +679,10 @@ class Supervisor:
 
     def post_config(self, spec: MasterSpec | None, *, incremental: bool) -> None:
         """Queue the result of `Effects.load_config`; None means an invalid configuration."""
-        self._queue.append(
-            (None, ConfigRejected() if spec is None else PendingConfig(spec, incremental))
-        )
+        if spec is None:
+            self._queue.append((None, ConfigRejected()))
+        else:
+            self._queue.append((None, PendingConfig(spec, incremental)))
 
     def add_plan(self, diff: changes.ConfigDiff, spec: MasterSpec) -> changes.ConfigDiff:
         """Complete a comparison with `spec` by what `apply` would do now."""
@@ -684,10 +703,13 @@ class Supervisor:
         self._previous = self.spec
         self._install_spec(spec)
         yield
-        loaded = ConfigApplied(diff.replacements, diff.removals, diff.waits, diff.added, former)
-        changed = (*diff.added, *diff.restarted)
-        reloaded = ConfigReloaded(diff.waits, changed, diff.added, former)
-        self._followups.append((None, loaded if incremental else reloaded))
+        event: MasterEvent
+        if incremental:
+            event = ConfigApplied(diff.replacements, diff.removals, diff.waits, diff.added, former)
+        else:
+            changed = (*diff.added, *diff.restarted)
+            event = ConfigReloaded(diff.waits, changed, diff.added, former)
+        self._followups.append((None, event))
 
     def _restore(self) -> Iterator[None]:
         """Return to the previous configuration in short steps, like `_activate`."""
@@ -715,18 +737,19 @@ def _is_basic_daemon(spec: DaemonSpec) -> bool:
 
 def _is_basic_event(spec: MasterSpec, event: MasterEvent) -> bool:
     """Return whether an event only starts the master, follows its daemons or shuts it down."""
-    return isinstance(event, _BASIC_EVENTS) or isinstance(
-        decode_request(spec, event), ShutdownRequest
-    )
+    if isinstance(event, _BASIC_EVENTS):
+        return True
+    return isinstance(decode_request(spec, event), ShutdownRequest)
 
 
 def _daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent | None:
     """Return the event that reports a failed daemon action, or None if none is needed."""
     match action:
         case Spawn(run=run):
-            number = error.errno if isinstance(error, OSError) else None
-            advice = "" if number else f"{type(error).__name__}: {error}"
-            return SpawnFailed(run, "start", number or EINVAL, "", cloned=False, advice=advice)
+            if isinstance(error, OSError) and error.errno:
+                return SpawnFailed(run, "start", error.errno, "", cloned=False)
+            advice = f"{type(error).__name__}: {error}"
+            return SpawnFailed(run, "start", EINVAL, "", cloned=False, advice=advice)
         case RunCommands(run=run, key=key):
             return CommandsFinished(run, key, str(error))
         case FindRunning(run=run):
