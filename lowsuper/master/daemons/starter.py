@@ -57,7 +57,7 @@ class _EventPoster:
 
     def __call__(self, event: DaemonEvent) -> None:
         if isinstance(event, Exited) and self._context.follow_copy(self.run.name, event):
-            return
+            return  # a copy has replaced the main process, so the run continues
         is_exit = isinstance(event, (Exited, KillDomainEmpty))
         if is_exit or isinstance(event, SpawnFailed):
             self._context.logs.flush_output(self.run.name)
@@ -147,12 +147,16 @@ class DaemonStarter:
         if spec.listen:
             self.repair_sockets(spec)
         planner = OutputPlanner(self._context, spec)
-        output = planner.open(opened, by_path=bool(self.spares and self.spares.has(spec.name)))
+        has_spare = self.spares is not None and self.spares.has(spec.name)
+        output = planner.open(opened, by_path=has_spare)
+        reads_files = bool(spec.envfile or spec.expand_file)  # so a cached plan may be outdated
         self.envfiles.pop(spec.name, None)
-        if spec.envfile or spec.expand_file:
+        if reads_files:
             self.envfiles[spec.name] = self._find_checksums(spec)
-        start = self._preparer.prepare(spec, output, refresh=bool(spec.envfile or spec.expand_file))
-        plan = self._preparer.started[spec.name] = start.plan
+        start = self._preparer.prepare(spec, output, refresh=reads_files)
+        plan = start.plan
+        # Probes get this plan, without the descriptors that are added below for this start only.
+        self._preparer.started[spec.name] = plan
         if spec.stdin == STDIN_PIPE:
             plan = self.inputs.add(plan, opened, survives=start.survives)
         plan = self._preparer.share_tmp(spec, plan, opened)
@@ -163,13 +167,16 @@ class DaemonStarter:
             opened.append(mount_fd)
         if spec.ready is not None:
             self._context.get_monitor().probes.record_baseline(spec)
-        if spec.start != EARLY or self.early is None or not self.early.has(spec.name):
+        is_running = spec.start == EARLY and self.early is not None and self.early.has(spec.name)
+        if not is_running:
             plan = planner.add_relays(plan, output, opened, run)
         if spec.ready is not None and spec.ready.kind == "fd":
             write_fd, packed = self._context.get_monitor().open_pipe(spec, run, plan)
             opened.append(write_fd)
             return start.replace(plan=plan, packed=(packed,))
-        return start if plan is start.plan else start.replace(plan=plan, packed=(pack(plan),))
+        if plan is start.plan:
+            return start  # already packed
+        return start.replace(plan=plan, packed=(pack(plan),))
 
     def _spawn(
         self, spec: DaemonSpec, run: RunId, start: PreparedStart
@@ -179,18 +186,17 @@ class DaemonStarter:
         if existing is None and self.spares is not None and spec.generation is None:
             existing = self.spares.take(start)
         previous_leaf = self._table.retire(spec, takes_leaf=existing is None)
-        legions = self._context.legions
-        return existing or self._launcher.launch(
-            start,
-            run,
-            previous_leaf,
-            until=0
-            if spec.legion is None or legions is None
-            else legions.lease_expiry(spec.legion),
-            on_leaf=(lambda leaf: self._get_smart().record_launch(spec, leaf))
-            if start.survives
-            else None,
-        )
+        if existing is not None:
+            return existing
+        until = 0
+        if spec.legion is not None and self._context.legions is not None:
+            until = self._context.legions.lease_expiry(spec.legion)
+
+        def record_launch(leaf: LeafCgroup) -> None:
+            self._get_smart().record_launch(spec, leaf)
+
+        on_leaf = record_launch if start.survives else None
+        return self._launcher.launch(start, run, previous_leaf, until=until, on_leaf=on_leaf)
 
     def _track(
         self,
@@ -203,7 +209,9 @@ class DaemonStarter:
         if start.survives:
             self._get_smart().track(spec, run, start, child, leaf)
             return
-        self._monitor(spec, self._create_run(run, start.plan, child, leaf, start.domain_type))
+        daemon_run = self._create_run(run, start.plan, child, leaf, start.domain_type)
+        self._monitor(spec, daemon_run)
+        # The spare is optional, whereas an error from here would make `start` kill the daemon.
         self._loop.call_guarded(self._request_spare, spec, run)
 
     def _monitor(self, spec: DaemonSpec, daemon_run: DaemonRun) -> None:
@@ -221,9 +229,10 @@ class DaemonStarter:
     ) -> DaemonRun:
         """Add a plain daemon's process to the run table, and return the new run."""
         post = _EventPoster(self._context, self._table, self._signaller)
-        post.run = daemon_run = DaemonRun(
+        daemon_run = DaemonRun(
             self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
         )
+        post.run = daemon_run
         self._table.current[daemon_run.name] = daemon_run
         self._context.children.watch(child.pid, daemon_run.on_exit)
         return daemon_run
@@ -276,12 +285,13 @@ class DaemonStarter:
         supervisor = self._context.supervisor
         changed = {}
         for name, before in self.envfiles.items():
-            if isinstance(supervisor.states.get(name), Up):
-                now = self._find_checksums(supervisor.specs[name])
-                changed[name] = [
-                    x.removeprefix("-") for x in now if now[x] != before.get(x, now[x])
-                ]
-        return {name: paths for name, paths in changed.items() if paths}
+            if not isinstance(supervisor.states.get(name), Up):
+                continue
+            now = self._find_checksums(supervisor.specs[name])
+            paths = [path for path in now if path in before and now[path] != before[path]]
+            if paths:
+                changed[name] = [path.removeprefix("-") for path in paths]
+        return changed
 
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
         """Return a daemon's listening sockets, or raise KernelError."""
@@ -306,10 +316,17 @@ class DaemonStarter:
         specs = self._context.supervisor.specs
         states = self._context.supervisor.states
         running = [x for x in specs.values() if x.listen and isinstance(states[x.name], Up)]
-        withheld = self._preparer.listen_sockets.find_withheld(running) if running else {}
-        names = set(select()) if withheld else set()
+        if not running:
+            return
+        withheld = self._preparer.listen_sockets.find_withheld(running)
+        if not withheld:
+            return
+        names = set(select())
         for endpoint, holders in withheld.items():
-            if len(holders) > 1 and names & {*holders} and (in_turn or not names >= {*holders}):
+            if len(holders) <= 1 or names.isdisjoint(holders):
+                continue
+            stop_together = not in_turn and names.issuperset(holders)
+            if not stop_together:
                 advice = (
                     "the master cannot get the socket back from its daemons without permission to "
                     f"trace them; stop {', '.join(holders)} together and start them again"
@@ -331,9 +348,10 @@ class DaemonStarter:
     def _displace_sockets(self, spec: DaemonSpec, conflicting: list[Endpoint]) -> None:
         """Take over an address from an earlier configuration, whose daemons have been stopped."""
         context = self._context
-        specs = self._context.supervisor.specs
-        users = (specs.get(name) for name, each in self._table.current.items() if not each.over)
-        if any(x.endpoint in conflicting for each in users if each for x in each.listen):
+        specs = context.supervisor.specs
+        running = (name for name, each in self._table.current.items() if not each.over)
+        in_use = {each.endpoint for name in running if name in specs for each in specs[name].listen}
+        if not in_use.isdisjoint(conflicting):
             return  # the start fails, because the address is in use
 
         def before_close(fd: int) -> None:
