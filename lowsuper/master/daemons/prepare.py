@@ -92,6 +92,7 @@ class StartPreparer:
 
     def _without_left_out(self, spec: MasterSpec) -> MasterSpec:
         """Omit the daemons that `--only` leaves out, so that their ports are free until a start."""
+        # After it has switched users, the master may be unable to bind their addresses.
         may_lose_access = spec.user is not None and not spec.master_as_root
         if not spec.only or may_lose_access:
             return spec
@@ -125,7 +126,7 @@ class StartPreparer:
 
     def invalidate(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
-        for name, (spec, *_) in tuple(self._cache.items()):
+        for name, (spec, _start, _identity) in tuple(self._cache.items()):
             if legion is None or spec.legion == legion:
                 del self._cache[name]
 
@@ -136,19 +137,23 @@ class StartPreparer:
             OSError: another master started the daemon, and the plan cannot be rebuilt now.
         """
         if spec.name not in self.started:
-            saved = self._resumed.get(spec.name)
-            bare = spec.replace(log=None, log_stderr=None)
-            if saved is not None:
-                bare = without_templates(bare).replace(expand_command="")
-            try:
-                plan = self._prepare(bare, refresh=True).plan
-            except KernelError:  # an adopted daemon holds sockets that this master cannot bind
-                plan = self._prepare(bare.replace(listen=()), refresh=True).plan
-            if saved is not None:
-                plan = plan.replace(envp=tuple(each.encode("latin-1") for each in saved))
-            self.started[spec.name] = plan
+            self.started[spec.name] = self._rebuild_plan(spec)
         plan = self.started[spec.name]
         return plan if self.directories is None else self.directories.apply(spec, plan)
+
+    def _rebuild_plan(self, spec: DaemonSpec) -> SpawnPlan:
+        """Return the plan of a daemon that was adopted, or started before a re-exec."""
+        environment = self._resumed.get(spec.name)
+        bare = spec.replace(log=None, log_stderr=None)
+        if environment is not None:  # it is complete, so no file has to be read
+            bare = without_templates(bare).replace(expand_command="")
+        try:
+            plan = self._prepare(bare, refresh=True).plan
+        except KernelError:  # an adopted daemon holds sockets that this master cannot bind
+            plan = self._prepare(bare.replace(listen=()), refresh=True).plan
+        if environment is None:
+            return plan
+        return plan.replace(envp=tuple(each.encode("latin-1") for each in environment))
 
     def share_tmp(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
         """Return a starting daemon's plan with the /tmp of its commands; see `SharedTmp.add`."""
@@ -162,23 +167,24 @@ class StartPreparer:
         """Keep a running daemon's plan under a new name, or with None discard it."""
         plan = self.started.pop(name, None)
         saved = self._resumed.pop(name, None)
-        if new_name is not None and self.overlays is not None:
+        if new_name is None:
+            return
+        if self.overlays is not None:
             self.overlays.rename(name, new_name)
-        if new_name is not None and self.shared_tmp is not None:
+        if self.shared_tmp is not None:
             self.shared_tmp.rename(name, new_name)
-        if new_name is not None and plan is not None:
+        if plan is not None:
             self.started[new_name] = plan
-        if new_name is not None and saved is not None:
+        if saved is not None:
             self._resumed[new_name] = saved
 
     def save_state(self) -> dict[str, list[str]]:
         """Return the environments of running daemons that differ from the common one."""
         saved = {name: envp for name, envp in self._resumed.items() if name not in self.started}
-        return saved | {
-            name: [each.decode("latin-1") for each in plan.envp]
-            for name, plan in self.started.items()
-            if plan.envp != self._exec_context.environment.packed
-        }
+        for name, plan in self.started.items():
+            if plan.envp != self._exec_context.environment.packed:
+                saved[name] = [each.decode("latin-1") for each in plan.envp]
+        return saved
 
     def resume(self, environments: Mapping[str, list[str]]) -> None:
         """Restore the environments returned by `save_state`."""
@@ -232,25 +238,29 @@ class StartPreparer:
     def _prepare(
         self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT, *, refresh: bool
     ) -> PreparedStart:
+        """Return the cached start if it still fits, and otherwise a new one."""
         spec = self._locate(spec)
         resolver = "" if spec.network is None else self.get_networks().find_resolver()
-        cached = self._cache.get(spec.name)
         identity = self._users.find(spec)
-        if (
-            cached
-            and cached[0] is spec
-            and cached[1].plan.fds[1:3] == output.sources
-            and cached[2] == identity
-            and not refresh
-        ):
-            return cached[1]
+        if spec.name in self._cache and not refresh:
+            cached_spec, start, cached_identity = self._cache[spec.name]
+            has_same_output = start.plan.fds[1:3] == output.sources  # descriptors 1 and 2
+            if cached_spec is spec and has_same_output and cached_identity == identity:
+                return start
+        return self._build(spec, output, identity, resolver)
+
+    def _build(
+        self, spec: DaemonSpec, output: OutputPlan, identity: UserIdentity | None, resolver: str
+    ) -> PreparedStart:
+        """Build a daemon's start, and store it in the cache."""
         master = self._context.spec
         is_smart = spec.pidfile is not None
         if spec.generation is not None:
             master = master_of(spec, master)
             spec = self._exec_context.complete(spec, spec.generation)
         domain_type, role = self._context.domains.choose_type(spec, master)
-        stdin = 0 if spec.stdin is True or master.daemons_honour_stdin else self._context.null_fd
+        inherits_stdin = spec.stdin is True or master.daemons_honour_stdin
+        stdin = 0 if inherits_stdin else self._context.null_fd
         plan = build_plan(
             spec.name,
             spec.command,
@@ -284,7 +294,8 @@ class StartPreparer:
             plan = plan.replace(dies_with_master=False)
         if needs_monitoring(spec):
             plan = self._context.get_monitor().add_notify_variables(spec, plan, identity)
-        plan = self._expand_command(spec, plan) if spec.expand_command else plan
+        if spec.expand_command:
+            plan = self._expand_command(spec, plan)
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
         self._cache[spec.name] = spec, start, identity
         return start
@@ -378,14 +389,14 @@ def _confine(
     if caps is None and spec.bounding_caps is not None:
         caps = spec.bounding_caps
         plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
-    protects_proc = jail is not None and jail.standard_mounts
-    if has_private_mounts(spec) or (plan.own_proc and protects_proc):
-        from lowsuper.process.private_mounts import add_private_mounts, protect_own_proc
+    if has_private_mounts(spec):
+        from lowsuper.process.private_mounts import add_private_mounts
 
-        if has_private_mounts(spec):
-            plan = add_private_mounts(plan, spec, resolver)
-        if plan.own_proc and protects_proc:
-            plan = protect_own_proc(plan)
+        plan = add_private_mounts(plan, spec, resolver)
+    if plan.own_proc and jail is not None and jail.standard_mounts:
+        from lowsuper.process.private_mounts import protect_own_proc
+
+        plan = protect_own_proc(plan)
     if spec.seccomp is not None:
         from lowsuper.process.seccomp_filter import add_filter  # rarely needed
 
