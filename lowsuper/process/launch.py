@@ -44,6 +44,7 @@ class PreparedStart(Record):
 RESERVED_FDS = 32  # descriptors kept free for the master's own work
 FDS_PER_START = 8  # descriptors that one start uses temporarily
 AMPLE_FACTOR = 16  # with a limit this many times the demand, counting is unnecessary
+_UNLIMITED = 1 << 30  # stands in for RLIM_INFINITY, which Python reports as -1
 
 
 class DaemonLauncher:
@@ -81,19 +82,21 @@ class DaemonLauncher:
         """
         leaf = previous_leaf
         try:
-            if leaf is not None and (start.settings or start.domain_type != "cgroup"):
-                # Limits and their event counters must not carry over to the next run.
+            is_cgroup_domain = start.domain_type == "cgroup"
+            # Limits and their event counters must not carry over to the next run.
+            may_reuse = is_cgroup_domain and not start.settings
+            if leaf is not None and not may_reuse:
                 leaf.release()
                 leaf = None
             # Without a shim or namespace init, the guard enforces the deadline.
             guarded = bool(until) and start.plan.role == EXEC
-            if start.domain_type == "cgroup" or start.settings or guarded:
+            if is_cgroup_domain or start.settings or guarded:
                 leaf = leaf or self._domains.make_leaf(f"{start.name}.{run}", smart=start.survives)
                 if start.settings:
                     self._domains.apply_limits(leaf, start.settings)
                 if guarded:
                     self._domains.fence(leaf, until, survives=start.survives)
-                if on_leaf is not None and start.domain_type == "cgroup":
+                if on_leaf is not None and is_cgroup_domain:
                     on_leaf(leaf)
             child = self._spawner.spawn(
                 start.plan,
@@ -119,8 +122,8 @@ class FdReserve:
 
     def __init__(self) -> None:
         """Read RLIMIT_NOFILE, which the master has already raised as far as possible."""
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        self._limit = 1 << 30 if limit < 0 else limit
+        soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._limit = _UNLIMITED if soft_limit < 0 else soft_limit
         self._min_free = min(RESERVED_FDS, self._limit // 4) + FDS_PER_START
         self._holders: set[str] = set()  # daemons with a reservation
         self._share = 0  # descriptors reserved for each of them
@@ -149,7 +152,7 @@ class FdReserve:
         if name in self._holders:
             self.require(0)  # it fitted before; other starts and stops borrow descriptors briefly
         else:
-            absent = sum(holder not in running for holder in self._holders)
+            absent = sum(1 for holder in self._holders if holder not in running)
             self.require(promised + absent * self._share)
 
     def is_ample(self, promised: int) -> bool:
