@@ -141,6 +141,7 @@ static const struct step first_steps[] = {
 	{ LOWSUPER_STEP_SIGNALS, step_signals },
 };
 
+/* The order matters. The function of each step says what it must precede or follow. */
 static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_LOG, step_log },
 	{ LOWSUPER_STEP_FDS, step_fds },
@@ -166,6 +167,7 @@ static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_CAPS, step_caps },
 };
 
+/* These run in the process that executes the program, which may be new; see child_run(). */
 static const struct step last_steps[] = {
 	{ LOWSUPER_STEP_TTY, step_pty },
 	{ LOWSUPER_STEP_PDEATHSIG, step_pdeathsig },
@@ -216,6 +218,7 @@ void child_run(struct task *task)
 	if (!task->is_prepared)
 		child_prepare(task);
 	run_steps(task, daemon_steps, sizeof daemon_steps / sizeof *daemon_steps);
+	/* Joining a PID namespace affects only the caller's later children. See setns(2). */
 	if (task_joins(task, CLONE_NEWPID) &&
 	    continue_in_pid_namespace(task, finish_in_new_session))
 		task_fail(task, LOWSUPER_STEP_JOIN, errno, CLONE_NEWPID);
