@@ -141,7 +141,7 @@ static const struct step first_steps[] = {
 	{ LOWSUPER_STEP_SIGNALS, step_signals },
 };
 
-/* The order matters. The function of each step says what it must precede or follow. */
+/* The order matters. The reasons are in the comments on the functions. */
 static const struct step daemon_steps[] = {
 	{ LOWSUPER_STEP_LOG, step_log },
 	{ LOWSUPER_STEP_FDS, step_fds },

@@ -154,17 +154,9 @@ class DaemonStarter:
         if reads_files:
             self.envfiles[spec.name] = self._find_checksums(spec)
         start = self._preparer.prepare(spec, output, refresh=reads_files)
-        plan = start.plan
         # Probes get this plan, without the descriptors that are added below for this start only.
-        self._preparer.started[spec.name] = plan
-        if spec.stdin == STDIN_PIPE:
-            plan = self.inputs.add(plan, opened, survives=start.survives)
-        plan = self._preparer.share_tmp(spec, plan, opened)
-        if is_connector(spec):
-            plan = self._preparer.get_networks().connect(spec, plan, opened)
-        if spec.credentials:
-            plan, mount_fd = secret_files.mount_credentials(plan)
-            opened.append(mount_fd)
+        self._preparer.started[spec.name] = start.plan
+        plan = self._add_descriptors(spec, start, opened)
         if spec.ready is not None:
             self._context.get_monitor().probes.record_baseline(spec)
         is_running = spec.start == EARLY and self.early is not None and self.early.has(spec.name)
@@ -177,6 +169,21 @@ class DaemonStarter:
         if plan is start.plan:
             return start  # already packed
         return start.replace(plan=plan, packed=(pack(plan),))
+
+    def _add_descriptors(
+        self, spec: DaemonSpec, start: PreparedStart, opened: list[int]
+    ) -> SpawnPlan:
+        """Return the plan with this run's input pipe, /tmp, network and credentials, if any."""
+        plan = start.plan
+        if spec.stdin == STDIN_PIPE:
+            plan = self.inputs.add(plan, opened, survives=start.survives)
+        plan = self._preparer.share_tmp(spec, plan, opened)
+        if is_connector(spec):
+            plan = self._preparer.get_networks().connect(spec, plan, opened)
+        if spec.credentials:
+            plan, mount_fd = secret_files.mount_credentials(plan)
+            opened.append(mount_fd)
+        return plan
 
     def _spawn(
         self, spec: DaemonSpec, run: RunId, start: PreparedStart
