@@ -11,14 +11,15 @@ if TYPE_CHECKING:
 
     from lowsuper.client.daemon import Daemon
     from lowsuper.client.startup import MasterClient
+    from lowsuper.control.responses import ApplyResponse
 
 
 class Oneshots:
     """Tells the first attempts that an `apply` has started from their retries."""
 
-    def __init__(self, response: dict[str, Any]) -> None:
-        self._runs: dict[str, int] = response.get("runs", {})
-        self._needed: list[str] = response.get("needed_oneshots", [])
+    def __init__(self, response: ApplyResponse) -> None:
+        self._runs = response.get("runs", {})
+        self._needed = response.get("needed_oneshots", [])
 
     def list_running(self, daemons: dict[str, Daemon]) -> list[str]:
         """Return the oneshots of the deployment that have an attempt in progress."""

@@ -7,6 +7,7 @@ from select import POLLIN, poll
 from time import monotonic, sleep
 
 from lowsuper.client.connection import PROGRESS_INTERVAL, ClientError, WaitTimeoutError
+from lowsuper.client.daemon import as_status
 from lowsuper.core.base.aliases import is_alias_of
 
 TYPE_CHECKING = False
@@ -437,7 +438,8 @@ def _check_devices(master: MasterClient, waiting: list[Daemon]) -> None:
     """Raise ClientError if a required mount or link is unavailable and is not being set up."""
     if not waiting:
         return
-    devices = master.request("status", names=[waiting[0].name]).get("devices", ())
+    status = as_status(master.request("status", names=[waiting[0].name]))
+    devices = status.get("devices", ())
     missing = [each for each in devices if not each["available"] and each["state"] != "pending"]
     seen: set[str] = set()
     while missing and waiting:

@@ -5,14 +5,15 @@ from __future__ import annotations
 from os.path import normpath
 
 from lowsuper.client import ClientError
+from lowsuper.client.daemon import as_status
 from lowsuper.commands import screen
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
-    from typing import Any
 
     from lowsuper.client import Client
+    from lowsuper.control.responses import Device, StatusResponse
 
 PREFIXES = ("mount:", "link:")
 
@@ -28,28 +29,30 @@ def _matches(name: str, pattern: str) -> bool:
     return fnmatchcase(name, pattern)
 
 
-def request_status(master: Client, names: Sequence[str]) -> dict[str, Any]:
+def request_status(master: Client, names: Sequence[str]) -> StatusResponse:
     """Return a status response with the named daemons (default: all) and all devices.
 
     Raises:
         ClientError: The request failed, or a name matches neither a daemon nor a device.
     """
     if not may_name_device(names):
-        return master.request("status", names=names or None)
-    response = master.request("status")
+        return as_status(master.request("status", names=names or None))
+    response = as_status(master.request("status"))
     patterns = _select_daemon_names(response, names)
-    return master.request("status", names=patterns) if patterns else {**response, "daemons": []}
+    if not patterns:
+        return {**response, "daemons": []}
+    return as_status(master.request("status", names=patterns))
 
 
 def split_names(master: Client, names: Sequence[str]) -> tuple[Sequence[str], list[str]]:
     """Return the arguments that name daemons and those that name devices. See `request_status`."""
     if not may_name_device(names):
         return names, []
-    patterns = _select_daemon_names(master.request("status"), names)
+    patterns = _select_daemon_names(as_status(master.request("status")), names)
     return patterns, [name for name in names if name not in patterns]
 
 
-def _select_daemon_names(response: dict[str, Any], names: Sequence[str]) -> list[str]:
+def _select_daemon_names(response: StatusResponse, names: Sequence[str]) -> list[str]:
     patterns = []
     for name in names:
         is_daemon = any(_matches(each["name"], name) for each in response["daemons"])
@@ -62,13 +65,13 @@ def _select_daemon_names(response: dict[str, Any], names: Sequence[str]) -> list
     return patterns
 
 
-def find_unavailable(master: Client, names: Sequence[str]) -> list[dict[str, Any]]:
+def find_unavailable(master: Client, names: Sequence[str]) -> list[Device]:
     """Return the named devices that do not satisfy `requires`."""
     devices = select_devices(request_status(master, names), names) if names else []
     return [each for each in devices if not each["available"]]
 
 
-def select_devices(response: dict[str, Any], names: Sequence[str]) -> list[dict[str, Any]]:
+def select_devices(response: StatusResponse, names: Sequence[str]) -> list[Device]:
     """Return the devices that match names or patterns. A daemon's name takes precedence."""
     if not may_name_device(names):
         return []
@@ -81,17 +84,17 @@ def select_devices(response: dict[str, Any], names: Sequence[str]) -> list[dict[
     ]
 
 
-def is_faulty(device: dict[str, Any]) -> bool:
+def is_faulty(device: Device) -> bool:
     """Return whether `lowsuper why` should report a device."""
     return device["state"] not in ("mounted", "up")
 
 
-def format_devices(devices: Iterable[dict[str, Any]]) -> str:
+def format_devices(devices: Iterable[Device]) -> str:
     """Return one line per device."""
     return "".join(f"{screen.escape(_format_device(each))}\n" for each in devices)
 
 
-def _format_device(device: dict[str, Any]) -> str:
+def _format_device(device: Device) -> str:
     line = f"{device['name']}: {device['state']}"
     if device["detail"]:
         line += f" ({device['detail']})"

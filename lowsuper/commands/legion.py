@@ -8,9 +8,8 @@ from lowsuper.commands.table import format_legion_state, format_table
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
     from lowsuper.commands.subcommands import Invocation
+    from lowsuper.control.responses import LegionElection
 
 
 HEADERS = ("NODE", "VALOR", "", "SEEN", "VOTES FOR", "KIND", "UUID", "SCROLL")
@@ -19,7 +18,7 @@ HEADERS = ("NODE", "VALOR", "", "SEEN", "VOTES FOR", "KIND", "UUID", "SCROLL")
 def show(call: Invocation) -> int:
     """Print the status of the master's legions."""
     with call.connect(()) as master:
-        legions = master.legions(call.names)
+        legions: list[LegionElection] = master.legions(call.names)  # type: ignore[assignment]
     is_lord = bool(legions) and all(each["state"] == "lord" for each in legions)
     code = 1 if call.has("is-lord") and not is_lord else 0
     if call.has("json"):
@@ -35,7 +34,7 @@ def show(call: Invocation) -> int:
     return 0
 
 
-def format_legion(legion: dict[str, Any], width: int = 0) -> str:
+def format_legion(legion: LegionElection, width: int = 0) -> str:
     """Format a legion's state and node table. A `width` of 0 disables truncation."""
     rows = [
         (

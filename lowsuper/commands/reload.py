@@ -5,7 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from lowsuper.client import ClientError
-from lowsuper.client.deployment import await_deployment
+from lowsuper.client.daemon import fields_of
+from lowsuper.client.deployment import as_apply_response, as_changes, await_deployment, failure_of
 from lowsuper.client.startup import abridge, await_up
 from lowsuper.commands import screen
 from lowsuper.commands.act import STOPPED_STATES, report_success, request_on_running
@@ -24,10 +25,10 @@ from lowsuper.core.base.units import format_duration
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from typing import Any
 
     from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
+    from lowsuper.control.responses import ApplyResponse, Changes, DaemonPlan, ValueChange
 
 MAX_INLINE_LENGTH = 50
 """Maximum combined length of an old and a new value that `diff` prints on one line."""
@@ -54,12 +55,12 @@ def reload(call: Invocation) -> int:
     with call.connect() as master:
         if call.names:
             return _reload_daemons(call, master)
-        changes: dict[str, Any] = {}
+        changes: Changes = {}
         is_valid = True
         restarts = ""
         try:
             with reporting_variables(master):
-                changes = master.diff()
+                changes = as_changes(master.diff())
         except ClientError as error:
             if error.code not in ("unknown-verb", "not-possible", "failed"):
                 raise  # configuration errors are reported by the reload below
@@ -73,16 +74,16 @@ def reload(call: Invocation) -> int:
                     raise
         with master.open_another() as outer:  # `status` passes a connection into the jail
             response = outer.request("reload", patience=None, wait=not call.has("no-block"))
-        warnings = _report_warnings(call, response)
+        warnings = _report_warnings(call, response.get("warnings", []))
         screen.write(restarts)  # only now, because the master can still refuse a valid file
         if _replaces_image(changes) and not call.has("no-block"):
             _await_jail(call, master)
     return report_success(call, ({"changes": changes} if changes else {}) | warnings)
 
 
-def _replaces_image(changes: dict[str, Any]) -> bool:
+def _replaces_image(changes: Changes) -> bool:
     """Return whether a jail gets another image, which only a reload can deploy."""
-    is_fetched = "jail" in changes.get("master", ()) and "uncached" in changes
+    is_fetched = "jail" in changes.get("master", ()) and bool(changes.get("uncached"))
     return is_fetched or any(x["key"] == "namespace-image" for x in changes.get("values", ()))
 
 
@@ -95,9 +96,8 @@ def _await_jail(call: Invocation, master: Client) -> None:
         await_up(jail, runs, call.deadline, progress.show_daemons)
 
 
-def _report_warnings(call: Invocation, response: dict[str, Any]) -> dict[str, object]:
+def _report_warnings(call: Invocation, lines: list[str]) -> dict[str, object]:
     """Print the new warnings about the configuration, even with -q; return their JSON field."""
-    lines = response.get("warnings", [])
     if lines and not call.has("json"):
         print_error("\n".join(lines))
     return {"warnings": lines} if lines else {}
@@ -106,7 +106,7 @@ def _report_warnings(call: Invocation, response: dict[str, Any]) -> dict[str, ob
 def diff(call: Invocation) -> int:
     """Print what has changed in the configuration, and what `apply` would do."""
     with call.connect() as master, reporting_variables(master):
-        changes = master.diff()
+        changes = as_changes(master.diff())
     note_overridden(call, master)
     if call.has("json"):
         print_json({"changes": changes})
@@ -134,9 +134,9 @@ def _deploy(call: Invocation, master: Client) -> int:
     deadline = call.deadline
     is_verbose = not (call.has("json") or call.has("quiet"))
     with reporting_variables(master), ProgressLine(call) as progress:
-        response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
+        response = as_apply_response(master.apply(timeout=call.timeout, tell=progress.show_daemons))
     note_overridden(call, master)
-    _report_warnings(call, response)
+    _report_warnings(call, response.get("warnings", []))
     changes = response.get("changes", {})
     color = screen.wants_color(call.options.get("color", "auto"))
     lines = format_changes(changes, color=color, unchanged_text="").splitlines(keepends=True)
@@ -157,9 +157,9 @@ def _deploy(call: Invocation, master: Client) -> int:
             _warn_of_rate_limits(call, master, response)
     if is_verbose:
         verb = "applying" if call.has("no-block") else "applied"
-        result = f"{verb}: {count_changes(changes.get('plan', {})) or 'no daemon has changed'}"
-        screen.write(f"{result if lines or 'plan' in changes else 'no changes'}\n")
-    return report_success(call, {x: response[x] for x in response if x not in ("schema", "ok")})
+        result = f"{verb}: {count_changes(changes.get('plan')) or 'no daemon has changed'}"
+        screen.write(f"{result if lines or changes.get('plan') else 'no changes'}\n")
+    return report_success(call, {k: v for k, v in response.items() if k not in ("schema", "ok")})
 
 
 def _note_left_out(names: list[str]) -> None:
@@ -170,13 +170,13 @@ def _note_left_out(names: list[str]) -> None:
         )
 
 
-def _warn_of_rate_limits(call: Invocation, master: Client, response: dict[str, Any]) -> None:
+def _warn_of_rate_limits(call: Invocation, master: Client, response: ApplyResponse) -> None:
     """Warn of the trials that HTTP status 429 has cut short, and add that to the response."""
     runs = response.get("runs", {})
     names = []
     with suppress(ClientError):
         daemons = master.status().values() if runs else ()
-        names = [x.name for x in daemons if x.name in runs and vars(x).get("rate_limited")]
+        names = [x.name for x in daemons if x.name in runs and fields_of(x).get("rate_limited")]
     if not names:
         return
     warning = (
@@ -188,23 +188,22 @@ def _warn_of_rate_limits(call: Invocation, master: Client, response: dict[str, A
         print_error(warning)
 
 
-def _report_failure(
-    call: Invocation, master: Client, error: ClientError, changes: dict[str, Any]
-) -> int:
+def _report_failure(call: Invocation, master: Client, error: ClientError, changes: Changes) -> int:
     """Print the output of the run that has failed, and what the deployment has left behind."""
-    if not error.answer.get("failed_earlier"):  # old output would look like that of a new run
-        print_last_lines(error.answer.get("lines", []))
-    if outlook := error.answer.get("outlook"):
+    failure = failure_of(error)
+    if not failure.get("failed_earlier"):  # old output would look like that of a new run
+        print_last_lines(failure.get("lines", []))
+    if outlook := failure.get("outlook"):
         print_error(outlook)
     result = "apply timed out; the deployment continues"
     removed = changes.get("removed", ())
     plan = changes.get("plan", {}).get("daemons", {})
     if error.code == "failed":
         _warn_of_links(master, error, plan)
-        name = error.answer.get("failed") or error.answer.get("name")
+        name = failure.get("failed") or failure.get("name")
         result = f"apply failed at {name}" if name else "apply failed"
         # The master stops an exchanged dependency itself if that can help.
-        removed = [each for each in removed if "substitutes" not in plan.get(each, ())]
+        removed = [each for each in removed if not plan.get(each, {}).get("substitutes")]
     with suppress(ClientError):
         daemons = master.status() if removed else {}
         running = (name for name in removed if name in daemons and daemons[name].is_active)
@@ -218,10 +217,10 @@ def _report_failure(
     return exit_code(call, error)
 
 
-def _warn_of_links(master: Client, error: ClientError, plan: dict[str, dict[str, Any]]) -> None:
+def _warn_of_links(master: Client, error: ClientError, plan: dict[str, DaemonPlan]) -> None:
     """Name the links to a failed release. It is not rejected if it was serving before."""
-    accepted = {*error.answer.get("result", {}).get("new", ())}
-    switched = {name: each for name, each in plan.items() if "link" in each}
+    accepted = {*failure_of(error).get("result", {}).get("new", ())}
+    switched = {name: each for name, each in plan.items() if each.get("link")}
     links = {x["link"]: x["release"] for name, x in switched.items() if name not in accepted}
     proven = set[str | None]()
     with suppress(ClientError):
@@ -239,7 +238,7 @@ def _warn_of_links(master: Client, error: ClientError, plan: dict[str, dict[str,
             )
 
 
-def _describe_restarts(daemons: Iterable[Daemon], changes: dict[str, Any]) -> str:
+def _describe_restarts(daemons: Iterable[Daemon], changes: Changes) -> str:
     """Return a line that counts the daemons that a reload restarts and leaves running.
 
     Removed daemons are listed separately. A smart one is stopped only if it is a surplus replica.
@@ -250,12 +249,12 @@ def _describe_restarts(daemons: Iterable[Daemon], changes: dict[str, Any]) -> st
     plain = len(active) - smart
     parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []
     parts += [f"leaving {smart} smart daemon{'s' if smart != 1 else ''} running"] if smart else []
-    advice = "" if "problems" in changes else " (use apply to restart only changed daemons)"
+    advice = "" if changes.get("problems") else " (use apply to restart only changed daemons)"
     return f"{', '.join(parts)}{advice}\n" if plain else ""
 
 
 def format_changes(
-    changes: dict[str, Any], *, color: bool = False, unchanged_text: str = "no changes\n"
+    changes: Changes, *, color: bool = False, unchanged_text: str = "no changes\n"
 ) -> str:
     """Format the differences between the running configuration and the files.
 
@@ -304,7 +303,7 @@ def _add_time_unit(name: str, text: str | None) -> str | None:
     return text
 
 
-def _format_value(fields: dict[str, Any]) -> str:
+def _format_value(fields: ValueChange) -> str:
     """Format a field's old and new value, or just its name if the master withholds them."""
     key = fields["key"]
     old = fields["old"]

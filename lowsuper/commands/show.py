@@ -5,6 +5,7 @@ from __future__ import annotations
 from time import CLOCK_MONOTONIC, clock_gettime
 
 from lowsuper.client import Client, ClientError, Daemon, list_instances
+from lowsuper.client.daemon import as_status, fields_of
 from lowsuper.client.master import list_problems
 from lowsuper.commands import screen
 from lowsuper.commands.devices import (
@@ -81,7 +82,7 @@ def _test_states(
     state_of: Callable[[Daemon], str] = lambda daemon: daemon.state,
 ) -> int:
     with call.connect() as master:
-        listed = [vars(each) for each in master.status(call.names).values()]
+        listed = [fields_of(each) for each in master.status(call.names).values()]
         add_old_instances(master, listed)
     daemons = prefer_old_instances([*map(Daemon, listed)])
     if call.has("json"):
@@ -112,7 +113,7 @@ def _request_problems(master: Client, names: Sequence[str]) -> list[Problem]:
     problems = master.problems(daemons) if daemons or not devices else []
     if devices:
         status = master.request("status")
-        subjects = {each["name"] for each in select_devices(status, devices)}
+        subjects = {each["name"] for each in select_devices(as_status(status), devices)}
         subjects.difference_update(each.subject for each in problems)
         problems += [each for each in list_problems(status) if each.subject in subjects]
     return problems
@@ -132,8 +133,8 @@ def why(call: Invocation) -> int:
         daemons = [each["name"] for each in status["daemons"]]
         names = [x for x in daemons if call.names or x in verdict.notable]
         if call.has("json"):
-            others = {"devices": devices, "notices": status.get("instance", {}).get("notices")}
-            _print_why_json(master, names, verdict, others)
+            notices = status.get("instance", {}).get("notices")
+            _print_why_json(master, names, verdict, {"devices": devices, "notices": notices})
             return 0
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)

@@ -19,10 +19,9 @@ from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, exit_code, print_e
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
     from lowsuper.client import Daemon
     from lowsuper.commands.subcommands import Invocation
+    from lowsuper.control.responses import StatusResponse
 
 
 def status(call: Invocation) -> int:
@@ -50,7 +49,7 @@ def status(call: Invocation) -> int:
 
 def query_masters(
     call: Invocation,
-) -> tuple[list[tuple[str, dict[str, Any], MemoryUsageReader]], int]:
+) -> tuple[list[tuple[str, StatusResponse, MemoryUsageReader]], int]:
     """Request the daemon status from every matching master, and report failed requests.
 
     Returns:
@@ -61,7 +60,7 @@ def query_masters(
         ClientError: All requests failed.
     """
     masters = discovery.find_masters(call.options.get("instance"), call.names)
-    results: list[tuple[str, dict[str, Any], MemoryUsageReader]] = []
+    results: list[tuple[str, StatusResponse, MemoryUsageReader]] = []
     problems: list[ClientError] = []
     for each in masters:
         try:

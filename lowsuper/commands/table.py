@@ -10,9 +10,9 @@ from lowsuper.core.base.units import SECOND, format_duration
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
-    from typing import Any
 
     from lowsuper.client import Daemon, Exit
+    from lowsuper.control.responses import LegionElection
 
 
 HEADERS = ("NAME", "STATE", "PID", "UPTIME", "RESTARTS", "LAST EXIT", "DOMAIN", "MEMORY", "NOTE")
@@ -290,7 +290,7 @@ def summarize(daemons: Sequence[Daemon]) -> str:
     return f"{total}: {text}" if text else total
 
 
-def format_legion_state(legion: dict[str, Any]) -> str:
+def format_legion_state(legion: LegionElection) -> str:
     """Return a line that names a legion's lord or explains why it has none."""
     if legion["lord"] is None:
         state = f"no lord: {legion['note']}" if legion["note"] else "no lord"

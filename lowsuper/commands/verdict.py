@@ -11,14 +11,14 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.client.daemon import Fields
+    from lowsuper.control.responses import Finding, StatusResponse
 
 
 class Verdict:
     """The findings of a master, by subject."""
 
-    def __init__(self, status: Fields) -> None:
-        self.is_from_master = "problems" in status  # not up to 1.0.0
+    def __init__(self, status: StatusResponse) -> None:
+        self.is_from_master = status.get("problems") is not None  # not up to 1.0.0
         self.problems = _group(status.get("problems", ()))
         self._notes = _group(status.get("notes", ()))
         self._remarks = status.get("remarks", ())
@@ -30,7 +30,7 @@ class Verdict:
         if not self.is_from_master:
             self.notable |= _guess_notable(status)
 
-    def list_other_problems(self, names: Iterable[str]) -> list[Fields]:
+    def list_other_problems(self, names: Iterable[str]) -> list[Finding]:
         """Return the problems of all subjects but these."""
         excluded = set(names)
         return [x for name, group in self.problems.items() if name not in excluded for x in group]
@@ -66,19 +66,19 @@ class Verdict:
         return "\n".join(sections)
 
 
-def _group(findings: Iterable[Fields]) -> dict[str, list[Fields]]:
-    groups: dict[str, list[Fields]] = {}
+def _group(findings: Iterable[Finding]) -> dict[str, list[Finding]]:
+    groups: dict[str, list[Finding]] = {}
     for each in findings:
         groups.setdefault(each["subject"], []).append(each)
     return groups
 
 
-def _format_findings(kind: str, findings: Iterable[Fields]) -> str:
+def _format_findings(kind: str, findings: Iterable[Finding]) -> str:
     lines = (f"{x['subject']}: {kind} ({x['reason']}): {x['text']}" for x in findings)
     return "".join(f"{screen.escape(line)}\n" for line in lines)
 
 
-def _guess_notable(status: Fields) -> set[str]:
+def _guess_notable(status: StatusResponse) -> set[str]:
     """Return the daemons of an older master that are neither idle nor steadily ready."""
     now = status["monotonic"]
     # On the lord, a daemon is on standby only while the legion's hooks run.

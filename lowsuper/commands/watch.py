@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
+    from lowsuper.control.responses import StatusResponse
 
 ENTER_SCREEN = "\x1b[?1049h\x1b[?25l"
 LEAVE_SCREEN = "\x1b[?25h\x1b[?1049l"
@@ -99,11 +100,12 @@ class _WatchedMaster:
 
     def refresh(self) -> None:
         """Fetch the current status from the master."""
-        self.response: dict[str, Any] = request_status(self.master, self._call.names)
+        self.response = request_status(self.master, self._call.names)
 
     def render(self, *, full_screen: bool) -> tuple[str, list[Daemon]]:
         """Return the formatted table and the daemons that it lists."""
-        fresh = {**self.response, "daemons": [dict(fields) for fields in self.response["daemons"]]}
+        daemons = [fields.copy() for fields in self.response["daemons"]]
+        fresh: StatusResponse = {**self.response, "daemons": daemons}
         if full_screen:
             fresh["monotonic"] = clock_gettime(CLOCK_MONOTONIC)
         instance = self.response.get("instance")

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.commands import CommandHandler
     from lowsuper.control.context import RequestContext
+    from lowsuper.control.responses import ApplyResponse, Changes
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.base.units import RunId
     from lowsuper.core.daemon import State
@@ -103,37 +104,52 @@ class ReloadHandler:
             runs = dict.fromkeys(sorted(earlier), 0) | runs
         named = self._master.previews.name_images(differences, (before, self._supervisor.spec))
         description = describe_changes(named, dict(result.runs))
-        if check_files := self._master.previews.check_files():
-            for key, found in (yield from self._workers.inspect(connection, check_files)).items():
-                if remaining := {name: x for name, x in found.items() if name not in moved}:
-                    description[key] = remaining
+        yield from self._add_changed_files(description, moved, connection)
+        response: ApplyResponse = {"changes": description, "names": names, "runs": runs}
+        if needed := self._list_needed_oneshots(runs):
+            response["needed_oneshots"] = needed
+        if result.lines:
+            response["warnings"] = result.lines
         variables = describe_variables(self._supervisor.spec, request, connection.peer)
-        fields = {**self._describe_needed(runs), **result.warnings, **variables}
-        fields |= self._describe_unstarted(differences.added, dict(result.runs))
+        response = {**response, **variables}
+        self._add_unstarted(response, differences.added, dict(result.runs))
         if notices := describe_running_jobs(differences, self._supervisor.table):
-            fields["warnings"] = [*result.lines, *notices]
-        yield success_response(changes=description, names=names, runs=runs, **fields)
+            response["warnings"] = [*result.lines, *notices]
+        yield success_response(**response)
 
-    def _describe_needed(self, runs: dict[str, RunId]) -> dict[str, list[str]]:
-        """Return the field for the started oneshots on which a daemon depends, if there are any."""
+    def _add_changed_files(
+        self, description: Changes, moved: Container[str], connection: ClientConnection
+    ) -> ResponseJob:
+        """Add the changed files and directories of the daemons that keep running."""
+        check_files = self._master.previews.check_files()
+        if check_files is None:
+            return
+        found = yield from self._workers.inspect(connection, check_files)
+        envfiles = found.get("envfiles", {})
+        if remaining := {name: x for name, x in envfiles.items() if name not in moved}:
+            description["envfiles"] = remaining
+        directories = found.get("directories", {})
+        if remaining := {name: x for name, x in directories.items() if name not in moved}:
+            description["directories"] = remaining
+
+    def _list_needed_oneshots(self, runs: dict[str, RunId]) -> list[str]:
+        """Return the started oneshots on which a daemon depends."""
         index = index_of(self._supervisor.spec)
         started = index.oneshots.intersection(runs)
-        needed = [each.name for each in index.list_dependencies() if each.name in started]
-        return {"needed_oneshots": needed} if needed else {}
+        return [each.name for each in index.list_dependencies() if each.name in started]
 
-    def _describe_unstarted(
-        self, added: Iterable[str], started: Container[str]
-    ) -> dict[str, list[str]]:
-        """Return the fields for the daemons that a user may expect an apply to start, in vain."""
+    def _add_unstarted(
+        self, response: ApplyResponse, added: Iterable[str], started: Container[str]
+    ) -> None:
+        """Add the daemons that a user may expect an apply to start, in vain."""
         spec = self._supervisor.spec
         master = self._supervisor.master
         states = self._supervisor.states
+        if left_out := [name for name in added if selection.is_left_out(spec, master, name)]:
+            response["left_out"] = left_out
         oneshots = sorted(name for name in index_of(spec).oneshots if name not in started)
-        fields = {
-            "left_out": [name for name in added if selection.is_left_out(spec, master, name)],
-            "failed_oneshots": [name for name in oneshots if has_failed(states.get(name))],
-        }
-        return {key: found for key, found in fields.items() if found}
+        if failed := [name for name in oneshots if has_failed(states.get(name))]:
+            response["failed_oneshots"] = failed
 
     def on_state_change(self, name: str, state: State) -> None:
         """Follow the daemons that an apply has started."""
@@ -169,7 +185,7 @@ class ReloadHandler:
             description = describe_changes(differences, dict(self._list_runs(new, differences)))
             found = {**check_files(), "problems": check_change(new)}
             return success_response(
-                changes=description | {k: v for k, v in found.items() if v},
+                changes=dict(description) | {k: v for k, v in found.items() if v},
                 **describe_variables(new, request, connection.peer),
             )
 

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.permissions import ControlPermissions
     from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.responses import Timestamps
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.saved_state import SavedClient, SavedProgress
     from lowsuper.linux.loop import EventLoop
@@ -582,7 +583,7 @@ def _follows_log(connection: ClientConnection) -> bool:
     return connection.is_parked and parse_request(connection.line).follow
 
 
-def timestamp_fields(now: Ns) -> dict[str, object]:
+def timestamp_fields(now: Ns) -> Timestamps:
     """Return the monotonic and wall-clock timestamp fields of a response or event."""
     return {"monotonic": seconds(now), "time": round(time(), 6)}
 

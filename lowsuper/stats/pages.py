@@ -160,7 +160,7 @@ class JsonPage:
         self._texts += self._cache.get(view, self._render)
 
     def _render(self, view: DaemonSnapshot) -> tuple[str, ...]:
-        details = describe_daemon(view.spec, view.state, view.history, view.info)
+        details = dict(describe_daemon(view.spec, view.state, view.history, view.info))
         del details["current_uid"], details["current_gid"]  # only the control socket reads them
         command = details.pop("command")
         restarts = details.pop("restarts")
