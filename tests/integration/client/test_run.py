@@ -680,3 +680,12 @@ def test_unused_default_file_is_reported(tmp_path, arguments):
     )
     is_reported = "lowsuper run lowsuper.ini --quiet -- true" in done.stderr
     assert is_reported != (tmp_path / "started").exists() == bool(arguments)
+
+
+def test_failed_start_names_the_running_master_of_the_same_file(masters, run):
+    text = '[daemon:db]\ncommand = sh -c "mkdir lock && exec sleep 1000"\nready = file:lock\n'
+    master = masters.start(text)
+    result = run(f"{text}min_uptime = 60\n", "true")
+    assert result.returncode == 125
+    assert f"pid {master.pid})" in result.stderr
+    assert master.stop() == 0
