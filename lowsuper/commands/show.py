@@ -112,8 +112,8 @@ def _request_problems(master: Client, names: Sequence[str]) -> list[Problem]:
     daemons, devices = split_names(master, names)
     problems = master.problems(daemons) if daemons or not devices else []
     if devices:
-        status = master.request("status")
-        subjects = {each["name"] for each in select_devices(as_status(status), devices)}
+        status = as_status(master.request("status"))
+        subjects = {each["name"] for each in select_devices(status, devices)}
         subjects.difference_update(each.subject for each in problems)
         problems += [each for each in list_problems(status) if each.subject in subjects]
     return problems
