@@ -171,7 +171,6 @@ def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
         exe = os.stat("exe", dir_fd=fd)
         stat = proc.stat(dir_fd=fd)
         status = proc.status(dir_fd=fd)
-        no_new_privs = status.get("NoNewPrivs") == "1"
     except OSError as error:
         if root_fd >= 0:
             os.close(root_fd)
@@ -181,30 +180,47 @@ def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
         raise KernelError("open", error.errno or 0, path, advice) from None
     finally:
         os.close(fd)
-    dropped_caps = _find_dropped_caps(status, has_user_namespace=bool(flags & mount.NEWUSER))
-    unheld_caps = int(status["CapBnd"], 16) & ~int(status["CapPrm"], 16)
+    target = _build_target(pid, pidfd, root_fd, flags, status)
     root = os.fstat(root_fd)
-    uid, gid = (int(status[name].split()[0]) for name in ("Uid", "Gid"))
-    owner = (uid, gid) if 0 != uid == root.st_uid and not flags & mount.NEWUSER else None
-    target = TargetProcess(
-        pid,
-        pidfd,
-        root_fd,
-        flags,
-        dropped_caps,
-        no_new_privs,
-        _is_filtered(status),
-        unheld_caps,
-        owner,
-    )
-    namespace_ids = ((root.st_dev, root.st_ino), *namespaces)
-    is_isolated = bool(flags) or not os.path.samestat(root, os.stat("/"))
-    name = os.fsencode(stat.comm).decode("utf-8", "backslashreplace")
-    is_lowsuper = os.path.samestat(exe, os.stat("/proc/self/exe")) and uid == os.getuid()
-    exe_id = exe.st_dev, exe.st_ino
+    has_our_root = os.path.samestat(root, os.stat("/"))
+    has_our_exe = os.path.samestat(exe, os.stat("/proc/self/exe"))
     return _ProcessInfo(
-        target, namespace_ids, is_isolated, is_lowsuper, exe_id, stat.startstack, name
+        target=target,
+        namespace_ids=((root.st_dev, root.st_ino), *namespaces),
+        is_isolated=bool(flags) or not has_our_root,
+        is_lowsuper=has_our_exe and _real_id(status["Uid"]) == os.getuid(),
+        exe=(exe.st_dev, exe.st_ino),
+        start_stack=stat.startstack,
+        name=os.fsencode(stat.comm).decode("utf-8", "backslashreplace"),
     )
+
+
+def _build_target(
+    pid: int, pidfd: int, root_fd: int, flags: int, status: dict[str, str]
+) -> TargetProcess:
+    """Derive a process's restrictions from the fields of its /proc/PID/status."""
+    has_user_namespace = bool(flags & mount.NEWUSER)
+    uid = _real_id(status["Uid"])
+    owns_root = uid == os.fstat(root_fd).st_uid
+    owner = None
+    if uid != 0 and owns_root and not has_user_namespace:
+        owner = (uid, _real_id(status["Gid"]))
+    return TargetProcess(
+        pid=pid,
+        pidfd=pidfd,
+        root_fd=root_fd,
+        namespace_flags=flags,
+        dropped_caps=_find_dropped_caps(status, has_user_namespace=has_user_namespace),
+        no_new_privs=status.get("NoNewPrivs") == "1",
+        is_filtered=_is_filtered(status),
+        unheld_caps=int(status["CapBnd"], 16) & ~int(status["CapPrm"], 16),
+        owner=owner,
+    )
+
+
+def _real_id(field: str) -> int:
+    """Return the real ID, which is the first of four in the fields `Uid` and `Gid`."""
+    return int(field.split(maxsplit=1)[0])
 
 
 def _find_dropped_caps(status: dict[str, str], *, has_user_namespace: bool) -> int:
