@@ -40,14 +40,15 @@ class ConnectionAcceptor:
     """Accepts connections on a socket and recreates the socket file if it is removed."""
 
     __slots__ = (
+        "_check_key",
         "_companions",
         "_is_full",
-        "_keys",
         "_listen",
         "_listener",
         "_log_line",
         "_loop",
         "_on_client",
+        "_pause_key",
         "_problem",
         "_watch_ids",
         "_watcher",
@@ -87,7 +88,8 @@ class ConnectionAcceptor:
         self._on_client = on_client
         self._is_full = is_full
         self._companions = companions
-        self._keys = (key, "rest"), (key, "file")
+        self._pause_key = (key, "rest")  # of the timer that resumes accepting
+        self._check_key = (key, "file")  # of the timer that checks the files again
         self._watch_ids: list[int] = []
         self._problem = ""  # last error from recreating the files
         self._listener = listen()
@@ -107,7 +109,7 @@ class ConnectionAcceptor:
         self._loop.watch(self._listener.fd, READ, self._on_clients)
 
     def _stop_accepting(self) -> None:
-        self._loop.cancel_timer(self._keys[0])
+        self._loop.cancel_timer(self._pause_key)
         self._loop.unwatch(self._listener.fd)
 
     def _on_clients(self) -> None:
@@ -124,7 +126,7 @@ class ConnectionAcceptor:
                 # Pending clients keep the socket readable, so pause to avoid a busy loop.
                 self._stop_accepting()
                 at = self._loop.now() + ACCEPT_RETRY_DELAY
-                self._loop.set_timer(self._keys[0], at, self._start_accepting)
+                self._loop.set_timer(self._pause_key, at, self._start_accepting)
                 return
             try:
                 self._on_client(client)
@@ -160,12 +162,12 @@ class ConnectionAcceptor:
                     continue
                 # Another process is still removing the files one by one.
                 at = self._loop.now() + RECHECK_DELAY
-                self._loop.set_timer(self._keys[1], at, self._check_files)
+                self._loop.set_timer(self._check_key, at, self._check_files)
             else:
                 self._watch_ids.append(watch_id)
 
     def _unwatch(self) -> None:
-        self._loop.cancel_timer(self._keys[1])
+        self._loop.cancel_timer(self._check_key)
         for watch_id in self._watch_ids:
             self._watcher.remove(watch_id)
         self._watch_ids.clear()
@@ -181,7 +183,7 @@ class ConnectionAcceptor:
                 self._log_line(f"cannot recreate removed socket {path}: {error}; will retry")
             self._unwatch()
             at = self._loop.now() + RECREATE_RETRY_DELAY
-            self._loop.set_timer(self._keys[1], at, self._check_files)
+            self._loop.set_timer(self._check_key, at, self._check_files)
         else:
             if recreated:
                 self._log_line(f"{path} was removed or replaced; recreated it")

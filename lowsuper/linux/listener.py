@@ -112,11 +112,13 @@ class Listener:
         del _open[self._key]
         _unclaimed[self._key] = self.socket.detach(), self._dir_fd, *self._file_id
 
-    def _resume(self, fd: int, dir_fd: int, *file_id: int) -> None:
+    def _resume(self, fd: int, dir_fd: int, device: int, inode: int) -> None:
         """Take over an open socket without affecting other processes that share it."""
-        self.fd, self.socket = fd, _socket.socket(fileno=fd)
-        self._dir_fd, self._name = dir_fd, self.path.rpartition("/")[2]
-        self._file_id = file_id[0], file_id[1]
+        self.socket = _socket.socket(fileno=fd)
+        self.fd = fd
+        self._dir_fd = dir_fd
+        self._name = self.path.rpartition("/")[2]
+        self._file_id = (device, inode)
         _open[self._key] = self
 
     def _bind_file(
