@@ -4,10 +4,9 @@ A server runs in a private network, on the host's network, and in the network of
 container. The host and a remote client are namespaces joined by a veth pair. A transfer has 50 MB
 and a checksum; it fails if it stalls for 10 seconds. For the download rate, tbf limits the link to
 1 Gbit/s. wrk requests 600 bytes from nginx over 16 connections; its values are medians of five
-alternating runs of two seconds. ``BENCH_PASTA=DIRECTORY`` adds a column for another pasta,
-which for this page is Debian 13's beside Debian 12's. For the rates, ratios above 1
-favor lowsuper. The forwarder sends each request through TCP a second time, whereas podman only
-rewrites addresses.
+alternating runs of two seconds. ``BENCH_PASTA=DIRECTORY`` names the place of Debian 13's pasta,
+which adds a column beside Debian 12's. For the rates, ratios above 1 favor lowsuper. The forwarder
+sends each request through TCP a second time, whereas podman only rewrites addresses.
 """
 
 from __future__ import annotations
@@ -255,7 +254,7 @@ def measure(quick: bool) -> Iterator[Table]:
         return
     paths = {"lowsuper": os.environ["PATH"]}
     if directory := os.environ.get("BENCH_PASTA"):
-        paths["other pasta"] = f"{os.path.abspath(directory)}:{os.environ['PATH']}"
+        paths["Debian 13's pasta"] = f"{os.path.abspath(directory)}:{os.environ['PATH']}"
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with ExitStack() as stack:
