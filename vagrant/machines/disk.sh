@@ -15,7 +15,7 @@
 set -eu
 
 suite=${DEBIAN_SUITE:-bookworm}
-packages='systemd-sysv udev kmod iproute2 openssh-server sudo python3-venv'
+packages='systemd-sysv systemd-resolved udev kmod iproute2 openssh-server sudo python3-venv'
 options='--quiet --mode=root --variant=minbase --format=tar --dpkgopt=force-unsafe-io
   --dpkgopt=path-exclude=/usr/share/man/* --dpkgopt=path-exclude=/usr/share/locale/*
   --dpkgopt=path-exclude=/usr/share/doc/*'
@@ -44,12 +44,18 @@ printf "%s\n" "PermitRootLogin prohibit-password" "PasswordAuthentication no" "U
   >"$1/etc/ssh/sshd_config.d/machine.conf"
 printf "%s\n" "[Match]" "Name=eth0" "[Network]" "DHCP=ipv4" "LinkLocalAddressing=no" \
   >"$1/etc/systemd/network/eth0.network"
+# resolved only lists the name servers of the lease. Every port stays free for the tests.
+mkdir -p "$1/etc/systemd/resolved.conf.d"
+printf "%s\n" "[Resolve]" "DNSStubListener=no" "LLMNR=no" "MulticastDNS=no" \
+  >"$1/etc/systemd/resolved.conf.d/machine.conf"
+ln -sf ../run/systemd/resolve/resolv.conf "$1/etc/resolv.conf"
+rm -f "$1/etc/.resolv.conf.systemd-resolved.bak"  # the file of the host
 printf "%s\n" virtio_net virtio_blk virtio_rng button >"$1/etc/modules-load.d/machine.conf"
 # Without an entry for the host name, sudo waits for a DNS timeout.
 printf "127.0.0.1 localhost\n127.0.1.1 machine\n" >"$1/etc/hosts"
 echo machine >"$1/etc/hostname"
 : >"$1/etc/machine-id"
-chroot "$1" systemctl --quiet enable systemd-networkd ssh
+chroot "$1" systemctl --quiet enable systemd-networkd systemd-resolved ssh
 chroot "$1" systemctl --quiet mask systemd-networkd-wait-online getty@tty1 systemd-timesyncd \
   apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap \
   fstrim.timer systemd-pstore systemd-binfmt'
