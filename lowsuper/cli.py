@@ -50,6 +50,7 @@ _NEWER_SUBCOMMANDS = (
 
 def _undo_locale_coercion() -> None:
     """Remove the LC_CTYPE that Python sets in the C locale (PEP 538); daemons would inherit it."""
+    # These are the only values that Python sets.
     if os.environ.get("LC_CTYPE") not in ("C.UTF-8", "C.utf8", "UTF-8"):
         return
     try:
@@ -178,7 +179,7 @@ def _load(subcommand: str) -> Callable[[Sequence[str]], int]:
 def _is_configured_by_environment() -> bool:
     """Return whether an environment variable such as UWSGI_INI specifies a file or daemon."""
     if not any(name.startswith(("UWSGI_", "LOWSUPER_")) for name in os.environ):
-        return False
+        return False  # without the cost of the import
     from lowsuper.config.read.arguments import names_file_or_daemon
 
     return names_file_or_daemon(os.environ)
@@ -200,6 +201,7 @@ def _is_shadowed_by_file(subcommand: str) -> bool:
 
 def _control_or_start(args: list[str]) -> int:
     """Run a control subcommand if the arguments contain one; otherwise start a master."""
+    # Without `-- COMMAND`, which `_dispatch` has handled, `run` starts an ordinary master.
     if args[0] == "run":
         try:
             return _start(args[1:], has_default=True)
@@ -243,7 +245,14 @@ def _prepare_many_imports() -> Archive:
 def _start(
     args: Sequence[str], listener: ControllerChannel | None = None, *, has_default: bool = False
 ) -> int:
-    """Run a master until it exits. With `has_default`, it may use ./lowsuper.ini."""
+    """Run a master until it exits, and return its exit code.
+
+    Args:
+        args: The master's options and configuration files.
+        listener: The channel to `lowsuper run -- COMMAND` or lowsuper-init, if one of them controls
+            the master.
+        has_default: Use ./lowsuper.ini if the arguments specify no configuration.
+    """
     archive = _prepare_many_imports()
     begins_with_file = bool(args) and not args[0].startswith("-")
     if has_default and not begins_with_file:

@@ -104,7 +104,7 @@ class EventLoop:
         self._is_backlogged = False  # the last poll may have left ready descriptors unreported
         self._postponed: Ns = 0  # `_polled_at` of an expiry that waits for that backlog, or 0
         self.max_timers: int | None = None  # per iteration, earliest first; None: no limit
-        self._may_yield = True  # the loop is nearly idle and has not yielded the CPU yet
+        self._may_yield = True  # `yield_cpu` may still sleep in this iteration
         self._timer_fd = native.timerfd_create()
         self._signal_fd = -1
         self.watch(self._timer_fd, READ, self._on_timer)
@@ -210,10 +210,13 @@ class EventLoop:
             timeout = SUSPEND_TIME / 1e9  # no timer wakes the loop to resume them
         else:
             timeout = -1
+        # A timer that is due by now may fire, because the poll reports what happened before it.
         self._polled_at = monotonic_ns()
         events = self._epoll.poll(timeout, MAX_EVENTS)
-        self._is_backlogged = len(events) == MAX_EVENTS
-        self._unwatched.clear()
+        self._is_backlogged = len(events) == MAX_EVENTS  # more descriptors may be ready
+        self._unwatched.clear()  # from here on, it marks the events that a callback makes stale
+        # A callback that starts a process may sleep once, to let that process run (`yield_cpu`),
+        # but only if hardly any other work would have to wait.
         self._may_yield = block and len(events) <= MAX_IDLE_EVENTS
         if len(events) > 1:
             events.sort(key=self._rank_event)
@@ -245,7 +248,7 @@ class EventLoop:
         before the new program's first instruction.
         """
         if self._may_yield:
-            self._may_yield = False
+            self._may_yield = False  # many starts in one iteration share one sleep
             sleep(YIELD_TIME)
 
     def call_guarded(self, function: Callable[..., object], *arguments: object) -> bool:
@@ -262,6 +265,7 @@ class EventLoop:
                 f"continuing: {format_traceback(error)}"
             )
             now = monotonic_ns()
+            # A callback that keeps failing in the same way must not flood the log.
             if line != self._last_error or now >= self._repeat_error_at:
                 self._last_error = line
                 self._repeat_error_at = now + ERROR_REPEAT_INTERVAL
@@ -270,7 +274,8 @@ class EventLoop:
         return True
 
     def _suspend(self, fd: int) -> None:
-        """Stop polling a descriptor temporarily. The timerfd is never suspended."""
+        """Stop polling a descriptor temporarily, except the timerfd, which all timers need."""
+        # The failed callback may have unwatched its descriptor.
         is_polled = fd in self._callbacks and fd not in self._suspended
         if is_polled and fd != self._timer_fd:
             self._unregister(fd)
@@ -305,6 +310,7 @@ class EventLoop:
         heap = self._heap
         timers = self._timers
         earliest = 0  # disarms the timerfd
+        # Cancelling or replacing a timer leaves its entry in the heap; drop those at the top.
         while heap:
             at, _, key = heap[0]
             timer = timers.get(key)
@@ -327,10 +333,10 @@ class EventLoop:
             # reports the timerfd again.
             if not self._postponed:
                 self._postponed = due
-                return
+                return  # the timerfd has not been read, so it stays ready
             due = self._postponed
         native.timerfd_read(self._timer_fd)
-        self._armed = 0
+        self._armed = 0  # an expired timerfd is disarmed
         self._postponed = 0
         heap = self._heap
         timers = self._timers
@@ -342,9 +348,9 @@ class EventLoop:
             heappop(heap)
             timer = timers.get(key)
             if timer is None:
-                continue
+                continue  # cancelled
             deadline, callback = timer
-            if deadline == at:
+            if deadline == at:  # otherwise the timer was replaced, and has another entry
                 del timers[key]  # first, because the callback may set it again
                 fired += 1
                 self.call_guarded(callback)

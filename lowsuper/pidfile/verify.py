@@ -60,7 +60,7 @@ def matches(recorded: DaemonRecord, process: ProcessInfo, boot_id: str) -> bool:
     if not is_same_process(main, process.id):
         return False
     if main.inode and process.id.inode:
-        return True
+        return True  # the inodes were equal, and no two processes share one
     # Without pidfd inodes, a pid reused within one clock tick (10 ms) would look identical.
     if recorded.exe and process.exe:
         return recorded.exe == process.exe
@@ -132,6 +132,7 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     reading = claim.reading
     if doubt := _doubt_file(process, claim):
         return VerificationResult(False, doubt)
+    # A line that is still being written may hold only the first digits of the pid.
     if reading.safe and reading.complete:
         writers = "root"
         if reading.owner > 0:
@@ -152,10 +153,12 @@ def _verify_program(process: ProcessInfo, claim: PidfileClaim) -> VerificationRe
 def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
     """Return why a pidfile cannot identify a process outside the daemon's kill domain, or ""."""
     reading = claim.reading
+    # Such a file was written for an earlier process with the same pid.
     if reading.changed and process.since > reading.changed + _CLOCK_SLACK:
         return "the file is older than the process"
+    # A trusted owner proves nothing if others could have renamed any of its files to this path.
     is_privileged = reading.owner in (0, *claim.owners)
-    has_wrong_user = claim.user not in (0, process.uid)
+    has_wrong_user = claim.user not in (0, process.uid)  # 0: the daemon has no `uid` of its own
     if is_privileged and not reading.safe and has_wrong_user:
         return f"other users can replace the file, and the daemon runs as uid {claim.user}"
     return ""
@@ -191,7 +194,7 @@ def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
     program, *arguments = argv
     name = _basename(program)
     title = process.argv[0]
-    if title.startswith(f"{name}: master"):
+    if title.startswith(f"{name}: master"):  # such as "nginx: master process"
         return True
     if len(process.argv) < len(argv):
         return False
@@ -224,6 +227,7 @@ def find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
         return f"the process runs {exe}, and the configured program cannot be determined"
     if process.exe_id in program.exe_ids:
         return _find_script_mismatch(process, program, exe)
+    # The path is right but the inode is not, as after an upgrade of the package.
     if process.exe == program.path:
         return f"the process's executable {exe} has been replaced"
     return f"the process runs {exe}, not {_name_of(program)}"
@@ -231,6 +235,7 @@ def find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
 
 def _find_script_mismatch(process: ProcessInfo, program: ExpectedProgram, exe: str) -> str:
     """Return why the right executable, named `exe`, does not identify the daemon, or ""."""
+    # An interpreter also runs unrelated programs, so the script has to match too.
     if program.script == NO_SCRIPT:
         return f"the process runs {exe}, which is too generic to identify the daemon"
     if program.script and not _runs_script(process, program):
@@ -309,6 +314,7 @@ def _doubt_succession(claim: PidfileClaim, named: ProcessInfo, main: ProcessInfo
         if is_older and is_outdated:
             return "the file is older than the main process"
         return ""
+    # Outside the kill domain, only a newer copy of the daemon with the same user is a successor.
     is_configured_program = not find_mismatch(named, claim.program)
     has_same_exe = named.exe != "" and named.exe == main.exe
     is_same_program = is_configured_program or has_same_exe

@@ -109,8 +109,8 @@ def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns, wall: i
 def startup_delay(config: ElectionConfig) -> Ns:
     """Return how long a newly started node waits before it helps to elect a new lord."""
     if config.quorum > 1:
-        return config.tolerance
-    return 2 * config.freq
+        return config.tolerance  # until the promises of its previous run have expired
+    return 2 * config.freq  # long enough to hear an existing lord
 
 
 def is_waiting(config: ElectionConfig, node: NodeState, now: Ns) -> bool:
@@ -120,6 +120,7 @@ def is_waiting(config: ElectionConfig, node: NodeState, now: Ns) -> bool:
 
 def uses_binding_votes(config: ElectionConfig, members: list[Member]) -> bool:
     """Return whether binding votes apply: all members support them and the quorum is above 1."""
+    # Only nodes that support binding votes announce a wish, which is their preferred lord.
     return config.quorum > 1 and all(m.wish for m in members)
 
 
@@ -151,12 +152,14 @@ def last_confirmed_time(members: list[Member], count: int) -> Ns:
 
 def _promise_duration(config: ElectionConfig, voter: Member) -> Ns:
     """Return how long this node may rely on a member's acknowledgment."""
+    # The tolerance is 0 if the member does not announce it.
     return min(config.tolerance, voter.tolerance or config.tolerance)
 
 
 def _can_sustain_lease(config: ElectionConfig, voter: Member) -> bool:
     """Return whether a member's promises last until this node's next renewal and a stop."""
     needed = config.freq + config.stop_timeout + safety_margin(config)
+    # No promise counts for more than this node's own tolerance, so that much always suffices.
     return _promise_duration(config, voter) >= min(config.tolerance, needed + SECOND)
 
 
@@ -200,6 +203,7 @@ class _UdpElectionStep(AnnounceStep):
         if is_preparing:
             self.node = self.node.replace(state=SUSPENDED, is_preparing=True)
         self.emit(TriggerHooks("setup"))
+        # CLOCK_BOOTTIME never decreases, so a record from the future is not from this boot.
         if promises is None or promises.at > now:
             return
         # An old record may be outdated: a later agent may have run without saving its promises.
@@ -219,6 +223,8 @@ class _UdpElectionStep(AnnounceStep):
         if not self.node.is_preparing:
             return
         self._end_suspension()
+        # `finish` has dropped all hooks so far. Clearing `joined` lets `_elect` trigger "join"
+        # again.
         self.node = self.node.replace(is_preparing=False, joined=False)
         self.emit(TriggerHooks("setup"))
         self.emit(*(TriggerHooks("node-joined", m) for m in self.node.members if m.is_confirmed))
@@ -226,7 +232,7 @@ class _UdpElectionStep(AnnounceStep):
     def finish(self) -> Result:
         """Return the new state and the accumulated actions."""
         actions = tuple(self.actions)
-        if self.node.is_preparing:
+        if self.node.is_preparing:  # `on_prepared` triggers the hooks later
             actions = tuple(action for action in actions if not isinstance(action, TriggerHooks))
         if any(isinstance(action, SendPacket | ExtendLease) for action in actions):
             # A restarted agent must know every promise that has left this one.
@@ -239,13 +245,16 @@ class _UdpElectionStep(AnnounceStep):
         """Return the promises to save, or None if a restarted agent must wait them out."""
         node = self.node
         config = self.config
+        # A saved record lets the next agent skip the startup delay. That is unsafe while daemons
+        # may be running here, or while this node does not know all its promises itself.
         if node.state in (LORD, RESIGNING) or node.is_absent or is_waiting(config, node, self.now):
             return None
         if not node.is_vote_binding or config.quorum <= 1:
             return None
         chosen = _find_member(node.members, node.vote)
         if chosen is not None:
-            # The vote stays binding until the candidate withdraws or times out.
+            # The vote stays binding until the candidate withdraws or times out, so save it as
+            # voting for itself; see `_is_bound`.
             until = _member_expiry(config, chosen)
             chosen = chosen.replace(vote=node.vote, acked_at=-1, scroll="", promised_until=until)
         return SavedPromises(self.now, node.shared_promise_at, chosen)
@@ -260,7 +269,7 @@ class _UdpElectionStep(AnnounceStep):
             self._shut_down()
             return
         if self.node.state == SUSPENDED:
-            has_expired = 0 < self.node.suspended <= self.now
+            has_expired = 0 < self.node.suspended <= self.now  # 0: until the master responds
             if has_expired and not self.node.is_preparing:
                 self.emit(LogLine("this node rejoined the legion"))
                 self._end_suspension()
@@ -324,6 +333,7 @@ class _UdpElectionStep(AnnounceStep):
         config = self.config
         members = [m for m in self.node.members if m.is_confirmed]
         is_binding = uses_binding_votes(config, members) and all(m.quorum > 1 for m in members)
+        # With binding votes it can decline to stand instead, and a valor of 0 is never chosen.
         if self.node.is_absent or is_binding or not config.valor:
             return
         own_rank = _rank((config.valor, config.uuid))
@@ -351,6 +361,7 @@ class _UdpElectionStep(AnnounceStep):
         if _knows_all_nodes(config, members, checksum):
             self.node = self.node.replace(settled=True)
         if binding:
+            # The count is for the candidate that this node votes for, so update its vote first.
             self._vote(members, best, checksum, binding=True)
             votes = _count_binding_votes(members, self.node.vote)
         else:
@@ -408,13 +419,15 @@ class _UdpElectionStep(AnnounceStep):
         node = self.node
         if node.state == SUSPENDED:
             return False
+        # Without binding votes, the others choose by valor, whether or not this node stands.
         if not binding or node.state == LORD:
             return True
         if self.now < node.withdrawn_until:
             return False
         if config.nopreempt and self._may_have_lord(members):
             return False
-        # The votes of a node without a quorum are never binding.
+        # The votes of a node without a quorum are never binding. Promises that are too short would
+        # make this node resign between two renewals of its lease, so it lets another node lead.
         voters = [m for m in members if m.quorum > 1 and _can_sustain_lease(config, m)]
         return self.find_quorum(voters) > 0
 
@@ -426,6 +439,7 @@ class _UdpElectionStep(AnnounceStep):
             return True
         if self.now >= node.since + startup_delay(config):
             return False
+        # A member that votes for a node not heard from yet may be following the lord.
         heard = {NULL_UUID, config.uuid, *(m.uuid for m in members if m.seen >= node.since)}
         return any(_uuid_of(m.vote) not in heard for m in members)
 
@@ -449,10 +463,12 @@ class _UdpElectionStep(AnnounceStep):
         without_me = (checksum - node_checksum(*me)) % _CHECKSUM_MODULUS
         lost = [m for m in members if _is_uwsgi(m) and m.checksum == without_me and m.vote != me]
         if len(members) - len(lost) + 1 < config.quorum:
+            # Another lord may follow at once, so the daemons get no time to stop.
             self.resign("the other nodes are not receiving this node's packets", self.now)
             return
         until = self._lease_expiry(members, binding=binding)
         if self._extends_lease(until) and not self.is_master_overdue():
+            # Keep the time of the oldest lease that the master has yet to acknowledge.
             asked = self.node.asked or self.now
             self.node = self.node.replace(until=until, leased=until, busy=True, asked=asked)
             self.emit(ExtendLease(until), ReportStatus())
@@ -464,6 +480,7 @@ class _UdpElectionStep(AnnounceStep):
         if _uuid_of(best) == NULL_UUID:
             return False
         supports = [_prefers(m, best) for m in members]
+        # The 1 is this node, which would vote for the better one.
         if binding:
             return 1 + sum(supports) >= self.config.quorum
         agree = all(supports) and all(m.checksum == checksum for m in members)
@@ -484,10 +501,11 @@ class _UdpElectionStep(AnnounceStep):
         if binding:
             members = self.list_voters(members)
             needed = self.find_quorum(members)
+            # A vote counts only towards a quorum at least as large as the voter's own.
             members = [m for m in members if m.quorum <= needed]
-        if needed < config.quorum:
+        if needed < config.quorum:  # `find_quorum` found none
             return -1
-        if needed <= 1:
+        if needed <= 1:  # this node's own vote suffices
             return self.now + config.tolerance - safety_margin(config)
         # A quorum of long promises may outlast a quorum of newer but shorter ones.
         expiry = -1
@@ -509,11 +527,12 @@ class _UdpElectionStep(AnnounceStep):
         if has_other_lord or may_have_old_lord:
             return
         until = self._lease_expiry(members, binding=binding)
+        # A lord resigns `stop_timeout` before its lease expires, so a shorter lease is useless.
         if until - config.stop_timeout <= self.now or not self._extends_lease(until):
             return  # wait for the next packet to be acknowledged
         self.node = node.replace(
             state=LORD,
-            lord=max(1, self.wall),
+            lord=max(1, self.wall),  # 0 would mean that it is not the lord
             until=until,
             leased=until,
             busy=True,
@@ -536,6 +555,8 @@ class _UdpElectionStep(AnnounceStep):
 
     def _has_votes(self, members: list[Member]) -> bool:
         """Return whether a quorum has promised to vote only for this node."""
+        # Votes from uWSGI mode were promises to all members. Neither this node nor a voter may have
+        # one outstanding; a voter reports that as `is_firm`.
         is_free = self.node.is_vote_binding and self.shared_promises_expired()
         voters = [m for m in self.list_voters(members) if m.is_firm]
         return is_free and self.find_quorum(voters) > 0
@@ -546,11 +567,13 @@ class _UdpElectionStep(AnnounceStep):
         node = self.node
         if node.votes < max(1, config.quorum) or self._is_bound(members):
             return False
-        # An expired vote may predate the election of another lord.
+        # An expired vote may predate the election of another lord. uWSGI sends no acknowledgments
+        # that would show the age of its votes.
         oldest_valid = self.now - config.tolerance + safety_margin(config)
         return all(m.acked_at >= oldest_valid for m in members if not _is_uwsgi(m))
 
     def _warn_no_quorum(self) -> None:
+        """Log periodically that too few nodes are known, once the startup delay is over."""
         config = self.config
         node = self.node
         node_count = 1 + sum(m.is_confirmed for m in node.members)
@@ -576,7 +599,7 @@ class _UdpElectionStep(AnnounceStep):
             return False
         chosen = _find_member(members, node.vote)
         if chosen is None:
-            return False
+            return False  # it has left or timed out, which ends the promise
         is_still_candidate = _uuid_of(chosen.vote) == chosen.uuid
         return chosen.lord != 0 or is_still_candidate
 
@@ -589,8 +612,10 @@ class _UdpElectionStep(AnnounceStep):
         if self._is_bound(members):
             return node.vote
         lords = [(m.valor, m.uuid) for m in members if m.lord]
+        # Keep renewing the lease of the lord. It steps down by itself for a better node.
         if binding and lords:
             return max(lords, key=_rank)
+        # A forgotten promise may still be valid, so a new node helps to elect no new lord.
         if is_waiting(config, node, self.now) and best not in lords:
             return NO_VOTE
         return best
@@ -601,6 +626,7 @@ class _UdpElectionStep(AnnounceStep):
         node = self.node
         vote = self._choose(members, best, binding=binding)
         is_committed = self._is_bound(members) or node.state in (LORD, RESIGNING)
+        # A switch to uWSGI mode does not release a promise that a node still relies on.
         stays_binding = node.is_vote_binding and is_committed
         is_for_itself = _uuid_of(vote) == config.uuid
         if vote != node.vote and is_for_itself:
@@ -615,10 +641,11 @@ class _UdpElectionStep(AnnounceStep):
         """Withdraw as a candidate after losing an election, so that another node can win."""
         config = self.config
         node = self.node
+        # The election is not lost while a member has yet to vote.
         if any(m.vote == NO_VOTE for m in members) or self._has_votes(members):
             return
         if all(m.vote == node.vote for m in members):
-            patience = 2 * config.freq
+            patience = 2 * config.freq  # no vote is left to win
         else:
             patience = config.tolerance + config.freq  # some votes may be bound to a dead lord
         if self.now >= node.candidate_since + patience:
@@ -630,17 +657,19 @@ class _UdpElectionStep(AnnounceStep):
         """Return the earliest time at which this node has to act without an event."""
         config = self.config
         node = self.node
+        # `_expire` removes a member only after its expiry time, hence the extra nanosecond.
         times = [_member_expiry(config, m) + 1 for m in node.members]
         times += [at for at in (node.takeover_at, node.withdrawn_until) if at > self.now]
         if node.state == SUSPENDED:
             if node.suspended > self.now:
                 times.append(node.suspended)
             else:
+                # The suspension has no known end, but every step must set a timer.
                 times.append(self.now + config.tolerance)
         if not node.is_absent:
             times.append(self.next_send(node))
         if node.state == LORD:
-            times.append(node.until - config.stop_timeout)
+            times.append(node.until - config.stop_timeout)  # to resign, unless renewed by then
         elif node.state == RESIGNING:
             times.append(self.resign_deadline(safety_margin(config)))
         elif self.now < node.since + startup_delay(config):
