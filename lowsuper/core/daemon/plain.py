@@ -179,10 +179,10 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
 def _on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
     """Handle an exit that arrives before ExecOk."""
     up = Up(state.run, state.since, state.spawns, 0, restart_times=state.restart_times)
-    up, report = enter_up(spec, up, first_attempt=state.first_attempt, adopted=False, now=now)
+    up, up_actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=False, now=now)
     new_state, actions = _on_main_exit(spec, up, event, now)
     if isinstance(new_state, Up):  # the program forked into the background
-        return new_state, (CancelTimer(), *actions, *report)
+        return new_state, (CancelTimer(), *actions, *up_actions)
     if not up.ready:  # only then has `handle_exit` reported the failed start
         return new_state, actions
     return new_state, (*report_failed_start(spec, state.first_attempt), *actions)
