@@ -160,6 +160,7 @@ class Supervisor:
         self.master = master.MasterState()
         self.evidence = Evidence()
         self.unforwarded: set[str] = set()  # the connectors whose pasta carries the TCP ports
+        # The optional parts are otherwise loaded at the first event that needs them.
         if not all(map(_is_basic_daemon, spec.daemons)):
             effects.load_state_machines()
 
@@ -189,6 +190,7 @@ class Supervisor:
         self._effects.load_state_machines()
         self.master = state
         self.table.resume(daemons)
+        # The table's own set is not saved, but follows from the state of the deployment.
         self.table.restored = find_substituted(state) | state.deployment.undone
         for name, spec in self.specs.items():  # 1.0.0 did not save `failed_oneshots`
             if spec.kind == ONESHOT and shows_failed_attempt(self.states[name]):
@@ -255,6 +257,7 @@ class Supervisor:
             elif (state := self.table.states.get(name)) is None:
                 continue
             elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
+                # `_finish_master_step` later reports these daemons as down.
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
             elif type(event) is HealthCheckResult:
                 self._on_probe(name, state, event)
@@ -262,12 +265,18 @@ class Supervisor:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
 
     def _on_probe(self, name: str, state: State, event: HealthCheckResult) -> None:
-        """Pass the result of a health probe to its daemon, unless it says nothing about that."""
+        """Pass the result of a health probe to its daemon, unless it says nothing about that.
+
+        A result is dropped, and the check repeated later, if another process may have answered the
+        probe, or if it failed only at a rate limit that a series of probes has used up.
+        """
         result: HealthCheckResult | None = event
         if is_accompanied(name, self.master.deployment, self.table.specs, self.table.states):
             result = None
         elif type(state) is machine.Up and state.run == event.run:
             now = self._effects.now()
+            # A series, which a trial requests, can trigger HTTP status 429 now or shortly
+            # afterwards.
             if state.series or now < self.master.excuse_429_until:
                 self.master, result = trials.review_probe(
                     self.spec, self.master, name, state.series, event, now=now
@@ -294,7 +303,11 @@ class Supervisor:
         return name in self.master.reload.survivors or master.is_inactive(self.states[name])
 
     def _awaits_lookup(self, name: str) -> bool:
-        """Return whether a smart daemon's specification is needed to find and stop its process."""
+        """Return whether a smart daemon's specification is needed to find and stop its process.
+
+        Such a daemon is Down, but its process may still run, and the master is about to stop it.
+        Only the old specification is sure to name the pidfile of that process.
+        """
         order = self.master.order
         if name not in order.outdated and name not in order.stopping:
             return False
@@ -302,16 +315,18 @@ class Supervisor:
         return is_down and self.specs[name].pidfile is not None
 
     def _step_daemon(self, name: str, event: DaemonEvent) -> None:
+        """Pass an event to a daemon's state machine, perform the actions and record the results."""
         table = self.table
         spec = table.specs[name]
         before = table.states[name]
         if spec.legion is not None:
             stop = legion.stop_before(self.master, spec, before, event)
             if stop:
+                # The lease is lost. Stop the daemon first, or its exit would count as a failure.
                 self._step_daemon(name, stop)
                 spec = table.specs[name]
                 before = table.states[name]
-        limited = spec
+        limited = spec  # a trial changes some limits, but only for the state machine
         if self.master.deployment.trials:  # otherwise that module need not be loaded
             limited = trials.limit_start(self.spec, self.master, spec)
         now = self._effects.now()
@@ -339,6 +354,7 @@ class Supervisor:
         self._attempt(name, self.table.specs[name], action)
 
     def _attempt(self, name: str, spec: DaemonSpec, action: DaemonAction) -> None:
+        """Perform an action. If it raises, send the state machine the failure that it waits for."""
         try:
             self._perform_daemon(name, spec, action)
         except Exception as error:  # one daemon's error must not affect the others
@@ -350,6 +366,7 @@ class Supervisor:
     def _record_attempt(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
     ) -> None:
+        """Update `failed_oneshots` if a transition has decided a oneshot's attempt."""
         is_success = judge_attempt(spec, before, event, state)
         if is_success is not None:
             name = find_owner(self.master, spec.name) or spec.name  # the runs of a job can overlap
@@ -365,6 +382,7 @@ class Supervisor:
     def _report_failed_run(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
     ) -> None:
+        """Report an unrequested end of a run to an active deployment, whose trials need it."""
         if self.master.deployment.is_active and has_run_failed(before, event, state):
             is_routine = type(event) is Exited and is_recycled(spec, event.status)
             is_unhealthy = type(event) is HealthCheckResult
@@ -373,15 +391,20 @@ class Supervisor:
     def _update_spec(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
     ) -> None:
-        """Keep track of the configuration that a daemon runs with after a transition."""
+        """Keep track of the configuration that a daemon runs with after a transition.
+
+        A smart daemon that is adopted takes the current configuration, although its process was
+        launched with another. `spec.original` keeps that difference for as long as the process
+        lives.
+        """
         if type(state) is machine.Down:
             if type(event) is Reload and type(before) in (machine.Up, machine.AwaitingPidfile):
                 self.table.keep_launch(spec.name)  # a smart daemon was left running
             self._refresh((spec.name,))
         elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):
-            self.table.forget_launch(spec.name)
+            self.table.forget_launch(spec.name)  # that process is being stopped or replaced
         elif type(event) is ProcessFound and type(before) is not machine.Up:
-            self.table.mark_changed(spec.name, event.changed)
+            self.table.mark_changed(spec.name, event.changed)  # the process was just adopted
 
     def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Check for an alert. An old instance counts only if it is a run of a scheduled job."""
@@ -389,6 +412,7 @@ class Supervisor:
         if owner is None:
             self._effects.runs.check_failure(spec, actions)
         elif is_scheduled(spec):
+            # Alerts and their history belong to the job, not to the alias of one run.
             self._effects.runs.check_failure(spec.replace(name=owner), actions)
 
     def _log_daemon_event(self, name: str, event: LogEvent) -> None:
@@ -407,7 +431,10 @@ class Supervisor:
                 self._check_failure(spec, (Log(event),))
 
     def _queue_state_change(self, *names: str) -> None:
-        """Queue DaemonStateChanged, to be handled once the current event is complete."""
+        """Queue DaemonStateChanged, to be handled once the current event is complete.
+
+        Changes are merged into one queued event. `_complete_event` adds their names on delivery.
+        """
         if self._changed is not None:
             self._changed.update(names)
         if not self._state_change_queued:
@@ -417,6 +444,7 @@ class Supervisor:
     def _perform_daemon(  # noqa: C901, PLR0912
         self, name: str, spec: DaemonSpec, action: DaemonAction
     ) -> None:
+        """Perform a daemon's action through `Effects`, or queue it as an event for the master."""
         runs = self._effects.runs
         match action:
             case Spawn(run=run):
@@ -475,6 +503,7 @@ class Supervisor:
                 assert_never(action)
 
     def _step_master(self, event: MasterEvent) -> None:
+        """Pass an event to the master's state machine, and perform the actions."""
         if type(event) in _INCOMPLETE_EVENTS:
             event = self._complete_event(event)
         if not _is_basic_event(self.spec, event):
@@ -483,6 +512,7 @@ class Supervisor:
         before = self.master
         self.master, actions = master.step(self.spec, before, event, self.table.states, now)
         self._observe_master(before, event, now)
+        # This depends on the pins and survivors that the step has just decided.
         if isinstance(event, _CONFIG_EVENTS):
             self._refresh_configured(is_applied=isinstance(event, ConfigApplied))
         elif before.deployment.pinned is not self.master.deployment.pinned:
@@ -505,6 +535,8 @@ class Supervisor:
             self._changed = set()
             return DaemonStateChanged(names)
         if type(event) is LordChanged:
+            # A daemon may still run with a legion that the current configuration no longer gives
+            # it.
             started = (x.name for x in self.table.specs.values() if x.legion == event.legion)
             return event.replace(started=tuple(started))
         if type(event) is RunLost:
@@ -528,6 +560,7 @@ class Supervisor:
 
     def _finish_master_step(self, event: MasterEvent, actions: tuple[MasterAction, ...]) -> None:
         """Queue or perform what follows from a step of the master without being an action."""
+        # A daemon that has changed its specification may need other sockets, images or logs.
         if self.table.has_moved:
             self.table.has_moved = False
             self._effects.update_resources()
@@ -535,6 +568,7 @@ class Supervisor:
             self._changed = None  # a request can remove obstacles without changing any daemon
             self._queue_state_change()
         elif master.awaits_state_changes(self.master) and master.has_dispatch(actions):
+            # The step saw the daemons as they were before the events that it has sent them.
             self._queue_state_change()
         if self._skipped_starts and self.master.phase == master.STOPPING:
             # The master counts these daemons as active, and would wait for them.
@@ -543,11 +577,14 @@ class Supervisor:
             self._followups.extend((None, DaemonDown(name)) for name in skipped)
 
     def _perform_master(self, action: MasterAction) -> None:  # noqa: C901, PLR0912
+        """Perform an action of the master's state machine."""
         effects = self._effects
         match action:
             case Dispatch(name=name, event=event):
                 uses_current_spec = isinstance(event, Start)
                 if isinstance(event, StopIfRunning):
+                    # A process that is still to be found was launched with the old specification,
+                    # and the new one may name another pidfile. A later Start moves the daemon.
                     uses_current_spec = not self._awaits_lookup(name)
                 if uses_current_spec:
                     self._move(name)
@@ -573,6 +610,8 @@ class Supervisor:
             case Log(event=log_event):
                 self._log_master_event(log_event)
             case RunLost():
+                # The report depends on the time of the job's next run, which the state machine
+                # cannot look up. It gets the action back as an event, after `_complete_event`.
                 self._followups.append((None, action))
             case LogStats():
                 effects.log_stats(self.table.states)
@@ -588,7 +627,7 @@ class Supervisor:
         elif name not in self.master.deployment.pinned:
             self.table.move(name)
         elif previous := find_previous(self.master, name):
-            self.table.revert(previous)
+            self.table.revert(previous)  # a failed deployment has sent it back
 
     def _rename_old_instance(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias` and mark the daemon as down."""
@@ -603,7 +642,7 @@ class Supervisor:
         self._move(name)
         for each in (alias, name):
             self._effects.on_state_changed(each, self.table.states[each])
-        self._postpone_check(alias)
+        self._postpone_check(alias)  # `Effects.rename` has cancelled the probes of this run
 
     def _postpone_check(self, name: str) -> None:
         """Schedule the next health check of a process, which keeps its latest result."""
@@ -614,9 +653,15 @@ class Supervisor:
             self._perform_daemon(name, spec, ScheduleHealthCheck(run, at))
 
     def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
-        """Do not leave a smart daemon running if nothing can adopt it."""
+        """Do not leave a smart daemon running if nothing can adopt it.
+
+        Stop and Reload normally leave such a daemon running. Terminate and `pidfile_changed` end
+        it. Any other event is returned unchanged.
+        """
         pidfile = self.table.specs[name].pidfile
         configured = self.table.configured.get(name)
+        # `smart_fate` is STOP if smart daemons must end too, as when the master's exit would kill
+        # them.
         is_last = self.master.phase == master.STOPPING and self.master.smart_fate == STOP
         if is_last and pidfile is not None and isinstance(event, Stop):
             return Terminate()
@@ -625,6 +670,7 @@ class Supervisor:
         is_smart = pidfile is not None or configured.pidfile is not None
         if not (is_smart and isinstance(event, Reload)):
             return event
+        # A relative pidfile names another file once the master's directory changes.
         inherited = master_of(self.table.specs[name], self.spec)
         is_relative = bool(pidfile and not pidfile.startswith("/"))
         moved = is_relative and inherited.chdir != self.spec.chdir
@@ -697,6 +743,7 @@ class Supervisor:
         yield
         diff = self.add_plan(diff, spec)
         active = (x for x in self.specs.values() if not master.is_inactive(self.states[x.name]))
+        # Running daemons must still stop in the order of the dependencies that they started with.
         former = changes.find_former_dependencies(active, spec)
         yield
         yield from self._effects.activate_config(spec, diff)
@@ -718,6 +765,7 @@ class Supervisor:
         self._followups.appendleft((None, ConfigRestored()))
 
     def _continue_activation(self) -> None:
+        """Take one step of `_activate` or `_restore`. An error rejects the configuration."""
         assert self._activation is not None
         try:
             next(self._activation)
@@ -748,6 +796,7 @@ def _daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent
         case Spawn(run=run):
             if isinstance(error, OSError) and error.errno:
                 return SpawnFailed(run, "start", error.errno, "", cloned=False)
+            # An internal error has no errno, so EINVAL stands in and the advice names the cause.
             advice = f"{type(error).__name__}: {error}"
             return SpawnFailed(run, "start", EINVAL, "", cloned=False, advice=advice)
         case RunCommands(run=run, key=key):

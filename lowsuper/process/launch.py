@@ -90,6 +90,7 @@ class DaemonLauncher:
                 leaf = None
             # Without a shim or namespace init, the guard enforces the deadline.
             guarded = bool(until) and start.plan.role == EXEC
+            # Limits and the guard need a cgroup even if the kill domain is of another type.
             if is_cgroup_domain or start.settings or guarded:
                 leaf = leaf or self._domains.make_leaf(f"{start.name}.{run}", smart=start.survives)
                 if start.settings:
@@ -138,6 +139,7 @@ class FdReserve:
         """
         self._holders.update(names)
         if running:
+            # Estimate one daemon's need as the average of those running, rounded up.
             self._share = min(FDS_PER_START, (count_fds() + promised) // running + 1)
 
     def release(self, name: str | None = None) -> None:
@@ -152,6 +154,7 @@ class FdReserve:
         if name in self._holders:
             self.require(0)  # it fitted before; other starts and stops borrow descriptors briefly
         else:
+            # A holder that is running already has its descriptors open, and they are counted.
             absent = sum(1 for holder in self._holders if holder not in running)
             self.require(promised + absent * self._share)
 

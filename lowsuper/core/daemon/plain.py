@@ -132,7 +132,9 @@ def step(
 def _step_down(spec: DaemonSpec, state: Down, event: DaemonEvent, now: Ns) -> Result:
     if isinstance(event, Start):
         return start_afresh(spec, state, now, first_attempt=True)
-    if isinstance(event, StopIfRunning):  # only the daemon's next run is going to have a pidfile
+    if isinstance(event, StopIfRunning):
+        # The daemon is only about to become smart, so there is no process to look for. The master
+        # still waits for the DaemonDown that this sends.
         return enter_down(spec, state.run)
     return state, ()
 
@@ -151,6 +153,7 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
         case SpawnFailed():
             report = report_failed_start(spec, state.first_attempt)
             if event.cloned:
+                # A process exists, and the restart policy must wait for its exit.
                 aborted = SpawnAborted(
                     state.run, state.since, state.spawns, event, restart_times=state.restart_times
                 )
@@ -171,19 +174,23 @@ def _step_starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: N
             slow = SpawnStalled(spec.name, now - state.since)
             return state.replace(first_attempt=False), (Log(slow), *report)
         case ResetFailures():
-            return state.replace(spawns=1, restart_times=()), ()
+            return state.replace(spawns=1, restart_times=()), ()  # 1: the start in progress
         case _:
             return state, ()
 
 
 def _on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
-    """Handle an exit that arrives before ExecOk."""
+    """Handle an exit that arrives before ExecOk, as if the daemon had been up for an instant."""
+    # The pid is 0, because only ExecOk carries it.
     up = Up(state.run, state.since, state.spawns, 0, restart_times=state.restart_times)
     up, up_actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=False, now=now)
     new_state, actions = _on_main_exit(spec, up, event, now)
     if isinstance(new_state, Up):  # the program forked into the background
+        # The spawn timer is cancelled first, because `up_actions` may set the next timer.
         return new_state, (CancelTimer(), *actions, *up_actions)
-    if not up.ready:  # only then has `handle_exit` reported the failed start
+    # The run is over, so `up_actions`, which may report a success, are dropped. Only an unready
+    # state keeps `first_attempt`, from which `handle_exit` has reported the outcome.
+    if not up.ready:
         return new_state, actions
     return new_state, (*report_failed_start(spec, state.first_attempt), *actions)
 
@@ -200,6 +207,7 @@ def _on_spawn_failure(
         spec.name, failure.step, failure.errno, failure.subject, decision.delay, failure.advice
     )
     if spec.post_stop:
+        # `complete_stop` applies the policy afterwards; `decision` only serves the log.
         new_state, actions = enter_post_stop(spec, ended, now)
     else:
         new_state, actions = apply_decision(spec, ended, decision, now)
@@ -209,7 +217,8 @@ def _on_spawn_failure(
 def _is_hopeless(spec: DaemonSpec, failure: SpawnFailed) -> bool:
     """Return whether a control daemon fails for good because its program cannot be executed.
 
-    A shortage of resources or the end of a legion's lease says nothing about the program.
+    A failed `pre_start`, a shortage of resources or the end of a legion's lease (the step "fence")
+    says nothing about the program. A restart policy that the user has set takes precedence.
     """
     is_temporary = failure.step in (PRE_START, "fence") or failure.errno in _SHORTAGES
     return spec.control and not is_temporary and not has_restart_policy(spec)
@@ -232,7 +241,7 @@ def _step_spawn_aborted(
             stopping, actions = kill_now(state, step_after_stop(event), now)
             return stopping.replace(main_exited=state.main_exited), (*actions, Log(log_event))
         case ResetFailures():
-            return state.replace(spawns=1, restart_times=()), ()
+            return state.replace(spawns=1, restart_times=()), ()  # 1: the start in progress
         case _:
             return state, ()
 
@@ -245,8 +254,10 @@ def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result
         case Exited() if not state.background:
             return _on_main_exit(spec, state, event, now)
         case KillDomainEmpty() if state.background:
+            # The last background process is gone. That counts as an exit with an unknown status.
             return handle_exit(spec, state, Exited(state.run, None, False), now)
         case ProcessFound(pid=pid) if pid != state.pid:
+            # Another process has taken over as the main one, for example through MAINPID=.
             changed = MainPidChanged(spec.name, state.pid, pid, event.reason)
             return state.replace(pid=pid, background=False), (Log(changed),)
         case Stop():
@@ -268,6 +279,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
     """Handle an unrequested exit of the main process, which may have daemonized."""
     age = now - state.since
     daemonized = event.has_processes and event.status == 0 and age < DAEMONIZE_WINDOW
+    # For a control daemon or a oneshot, the exit is the result that the master waits for.
     if daemonized and not spec.control and spec.kind != ONESHOT:
         # Stopping the remaining processes and restarting the daemon would loop forever.
         log_event = DaemonInBackground(spec.name, state.pid, age)
@@ -278,6 +290,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
 def _step_stopping(  # noqa: C901, PLR0912
     spec: DaemonSpec, state: Stopping, event: DaemonEvent, now: Ns
 ) -> Result:
+    """Handle an event during a stop. Most requests only change `then`, the step that follows it."""
     match event:
         case Exited():
             return _on_exit_during_stop(spec, state, event, now)
@@ -298,11 +311,13 @@ def _step_stopping(  # noqa: C901, PLR0912
             then = RESTART if state.then == DOWN else state.then
             return state.replace(then=then), ()
         case Restart():
+            # After a reload, the master starts the daemon itself, with the new configuration.
             then = RELOADED if state.then == RELOADED else RESTART
             return state.replace(then=then), ()
         case ResetFailures():
             return state.replace(spawns=0, restart_times=()), ()
         case ExecOk():
+            # Race: the stop request arrived before the report that the program was executed.
             return state.replace(pid=event.pid), ()
         case SpawnFailed() if not event.cloned:
             # Race: the stop request arrived before the report that no process was created.
@@ -327,12 +342,16 @@ def _cancel_restart(state: Stopping, now: Ns) -> Result:
     down = state.replace(then=DOWN)
     if not state.stuck_logged or state.then == DOWN:
         return down, ()  # the timer is already set
+    # `_on_stuck` set no timer while a restart was to follow.
     deadline = now + KILL_TIMEOUT
     return down.replace(deadline=deadline), (SetTimer(state.run, deadline),)
 
 
 def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
-    """Send SIGKILL or, if that was already sent, deal with the stuck processes."""
+    """Take the next step of a stop: the stop signal, SIGKILL, or a report of stuck processes.
+
+    The first of these applies only if the stop began with a different reload signal (`escalates`).
+    """
     if not state.killed:
         if state.escalates and not state.main_exited:
             reason = "still running after reloadsignal"
@@ -367,6 +386,7 @@ def _kill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
 def _step_backoff(spec: DaemonSpec, state: Backoff, event: DaemonEvent, now: Ns) -> Result:
     match event:
         case SpawnFailed():
+            # Race: the helper's exit arrived before its report, and has already set the delay.
             log_event = StartFailed(
                 spec.name, event.step, event.errno, event.subject, state.until - now
             )

@@ -79,6 +79,7 @@ class StartPreparer:
         self._cache.clear()
         # A socket or image is kept for as long as a daemon of an earlier generation uses it.
         daemons = (*spec.daemons, *self._context.supervisor.specs.values())
+        # From now on, each start holds its directory open for the probes and commands of that run.
         if [each for each in daemons if each.chdir or each.health]:
             self.get_directories()
         if self.overlays is not None or any(daemon.image for daemon in daemons):
@@ -92,7 +93,7 @@ class StartPreparer:
 
     def _without_left_out(self, spec: MasterSpec) -> MasterSpec:
         """Omit the daemons that `--only` leaves out, so that their ports are free until a start."""
-        # After it has switched users, the master may be unable to bind their addresses.
+        # A master that switches users binds them all now: later it may lack the privilege.
         may_lose_access = spec.user is not None and not spec.master_as_root
         if not spec.only or may_lose_access:
             return spec
@@ -153,6 +154,7 @@ class StartPreparer:
             plan = self._prepare(bare.replace(listen=()), refresh=True).plan
         if environment is None:
             return plan
+        # latin-1 restores the exact bytes that `save_state` has decoded.
         return plan.replace(envp=tuple(each.encode("latin-1") for each in environment))
 
     def share_tmp(self, spec: DaemonSpec, plan: SpawnPlan, opened: list[int]) -> SpawnPlan:
@@ -180,9 +182,11 @@ class StartPreparer:
 
     def save_state(self) -> dict[str, list[str]]:
         """Return the environments of running daemons that differ from the common one."""
+        # An environment from the previous re-exec is passed on if no plan was rebuilt from it.
         saved = {name: envp for name, envp in self._resumed.items() if name not in self.started}
         for name, plan in self.started.items():
             if plan.envp != self._exec_context.environment.packed:
+                # The saved state holds text, and latin-1 maps every byte to a character.
                 saved[name] = [each.decode("latin-1") for each in plan.envp]
         return saved
 
@@ -228,10 +232,13 @@ class StartPreparer:
         Raises:
             OSError: A required file, socket or user is unavailable.
         """
+        # This is checked at every start, because a link can change while the plan is cached.
         if spec.release and spec.chdir:
             release.require_permitted(spec.chdir)
         start = self._prepare(spec, output, refresh=refresh)
         if self._logs.tee is not None:
+            # All plans name the same descriptor numbers, which must now refer to this daemon's
+            # pipes.
             self._logs.tee.select_pipes(spec.name)
         return start
 
@@ -245,6 +252,7 @@ class StartPreparer:
         if spec.name in self._cache and not refresh:
             cached_spec, start, cached_identity = self._cache[spec.name]
             has_same_output = start.plan.fds[1:3] == output.sources  # descriptors 1 and 2
+            # A change replaces the record, but a user's IDs can change without one.
             if cached_spec is spec and has_same_output and cached_identity == identity:
                 return start
         return self._build(spec, output, identity, resolver)
@@ -256,6 +264,7 @@ class StartPreparer:
         master = self._context.spec
         is_smart = spec.pidfile is not None
         if spec.generation is not None:
+            # The daemon keeps what it has inherited from an earlier configuration of the master.
             master = master_of(spec, master)
             spec = self._exec_context.complete(spec, spec.generation)
         domain_type, role = self._context.domains.choose_type(spec, master)
@@ -290,7 +299,8 @@ class StartPreparer:
                 )
             plan = add_credentials(plan, spec.credentials, f"{runtime_dir}/credentials")
         if is_smart and role == EXEC:
-            # A keeper, by contrast, is told to outlive the master only after its record is written.
+            # The daemon is the master's direct child, and must outlive it. A keeper, by contrast,
+            # is told to do so only after its record is written.
             plan = plan.replace(dies_with_master=False)
         if needs_monitoring(spec):
             plan = self._context.get_monitor().add_notify_variables(spec, plan, identity)
@@ -322,6 +332,7 @@ class StartPreparer:
         return variables.expand_command(plan, spec.expand_command, spec.command.text, values)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
+        """Return the environment that a daemon inherits, before its own changes are applied."""
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
         if spec.image is None and not spec.clean_env:
             environment = self._exec_context.with_pwd(spec, environment)
@@ -340,6 +351,7 @@ class StartPreparer:
         if uid is None:
             uid = self._users.uid_of(spec)
         else:
+            # Whoever can replace an environment file could otherwise gain the command's privileges.
             untrusted = b"" if self.overlays is None else self.overlays.untrusted
             is_other_user = uid != self._users.uid_of(spec)
             spec = envfile.for_privileged_command(spec, untrusted, is_other_user=is_other_user)
@@ -384,9 +396,11 @@ def _confine(
     """Return the plan with a daemon's namespaces, mounts, capabilities and seccomp filter."""
     plan = isolate(plan, spec)
     if spec.image is not None and overlays is not None:
+        # A container can plant links in these directories, so no link may lead out of them.
         plan = plan.replace(exposed=overlays.exposed)
     caps = spec.caps
     if caps is None and spec.bounding_caps is not None:
+        # These only restrict the bounding set, and grant nothing.
         caps = spec.bounding_caps
         plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
     if has_private_mounts(spec):
@@ -396,6 +410,7 @@ def _confine(
     if plan.own_proc and jail is not None and jail.standard_mounts:
         from lowsuper.process.private_mounts import protect_own_proc
 
+        # The daemon's new /proc would lack the restrictions of the jail's.
         plan = protect_own_proc(plan)
     if spec.seccomp is not None:
         from lowsuper.process.seccomp_filter import add_filter  # rarely needed

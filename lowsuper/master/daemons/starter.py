@@ -60,6 +60,7 @@ class _EventPoster:
             return  # a copy has replaced the main process, so the run continues
         is_exit = isinstance(event, (Exited, KillDomainEmpty))
         if is_exit or isinstance(event, SpawnFailed):
+            # The daemon's last output must reach the log before the report of its end.
             self._context.logs.flush_output(self.run.name)
         if isinstance(event, Exited):
             self._signaller.on_exit(self.run, event.status)
@@ -106,6 +107,7 @@ class DaemonStarter:
         """Apply a configuration to the spare processes."""
         states = self._context.supervisor.states
         self.envfiles = {name: each for name, each in self.envfiles.items() if name in states}
+        # Only `quick_restart` or a dependent earns a daemon a spare before its first restart.
         self._wants_spares = any(
             each.quick_restart or each.requires or each.wants for each in spec.daemons
         )
@@ -124,6 +126,7 @@ class DaemonStarter:
             child, leaf = self._spawn(spec, run, start)
         except OSError as error:
             if self._context.monitor is not None:
+                # `_prepare` may have opened a readiness pipe, to which no process will write.
                 self._context.monitor.probes.close_pipe(spec.name)
             return _spawn_failure(run, error)
         finally:
@@ -143,11 +146,12 @@ class DaemonStarter:
         """Create a run's resources. The caller closes the descriptors added to `opened`."""
         self._table.reserve_fds(spec.name)
         if self._preparer.overlays is not None:
-            self._preparer.overlays.retire(spec.name)
+            self._preparer.overlays.retire(spec.name)  # each run gets a fresh overlay
         if spec.listen:
             self.repair_sockets(spec)
         planner = OutputPlanner(self._context, spec)
         has_spare = self.spares is not None and self.spares.has(spec.name)
+        # A spare was forked earlier and cannot inherit new descriptors, so it opens FIFOs by path.
         output = planner.open(opened, by_path=has_spare)
         reads_files = bool(spec.envfile or spec.expand_file)  # so a cached plan may be outdated
         self.envfiles.pop(spec.name, None)
@@ -158,7 +162,9 @@ class DaemonStarter:
         self._preparer.started[spec.name] = start.plan
         plan = self._add_descriptors(spec, start, opened)
         if spec.ready is not None:
+            # What exists before the start, such as an old socket, must not count as readiness.
             self._context.get_monitor().probes.record_baseline(spec)
+        # A process that lowsuper-init has started already has its output, and cannot get a relay.
         is_running = spec.start == EARLY and self.early is not None and self.early.has(spec.name)
         if not is_running:
             plan = planner.add_relays(plan, output, opened, run)
@@ -192,16 +198,20 @@ class DaemonStarter:
         existing = None if self.early is None else self.early.take(start)
         if existing is None and self.spares is not None and spec.generation is None:
             existing = self.spares.take(start)
+        # The previous run is dropped in any case, but an existing process brings its own cgroup.
         previous_leaf = self._table.retire(spec, takes_leaf=existing is None)
         if existing is not None:
             return existing
         until = 0
         if spec.legion is not None and self._context.legions is not None:
+            # The daemon is killed when the lease expires, even if the master has failed by then.
             until = self._context.legions.lease_expiry(spec.legion)
 
         def record_launch(leaf: LeafCgroup) -> None:
             self._get_smart().record_launch(spec, leaf)
 
+        # If the master is killed during a smart daemon's launch, the next one finds it by this
+        # record.
         on_leaf = record_launch if start.survives else None
         return self._launcher.launch(start, run, previous_leaf, until=until, on_leaf=on_leaf)
 
@@ -258,9 +268,11 @@ class DaemonStarter:
 
     def _prepare_spare(self, spec: DaemonSpec) -> PreparedStart | None:
         """Prepare the start of a spare process, or return None if a spare cannot be used."""
+        # A spare holds descriptors, which must not be lacking for a start or a stop.
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
         output = OutputPlanner(self._context, spec).predict()
+        # A relay's pipes are created at the start, too late for a spare to inherit them.
         if any(each.relay for each in output.routes):
             return None
         return self._preparer.prepare(spec, output, refresh=bool(spec.envfile or spec.expand_file))
@@ -270,6 +282,7 @@ class DaemonStarter:
         saved_run = saved["lives"].get(spec.name)
         if saved_run is None:
             return
+        # The process exists already, so a placeholder serves as its plan.
         plan = SpawnPlan(name=spec.name, role=EXEC, programs=(), argv=(), envp=(), fds=())
         leaf = None
         if saved_run["leaf"] is not None:
@@ -286,7 +299,10 @@ class DaemonStarter:
         return envfile.find_checksums(spec, self._context.users.uid_of(spec))
 
     def find_changed_envfiles(self) -> dict[str, list[str]]:
-        """Return the environment files that running daemons have not seen. For a worker."""
+        """Return the environment files that have changed since each running daemon started.
+
+        Call this only in a worker process, because it changes the working directory.
+        """
         with suppress(OSError):
             os.chdir(self._context.exec_context.directory.path)  # as the next start would
         supervisor = self._context.supervisor
@@ -297,6 +313,7 @@ class DaemonStarter:
             now = self._find_checksums(supervisor.specs[name])
             paths = [path for path in now if path in before and now[path] != before[path]]
             if paths:
+                # A leading - marks an optional file, and is not part of the path.
                 changed[name] = [path.removeprefix("-") for path in paths]
         return changed
 
@@ -305,7 +322,10 @@ class DaemonStarter:
         return self._preparer.listen_sockets.find(spec)
 
     def recover_sockets(self, spec: DaemonSpec) -> None:
-        """Take back the listening sockets that a running daemon has and the master lacks."""
+        """Take back the listening sockets that a running daemon has and the master lacks.
+
+        An adopted daemon, for example, occupies its address, so the master cannot bind it.
+        """
         daemon_run = self._table.current.get(spec.name)
         if spec.listen and daemon_run is not None and daemon_run.known_pidfd >= 0:
             with suppress(KernelError):  # see `require_sockets`
@@ -329,6 +349,8 @@ class DaemonStarter:
         if not withheld:
             return
         names = set(select())
+        # The master can bind such an address again only while all its holders are stopped, which is
+        # always so during the restart of a sole holder.
         for endpoint, holders in withheld.items():
             if len(holders) <= 1 or names.isdisjoint(holders):
                 continue
