@@ -102,7 +102,8 @@ def _gateway_metric(name: str, gateway: str, links: Sequence[NetworkLink]) -> in
     """Return a separate metric for each static gateway. The last of a family gets the default."""
     is_ipv6 = ":" in gateway
     gateways = [(x.name, text) for x in links for text in x.gateways if (":" in text) == is_ipv6]
-    return gateways[::-1].index((name, gateway)) + IPV6_METRIC * is_ipv6
+    first_metric = IPV6_METRIC if is_ipv6 else 0
+    return first_metric + gateways[::-1].index((name, gateway))
 
 
 def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
