@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     importer.install()
     _undo_locale_coercion()
     if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
-        return _run_reporting_errors(_resume)
+        return _run_reporting_errors(_resume_after_reexec)
     args = list(sys.argv[1:] if arguments is None else arguments)
     is_boot = bool(args) and args[0] == "boot"
     if not is_boot:  # `boot` must mount /dev first
@@ -124,28 +124,28 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
     """Run the subcommand or master that the arguments select, and return its exit code."""
     match args:
         case ["help", arg, *_] if arg not in ("--help", "-h"):
-            return _load("help")(args[1:])
+            return _import_subcommand("help")(args[1:])
         case [] if _is_configured_by_environment():
-            return _start(args)
+            return _run_master(args)
         case [] | ["--help" | "-h" | "help" | "--version" | "version", *_]:
-            return _load("usage")(args)
+            return _import_subcommand("usage")(args)
         case ["boot", *rest]:
             from lowsuper.init.command import main as boot
 
-            return boot(rest, _serve)
+            return boot(rest, _run_controlled_master)
         case ["run", *rest] if _has_command_or_help(rest):
             from lowsuper.session.command import main as run
 
-            return run(rest, _serve)
+            return run(rest, _run_controlled_master)
         case [name, *_] if name in _NEWER_SUBCOMMANDS and _is_shadowed_by_file(name):
-            return _start(args)
+            return _run_master(args)
         case [name, *rest] if name in _LOCAL_SUBCOMMANDS:
             if name == "check":
                 # It loads as much as a master, and no daemon waits while it renews the archive.
                 _prepare_many_imports().update()
-            return _load(name)(rest)
+            return _import_subcommand(name)(rest)
         case _:
-            return _control_or_start(args)
+            return _run_client_or_master(args)
 
 
 def _has_command_or_help(run_args: list[str]) -> bool:
@@ -154,7 +154,7 @@ def _has_command_or_help(run_args: list[str]) -> bool:
     return asks_for_help or "--" in run_args
 
 
-def _load(subcommand: str) -> Callable[[Sequence[str]], int]:
+def _import_subcommand(subcommand: str) -> Callable[[Sequence[str]], int]:
     """Import and return the main function of a subcommand that needs no master."""
     match subcommand:
         case "check":
@@ -199,12 +199,12 @@ def _is_shadowed_by_file(subcommand: str) -> bool:
     return True
 
 
-def _control_or_start(args: list[str]) -> int:
+def _run_client_or_master(args: list[str]) -> int:
     """Run a control subcommand if the arguments contain one; otherwise start a master."""
     # Without `-- COMMAND`, which `_dispatch` has handled, `run` starts an ordinary master.
     if args[0] == "run":
         try:
-            return _start(args[1:], has_default=True)
+            return _run_master(args[1:], has_default=True)
         except ConfigError as error:
             from lowsuper.session.advice import advise
 
@@ -218,7 +218,7 @@ def _control_or_start(args: list[str]) -> int:
         code = control(args)
         if code is not None:  # None: they were the options of a master after all
             return code
-    return _start(args)
+    return _run_master(args)
 
 
 def _may_contain_subcommand(args: list[str]) -> bool:
@@ -242,7 +242,7 @@ def _prepare_many_imports() -> Archive:
     return ARCHIVE
 
 
-def _start(
+def _run_master(
     args: Sequence[str], listener: ControllerChannel | None = None, *, has_default: bool = False
 ) -> int:
     """Run a master until it exits, and return its exit code.
@@ -267,7 +267,7 @@ def _start(
     return code
 
 
-def _resume() -> int:
+def _resume_after_reexec() -> int:
     """Continue as the master whose state `lowsuper reexec` has saved."""
     _prepare_many_imports()
     from lowsuper.master.reexec.resume import main as resume
@@ -281,10 +281,10 @@ def _resume() -> int:
     return resume("LOWSUPER_REEXEC", resume_init)
 
 
-def _serve(arguments: Sequence[str], listener: ControllerChannel) -> int:
+def _run_controlled_master(arguments: Sequence[str], listener: ControllerChannel) -> int:
     """Run a master on behalf of `lowsuper run -- COMMAND` or lowsuper-init."""
     _fill_standard_descriptors()
-    return _run_reporting_errors(lambda: _start(arguments, listener))
+    return _run_reporting_errors(lambda: _run_master(arguments, listener))
 
 
 def _fill_standard_descriptors() -> None:

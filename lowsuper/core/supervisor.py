@@ -126,7 +126,7 @@ MASTER_TIMER = ""
 
 _BASIC_EVENTS = (*NOTIFICATIONS, Boot, HookFinished, ControlDaemonExited, SmartFateChanged)
 _CONFIG_EVENTS = (ConfigApplied, ConfigReloaded, ConfigRestored)
-_INCOMPLETE_EVENTS = (DaemonStateChanged, LordChanged, RunLost)  # see `_complete_event`
+_INCOMPLETE_EVENTS = (DaemonStateChanged, LordChanged, RunLost)  # see `_fill_in_event`
 
 
 class PendingConfig(Record):
@@ -251,7 +251,9 @@ class Supervisor:
                 self.handled += 1
             if type(event) is PendingConfig:
                 if self.master.reload.loading:  # otherwise a shutdown has just begun
-                    self._activation = self._activate(event.spec, incremental=event.incremental)
+                    self._activation = self._activate_config(
+                        event.spec, incremental=event.incremental
+                    )
             elif name is None:
                 self._step_master(event)  # type: ignore[arg-type]  # the queue holds both kinds
             elif (state := self.table.states.get(name)) is None:
@@ -260,11 +262,11 @@ class Supervisor:
                 # `_finish_master_step` later reports these daemons as down.
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
             elif type(event) is HealthCheckResult:
-                self._on_probe(name, state, event)
+                self._deliver_or_discard_probe(name, state, event)
             else:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
 
-    def _on_probe(self, name: str, state: State, event: HealthCheckResult) -> None:
+    def _deliver_or_discard_probe(self, name: str, state: State, event: HealthCheckResult) -> None:
         """Pass the result of a health probe to its daemon, unless it says nothing about that.
 
         A result is dropped, and the check repeated later, if another process may have answered the
@@ -291,7 +293,7 @@ class Supervisor:
         self.spec = spec
         self.table.install(spec)
 
-    def _refresh(self, names: Iterable[str]) -> None:
+    def _refresh_specs(self, names: Iterable[str]) -> None:
         """Move daemons to the current configuration, unless they are pinned or need a restart."""
         pinned = self.master.deployment.pinned
         for name in names:
@@ -334,26 +336,26 @@ class Supervisor:
         if state is not before:
             table.states[name] = state
             if spec.kind == ONESHOT:
-                self._record_attempt(spec, before, event, state)
+                self._record_oneshot_attempt(spec, before, event, state)
             self._effects.on_state_changed(name, state)
             if master.awaits_state_changes(self.master):
                 self._queue_state_change(name)
                 self._report_failed_run(spec, before, event, state)
         for action in actions:
-            self._attempt(name, spec, action)
+            self._perform_or_report_failure(name, spec, action)
         # An old instance counts for its daemon only if it is a run of a job.
         owner = find_owner(self.master, name) if is_scheduled(spec) else None
         self.evidence.observe_actions(owner or name, spec, before, actions, now)
         self.evidence.observe_step(name, before, event, state, now)
         if spec.on_failure or self.spec.on_failure:
-            self._check_failure(spec, actions)
-        self._update_spec(spec, before, event, state)
+            self._alert_if_failed(spec, actions)
+        self._track_spec_in_use(spec, before, event, state)
 
     def repeat(self, name: str, action: DaemonAction) -> None:
         """Perform an action again that `Effects` has put off."""
-        self._attempt(name, self.table.specs[name], action)
+        self._perform_or_report_failure(name, self.table.specs[name], action)
 
-    def _attempt(self, name: str, spec: DaemonSpec, action: DaemonAction) -> None:
+    def _perform_or_report_failure(self, name: str, spec: DaemonSpec, action: DaemonAction) -> None:
         """Perform an action. If it raises, send the state machine the failure that it waits for."""
         try:
             self._perform_daemon(name, spec, action)
@@ -363,7 +365,7 @@ class Supervisor:
             if failure is not None:
                 self._followups.append((name, failure))
 
-    def _record_attempt(
+    def _record_oneshot_attempt(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
     ) -> None:
         """Update `failed_oneshots` if a transition has decided a oneshot's attempt."""
@@ -388,7 +390,7 @@ class Supervisor:
             is_unhealthy = type(event) is HealthCheckResult
             self._followups.append((None, RunFailed(spec.name, is_routine, is_unhealthy)))
 
-    def _update_spec(
+    def _track_spec_in_use(
         self, spec: DaemonSpec, before: State, event: DaemonEvent, state: State
     ) -> None:
         """Keep track of the configuration that a daemon runs with after a transition.
@@ -400,13 +402,13 @@ class Supervisor:
         if type(state) is machine.Down:
             if type(event) is Reload and type(before) in (machine.Up, machine.AwaitingPidfile):
                 self.table.keep_launch(spec.name)  # a smart daemon was left running
-            self._refresh((spec.name,))
+            self._refresh_specs((spec.name,))
         elif spec.original is not None and type(state) in (machine.Stopping, machine.Starting):
             self.table.forget_launch(spec.name)  # that process is being stopped or replaced
         elif type(event) is ProcessFound and type(before) is not machine.Up:
             self.table.mark_changed(spec.name, event.changed)  # the process was just adopted
 
-    def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
+    def _alert_if_failed(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
         """Check for an alert. An old instance counts only if it is a run of a scheduled job."""
         owner = find_owner(self.master, spec.name)
         if owner is None:
@@ -428,12 +430,12 @@ class Supervisor:
         if isinstance(event, ScheduledRunBlocked | ScheduledRunLost):
             spec = self.table.specs[event.name]
             if spec.on_failure or self.spec.on_failure:
-                self._check_failure(spec, (Log(event),))
+                self._alert_if_failed(spec, (Log(event),))
 
     def _queue_state_change(self, *names: str) -> None:
         """Queue DaemonStateChanged, to be handled once the current event is complete.
 
-        Changes are merged into one queued event. `_complete_event` adds their names on delivery.
+        Changes are merged into one queued event. `_fill_in_event` adds their names on delivery.
         """
         if self._changed is not None:
             self._changed.update(names)
@@ -505,13 +507,13 @@ class Supervisor:
     def _step_master(self, event: MasterEvent) -> None:
         """Pass an event to the master's state machine, and perform the actions."""
         if type(event) in _INCOMPLETE_EVENTS:
-            event = self._complete_event(event)
+            event = self._fill_in_event(event)
         if not _is_basic_event(self.spec, event):
             self._effects.load_state_machines()
         now = self._effects.now()
         before = self.master
         self.master, actions = master.step(self.spec, before, event, self.table.states, now)
-        self._observe_master(before, event, now)
+        self._record_master_evidence(before, event, now)
         # This depends on the pins and survivors that the step has just decided.
         if isinstance(event, _CONFIG_EVENTS):
             self._refresh_configured(is_applied=isinstance(event, ConfigApplied))
@@ -527,7 +529,7 @@ class Supervisor:
                     self._followups.append((None, failure))
         self._finish_master_step(event, actions)
 
-    def _complete_event(self, event: MasterEvent) -> MasterEvent:
+    def _fill_in_event(self, event: MasterEvent) -> MasterEvent:
         """Add what the sender of an event does not know, and the state machine cannot look up."""
         if type(event) is DaemonStateChanged and self._state_change_queued:
             names = None if self._changed is None else frozenset(self._changed)
@@ -546,14 +548,16 @@ class Supervisor:
     def _refresh_configured(self, *, is_applied: bool) -> None:
         """Offer a new configuration to its daemons; in a reload, only to those left alone."""
         names = (n for n in self.table.configured if is_applied or self._outlasts_reload(n))
-        self._refresh(n for n in names if not self._awaits_lookup(n))
+        self._refresh_specs(n for n in names if not self._awaits_lookup(n))
 
     def _refresh_unpinned(self, before: master.MasterState) -> None:
         """Offer the current configuration to the daemons that the latest step has unpinned."""
         unpinned = before.deployment.pinned - self.master.deployment.pinned
-        self._refresh(n for n in unpinned if not self._awaits_lookup(n))
+        self._refresh_specs(n for n in unpinned if not self._awaits_lookup(n))
 
-    def _observe_master(self, before: master.MasterState, event: MasterEvent, now: Ns) -> None:
+    def _record_master_evidence(
+        self, before: master.MasterState, event: MasterEvent, now: Ns
+    ) -> None:
         self.evidence.observe_master(before, event, self.master, self.table, now)
         if self.master.lord_of != before.lord_of:
             self.evidence.observe_lead(self.master, self.table, self._effects.time_to_next_run, now)
@@ -589,10 +593,11 @@ class Supervisor:
                 if uses_current_spec:
                     self._move(name)
                 if name in self.table.specs:
-                    self._followups.append((name, self._adapt_stop(name, event)))
+                    self._followups.append((name, self._adapt_smart_stop(name, event)))
             case Broadcast(event=event):
                 self._followups.extend(
-                    (name, self._adapt_stop(name, event)) for name in reversed(self.table.specs)
+                    (name, self._adapt_smart_stop(name, event))
+                    for name in reversed(self.table.specs)
                 )
             case RenameOldInstance(name=name, alias=alias):
                 self._rename_old_instance(name, alias)
@@ -611,14 +616,14 @@ class Supervisor:
                 self._log_master_event(log_event)
             case RunLost():
                 # The report depends on the time of the job's next run, which the state machine
-                # cannot look up. It gets the action back as an event, after `_complete_event`.
+                # cannot look up. It gets the action back as an event, after `_fill_in_event`.
                 self._followups.append((None, action))
             case LogStats():
                 effects.log_stats(self.table.states)
             case SetTimer(run=run, at=at):
                 effects.runs.set_timer(MASTER_TIMER, run, at)
             case _:
-                self._perform_process(action)
+                self._perform_on_own_process(action)
 
     def _move(self, name: str) -> None:
         """Let a daemon's next run use the current configuration, unless it is pinned."""
@@ -652,7 +657,7 @@ class Supervisor:
             at = self._effects.now() + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
             self._perform_daemon(name, spec, ScheduleHealthCheck(run, at))
 
-    def _adapt_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
+    def _adapt_smart_stop(self, name: str, event: DaemonEvent) -> DaemonEvent:
         """Do not leave a smart daemon running if nothing can adopt it.
 
         Stop and Reload normally leave such a daemon running. Terminate and `pidfile_changed` end
@@ -687,7 +692,7 @@ class Supervisor:
             return Terminate()
         return event
 
-    def _perform_process(
+    def _perform_on_own_process(
         self,
         action: LoadConfig
         | CancelLoad
@@ -707,7 +712,7 @@ class Supervisor:
             case CancelLoad():
                 effects.cancel_load()
             case RestoreConfig():
-                self._activation = self._restore()
+                self._activation = self._restore_previous_config()
             case WritePidfiles(dropped=dropped):
                 effects.write_pidfiles(self.spec, dropped)
             case DropPrivileges():
@@ -737,7 +742,7 @@ class Supervisor:
             diff, self.spec, self.specs, spec, self.master, self.states, self._effects.resolve_path
         )
 
-    def _activate(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
+    def _activate_config(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
         """Activate a configuration in short steps. No events are handled in the meantime."""
         diff = changes.compare(self.spec, self.table.specs, spec)
         yield
@@ -758,14 +763,14 @@ class Supervisor:
             event = ConfigReloaded(diff.waits, changed, diff.added, former)
         self._followups.append((None, event))
 
-    def _restore(self) -> Iterator[None]:
-        """Return to the previous configuration in short steps, like `_activate`."""
+    def _restore_previous_config(self) -> Iterator[None]:
+        """Return to the previous configuration in short steps, like `_activate_config`."""
         yield from self._effects.restore_config(self._previous)
         self._install_spec(self._previous)
         self._followups.appendleft((None, ConfigRestored()))
 
     def _continue_activation(self) -> None:
-        """Take one step of `_activate` or `_restore`. An error rejects the configuration."""
+        """Take one step of `_activate_config` or `_restore_previous_config`. An error rejects the configuration."""
         assert self._activation is not None
         try:
             next(self._activation)

@@ -305,7 +305,7 @@ def _step_stopping(  # noqa: C901, PLR0912
         case Kill() if state.killed:
             return _cancel_restart(state, now)
         case Kill():
-            return _kill(spec, state.replace(then=DOWN), now)
+            return _escalate_to_sigkill(spec, state.replace(then=DOWN), now)
         case Start():
             # Start the daemon again once its last process has exited.
             then = RESTART if state.then == DOWN else state.then
@@ -356,7 +356,7 @@ def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
         if state.escalates and not state.main_exited:
             reason = "still running after reloadsignal"
             return send_stop_signal(spec, state, graceful_signal(spec), reason, now)
-        return _kill(spec, state, now)
+        return _escalate_to_sigkill(spec, state, now)
     return _on_stuck(spec, state, now)
 
 
@@ -374,7 +374,7 @@ def _on_stuck(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     return stuck.replace(deadline=deadline), (log, SetTimer(state.run, deadline))
 
 
-def _kill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+def _escalate_to_sigkill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     deadline = now + KILL_TIMEOUT
     return state.replace(killed=True, deadline=deadline), (
         KillProcesses(state.run),

@@ -149,9 +149,9 @@ class StartPreparer:
         if environment is not None:  # it is complete, so no file has to be read
             bare = without_templates(bare).replace(expand_command="")
         try:
-            plan = self._prepare(bare, refresh=True).plan
+            plan = self._reuse_or_build(bare, refresh=True).plan
         except KernelError:  # an adopted daemon holds sockets that this master cannot bind
-            plan = self._prepare(bare.replace(listen=()), refresh=True).plan
+            plan = self._reuse_or_build(bare.replace(listen=()), refresh=True).plan
         if environment is None:
             return plan
         # latin-1 restores the exact bytes that `save_state` has decoded.
@@ -235,18 +235,18 @@ class StartPreparer:
         # This is checked at every start, because a link can change while the plan is cached.
         if spec.release and spec.chdir:
             release.require_permitted(spec.chdir)
-        start = self._prepare(spec, output, refresh=refresh)
+        start = self._reuse_or_build(spec, output, refresh=refresh)
         if self._logs.tee is not None:
             # All plans name the same descriptor numbers, which must now refer to this daemon's
             # pipes.
             self._logs.tee.select_pipes(spec.name)
         return start
 
-    def _prepare(
+    def _reuse_or_build(
         self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT, *, refresh: bool
     ) -> PreparedStart:
         """Return the cached start if it still fits, and otherwise a new one."""
-        spec = self._locate(spec)
+        spec = self._create_overlay_and_network(spec)
         resolver = "" if spec.network is None else self.get_networks().find_resolver()
         identity = self._users.find(spec)
         if spec.name in self._cache and not refresh:
@@ -255,9 +255,9 @@ class StartPreparer:
             # A change replaces the record, but a user's IDs can change without one.
             if cached_spec is spec and has_same_output and cached_identity == identity:
                 return start
-        return self._build(spec, output, identity, resolver)
+        return self._build_and_cache(spec, output, identity, resolver)
 
-    def _build(
+    def _build_and_cache(
         self, spec: DaemonSpec, output: OutputPlan, identity: UserIdentity | None, resolver: str
     ) -> PreparedStart:
         """Build a daemon's start, and store it in the cache."""
@@ -273,7 +273,7 @@ class StartPreparer:
         plan = build_plan(
             spec.name,
             spec.command,
-            self._find_environment(spec),
+            self._find_inherited_environment(spec),
             role=role,
             new_pid_ns=spec.ns_pid,
             identity=identity,
@@ -282,7 +282,7 @@ class StartPreparer:
             limits=self._find_limits(spec),
             settings=find_settings(spec, SETTINGS),
             log=output.log_path,
-            env_overrides=(*self._name_credentials(spec), *self.find_env_changes(spec)),
+            env_overrides=(*self._credentials_variable(spec), *self.find_env_changes(spec)),
             script_shell=script_shell_of(spec, master.binsh),
         )
         if spec.listen:
@@ -310,7 +310,7 @@ class StartPreparer:
         self._cache[spec.name] = spec, start, identity
         return start
 
-    def _locate(self, spec: DaemonSpec) -> DaemonSpec:
+    def _create_overlay_and_network(self, spec: DaemonSpec) -> DaemonSpec:
         """Return a daemon with the paths of its overlay and network, which this creates."""
         if spec.image is not None and spec.root is not None:
             spec = spec.replace(root=self.get_overlays().mount(spec))
@@ -318,7 +318,7 @@ class StartPreparer:
             spec = spec.replace(netns=self.get_networks().find_namespace(spec.network))
         return spec
 
-    def _name_credentials(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
+    def _credentials_variable(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
         """Return CREDENTIALS_DIRECTORY, to which the daemon's variables may refer."""
         if not spec.credentials:
             return ()
@@ -331,7 +331,7 @@ class StartPreparer:
         values = variables.read_variables(spec, inherited, self._users.uid_of(spec))
         return variables.expand_command(plan, spec.expand_command, spec.command.text, values)
 
-    def _find_environment(self, spec: DaemonSpec) -> Environment:
+    def _find_inherited_environment(self, spec: DaemonSpec) -> Environment:
         """Return the environment that a daemon inherits, before its own changes are applied."""
         environment = inherit_environment(spec, self._exec_context.environment_of(spec))
         if spec.image is None and not spec.clean_env:

@@ -120,13 +120,13 @@ class DaemonStarter:
         try:
             if self._preparer.networks is not None:
                 self._preparer.networks.forwarders.before_start(spec)
-            start = self._prepare(spec, run, opened)
+            start = self._prepare_run(spec, run, opened)
             if self._preparer.directories is not None:
                 self._preparer.directories.hold(spec)
             child, leaf = self._spawn(spec, run, start)
         except OSError as error:
             if self._context.monitor is not None:
-                # `_prepare` may have opened a readiness pipe, to which no process will write.
+                # `_prepare_run` may have opened a readiness pipe, to which no process will write.
                 self._context.monitor.probes.close_pipe(spec.name)
             return _spawn_failure(run, error)
         finally:
@@ -142,7 +142,7 @@ class DaemonStarter:
             raise
         return None
 
-    def _prepare(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> PreparedStart:
+    def _prepare_run(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> PreparedStart:
         """Create a run's resources. The caller closes the descriptors added to `opened`."""
         self._table.reserve_fds(spec.name)
         if self._preparer.overlays is not None:
@@ -156,11 +156,11 @@ class DaemonStarter:
         reads_files = bool(spec.envfile or spec.expand_file)  # so a cached plan may be outdated
         self.envfiles.pop(spec.name, None)
         if reads_files:
-            self.envfiles[spec.name] = self._find_checksums(spec)
+            self.envfiles[spec.name] = self._checksum_envfiles(spec)
         start = self._preparer.prepare(spec, output, refresh=reads_files)
         # Probes get this plan, without the descriptors that are added below for this start only.
         self._preparer.started[spec.name] = start.plan
-        plan = self._add_descriptors(spec, start, opened)
+        plan = self._add_run_descriptors(spec, start, opened)
         if spec.ready is not None:
             # What exists before the start, such as an old socket, must not count as readiness.
             self._context.get_monitor().probes.record_baseline(spec)
@@ -176,7 +176,7 @@ class DaemonStarter:
             return start  # already packed
         return start.replace(plan=plan, packed=(pack(plan),))
 
-    def _add_descriptors(
+    def _add_run_descriptors(
         self, spec: DaemonSpec, start: PreparedStart, opened: list[int]
     ) -> SpawnPlan:
         """Return the plan with this run's input pipe, /tmp, network and credentials, if any."""
@@ -226,17 +226,17 @@ class DaemonStarter:
         if start.survives:
             self._get_smart().track(spec, run, start, child, leaf)
             return
-        daemon_run = self._create_run(run, start.plan, child, leaf, start.domain_type)
-        self._monitor(spec, daemon_run)
+        daemon_run = self._add_to_run_table(run, start.plan, child, leaf, start.domain_type)
+        self._accept_notifications(spec, daemon_run)
         # The spare is optional, whereas an error from here would make `start` kill the daemon.
         self._loop.call_guarded(self._request_spare, spec, run)
 
-    def _monitor(self, spec: DaemonSpec, daemon_run: DaemonRun) -> None:
+    def _accept_notifications(self, spec: DaemonSpec, daemon_run: DaemonRun) -> None:
         """Start accepting notifications from a run."""
         if self._context.monitor is not None:
             self._context.monitor.track_run(spec, daemon_run.run, daemon_run, adopted=False)
 
-    def _create_run(
+    def _add_to_run_table(
         self,
         run: RunId,
         plan: SpawnPlan,
@@ -288,14 +288,14 @@ class DaemonStarter:
         if saved_run["leaf"] is not None:
             path, directory_fd, limited = saved_run["leaf"]
             leaf = self._context.domains.open_leaf(path, directory_fd, limited=limited)
-        daemon_run = self._create_run(
+        daemon_run = self._add_to_run_table(
             run, plan, ChildProcess(*saved_run["child"]), leaf, saved_run["rung"]
         )
         daemon_run.resume(saved_run)
-        self._monitor(spec, daemon_run)
+        self._accept_notifications(spec, daemon_run)
         self._request_spare(spec, run)
 
-    def _find_checksums(self, spec: DaemonSpec) -> dict[str, int]:
+    def _checksum_envfiles(self, spec: DaemonSpec) -> dict[str, int]:
         return envfile.find_checksums(spec, self._context.users.uid_of(spec))
 
     def find_changed_envfiles(self) -> dict[str, list[str]]:
@@ -310,7 +310,7 @@ class DaemonStarter:
         for name, before in self.envfiles.items():
             if not isinstance(supervisor.states.get(name), Up):
                 continue
-            now = self._find_checksums(supervisor.specs[name])
+            now = self._checksum_envfiles(supervisor.specs[name])
             paths = [path for path in now if path in before and now[path] != before[path]]
             if paths:
                 # A leading - marks an optional file, and is not part of the path.
