@@ -66,7 +66,7 @@ def _undo_locale_coercion() -> None:
         if variable.startswith(b"LC_CTYPE="):
             os.environb[b"LC_CTYPE"] = variable.removeprefix(b"LC_CTYPE=")
             return
-    del os.environ["LC_CTYPE"]
+    del os.environ["LC_CTYPE"]  # the user had not set it
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -123,6 +123,7 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
 def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
     """Run the subcommand or master that the arguments select, and return its exit code."""
     match args:
+        # This is the help for one topic; `help` alone prints the usage below.
         case ["help", arg, *_] if arg not in ("--help", "-h"):
             return _import_subcommand("help")(args[1:])
         case [] if _is_configured_by_environment():
@@ -133,18 +134,21 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
             from lowsuper.init.command import main as boot
 
             return boot(rest, _run_controlled_master)
+        # Any other `run` is an ordinary start of a master, and falls to the last case.
         case ["run", *rest] if _has_command_or_help(rest):
             from lowsuper.session.command import main as run
 
             return run(rest, _run_controlled_master)
+        # The word names a configuration file here, and not the subcommand.
         case [name, *_] if name in _NEWER_SUBCOMMANDS and _is_shadowed_by_file(name):
             return _run_master(args)
         case [name, *rest] if name in _LOCAL_SUBCOMMANDS:
             if name == "check":
-                # It loads as much as a master, and no daemon waits while it renews the archive.
+                # It loads as much as a master, and no daemon waits while it renews the archive of
+                # bytecode.
                 _prepare_many_imports().update()
             return _import_subcommand(name)(rest)
-        case _:
+        case _:  # a control subcommand such as `status`, a plain `run`, or a master's options
             return _run_client_or_master(args)
 
 
@@ -171,7 +175,7 @@ def _import_subcommand(subcommand: str) -> Callable[[Sequence[str]], int]:
             from lowsuper.commands.example import main
         case "help":
             from lowsuper.commands.help import main
-        case _:
+        case _:  # "usage", which also prints the version
             from lowsuper.commands.usage import main
     return main
 
@@ -210,8 +214,9 @@ def _run_client_or_master(args: list[str]) -> int:
 
             if advice := advise(args[1:], error):
                 _print_error(f"run: {advice}")
-            raise
+            raise  # the advice only precedes the report of the error
     if _may_contain_subcommand(args):
+        # A client is then spared the time of garbage collection.
         gc.set_threshold(_GC_THRESHOLD)
         from lowsuper.commands.main import main as control
 
@@ -223,7 +228,7 @@ def _run_client_or_master(args: list[str]) -> int:
 
 def _may_contain_subcommand(args: list[str]) -> bool:
     """Return False for most command lines of a master, which then never loads the client."""
-    # File names usually contain a dot or a slash.
+    # A word has only letters and hyphens. File names usually contain a dot or a slash.
     words = [arg for arg in args if arg.replace("-", "").isalpha() and not arg.startswith("-")]
     if not words:
         return False
@@ -234,7 +239,11 @@ def _may_contain_subcommand(args: list[str]) -> bool:
 
 
 def _prepare_many_imports() -> Archive:
-    """Speed up the loading of a master or of `check`. A client loads too little to gain."""
+    """Speed up the loading of a master or of `check`. A client loads too little to gain.
+
+    Garbage collection is put off, and modules come from one archive of bytecode. Its `update`
+    method renews that archive for later starts.
+    """
     gc.set_threshold(_GC_THRESHOLD)
     from lowsuper.linux.bytecode_archive import ARCHIVE
 
@@ -283,7 +292,7 @@ def _resume_after_reexec() -> int:
 
 def _run_controlled_master(arguments: Sequence[str], listener: ControllerChannel) -> int:
     """Run a master on behalf of `lowsuper run -- COMMAND` or lowsuper-init."""
-    _fill_standard_descriptors()
+    _fill_standard_descriptors()  # `main` leaves this out for `boot`
     return _run_reporting_errors(lambda: _run_master(arguments, listener))
 
 

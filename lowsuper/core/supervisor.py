@@ -139,7 +139,13 @@ class PendingConfig(Record):
 class Supervisor:
     """Routes events to the state machines and performs their actions.
 
-    Queue events with `post` or `post_daemon`, then call `process_events`.
+    Queue events with `post` or `post_daemon`, then call `process_events`. The events that result
+    from handling one are its follow-ups, and precede the rest of the queue. Each event is paired
+    with its recipient: a daemon's name, or None for the master.
+
+    A daemon keeps the specification that it was started with (`specs`) until it is *moved* to the
+    current configuration (`spec`). A deployment *pins* a daemon to prevent that. Renaming is
+    unrelated: it gives a running instance an alias, so that a new one can start beside it.
     """
 
     def __init__(self, spec: MasterSpec, effects: Effects) -> None:
@@ -155,7 +161,7 @@ class Supervisor:
         self._previous = spec  # the configuration to which a failed reload returns
         self._state_change_queued = False  # a DaemonStateChanged event is queued
         self._changed: set[str] | None = set()  # the `names` of that event; None: any daemon
-        self.handled = 0  # total number of events taken from the queue, without their consequences
+        self.handled = 0  # total number of events taken from `_queue`; follow-ups do not count
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.MasterState()
         self.evidence = Evidence()
@@ -248,6 +254,7 @@ class Supervisor:
                 name, event = followups.popleft()
             else:
                 name, event = queue.popleft()
+                # By this count, others tell a new event from the follow-ups of the last one.
                 self.handled += 1
             if type(event) is PendingConfig:
                 if self.master.reload.loading:  # otherwise a shutdown has just begun
@@ -257,11 +264,13 @@ class Supervisor:
             elif name is None:
                 self._step_master(event)  # type: ignore[arg-type]  # the queue holds both kinds
             elif (state := self.table.states.get(name)) is None:
-                continue
+                continue  # the daemon was removed after the event was queued
             elif type(event) is Start and self._shutdown_queued and master.is_inactive(state):
                 # `_finish_master_step` later reports these daemons as down.
                 self._skipped_starts.append(name)  # do not delay the shutdown with further starts
             elif type(event) is HealthCheckResult:
+                # Whether a result counts depends on other daemons and on the deployment, which the
+                # daemon's state machine cannot see.
                 self._deliver_or_discard_probe(name, state, event)
             else:
                 self._step_daemon(name, event)  # type: ignore[arg-type]
@@ -375,6 +384,7 @@ class Supervisor:
             self._mark_oneshot(name, has_failed=not is_success)
 
     def _mark_oneshot(self, name: str, *, has_failed: bool) -> None:
+        """Keep the master's `failed_oneshots` in line with a daemon's latest attempt."""
         failed = self.master.failed_oneshots
         if has_failed and name not in failed:
             self.master = self.master.replace(failed_oneshots=failed | {name})
@@ -437,10 +447,11 @@ class Supervisor:
 
         Changes are merged into one queued event. `_fill_in_event` adds their names on delivery.
         """
-        if self._changed is not None:
+        if self._changed is not None:  # None already stands for all daemons
             self._changed.update(names)
         if not self._state_change_queued:
             self._state_change_queued = True
+            # This place is after the current event's follow-ups, and before any other event.
             self._queue.appendleft((None, DaemonStateChanged()))
 
     def _perform_daemon(  # noqa: C901, PLR0912
@@ -508,7 +519,7 @@ class Supervisor:
         """Pass an event to the master's state machine, and perform the actions."""
         if type(event) in _INCOMPLETE_EVENTS:
             event = self._fill_in_event(event)
-        if not _is_basic_event(self.spec, event):
+        if not _is_basic_event(self.spec, event):  # it may need the optional modules
             self._effects.load_state_machines()
         now = self._effects.now()
         before = self.master
@@ -559,7 +570,7 @@ class Supervisor:
         self, before: master.MasterState, event: MasterEvent, now: Ns
     ) -> None:
         self.evidence.observe_master(before, event, self.master, self.table, now)
-        if self.master.lord_of != before.lord_of:
+        if self.master.lord_of != before.lord_of:  # this node has gained or lost a legion's lead
             self.evidence.observe_lead(self.master, self.table, self._effects.time_to_next_run, now)
 
     def _finish_master_step(self, event: MasterEvent, actions: tuple[MasterAction, ...]) -> None:
@@ -591,7 +602,7 @@ class Supervisor:
                     # and the new one may name another pidfile. A later Start moves the daemon.
                     uses_current_spec = not self._awaits_lookup(name)
                 if uses_current_spec:
-                    self._move(name)
+                    self._move(name)  # selects the configuration with which it handles the event
                 if name in self.table.specs:
                     self._followups.append((name, self._adapt_smart_stop(name, event)))
             case Broadcast(event=event):
@@ -602,9 +613,11 @@ class Supervisor:
             case RenameOldInstance(name=name, alias=alias):
                 self._rename_old_instance(name, alias)
             case RestoreOldInstance(name=name, alias=alias):
+                # The old instance has exited, and only its specification returns to `name`.
                 self.table.restore(name, alias)
             case RemoveDaemon(name=name):
                 self.table.remove(name)
+                # A later daemon with the same name must not inherit the failure.
                 self._mark_oneshot(name, has_failed=False)
                 effects.on_daemon_removed(name)
                 self.evidence.forget(name)
@@ -626,7 +639,11 @@ class Supervisor:
                 self._perform_on_own_process(action)
 
     def _move(self, name: str) -> None:
-        """Let a daemon's next run use the current configuration, unless it is pinned."""
+        """Select the generation of the configuration that a daemon's next run uses.
+
+        That is the current one, unless the daemon is pinned or no longer configured. The daemon's
+        name and state do not change.
+        """
         if name not in self.table.configured and name in self.specs:
             self.table.revert(self.specs[name])  # a removed dependency comes back
         elif name not in self.master.deployment.pinned:
@@ -635,7 +652,7 @@ class Supervisor:
             self.table.revert(previous)  # a failed deployment has sent it back
 
     def _rename_old_instance(self, name: str, alias: str) -> None:
-        """Move a daemon's running instance to `alias` and mark the daemon as down."""
+        """Rename a daemon's running instance to `alias` and mark the daemon as down."""
         run = self.table.states[name].run
         self._effects.rename(name, alias)
         for queue in (self._queue, self._followups):
@@ -644,7 +661,7 @@ class Supervisor:
                 is_old_run = owner == name and getattr(event, "run", None) == run
                 queue.append((alias if is_old_run else owner, event))
         self.table.split(name, alias)
-        self._move(name)
+        self._move(name)  # selects the new instance's configuration; the alias keeps the old one
         for each in (alias, name):
             self._effects.on_state_changed(each, self.table.states[each])
         self._postpone_check(alias)  # `Effects.rename` has cancelled the probes of this run
@@ -670,7 +687,7 @@ class Supervisor:
         is_last = self.master.phase == master.STOPPING and self.master.smart_fate == STOP
         if is_last and pidfile is not None and isinstance(event, Stop):
             return Terminate()
-        if configured is None:
+        if configured is None:  # a removed daemon or an old instance
             return event if pidfile is None else self._adapt_removed_stop(name, event)
         is_smart = pidfile is not None or configured.pidfile is not None
         if not (is_smart and isinstance(event, Reload)):
@@ -736,14 +753,18 @@ class Supervisor:
             self._queue.append((None, PendingConfig(spec, incremental)))
 
     def add_plan(self, diff: changes.ConfigDiff, spec: MasterSpec) -> changes.ConfigDiff:
-        """Complete a comparison with `spec` by what `apply` would do now."""
+        """Return `diff`, the changes that lead to `spec`, with what `apply` would do about them."""
         diff = diff.replace(unforwarded=tuple(self.unforwarded))
         return plan.make_plan(
             diff, self.spec, self.specs, spec, self.master, self.states, self._effects.resolve_path
         )
 
     def _activate_config(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
-        """Activate a configuration in short steps. No events are handled in the meantime."""
+        """Activate a configuration in short steps. No events are handled in the meantime.
+
+        At each `yield`, `process_events` may return to the event loop. The last step tells the
+        master's state machine: of an `apply` if `incremental` is set, and otherwise of a reload.
+        """
         diff = changes.compare(self.spec, self.table.specs, spec)
         yield
         diff = self.add_plan(diff, spec)
@@ -752,7 +773,7 @@ class Supervisor:
         former = changes.find_former_dependencies(active, spec)
         yield
         yield from self._effects.activate_config(spec, diff)
-        self._previous = self.spec
+        self._previous = self.spec  # in case a hook of this reload fails
         self._install_spec(spec)
         yield
         event: MasterEvent
@@ -767,10 +788,12 @@ class Supervisor:
         """Return to the previous configuration in short steps, like `_activate_config`."""
         yield from self._effects.restore_config(self._previous)
         self._install_spec(self._previous)
+        # This event completes the return, and lets the master start the previous daemons. It goes
+        # first: a follow-up that is already waiting would find the reload half undone.
         self._followups.appendleft((None, ConfigRestored()))
 
     def _continue_activation(self) -> None:
-        """Take one step of `_activate_config` or `_restore_previous_config`. An error rejects the configuration."""
+        """Take one step towards a new or the previous configuration. An error rejects it."""
         assert self._activation is not None
         try:
             next(self._activation)

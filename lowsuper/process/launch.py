@@ -150,7 +150,10 @@ class FdReserve:
             self._holders.discard(name)
 
     def admit(self, name: str, running: Container[str], promised: int) -> None:
-        """Raise EMFILE unless enough unreserved descriptors are free to start the daemon."""
+        """Raise EMFILE unless enough unreserved descriptors are free to start the daemon.
+
+        `running` names the daemons that have a run. For `promised`, see `require`.
+        """
         if name in self._holders:
             self.require(0)  # it fitted before; other starts and stops borrow descriptors briefly
         else:

@@ -6,6 +6,9 @@
 - Handlers do not read the clock, perform I/O or parse configuration text.
 - An event that belongs to a different run changes nothing.
 - A daemon has at most one timer, and none when it is down.
+
+In a state, `spawns` counts the starts since the last stable run, and `then` is what follows a stop.
+`first_attempt` means that the master still waits for the outcome of the start.
 """
 
 from __future__ import annotations
@@ -229,7 +232,7 @@ def _step_spawn_aborted(
 ) -> Result:
     match event:
         case Exited():
-            if event.has_processes:
+            if event.has_processes:  # the failure is handled once they are gone too
                 return state.replace(main_exited=True), (KillProcesses(state.run),)
             return _on_spawn_failure(spec, state, state.failure, now)
         case KillDomainEmpty() if state.main_exited:
@@ -302,7 +305,7 @@ def _step_stopping(  # noqa: C901, PLR0912
             return _cancel_restart(state, now)
         case Reload():
             return state.replace(then=RELOADED), ()
-        case Kill() if state.killed:
+        case Kill() if state.killed:  # SIGKILL has been sent already
             return _cancel_restart(state, now)
         case Kill():
             return _escalate_to_sigkill(spec, state.replace(then=DOWN), now)
@@ -375,6 +378,7 @@ def _on_stuck(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
 
 
 def _escalate_to_sigkill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+    """Kill all processes of a stopping run, and set the time at which they count as stuck."""
     deadline = now + KILL_TIMEOUT
     return state.replace(killed=True, deadline=deadline), (
         KillProcesses(state.run),

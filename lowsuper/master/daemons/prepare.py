@@ -56,7 +56,11 @@ if TYPE_CHECKING:
 
 
 class StartPreparer:
-    """Builds and caches the spawn plans of daemons, and owns their listening sockets."""
+    """Builds and caches the spawn plans of daemons, and owns their listening sockets.
+
+    The cache holds a plan for each daemon's next start. `started` holds the plan of its present
+    run, from which its probes and commands are derived.
+    """
 
     _sockets: ListenSockets | None = None  # created on first use
     overlays: OverlayManager | None = None  # created on first use
@@ -79,13 +83,17 @@ class StartPreparer:
         self._cache.clear()
         # A socket or image is kept for as long as a daemon of an earlier generation uses it.
         daemons = (*spec.daemons, *self._context.supervisor.specs.values())
-        # From now on, each start holds its directory open for the probes and commands of that run.
+        # Once `directories` exists, each start holds its directory open for the probes and commands
+        # of that run. A health check needs that without `chdir` too: the daemon then runs in the
+        # master's directory, which the master may leave later.
         if [each for each in daemons if each.chdir or each.health]:
             self.get_directories()
         if self.overlays is not None or any(daemon.image for daemon in daemons):
             self.get_overlays().configure(spec.replace(daemons=daemons))
         if self.networks is not None:
             self.networks.configure(daemons)
+            # A new configuration arrives here before it becomes the context's. The installed one is
+            # passed again when daemons change generation, which must not reset the expected ports.
             if spec is not self._context.spec:
                 self.networks.forwarders.expect(spec)
         if self._sockets is not None or any(daemon.listen for daemon in daemons):
@@ -145,6 +153,8 @@ class StartPreparer:
     def _rebuild_plan(self, spec: DaemonSpec) -> SpawnPlan:
         """Return the plan of a daemon that was adopted, or started before a re-exec."""
         environment = self._resumed.get(spec.name)
+        # The plan serves probes and commands, and starts no daemon. No log is opened for it, and it
+        # names the master's own output. No start reuses it from the cache, since `bare` is a copy.
         bare = spec.replace(log=None, log_stderr=None)
         if environment is not None:  # it is complete, so no file has to be read
             bare = without_templates(bare).replace(expand_command="")
@@ -161,14 +171,16 @@ class StartPreparer:
         """Return a starting daemon's plan with the /tmp of its commands; see `SharedTmp.add`."""
         if self.shared_tmp is None:
             return plan
-        if not spec.pre_start:  # otherwise the run has begun with that command
+        # A new run gets an empty /tmp. With `pre_start`, the run has begun with that command, whose
+        # files must remain.
+        if not spec.pre_start:
             self.shared_tmp.discard(spec.name)
         return self.shared_tmp.add(spec, plan, opened)
 
     def move_plan(self, name: str, new_name: str | None) -> None:
         """Keep a running daemon's plan under a new name, or with None discard it."""
         plan = self.started.pop(name, None)
-        saved = self._resumed.pop(name, None)
+        saved = self._resumed.pop(name, None)  # its environment from before a re-exec
         if new_name is None:
             return
         if self.overlays is not None:
@@ -245,14 +257,15 @@ class StartPreparer:
     def _reuse_or_build(
         self, spec: DaemonSpec, output: OutputPlan = INHERITED_OUTPUT, *, refresh: bool
     ) -> PreparedStart:
-        """Return the cached start if it still fits, and otherwise a new one."""
+        """Return the cached start if it still fits and `refresh` is not set, or else a new one."""
         spec = self._create_overlay_and_network(spec)
+        # This precedes the cache, because it also creates the network's resolv.conf if it is gone.
         resolver = "" if spec.network is None else self.get_networks().find_resolver()
         identity = self._users.find(spec)
         if spec.name in self._cache and not refresh:
             cached_spec, start, cached_identity = self._cache[spec.name]
             has_same_output = start.plan.fds[1:3] == output.sources  # descriptors 1 and 2
-            # A change replaces the record, but a user's IDs can change without one.
+            # A changed daemon has a new `spec` object, but its user's IDs can change without that.
             if cached_spec is spec and has_same_output and cached_identity == identity:
                 return start
         return self._build_and_cache(spec, output, identity, resolver)
@@ -327,6 +340,7 @@ class StartPreparer:
         )
 
     def _expand_command(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
+        """Return the plan with the variables in the daemon's command replaced by their values."""
         inherited = self._exec_context.environment_of(spec).variables
         values = variables.read_variables(spec, inherited, self._users.uid_of(spec))
         return variables.expand_command(plan, spec.expand_command, spec.command.text, values)
@@ -363,6 +377,7 @@ class StartPreparer:
         )
 
     def _find_limits(self, spec: DaemonSpec) -> tuple[SpawnLimit, ...]:
+        """Return the resource limits common to all daemons, merged with this daemon's own."""
         if not spec.limits:
             return self._context.limits
         from lowsuper.process.rlimits import merge_limits

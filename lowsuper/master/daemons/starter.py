@@ -63,14 +63,18 @@ class _EventPoster:
             # The daemon's last output must reach the log before the report of its end.
             self._context.logs.flush_output(self.run.name)
         if isinstance(event, Exited):
-            self._signaller.on_exit(self.run, event.status)
+            self._signaller.on_exit(self.run, event.status)  # warns of a half-initialized container
         self._context.post_daemon(self.run.name, event)
-        if is_exit and self.run.over:
+        if is_exit and self.run.over:  # no process remains, so its descriptors can be closed
             self._table.defer_release(self.run)
 
 
 class DaemonStarter:
-    """Starts daemon processes and adds them to the run table."""
+    """Starts daemon processes and adds them to the run table.
+
+    A spare is a process that was forked in advance to become a daemon's next run. A leaf is the
+    cgroup of one run. A start `survives` if its daemon is smart, and so outlives the master.
+    """
 
     spares: SpareProcessPool | None = None  # created on first use
     early: EarlyBootDaemons | None = None  # daemons that lowsuper-init started before the master
@@ -104,7 +108,7 @@ class DaemonStarter:
         return self._inputs
 
     def configure(self, spec: MasterSpec) -> None:
-        """Apply a configuration to the spare processes."""
+        """Apply a configuration to the spares, and forget the checksums of removed daemons."""
         states = self._context.supervisor.states
         self.envfiles = {name: each for name, each in self.envfiles.items() if name in states}
         # Only `quick_restart` or a dependent earns a daemon a spare before its first restart.
@@ -119,10 +123,11 @@ class DaemonStarter:
         opened: list[int] = []
         try:
             if self._preparer.networks is not None:
+                # This raises if one of the daemon's published ports cannot be bound.
                 self._preparer.networks.forwarders.before_start(spec)
             start = self._prepare_run(spec, run, opened)
             if self._preparer.directories is not None:
-                self._preparer.directories.hold(spec)
+                self._preparer.directories.hold(spec)  # for the probes and commands of this run
             child, leaf = self._spawn(spec, run, start)
         except OSError as error:
             if self._context.monitor is not None:
@@ -132,7 +137,7 @@ class DaemonStarter:
         finally:
             for fd in opened:
                 os.close(fd)
-        self._loop.yield_cpu()
+        self._loop.yield_cpu()  # the child may be waiting for this CPU
         try:
             self._track(spec, run, start, child, leaf)
         except Exception:
@@ -156,7 +161,7 @@ class DaemonStarter:
         reads_files = bool(spec.envfile or spec.expand_file)  # so a cached plan may be outdated
         self.envfiles.pop(spec.name, None)
         if reads_files:
-            self.envfiles[spec.name] = self._checksum_envfiles(spec)
+            self.envfiles[spec.name] = self._checksum_envfiles(spec)  # see `find_changed_envfiles`
         start = self._preparer.prepare(spec, output, refresh=reads_files)
         # Probes get this plan, without the descriptors that are added below for this start only.
         self._preparer.started[spec.name] = start.plan
@@ -196,13 +201,15 @@ class DaemonStarter:
     ) -> tuple[ChildProcess, LeafCgroup | None]:
         """Return a run's process and cgroup, using an early-boot or spare process if possible."""
         existing = None if self.early is None else self.early.take(start)
+        # A daemon has a `generation` only if it keeps an earlier configuration of the master. It is
+        # then started from that one's directory, whereas spares are forked in the present one.
         if existing is None and self.spares is not None and spec.generation is None:
             existing = self.spares.take(start)
         # The previous run is dropped in any case, but an existing process brings its own cgroup.
         previous_leaf = self._table.retire(spec, takes_leaf=existing is None)
         if existing is not None:
             return existing
-        until = 0
+        until = 0  # no kill deadline
         if spec.legion is not None and self._context.legions is not None:
             # The daemon is killed when the lease expires, even if the master has failed by then.
             until = self._context.legions.lease_expiry(spec.legion)
@@ -223,6 +230,7 @@ class DaemonStarter:
         child: ChildProcess,
         leaf: LeafCgroup | None,
     ) -> None:
+        """Begin to watch a spawned process, as the run of a smart or a plain daemon."""
         if start.survives:
             self._get_smart().track(spec, run, start, child, leaf)
             return
@@ -249,7 +257,7 @@ class DaemonStarter:
         daemon_run = DaemonRun(
             self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
         )
-        post.run = daemon_run
+        post.run = daemon_run  # each needs the other, so this cannot be an argument
         self._table.current[daemon_run.name] = daemon_run
         self._context.children.watch(child.pid, daemon_run.on_exit)
         return daemon_run
@@ -258,7 +266,7 @@ class DaemonStarter:
         """Request a spare process for the next run, if useful: see `core.daemon.spare_policy`."""
         if self.spares is None:
             if run == 1 and not self._wants_spares:
-                return  # the common case; avoids the import
+                return  # the first run of an ordinary daemon earns no spare; this avoids the import
             from lowsuper.process.spare import SpareProcessPool
 
             self.spares = SpareProcessPool(
@@ -279,6 +287,7 @@ class DaemonStarter:
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
         """Track a plain daemon that was running before a re-exec."""
+        # In the saved state, "lives" are the runs, and "rung" is the type of kill domain.
         saved_run = saved["lives"].get(spec.name)
         if saved_run is None:
             return
@@ -345,6 +354,7 @@ class DaemonStarter:
         running = [x for x in specs.values() if x.listen and isinstance(states[x.name], Up)]
         if not running:
             return
+        # These are the sockets that only daemons hold, each with the names of its holders.
         withheld = self._preparer.listen_sockets.find_withheld(running)
         if not withheld:
             return
@@ -371,6 +381,7 @@ class DaemonStarter:
                 self._context.activation.release(fd)
 
         self._preparer.repair_sockets(spec, before_close)
+        # The master may still hold a socket of an earlier configuration that blocks a new address.
         if conflicting := self._preparer.listen_sockets.find_conflicting(spec):
             self._displace_sockets(spec, conflicting)
 
