@@ -729,6 +729,7 @@ class Supervisor:
             case CancelLoad():
                 effects.cancel_load()
             case RestoreConfig():
+                # This only creates a generator, which `process_events` runs before other events.
                 self._activation = self._restore_previous_config()
             case WritePidfiles(dropped=dropped):
                 effects.write_pidfiles(self.spec, dropped)

@@ -399,10 +399,11 @@ class _UdpElectionStep(AnnounceStep):
             candidates.append((config.valor, config.uuid))
         # A node that returns from a partition is a candidate until it learns of this lord.
         may_yield = not (config.nopreempt and node.state == LORD)
-        # A member that uses binding votes may decline to stand, even if this node has no quorum.
-        has_wishes = all(m.wish for m in members)
+        all_support_binding = all(m.wish for m in members)  # only such nodes announce a wish
         for m in members:
-            may_decline = binding or (has_wishes and m.quorum > 1)
+            # A member with binding votes may decline to stand. It has them if its own configured
+            # quorum is above 1, even if this node's is not.
+            may_decline = binding or (all_support_binding and m.quorum > 1)
             is_challenger = may_yield and m.wish == m.uuid
             stands = not may_decline or m.lord or is_challenger
             if m.valor and stands:

@@ -273,13 +273,13 @@ class StartPreparer:
     def _build_and_cache(
         self, spec: DaemonSpec, output: OutputPlan, identity: UserIdentity | None, resolver: str
     ) -> PreparedStart:
-        """Build a daemon's start, and store it in the cache."""
+        """Build a daemon's start, and cache it with the arguments for which it is valid."""
         master = self._context.spec
         is_smart = spec.pidfile is not None
         if spec.generation is not None:
             # The daemon keeps what it has inherited from an earlier configuration of the master.
             master = master_of(spec, master)
-            spec = self._exec_context.complete(spec, spec.generation)
+            spec = self._exec_context.complete(spec, spec.generation)  # its umask and directory
         domain_type, role = self._context.domains.choose_type(spec, master)
         inherits_stdin = spec.stdin is True or master.daemons_honour_stdin
         stdin = 0 if inherits_stdin else self._context.null_fd
@@ -395,7 +395,7 @@ class StartPreparer:
                 lambda: context.supervisor.specs,
                 self._users.find,
                 context.log_line,
-                lambda: context.watcher,
+                lambda: context.watcher,  # reading this property creates the inotify instance
                 lambda: context.supervisor.table.states,
             )
         return self._sockets
