@@ -8,7 +8,6 @@ from time import monotonic, sleep
 
 from lowsuper.client.connection import PROGRESS_INTERVAL, ClientError, WaitTimeoutError
 from lowsuper.client.daemon import as_status
-from lowsuper.core.base.aliases import is_alias_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -496,6 +495,8 @@ def _start_error(
 
 def _describe_service(master: MasterClient, daemon: Daemon) -> str:
     """Say whether a process from before the failed start is still serving; "" if there was none."""
+    from lowsuper.core.base.aliases import is_alias_of  # only a failure needs it
+
     others = master.status().values()
     old = [x for x in others if is_alias_of(x.name, daemon.name) and x.is_active and x.ready]
     family = name_set(daemon.name)
