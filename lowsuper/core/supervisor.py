@@ -162,7 +162,7 @@ class Supervisor:
         self._state_change_queued = False  # a DaemonStateChanged event is queued
         self._changed: set[str] | None = set()  # the `names` of that event; None: any daemon
         self.handled = 0  # total number of events taken from `_queue`; follow-ups do not count
-        self.posted = 0  # total number of events queued by `post` and `post_daemon`
+        self.posted = 0  # events queued so far; the main loop sees from it that a new one has come
         self.master = master.MasterState()
         self.evidence = Evidence()
         self.unforwarded: set[str] = set()  # the connectors whose pasta carries the TCP ports
@@ -306,7 +306,10 @@ class Supervisor:
         """Move daemons to the current configuration, unless they are pinned or need a restart."""
         pinned = self.master.deployment.pinned
         for name in names:
-            if name in self.table.specs and name not in pinned and self.table.refresh(name):
+            if name not in self.table.specs or name in pinned:
+                continue
+            affects_current_run = self.table.refresh(name)
+            if affects_current_run:
                 self._followups.append((name, PolicyChanged()))
 
     def _outlasts_reload(self, name: str) -> bool:

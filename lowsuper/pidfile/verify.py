@@ -252,7 +252,7 @@ def _name_of(program: ExpectedProgram | None) -> str:
     """Return a program's script or executable path for use in messages."""
     if program is None:
         return ""
-    if program.script in ("", NO_SCRIPT):
+    if program.script in ("", NO_SCRIPT):  # it needs none, or its command is too vague to tell
         return _sanitize(program.path)
     return _sanitize(program.script_path or program.script)
 
