@@ -196,7 +196,7 @@ def open_tree(
         raise UnsupportedError(f"cgroup v2: cannot open {parent}: {error.strerror}") from error
     base_fd = -1
     try:
-        base_fd = _lock_directory(path.rpartition("/")[2], parent_fd, timeout, lock)
+        base_fd = lock_directory(path.rpartition("/")[2], parent_fd, timeout, lock)
         tree = CgroupTree(path, parent_fd, base_fd)
     except OSError as error:
         if base_fd >= 0:
@@ -215,7 +215,7 @@ def open_tree(
     return tree
 
 
-def _lock_directory(name: str, parent_fd: int, timeout: float, lock: Callable[[int], None]) -> int:
+def lock_directory(name: str, parent_fd: int, timeout: float, lock: Callable[[int], None]) -> int:
     """Create and lock a directory; return its descriptor, which the caller closes.
 
     Raises:
@@ -275,7 +275,7 @@ def _remove_abandoned(parent: str, name: str) -> None:
         fds.append(os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
         if is_populated(fds[1]):
             return  # its next master may be starting
-        # A starting master tolerates this brief lock; see `_lock_directory`.
+        # A starting master tolerates this brief lock; see `lock_directory`.
         locks.try_lock_idle(fds[1])
         remove_cgroup(name, fds[0], MAX_DEPTH)
     except OSError:

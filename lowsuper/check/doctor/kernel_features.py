@@ -25,10 +25,11 @@ from errno import (
 from functools import partial
 
 from lowsuper.cgroup import paths
+from lowsuper.cgroup.tree import LOCK_TIMEOUT, lock_directory
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
-from lowsuper.linux import native, proc, unix
+from lowsuper.linux import locks, native, proc, unix
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.pidfd import exit_info, open_pidfd
@@ -425,11 +426,13 @@ _CGROUP_ADVICE = {
 
 def _try_child_cgroup(path: str) -> str:
     """Test CLONE_INTO_CGROUP and cgroup.kill on a temporary child cgroup."""
-    directory = f"{path}/lowsuper-doctor-{os.getpid()}"
+    name = f"{paths.PREFIX}doctor-{os.urandom(4).hex()}"  # PIDs repeat in other namespaces
+    directory = f"{path}/{name}"
     with kernel_errors("mkdir", directory):
-        os.mkdir(directory)
+        parent_fd = os.open(path, paths.READ_DIRECTORY)
+        # A starting master removes every empty cgroup with this prefix that is not locked.
+        directory_fd = lock_directory(name, parent_fd, LOCK_TIMEOUT, locks.try_lock)
     try:
-        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         # Test CLONE_INTO_CGROUP first, because it can fail after cgroup.kill.
         can_clone_into = Spawner().probe_into_cgroup(directory_fd)
         fd = os.open("cgroup.kill", os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory_fd)

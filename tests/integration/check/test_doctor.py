@@ -186,6 +186,34 @@ def test_doctor_cleans_up(usual):
     assert not [name for name in names if name.startswith("lowsuper-doctor")]
 
 
+SWEPT_DOCTOR = """
+import os
+from lowsuper.cgroup.tree import sweep_unlocked
+from lowsuper.check.doctor import kernel_features as features
+
+def make_and_sweep(*arguments, mkdir=os.mkdir, **options):
+    os.mkdir = mkdir
+    mkdir(*arguments, **options)
+    sweep_unlocked("none")
+
+def sweep_and_probe(spawner, fd, probe=features.Spawner.probe_into_cgroup):
+    sweep_unlocked("none")
+    return probe(spawner, fd)
+
+os.mkdir = make_and_sweep
+features.Spawner.probe_into_cgroup = sweep_and_probe
+print(next(features.probe_domains([])).state)
+"""
+
+
+@needs_root
+def test_starting_master_does_not_disturb_the_probe_of_cgroups():
+    need(has_cgroups(), "cgroup v2 that can be written")
+    with private_cgroup() as prefix:
+        state = subprocess.check_output([*prefix, sys.executable, "-c", SWEPT_DOCTOR], text=True)
+    assert state == "ok\n"
+
+
 @needs_root
 @pytest.mark.parametrize("errno", [ENOSYS, EPERM])
 def test_refused_clone3_has_a_fallback(errno):

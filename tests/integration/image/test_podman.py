@@ -102,7 +102,7 @@ def is_known_difference(line: str) -> bool:
 def test_process_sees_the_same_as_under_podman(host, image):
     config = IMAGES[image]
     host.build(files={"/report": REPORT, "/tmp/shipped": "", "/run/shipped": ""}, **config)
-    cgroup = f"lowsuper-test-podman-{os.getpid()}"
+    cgroup = f"test-podman-{os.getpid()}"
     options = (
         f"--rm --name app --network host --cgroups no-conmon --cgroup-parent /{cgroup}"
         " --ulimit nofile=1024 --ulimit nproc=1024 --volume /run/out:/out"

@@ -391,7 +391,7 @@ def test_master_starts_once_descriptors_are_available(start):
 @pytest.fixture
 def pids_group():
     """A cgroup with the controller pids, of either version."""
-    path = (find_v1("pids") or own_cgroup()) / f"lowsuper-init-{os.getpid()}"
+    path = (find_v1("pids") or own_cgroup()) / f"test-init-{os.getpid()}"
     path.mkdir()
     try:
         need((path / "pids.max").exists(), "the cgroup controller pids")

@@ -137,7 +137,7 @@ def test_limit_of_processes_is_reported_and_survived(masters):
     """The master runs in a cgroup at its pids limit; the limit is then lifted."""
     base = pids_cgroup()
     need(base is not None, "the pids controller")
-    path = base / f"lowsuper-test-pids-{os.getpid()}"
+    path = base / f"test-pids-{os.getpid()}"
     path.mkdir()
     try:
         master = masters.launch(
