@@ -16,6 +16,7 @@ import pytest
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native, pidfd
+from lowsuper.linux.files import closing_fd
 from lowsuper.process import spawn
 from lowsuper.process.guard import (
     MAX_DOMAINS,
@@ -345,20 +346,22 @@ def test_orphaned_guard_honors_deadlines_of_the_next_master(
     helper, instance, plain_spawner, still, noted
 ):
     with Domain(plain_spawner, instance / "smart/db.1", still) as domain:
-        first = later(0.3)
+        first = later(2.5)  # must not expire before the guard's master has been killed
+        second = first + 2 * SECOND
         assert publish_deadline(domain.kill_fd, first)
         guard = leave_guard(helper, instance, domain.kill_fd, deadline=first, noted=noted)
-        assert publish_deadline(domain.kill_fd, later(2))
-        if noted:
-            assert not poll_fd(domain.pidfd, timeout_ms=400)
-            assert publish_deadline(domain.kill_fd, 0)
-            wait_for(guard)
-            assert domain.is_alive()
-        else:
-            # The existing content is from an earlier master; the current master could not write.
-            domain.expect_killed()
-            assert later(0) < first + SECOND // 3
-        os.close(guard)
+        with closing_fd(guard):
+            assert publish_deadline(domain.kill_fd, second)
+            if noted:
+                until_first_ms = max(0, first - later(0)) // 1_000_000
+                assert not poll_fd(domain.pidfd, timeout_ms=until_first_ms + 200)
+                assert publish_deadline(domain.kill_fd, 0)
+                wait_for(guard)
+                assert domain.is_alive()
+            else:
+                # The attribute is from an earlier master; the guard's own master could not write.
+                domain.expect_killed()
+                assert later(0) < second
 
 
 def test_guard_that_waits_for_a_deadline_does_not_keep_the_next_master_waiting(
