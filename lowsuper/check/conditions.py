@@ -67,6 +67,7 @@ class StartConditions:
         self.untrusted = exposure.pack_for_daemons(spec)
         self.is_master = False  # the privileges and environment of this process are the master's
         self.settled: Collection[str] = ()  # dependencies that will not run again before a start
+        self.in_old_release: Collection[str] = ()  # daemons whose directory nothing builds again
         self.in_use: Collection[str] = ()  # volumes that no start will create again
         self.hook_repair = self.outer_repair = ""  # the latter is that of the hooks outside a jail
         self.user: UserIdentity | None = None  # of the `uid` and `gid` options

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -172,6 +173,22 @@ def test_restart_spares_a_daemon_that_cannot_start_again(masters, arguments):
         before = serving(client)
         (masters.directory / "v1/app").unlink()
         assert (run(masters, "restart", *arguments)[0], serving(client)) == (1, before)
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("is_deleted", [True, False])
+@pytest.mark.parametrize("arguments", [["web"], ["db"]], ids=str)
+def test_restart_in_the_old_release_needs_its_directory(masters, arguments, is_deleted):
+    migrate = "[daemon:migrate]\ntype = oneshot\nrestart = never\nrelease = current\n"
+    migrate += "command = test $V = v1\nenvfile = env\n"
+    with start(masters, f"{migrate}{WEB}requires = migrate db\n[daemon:db]\n{SLEEP}") as client:
+        switch(masters, "v2", GOOD)
+        apply_badly(masters)
+        before = serving(client)
+        if is_deleted:
+            shutil.rmtree(masters.directory / "v1")
+        assert run(masters, "restart", *arguments)[0] == int(is_deleted)
+        assert (serving(client) == before) == is_deleted
 
 
 @pytest.mark.parametrize(("keys", "code"), [("log_maxsize = 1M", 0), ("", 1)])
