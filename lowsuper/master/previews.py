@@ -76,16 +76,26 @@ class Previews:
         """Return a function that finds the `problems` of `stopped`, and `warnings` for `names`."""
         supervisor = self._supervisor
         create = self._reloader.prepare_check(supervisor.specs, supervisor.states, applies=True)
+        in_old_release = self._find_in_old_release(stopped)
 
         def check() -> dict[str, list[str]]:
             warnings = _list_unapplied(
                 supervisor.spec, [*index_of(supervisor.spec).select(names), *stopped]
             )
-            errors = create().check_restart(supervisor.spec, names, stopped) if stopped else []
+            errors = []
+            if stopped:
+                errors = create().check_restart(supervisor.spec, names, stopped, in_old_release)
             errors = errors and problems.deduplicate(errors, stopped)
             return {"problems": list(map(format_problem, errors)), "warnings": warnings}
 
         return check
+
+    def _find_in_old_release(self, daemons: list[DaemonSpec]) -> set[str]:
+        """Return those of the daemons that a failed oneshot has left in an earlier `release`."""
+        if not self._supervisor.master.failed_oneshots:
+            return set()
+        current = index_of(self._supervisor.spec).by_name
+        return {x.name for x in daemons if x.release and x.chdir != current[x.name].chdir}
 
     def check_files(self) -> Callable[[], dict[str, object]] | None:
         """Return a function that finds the changed `envfiles` and `directories`, if any can be."""

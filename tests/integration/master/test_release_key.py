@@ -191,6 +191,17 @@ def test_restart_in_the_old_release_needs_its_directory(masters, arguments, is_d
         assert (serving(client) == before) == is_deleted
 
 
+@pytest.mark.slow
+def test_oneshot_may_rebuild_the_release_of_a_reverted_daemon(masters):
+    build = "[daemon:build]\ntype = oneshot\ncommand = test -e v1 || mv saved v1\n"
+    with start(masters, f"{build}{WEB}requires = build\n") as client:
+        switch(masters, "v2", BAD)
+        apply_badly(masters)
+        (masters.directory / "v1").rename(masters.directory / "saved")
+        assert run(masters, "restart", "build", "web")[0] == 0
+        assert client.status("web")["web"].ready
+
+
 @pytest.mark.parametrize(("keys", "code"), [("log_maxsize = 1M", 0), ("", 1)])
 def test_restart_needs_the_directory_of_a_log_unless_it_is_rotated(masters, keys, code):
     (logs := masters.directory / "logs").mkdir()
