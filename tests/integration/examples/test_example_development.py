@@ -37,3 +37,20 @@ def test_second_checkout_never_migrates_the_database_of_the_first(open_masters):
     with Shell(open_masters.directory) as shell:
         for step in steps:
             shell.check(step)
+
+
+@pytest.mark.slow
+@needs_root
+@pytest.mark.parametrize("existing", [".data", ".data/new/base"])
+def test_user_starts_with_an_empty_directory_or_after_an_interrupted_initdb(open_masters, existing):
+    find_program("pg_isready")
+    as_user = "LOWSUPER_RUNTIME_DIR=$PWD/run setpriv --reuid nobody --regid nogroup --clear-groups"
+    steps = (
+        Step("mkdir project && cd project && lowsuper example development >lowsuper.ini"),
+        Step(f"touch app.py worker.py schema.sql && mkdir -p {existing} && chmod 755 .data"),
+        Step("chown -R nobody ."),
+        Step(f"{as_user} lowsuper run -q --only migrate -- true"),
+    )
+    with Shell(open_masters.directory) as shell:
+        for step in steps:
+            shell.check(step)
