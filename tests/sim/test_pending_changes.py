@@ -182,3 +182,20 @@ def test_reload_before_the_pidfile_appears_does_not_hide_a_change():
     world.apply(after)
     world.run(40 * SECOND)
     assert pids(world) == [world.state("s").pid] != first
+
+
+@pytest.mark.parametrize(
+    ("new", "delay", "runs"),
+    [(Behaviour(exec_after=None), 1, 3), (Behaviour(), 10, 3), (Behaviour(), 40, 2)],
+    ids=["starting", "draining", "finished"],
+)
+def test_same_apply_deploys_again_until_the_old_process_has_exited(new, delay, runs):
+    web = daemon("web", overlap=True, stop_timeout=60 * SECOND)
+    changed = config(web.replace(nice=1))
+    world = boot(web, web=[SLOW, new, Behaviour()])
+    world.apply(changed)
+    world.run(delay * SECOND)
+    world.apply(changed)
+    world.run(60 * SECOND)
+    assert list(world.supervisor.states) == ["web"]
+    assert world.state("web").run == runs

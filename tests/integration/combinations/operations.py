@@ -143,7 +143,14 @@ def apply_busy_address(bed, checker, targets):
     holder = socket.create_server(("127.0.0.1", 0))
     bed.repairs.append(holder.close)
     bed.options["metrics"] = f"127.0.0.1:{holder.getsockname()[1]}"
+    checker.permit_restart(filter(_has_unfinished_overlap, targets), overlap=True)
     _load(bed, "apply", [])
+
+
+def _has_unfinished_overlap(subject: Subject) -> bool:
+    """Return whether a changed daemon has an old process, so that `apply` deploys it again."""
+    is_changed = subject.has("overlap") and subject.revision > 0
+    return is_changed and any(run.pid for run in subject.runs[:-1])
 
 
 @operation(6)
