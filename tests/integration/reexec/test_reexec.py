@@ -207,10 +207,11 @@ log_maxsize = 100M
     assert len(lines["inner"]) == len(lines["smart"]) == 1
     assert len(master.find_events("DaemonStarted", name="asked")) == len(asked) + 1
     started = re.findall(r"crash: started, pid (\d+)", master.text)
-    assert lines["crash"] in (started, started[:-1])  # the stop may precede the last run's line
-    assert len(started) in (crashes, crashes + 1)  # it may have been about to start again
     ended = re.findall(r"crash: pid (\d+) (?:exited with 3|was killed)", master.text)
-    assert started == ended
+    # The stop may precede the last run's own line, or the report of its start, or both.
+    assert lines["crash"] in (ended, ended[:-1])
+    assert started in (ended, ended[:-1])
+    assert len(ended) in (crashes, crashes + 1)  # it may have been about to start again
     written = (masters.directory / "chatty").read_text().split()
     assert written == [str(number) for number in range(len(written))]
 
