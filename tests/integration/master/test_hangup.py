@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.control import Client, socket_of
+from tests.support.control import Client, socket_of, wait_listening
 from tests.support.masters import RUNTIME, Master, quote, send, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
@@ -39,8 +39,8 @@ def hang_up(masters, line, *, resumes=False):
             terminal.expect("Stopped")
             terminal.type("bg; echo re''sumed\n")
             terminal.expect("resumed")
-            with Client(socket_of(masters)) as client:  # the master has handled SIGCONT
-                client.daemon("web")
+            with Client(wait_listening(socket_of(masters))) as client:
+                client.daemon("web")  # the master has handled SIGCONT
     finally:
         terminal.close()
     return pid
@@ -56,7 +56,7 @@ def test_master_in_the_foreground_stops_gracefully(masters, line):
 def test_other_masters_carry_on_and_still_reload(masters, line, resumes):
     pid, runs = hang_up(masters, line, resumes=resumes), masters.directory / "runs"
     try:
-        with Client(socket_of(masters)) as client:
+        with Client(wait_listening(socket_of(masters))) as client:
             client.done("start", "late")
             wait_until(lambda: client.daemon("late")["state"] == "done")
             assert (client.daemon("web")["run"], runs.read_text()) == (1, "started\n")
