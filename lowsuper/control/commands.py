@@ -305,6 +305,7 @@ class CommandHandler:
 
     def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Shut the master down, or report the progress of a shutdown."""
+        connection.outlasts_loop = True  # the master may finish before this job's next turn
         if not request.watch:
             command = "kill" if request.kill else "shutdown"
             self._context.post(connection, command)

@@ -130,7 +130,7 @@ class EventStream:
         """Yield future events for the daemons in `names`, or all events if it is empty."""
         position = self._count
         self._subscribers.add(connection)
-        connection.is_subscribed = True
+        connection.outlasts_loop = True
         try:
             yield success_response(**timestamp_fields(monotonic_ns()))
             while True:
@@ -148,7 +148,7 @@ class EventStream:
                     yield event.render() if not names or event.name in names else b""
         finally:
             self._subscribers.discard(connection)
-            connection.is_subscribed = False
+            connection.outlasts_loop = False
 
 
 def serialize_event(note: LogEvent, at: Ns) -> bytes:

@@ -112,12 +112,12 @@ class ClientConnection:
         "is_held",
         "is_parked",
         "is_queued",
-        "is_subscribed",
         "is_woken",
         "job",
         "line",
         "mask",
         "out",
+        "outlasts_loop",
         "peer",
         "pending",
         "rules",
@@ -144,7 +144,7 @@ class ClientConnection:
         self.is_held = False  # the job has yielded HOLD
         self.is_woken = False  # `wake` was called while the job was not suspended
         self.is_queued = False  # the job is in the run queue or deferred
-        self.is_subscribed = False  # the job streams events or reports, which `close` delivers
+        self.outlasts_loop = False  # `close` delivers what the job still has to send
         self.is_closing = False  # close the connection when all output is sent
         self.mask = READ
 
@@ -271,7 +271,7 @@ class ControlServer:
         with suppress(OSError):  # closing the socket also unregisters it
             self._epoll.unregister(connection.fd)
         connection.job = None  # finalizes the generator, which releases its resources
-        connection.is_parked = connection.is_subscribed = False
+        connection.is_parked = connection.outlasts_loop = False
         discard.close_connection(connection.socket)
         uid = connection.peer.uid
         self._users[uid] -= 1
@@ -282,7 +282,7 @@ class ControlServer:
         """Send pending output and events without blocking, then close all connections."""
         for connection in list(self._connections.values()):
             self._write(connection)
-            while connection.is_subscribed and not (connection.is_parked or connection.out):
+            while connection.outlasts_loop and not (connection.is_parked or connection.out):
                 self._attempt(self._advance_job, connection)
             self.drop(connection)
         self._loop.unwatch(self._epoll.fileno())
@@ -490,7 +490,7 @@ class ControlServer:
 
     def _finish_job(self, connection: ClientConnection) -> None:
         connection.job = connection.pending = None
-        connection.is_subscribed = False
+        connection.outlasts_loop = False
         if not self._write(connection):
             return
         self._read_requests(connection)

@@ -146,7 +146,6 @@ class WaitingClients:
         A stop that needs SIGKILL, which `losses` records, is reported without delay.
         """
         self._watchers.add(connection)
-        connection.is_subscribed = True
         since = monotonic_ns()
         last = 0
         reported = list[str]()

@@ -316,6 +316,18 @@ def test_single_daemon_pattern_fails_without_daemons(verb):
     site.close()
 
 
+@pytest.mark.parametrize("kill", [False, True])
+def test_shutdown_is_confirmed_even_if_the_loop_ends_first(kill):
+    site = ServerHarness(1)
+    site.stage.is_drained = False  # as if the last events had exceeded the time budget
+    with site.connect() as client:
+        client.send(json.dumps({"do": "shutdown", "kill": kill}).encode() + b"\n")
+        while not site.stage.posted:
+            site.turn()
+        site.close()
+        assert [json.loads(line)["ok"] for line in read(client).splitlines()] == [True]
+
+
 def test_every_request_gets_a_response(site):
     """Each line of arbitrary bytes gets one response, and the server survives."""
     import random
