@@ -305,7 +305,8 @@ class CommandHandler:
 
     def shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Shut the master down, or report the progress of a shutdown."""
-        connection.outlasts_loop = True  # the master may finish before this job's next turn
+        # The loop may end before this job's next turn. A waiting client expects only end of file.
+        connection.outlasts_loop = not request.wait
         if not request.watch:
             command = "kill" if request.kill else "shutdown"
             self._context.post(connection, command)

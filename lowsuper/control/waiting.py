@@ -146,6 +146,7 @@ class WaitingClients:
         A stop that needs SIGKILL, which `losses` records, is reported without delay.
         """
         self._watchers.add(connection)
+        connection.outlasts_loop = True
         since = monotonic_ns()
         last = 0
         reported = list[str]()

@@ -316,16 +316,16 @@ def test_single_daemon_pattern_fails_without_daemons(verb):
     site.close()
 
 
-@pytest.mark.parametrize("kill", [False, True])
-def test_shutdown_is_confirmed_even_if_the_loop_ends_first(kill):
+@pytest.mark.parametrize(("wait", "responses"), [(False, [True]), (True, [])])
+def test_shutdown_is_confirmed_even_if_the_loop_ends_first(wait, responses):
     site = ServerHarness(1)
     site.stage.is_drained = False  # as if the last events had exceeded the time budget
     with site.connect() as client:
-        client.send(json.dumps({"do": "shutdown", "kill": kill}).encode() + b"\n")
+        client.send(json.dumps({"do": "shutdown", "wait": wait}).encode() + b"\n")
         while not site.stage.posted:
             site.turn()
         site.close()
-        assert [json.loads(line)["ok"] for line in read(client).splitlines()] == [True]
+        assert [json.loads(line)["ok"] for line in read(client).splitlines()] == responses
 
 
 def test_every_request_gets_a_response(site):
