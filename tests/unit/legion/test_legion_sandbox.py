@@ -49,10 +49,8 @@ def test_only_listed_system_calls_are_allowed(machine, threads):
     numbers = NUMBERS[machine]
     names = (sandbox._CALLS + (sandbox._CLIENT_CALLS if threads else "")).split()
     allowed = {numbers[name] for name in names if name in numbers}
-    partly = {
-        *(numbers[name] for name in ("mmap", "mprotect")),
-        *((numbers[name] for name in ("openat", "clone", "clone3")) if threads else ()),
-    }
+    checked = ("mmap", "mprotect", *(("open", "openat", "clone", "clone3") if threads else ()))
+    partly = {numbers[name] for name in checked if name in numbers}
     for number in {*range(600)} - partly:
         answer = run(code, ARCH[machine], number)
         assert answer == (ALLOW if number in allowed else FAIL | EPERM), number
@@ -76,6 +74,13 @@ def test_calls_that_depend_on_an_argument(machine):
     assert run_filter(machine, "clone", 17, threads=True) == FAIL | EPERM
     assert run_filter(machine, "clone3", threads=True) == FAIL | ENOSYS
     assert run_filter(machine, "clone", 0x3D0F00) == FAIL | EPERM
+
+
+def test_resolver_of_musl_may_read_files_with_open():
+    assert run_filter(X86, "open", 0, 0o2000000, threads=True) == ALLOW
+    assert run_filter(X86, "open", 0, 0o2000000) == FAIL | EPERM
+    for flags in (1, 2, 0o101):
+        assert run_filter(X86, "open", 0, flags, threads=True) == FAIL | EPERM
 
 
 def test_other_architecture_has_no_list():
