@@ -35,6 +35,7 @@ RELEASES = {
     "0.6.0": "9f2e0f3f",
     "1.0.0": "61bbb510",
     "1.1.0": "d54c4468",
+    "1.2.0": "e07dbf8f",
 }
 """The commit of each supported release, oldest first."""
 
