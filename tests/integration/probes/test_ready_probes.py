@@ -24,6 +24,7 @@ from tests.support.masters import (
     status_of,
     wait_file,
     wait_gone,
+    wait_text,
 )
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -149,6 +150,29 @@ def test_command(masters, puppet):
     expect_ready(master)
     wait_until(lambda: len(master.family()) == 1, "a probe is left", master=master)
     expect_idle(master)
+
+
+def test_ready_every_changes_during_a_start_and_survives_a_reexec(masters, tmp_path):
+    attempts = tmp_path / "attempts"
+    text = "[daemon:web]\ncommand = sleep 1000\nready = exec:echo >>attempts; test -e flag\n"
+    many = r"\n{30}"  # the default backoff needs longer for these than a test waits
+    master = masters.begin(f"{text}ready_every = 1h\n")
+    master.wait_started("web")
+    wait_text(attempts, r"\n")
+
+    masters.write(f"{text}ready_every = 10ms\n")
+    with Client(socket_of(masters)) as client:
+        assert client.ask("apply")["ok"]
+    wait_text(attempts, many)
+
+    with Client(socket_of(masters)) as client:
+        assert client.ask("reexec")["ok"]
+    attempts.write_text("")
+    wait_text(attempts, many)
+
+    (tmp_path / "flag").touch()
+    expect_ready(master, "web")
+    assert len(master.find_events("DaemonStarted")) == 1
 
 
 @needs_root

@@ -18,10 +18,10 @@ BACKOFF = [each * MS for each in (20, 40, 80, 160, 320, 640, 1000, 1000)]
 class ClosedPort:
     """Stands in for the event loop, the network namespace and the socket of a probe."""
 
-    def __init__(self, kind, *, starting=1, errno=ECONNREFUSED):
+    def __init__(self, kind, *, starting=1, errno=ECONNREFUSED, pause=None):
         self.time = 0
         self.errno = errno
-        runner = ProbeRunner(self, "web", 1, lambda *_: None, starting=range(starting))
+        runner = ProbeRunner(self, "web", 1, lambda *_: None, starting=range(starting), pause=pause)
         target = "//127.0.0.1:80/" if kind == "http" else "127.0.0.1:80"
         worker = object() if kind == "http" else None
         TcpProbe(runner, self, self, target, conflicts=None, http_worker=worker)
@@ -72,3 +72,13 @@ def test_refusals_do_not_postpone_the_backoff_of_other_failures():
     port.intervals_until(2)
     port.errno = EHOSTUNREACH
     assert set(port.intervals_until(5)[1:]) == {SECOND}
+
+
+@pytest.mark.parametrize("kind", ["tcp", "http"])
+@pytest.mark.parametrize(
+    ("pause", "starting", "expected"),
+    [(50, 1, 50), (3000, 1, 3000), (50, 100, 200), (50, 2000, 1000), (3000, 2000, 3000)],
+)
+def test_ready_every_is_fixed_unless_many_daemons_are_starting(kind, pause, starting, expected):
+    port = ClosedPort(kind, starting=starting, pause=pause * MS)
+    assert set(port.intervals_until(90)) == {expected * MS}
