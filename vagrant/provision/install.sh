@@ -7,6 +7,9 @@ extras=legion,timers,yaml
 
 # Running masters import modules on demand, so a release is never overwritten. Each one is installed
 # in a new tree, $prefix-N, and $prefix is a symbolic link to the latest.
+#
+# After a power cut, a new file can have its name but no contents. Each step is therefore flushed
+# before the next relies on it: the tree, its stamp, the links, and then the removal of old trees.
 install_lowsuper() (
   ! command -v systemctl >/dev/null || mkdir -p /etc/lowsuper # may hold secrets: the caller's umask
   umask 022
@@ -21,7 +24,9 @@ install_lowsuper() (
     remove_tree "$tree" # left by an interrupted installation
     populate_tree
     report_extra_packages "$prefix" "$tree"
+    sync -f "$tree"
     printf '%s\n' "$digest" >"$tree/lowsuper-stamp"
+    sync "$tree/lowsuper-stamp" "$tree"
   fi
   package=$("$tree/bin/python" -I -c 'import lowsuper; print(lowsuper.__path__[0])')
   link_command /usr/local/bin/lowsuper "$tree/bin/lowsuper"
@@ -30,6 +35,7 @@ install_lowsuper() (
   # Upgrade running masters without restarting their daemons.
   /usr/local/bin/lowsuper reexec --all ||
     inform 'some masters still run the old release; restart them when convenient'
+  link_prefix
   remove_unused
   ! command -v systemctl >/dev/null || install_unit
   is_public "$python" || inform "warning: other users cannot run lowsuper, because they cannot run" \
@@ -40,7 +46,10 @@ install_lowsuper() (
 
 install_unit() {
   mkdir -p "$units"
-  install -m 644 "$root/vagrant/lowsuper@.service" "$units/"
+  # systemd takes an empty unit as masked, so the file must be complete before it gets its name.
+  install -m 644 "$root/vagrant/lowsuper@.service" "$units/.lowsuper@.service.new"
+  sync "$units/.lowsuper@.service.new"
+  rename_durably "$units/.lowsuper@.service.new" "$units/lowsuper@.service"
   reload_units
   inform "installed: $units/lowsuper@.service; lowsuper@web runs /etc/lowsuper/web.ini"
 }
@@ -169,8 +178,12 @@ link_shared() {
   inform 'installed: manual pages (man lowsuper) and completions for bash, zsh and fish'
 }
 
-# Remove the trees that no process has mapped, and point $prefix at the new one. Release 0.1.0 was
-# installed in $prefix itself, which must remain a directory while its masters run.
+# Release 0.1.0 was installed in $prefix itself, which must remain a directory while its masters run.
+link_prefix() {
+  if [ ! -d "$prefix" ] || [ -L "$prefix" ]; then replace_symlink "$prefix" "$tree"; fi
+}
+
+# Remove the trees that no process has mapped.
 remove_unused() {
   for old in $(list_trees); do
     if [ "$old" = "$tree" ]; then
@@ -181,12 +194,18 @@ remove_unused() {
       remove_tree "$old"
     fi
   done
-  if [ ! -d "$prefix" ] || [ -L "$prefix" ]; then replace_symlink "$prefix" "$tree"; fi
+  [ -e "$prefix" ] || link_prefix # it was a tree itself
 }
 
 # replace_symlink LINK TARGET: replace a link atomically.
 replace_symlink() {
   mkdir -p "${1%/*}"
   ln -sfn "$2" "$1.new"
-  mv -fT "$1.new" "$1"
+  rename_durably "$1.new" "$1"
+}
+
+# rename_durably OLD NEW
+rename_durably() {
+  mv -fT "$1" "$2"
+  sync "${2%/*}"
 }

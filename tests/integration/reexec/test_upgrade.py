@@ -13,7 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.masters import ROOT, RUNTIME, Master, kill_all, needs_root, wait_text
+from tests.support.masters import (
+    ROOT,
+    RUNTIME,
+    Master,
+    find_program,
+    kill_all,
+    needs_root,
+    wait_text,
+)
 from tests.support.releases import (
     RELEASES,
     Release,
@@ -63,10 +71,10 @@ def own_system(install_lock, own_mounts, tmp_path):
         subprocess.run(["umount", "--lazy", place], check=True)
 
 
-def install(wheels: Path) -> None:
+def install(wheels: Path, *prefix: str | Path) -> None:
     """Install with the script of this checkout, hiding all masters from its `reexec --all`."""
     run = subprocess.run(
-        ["sh", ROOT / "vagrant" / "provision.sh", "install"],
+        [*prefix, "sh", ROOT / "vagrant" / "provision.sh", "install"],
         env=os.environ
         | {RUNTIME: f"{wheels.parent}/.no-masters"}
         | {"LOWSUPER_WHEELS": str(wheels), "PYTHON": sys._base_executable, "PIP_COMPILE": "0"},
@@ -165,6 +173,34 @@ def test_installation_does_not_break_running_masters(
     assert PREFIX.readlink() == Path(f"{PREFIX}-3")
     assert INIT.resolve().is_relative_to(PREFIX.resolve())
     assert run_cli(tmp_path, "--version").startswith("lowsuper ")
+
+
+@pytest.mark.slow
+def test_installation_flushes_each_step_before_the_next_relies_on_it(tmp_path, own_system):
+    old = install_release(ROOT, Path(f"{PREFIX}-1")).directory
+    (old / "lowsuper-stamp").write_text("of another one\n")
+    PREFIX.symlink_to(old)
+    new = f"{PREFIX}-2"
+    units = "/usr/local/lib/systemd/system"
+    trace = tmp_path / "trace"
+    calls = "trace=syncfs,fsync,/^rename,/^unlink"
+    tracer = (find_program("strace"), "--seccomp-bpf", "-fy", "-e", calls, "-o", trace)
+    install(pack_wheels(tmp_path / "wheels"), *tracer)
+
+    lines = iter(trace.read_text().splitlines())
+    for step in (
+        rf"syncfs\(\d+<{new}>",
+        rf"fsync\(\d+<{new}/lowsuper-stamp>",
+        rf'rename.*"{COMMAND}"',
+        rf"fsync\(\d+<{COMMAND.parent}>",
+        rf'rename.*"{PREFIX}"',
+        rf"fsync\(\d+<{PREFIX.parent}>",
+        rf'unlink.*<{old}>, "lowsuper-stamp"',
+        rf"fsync\(\d+<{units}/",
+        rf'rename.*"{units}/lowsuper@.service"',
+        rf"fsync\(\d+<{units}>",
+    ):
+        assert any(re.search(step, line) for line in lines), f"missing or too early: {step}"
 
 
 @pytest.mark.slow
