@@ -83,6 +83,6 @@ def _runs_script(pid: int, argv: tuple[str, ...]) -> bool:
     if ends_with_exec(parse_command(command)):
         return True
     # Otherwise `sh -c` stays the parent of the server, or of a script that becomes the server.
-    children = proc.read_file(f"/proc/{pid}/task/{pid}/children").split()[:1]
+    children = proc.list_children(pid)[:1]
     lines = (proc.read_file(f"/proc/{child}/cmdline") for child in children)
     return any(split_shell(tuple(line.split("\0")))[0] for line in lines)
