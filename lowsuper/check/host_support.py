@@ -44,7 +44,7 @@ def check_prctl(spec: MasterSpec, found: Findings) -> None:
         origins.append(find_origin(spec, ("cap",), ""))
     if origins and capabilities.read_securebits() is None:
         for origin in origins:
-            found.fail(origin, NO_PRCTL, "install it, or remove this option")
+            found.fail(origin, NO_PRCTL, f"{capabilities.advise_on_prctl()}, or remove this option")
 
 
 def check_rlimits(daemon: DaemonSpec, found: Findings, repair: str) -> None:

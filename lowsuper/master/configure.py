@@ -59,7 +59,7 @@ class ConfigApplier:
             try:
                 _set_title(f"{spec.procname_prefix}{name}{spec.procname_append}")
             except ImportError:
-                self._context.log_line("warning: cannot set the title; install python-prctl")
+                self._context.log_line("warning: setting the title needs python-prctl and libcap")
 
     def configure_daemons(self, spec: MasterSpec) -> None:
         """Provide the users, sockets and images of a configuration and of earlier generations."""

@@ -309,7 +309,7 @@ def test_hidepid_is_reported(tmp_path):
         check=True,
         cwd=tmp_path,
     )
-    assert done.stdout.startswith("/proc degraded hidepid=")
+    assert done.stdout.startswith("/proc ok hidepid=")
 
 
 def test_features_requiring_root_are_reported(tmp_path):
