@@ -30,7 +30,7 @@ def reporting_variables(master: Client) -> Iterator[None]:
 
 
 def note_overridden(call: Invocation, master: Client) -> None:
-    """Name the variables of `include-env` that the latest diff or apply could not use."""
+    """Name the variables of .env files that the latest diff or apply could not use."""
     if call.has("quiet"):
         return
     for name, path in master.overridden_variables.items():

@@ -27,7 +27,8 @@ def add_used_variables(
         # The specification has these only in their expanded form.
         if option.name == "env" and not option.daemon:
             names.update(list_marked(option.value))
-    values = {name: environ.get(name) for name in names} | dict(config.variables)
+    inherited = {**config.included.exported, **environ}
+    values = {name: inherited.get(name) for name in names} | dict(config.variables)
     variables = (
         (name, UNSET if value is None else fingerprint(value))
         for name, value in values.items()

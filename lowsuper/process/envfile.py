@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 CALL = "envfile"
 MAX_BYTES = 256 * 1024
-_ON_A_SHARE = ", or copy it to a local directory if it is on a share that ignores this"
 EXPOSED = (
     "other users can replace the file, which sets the environment of a command with the prefix +; "
     "give it to root, in a directory that only root can modify"
@@ -176,11 +175,10 @@ def _read(fd: int, path: str, uid: int) -> bytes:
     status = os.fstat(fd)
     if status.st_uid not in (0, os.geteuid(), uid):
         advice = f"owned by untrusted uid {status.st_uid}; give it to root or to the daemon's user"
-        advice += _ON_A_SHARE
+        advice += safepath.ON_A_SHARE
         raise KernelError(CALL, EPERM, path, advice)
     if safepath.has_other_writers(fd, status, uid):
-        advice = "must not be writable by group or others; run chmod go-w on it" + _ON_A_SHARE
-        raise KernelError(CALL, EPERM, path, advice)
+        raise KernelError(CALL, EPERM, path, safepath.OTHER_WRITERS)
     if safepath.list_log_writers(fd) - {uid, os.geteuid()} and not _is_fixed(path):
         advice = "is a log with another user's output, in a path that other users can modify"
         raise KernelError(CALL, EPERM, path, advice)

@@ -1,0 +1,120 @@
+"""The `dotenv` directive: who gets the variables, and what an edit changes."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.control.describe_changes import describe_changes
+from lowsuper.core.reload.changes import compare
+from lowsuper.core.spec.fingerprints import find_ignored
+from lowsuper.process.plan import Environment, with_dotenv
+from tests.support.config_world import CWD, load_text, problems_of
+
+DOTENV = f"{CWD}/.env"
+HEAD = "[lowsuper]\nedition = 2\ndotenv = -.env\n"
+WEB = "[daemon:web]\ncommand = web\n"
+RELOAD = {"reload": "1"}
+
+
+def load(lines, dotenv="KEY=hunter2", **world):
+    return load_text(HEAD + lines, {DOTENV: dotenv}, **world)
+
+
+def values_of(holder):
+    return {each.name: each.value for each in holder.dotenv}
+
+
+def compare_files(lines, before, after):
+    old = load(lines, before)
+    return compare(old, {each.name: each for each in old.daemons}, load(lines, after))
+
+
+def test_settings_replicas_and_the_command_of_run_get_the_variables():
+    spec = load(f"{WEB}replicas = $(COUNT)", "COUNT=2\nKEY='$(a)%(b)'")
+    expected = {"COUNT": "2", "KEY": "$(a)%(b)"}
+    assert [values_of(each) for each in (spec, *spec.daemons)] == [expected] * 3
+    assert spec.notices == ()
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        f"{WEB}clean_env = true",
+        f"{WEB}image = docker://example/web",
+        f"{WEB}start = early",
+        f"namespace-image = docker://example/web\n{WEB}",
+    ],
+)
+def test_daemon_without_the_masters_environment_gets_nothing(lines):
+    (daemon,) = load(lines).daemons
+    assert "hunter2" not in repr(daemon)
+
+
+@pytest.mark.parametrize("directive", ["include-env = .env", "set-placeholder = dotenv=.env"])
+def test_other_lines_export_nothing(directive):
+    spec = load_text(f"[lowsuper]\nedition = 2\n{directive}\n{WEB}", {DOTENV: "KEY=hunter2"})
+    assert "hunter2" not in repr(spec)
+
+
+def test_name_stays_a_placeholder_in_edition_1():
+    spec = load_text("[uwsgi]\ndotenv = .env\nattach-daemon = web %(dotenv)", {DOTENV: "A=1"})
+    assert (spec.daemons[0].command.text, spec.dotenv, spec.notices) == ("web .env", (), ())
+
+
+def test_later_file_wins_but_include_env_adds_no_name():
+    files = {DOTENV: "A=1\nB=1", f"{CWD}/local": "B=2\nC=2", f"{CWD}/private": "C=3\nD=3"}
+    spec = load_text(f"{HEAD}dotenv = local\ninclude-env = private\n{WEB}", files)
+    assert values_of(spec.daemons[0]) == {"A": "1", "B": "2", "C": "3"}
+
+
+def test_environment_overrides_the_file_and_is_noted():
+    spec = load(WEB, "A=file\nB=file", environ={"A": "shell"}, facts=RELOAD)
+    assert (values_of(spec), spec.overridden) == ({"B": "file"}, (("A", DOTENV),))
+
+
+def test_command_of_run_agrees_with_the_env_options():
+    spec = load(f"env = DB=${{DB}}_test\nunenv = KEY\nenv = OTHER=1\n{WEB}", "DB=app\nKEY=hunter2")
+    assert (values_of(spec), spec.daemons[0].dotenv, spec.notices) == ({"DB": "app_test"}, (), ())
+
+
+def test_variables_that_address_a_master_are_not_inherited():
+    (daemon,) = load(WEB, "LOWSUPER_SOCKET=/a\nNOTIFY_SOCKET=/b\nA=1\nB=1").daemons
+    assert with_dotenv(daemon, Environment({"B": "hook"})).variables == {"A": "1", "B": "hook"}
+
+
+@pytest.mark.parametrize(
+    ("line", "is_error"),
+    [("PATH=/hunter2", False), ("A=hunter2$x", False), ("A=" + "hunter2" * 20_000, True)],
+    ids=["overridden", "unset", "long"],
+)
+def test_line_that_cannot_take_effect_is_located_without_its_value(line, is_error):
+    (problem,) = problems_of(HEAD + WEB, {DOTENV: f"B=1\n{line}"}, environ={"PATH": "/bin"})
+    assert (problem.origin.file, problem.origin.line, problem.is_error) == (DOTENV, 2, is_error)
+    assert "hunter2" not in format_problem(problem)
+
+
+def test_shell_variable_is_reported_only_where_nothing_is_inherited():
+    command = "[daemon:web]\ncommand = web $KEY\n"
+    assert load(command).notices == ()
+    (warning,) = load(f"{command}clean_env = true").notices
+    assert "env = KEY=$(KEY)" in warning.advice
+
+
+def test_edit_restarts_only_the_daemons_that_inherit_and_shows_no_value():
+    lines = f"{WEB}[daemon:db]\ncommand = db\nclean_env = true"
+    changes = compare_files(lines, "A=1\nKEY=hunter1", "A=1\nKEY=hunter2")
+    assert (changes.restarted, changes.master) == (("web",), ())
+    description = describe_changes(changes)
+    assert [each["variable"] for each in description["values"]] == ["KEY"]
+    assert "hunter" not in repr(description)
+
+
+def test_moving_a_line_changes_nothing():
+    assert compare_files(WEB, "A=1\nB=2", "# comment\nB=2\nA=1").changed == ()
+
+
+def test_caller_with_the_files_value_is_not_warned():
+    used = dict(load("[daemon:web]\ncommand = web $KEY", facts=RELOAD).variables)
+    assert find_ignored(used, {"KEY": "hunter2"}) == []
+    assert find_ignored(used, {"KEY": "other"}) == ["KEY"]
