@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
     from lowsuper.config.read.option import Option
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import OutputKind
 
 RING_BYTES = 256 * 1024
 MIN_RING_BYTES = 4096
@@ -20,7 +21,7 @@ MAX_RING_BYTES = 64 << 20
 MIN_FILE_BYTES = 4096
 SYSLOG_SOCKET = "/dev/log"
 JOURNAL_SOCKET = "/run/systemd/journal/socket"
-_STREAM_NAMES = ("stdout", "stderr", "null")
+_STREAM_NAMES: tuple[OutputKind, ...] = ("stdout", "stderr", "null")
 _MASTER_LOG_KEYS = ("logto", "logto2", "daemonize", "daemonize2")
 _ROTATION_KEYS = ("log_maxsize", "log_max_age", "log_backups")
 _JAILED = "not supported in a jail, because the logger process would have to run outside it"
