@@ -169,3 +169,10 @@ def test_legion_uses_the_uwsgi_format():
     assert 'lowsuper_legion_lord{legion="l"} 0\n' in text
     assert 'lowsuper_legion_votes{legion="l"} 2\n' in text
     assert text.endswith("# EOF\n")
+
+
+def test_metrics_have_only_types_that_the_classic_format_knows():
+    lines = render(MetricsPage(), view("web")).splitlines()
+    types = dict(each.split()[2:] for each in lines if each.startswith("# TYPE"))
+    assert {*types.values()} == {"counter", "gauge"}
+    assert types["lowsuper_info"] == "gauge"
