@@ -15,6 +15,7 @@ import pytest
 
 import lowsuper
 from lowsuper.master.config_loader import has_checksum
+from tests.support.control import wait_listening
 from tests.support.fake_master import FakeMaster, daemon
 from tests.support.jails import make_root
 from tests.support.masters import DEADLINE, needs_root, send, status_of
@@ -253,3 +254,20 @@ def test_remarks_leave_the_verdict_and_the_records_alone(masters, shell):
     assert shell.pipe("reload", "web").returncode == 0
     assert shell.pipe("reset-failed", "once").returncode == 0
     assert shell.pipe("why").stdout == f"{verdict}\n"
+
+
+@pytest.mark.parametrize(
+    ("commands", "places"),
+    [
+        (["false"], ["logs bad"]),
+        (["+false"], ["master.log"]),
+        (["true", "+false"], ["logs bad", "master.log"]),
+    ],
+)
+def test_advice_names_the_output_of_a_privileged_command(masters, commands, places):
+    keys = "".join(f"pre_start = {each}\n" for each in commands)
+    master = masters.begin(f"{HEAD}logto = {{T}}/master.log\n{BAD}log = {{T}}/out\n{keys}")
+    wait_listening(masters.directory / "c")
+    wait_problems(masters, "bad failed")
+    assert re.findall(r"logs bad|master\.log", list_problems(masters)[0].text) == places
+    master.stop()
