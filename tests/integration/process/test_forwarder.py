@@ -9,6 +9,7 @@ import signal
 import socket
 import struct
 import subprocess
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -244,6 +245,9 @@ def test_member_cannot_keep_the_master_busy_with_routing_rules(site):
     wait_until(lambda: site.list_rules()[0] == (19, "108"))
 
 
+MARKED = "-m mark --mark 0x6c73 -j ACCEPT"
+
+
 def load_firewall(site, rules):
     need(shutil.which("nft") is not None, "nftables")
     chain = f"chain ssl {{ type filter hook input priority 0; policy drop; {rules}; }}"
@@ -265,6 +269,18 @@ def test_firewall_that_overlooks_the_forwarder_gets_one_warning(site):
     assert site.master.text.count("net-shop: the firewall") == 1
 
 
+@pytest.mark.slow
+def test_firewall_is_read_again_for_the_family_of_a_new_port(site):
+    need(shutil.which("iptables-nft") is not None, "iptables")
+    control = site.start(WEB)
+    site.shell(f"iptables-nft -A INPUT {MARKED}; ip6tables-nft -A INPUT -i lo -j ACCEPT")
+    time.sleep(1.5)  # the master reads the rules after a second
+    site.master.expect_silence("the firewall")
+    site.write(f"{WEB}publish = [::]:8089:80\n")
+    control.apply(wait=True)
+    site.master.wait_line("net-shop: the firewall")
+
+
 @pytest.mark.parametrize(
     ("script", "is_overlooked"),
     [
@@ -273,6 +289,10 @@ def test_firewall_that_overlooks_the_forwarder_gets_one_warning(site):
         ("iptables-nft -N ssl; iptables-nft -A ssl -m comment --comment ssl -j ACCEPT", True),
         ("iptables-nft -A INPUT -i lo -m mark ! --mark 0x6c73 -j ACCEPT", False),
         ("nft 'add table t; add chain t c; add rule t c iif lo meta mark != 0x6c73 accept'", False),
+        (f"iptables-nft -A INPUT -i lo -j ACCEPT; ip6tables-nft -A INPUT {MARKED}", True),
+        (f"iptables-nft -A INPUT -i lo -j ACCEPT; iptables-nft -A OUTPUT {MARKED}", True),
+        (f"ip6tables-nft -A INPUT -i lo -j ACCEPT; iptables-nft -A INPUT {MARKED}", False),
+        (f"iptables-nft -A OUTPUT {MARKED}", False),
     ],
 )
 def test_rule_that_names_the_mark_is_recognized(site, script, is_overlooked):
@@ -280,7 +300,7 @@ def test_rule_that_names_the_mark_is_recognized(site, script, is_overlooked):
     need(shutil.which("iptables-nft") is not None, "iptables")
     site.host.run("sh", "-ec", script)
     with visit_netns(site.host.path):
-        assert firewall.needs_warning() == is_overlooked
+        assert firewall.needs_warning([socket.AF_INET]) == is_overlooked
 
 
 @pytest.mark.slow

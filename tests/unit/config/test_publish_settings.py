@@ -29,3 +29,14 @@ def test_error_names_the_line(lines, value):
     text = f"[uwsgi]\nattach-daemon = a\n{lines}\nnamespace-publish = {value}\n"
     (problem,) = [each for each in problems_of(text) if each.is_error]
     assert problem.origin.line == text.count("\n")
+
+
+@pytest.mark.parametrize(
+    "prefix", [f"{JAIL}\nnamespace-", "[daemon:web]\ncommand = x\nnetwork = n\n"]
+)
+@pytest.mark.parametrize(("address", "names_pasta"), [("[::]", True), ("127.0.0.1", False)])
+def test_refusal_of_a_second_address_names_pasta_if_that_is_the_cause(prefix, address, names_pasta):
+    head, _, scope = prefix.rpartition("\n")
+    ports = (f"{scope}publish = {each}:8080:80/pasta" for each in ("0.0.0.0", address))
+    [problem] = problems_of("\n".join(("[lowsuper]", head, *ports, "")))
+    assert ("pasta" in problem.advice) == names_pasta

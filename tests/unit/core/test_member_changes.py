@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from itertools import repeat
+from socket import AF_INET, AF_INET6
 
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.network import firewall
 from lowsuper.network.change_watch import pace
-from lowsuper.network.firewall import overlooks_mark
+from lowsuper.network.firewall import Rule, input_overlooks_mark, overlooks_mark
 from lowsuper.network.return_path import choose_priority
 
 START = 1000 * SECOND
@@ -46,3 +48,30 @@ def test_endless_changes_take_little_time(cost):
 def test_endless_firewall_is_not_read_to_its_end():
     assert overlooks_mark(repeat(b"rule"))
     assert not overlooks_mark(())
+
+
+INET = 1
+PREROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING = range(5)
+
+
+@pytest.mark.parametrize(
+    ("family", "hook", "is_overlooked"),
+    [
+        (AF_INET, INPUT, False),
+        (AF_INET, PREROUTING, False),
+        (AF_INET, None, False),
+        (INET, INPUT, False),
+        (AF_INET6, INPUT, True),
+        (AF_INET, FORWARD, True),
+        (AF_INET, OUTPUT, True),
+        (INET, POSTROUTING, True),
+    ],
+)
+def test_mark_counts_only_on_the_way_in_and_in_the_family_of_the_port(family, hook, is_overlooked):
+    marked = Rule(family, hook, firewall._NFTABLES_MARK)
+    assert input_overlooks_mark([Rule(AF_INET, INPUT, b""), marked], AF_INET) == is_overlooked
+
+
+def test_family_without_input_rules_overlooks_nothing():
+    rules = [Rule(AF_INET6, INPUT, b""), Rule(AF_INET, PREROUTING, b"")]
+    assert not input_overlooks_mark(rules, AF_INET)
