@@ -56,3 +56,11 @@ def test_excerpt_is_bounded_in_bytes(char):
     shown = excerpt([*[char * 400] * 30, "ERROR", f"begin{char * 10**6}end"])
     assert len("\n".join(shown).encode("utf-8", "surrogateescape")) < MAX_BYTES
     assert (shown[-2], shown[-1][:5], shown[-1][-3:]) == ("ERROR", "begin", "end")
+
+
+@pytest.mark.parametrize("fragment", ["", "2026-01-01T00:00:01.000Z cut of"])
+def test_line_after_a_power_cut_is_not_dropped(fragment):
+    new = "2026-01-01T00:00:03.000Z first"
+    lines = [f"{fragment}\0\0\0{new}", "2026-01-01T00:00:04.000Z second"]
+    assert drop_before(lines, "2026-01-01T00:00:02.000Z") == [new, lines[1]]
+    assert drop_before(lines, "2026-01-01T00:00:04.000Z") == lines[1:]
