@@ -64,7 +64,44 @@ def test_stop_in_a_legion_says_that_it_is_local(masters, shell):
         assert f"lowsuper: sender: {command} affects only this node" in done.stderr
         for arguments in (("sender", "-q"), ("sender", "--json"), ("web",)):
             assert "node" not in shell.pipe(command, *arguments).stderr
-    assert "only this node" not in shell.pipe("enable", "sender").stderr
+    assert "enable it there too" in shell.pipe("enable", "sender").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["start", "restart"])
+def test_end_of_a_stop_in_a_legion_names_the_other_nodes(masters, shell, command):
+    legion = f"legion = mail 127.0.0.1:{free_port()} 1 aes-128-cbc:secret\n"
+    sender = "[daemon:sender]\ncommand = /bin/sleep 1000\nlegion = mail\n"
+    masters.start(f"{HEAD}{legion}{WEB}min_uptime = 0\n{sender}min_uptime = 0\n")
+    assert shell.pipe("wait", "sender").returncode == 0
+    assert "node" not in shell.pipe(command, "--all").stderr
+    shell.pipe("stop", "--all")
+    assert "lowsuper: sender: if you have stopped" in shell.pipe(command, "--all").stderr
+    for option in ("-q", "--json"):
+        shell.pipe("stop", "sender")
+        assert "node" not in shell.pipe(command, "sender", option).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", ["", "overlap = true\n"])
+def test_stop_after_a_revert_warns_of_the_rejected_settings(masters, shell, keys):
+    good = f"{HEAD}{WEB}min_uptime = 1s\n{keys}"
+    masters.start(good)
+
+    def stop_after_revert(*options):
+        assert shell.pipe("wait", "--stable", "1100ms", "web").returncode == 0
+        masters.write(good.replace("/bin/sleep", "/bin/false"))
+        assert shell.pipe("apply").returncode == 1
+        assert shell.pipe("wait", "web").returncode == 0
+        done = shell.pipe("stop", "web", *options)
+        masters.write(good)
+        for command in (("apply",), ("start", "web")):
+            assert shell.pipe(*command).returncode == 0
+        return done.returncode, "warning: web: " in done.stderr
+
+    assert stop_after_revert() == (0, True)
+    assert stop_after_revert("-q") == (0, False)
+    assert "warning" not in shell.pipe("stop", "web").stderr
 
 
 def test_quiet_logs_do_not_mention_older_output(shell, tmp_path):
