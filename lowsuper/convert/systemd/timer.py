@@ -35,7 +35,12 @@ _RANGES = {"minute": (0, 59), "hour": (0, 23), "day": (1, 31), "month": (1, 12)}
 _STARTUP_KEYS = ("OnBootSec", "OnStartupSec", "OnActiveSec")
 _INTERVAL_KEYS = ("OnUnitActiveSec", "OnUnitInactiveSec")
 _SCHEDULE_KEYS = ("OnCalendar", *_STARTUP_KEYS, *_INTERVAL_KEYS)
-_REASONS = {"Persistent": "runs that fall due while lowsuper is stopped are skipped"}
+_REASONS = {
+    "Persistent": (
+        "runs that fall due while lowsuper is stopped are skipped; "
+        'to catch up, see "A daily job" in the guide "Monitoring"'
+    )
+}
 _HAS_SCHEDULE = "ignored because the daemon already has a schedule"
 _LONG_RUNNING_KEYS = ("pidfile", "ready", "watchdog", "health", "notify_access")
 

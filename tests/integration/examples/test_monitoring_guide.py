@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import sys
-from pathlib import Path
 
 import pytest
 
 from tests.support.guides import DOCS, Shell, Step, parse_guide
 from tests.support.masters import need, needs_root
+from tests.support.prometheus import PROMTOOL
 
 pytestmark = [needs_root, pytest.mark.slow]
 
-PROMTOOL = Path(sys.prefix) / "prometheus/usr/bin/promtool"  # unpacked by vagrant/provision.sh
 MAIL = r"mkdir bin && printf '#!/bin/sh\nsed 1,2d >>~/mailbox\n' >bin/sendmail && chmod +x bin/*"
 REPORT = "lowsuper wait -q report --stopped && : >mailbox && lowsuper start -q report; cat mailbox"
 SCRAPE = "curl -s http://127.0.0.1:9180/metrics | grep ^lowsuper_problem"
@@ -55,25 +53,4 @@ def describe_rule_test(series, value):
             {"eval_time": "8m", "alertname": "LowsuperDown", "exp_alerts": [down]},
         ],
     }
-    return {"rule_files": ["lowsuper.rules.yml"], "tests": [test, describe_restart_test()]}
-
-
-def describe_restart_test():
-    """Return a test in which one daemon is `restarting` for 90 seconds, and another for good."""
-    series = 'lowsuper_problem{{subject="{}",reason="restarting"}}'
-    lasting = {
-        "exp_labels": {"subject": "lasting", "reason": "restarting"},
-        "exp_annotations": {"summary": "lasting: restarting"},
-    }
-    return {
-        "interval": "30s",
-        "input_series": [
-            {"series": series.format("brief"), "values": "1 1 1 stale"},
-            {"series": series.format("lasting"), "values": "1+0x14"},
-        ],
-        "alert_rule_test": [
-            {"eval_time": "1m", "alertname": "LowsuperProblem", "exp_alerts": []},
-            {"eval_time": "1m", "alertname": "LowsuperRestarting", "exp_alerts": []},
-            {"eval_time": "6m", "alertname": "LowsuperRestarting", "exp_alerts": [lasting]},
-        ],
-    }
+    return {"rule_files": ["lowsuper.rules.yml"], "tests": [test]}

@@ -1,12 +1,15 @@
-"""The cron line and the HEALTHCHECK of the Monitoring guide detect what they are there for."""
+"""The jobs, the cron line and the HEALTHCHECK of the Monitoring guide do what the text says."""
 
 from __future__ import annotations
 
 import re
+import textwrap
+import time
 
 import pytest
 
 from tests.support import shell as commands
+from tests.support.events import Event
 from tests.support.guides import DOCS, Shell, Step, parse_guide
 from tests.support.masters import needs_root
 
@@ -65,3 +68,50 @@ def test_cron_line_reports_a_dead_master_beside_a_healthy_one(tmp_path):
         shell.check(Step("lowsuper run blog/blog.ini -d blog/log"))
         shell.check(Step(f"{line}; cat mailbox", "...no master is running ./lowsuper.ini..."))
         shell.check(Step("lowsuper shutdown -q -n blog"))
+
+
+def run_job(masters, text):
+    """Start a master, and return whether the first run of its job `backup` succeeds."""
+    master = masters.begin(f"[lowsuper]\nedition = 2\n{text}")
+    master.wait_any(Event("DaemonCompleted"), Event("DaemonDied"))
+    master.stop()
+    return master.has_event("DaemonCompleted")
+
+
+@pytest.mark.slow
+def test_daily_job_repeats_a_failure_and_then_waits_for_the_next_day(masters, tmp_path):
+    [recipe] = re.findall(r"    \[daemon:backup\]\n    command = date.*\n.*\n", GUIDE)
+    # The date must not change by itself during the test.
+    text = f"{textwrap.dedent(recipe)}env = TZ=NOON{time.gmtime().tm_hour - 12:+}\n"
+    (tmp_path / "backup.sh").write_text("echo run >>runs; test -e orders\n")
+
+    def boot():
+        return run_job(masters, text), (tmp_path / "runs").read_text().count("run")
+
+    assert boot() == (False, 1)
+    (tmp_path / "orders").touch()
+    assert boot() == (True, 2)
+    assert boot() == (True, 2)
+    (tmp_path / "backup.done").write_text("2020-01-01\n")
+    assert boot() == (True, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dump", ["true", "false"])
+def test_pipeline_has_the_result_of_its_dump(masters, dump):
+    [command] = re.findall(r"command = bash .*", GUIDE)
+    text = f"[daemon:backup]\n{command.replace('pg_dump', dump)}\nevery = 1h\n"
+    assert run_job(masters, text) == (dump == "true")
+
+
+@pytest.mark.slow
+def test_health_check_must_name_the_daemons_while_a_manual_task_runs(masters):
+    sleeper = "command = sleep 1000\n"
+    backup = f"[daemon:backup]\n{sleeper}type = oneshot\nstart = manual\n"
+    master = masters.start(f"[lowsuper]\nedition = 2\n[daemon:web]\n{sleeper}{backup}")
+    shell = commands.Shell(masters.directory / ".run")
+    shell.pipe("start", "--no-block", "backup")
+    master.wait_started("backup")
+    check = read_health_check(GUIDE)
+    assert shell.pipe(*check).returncode == 124
+    assert shell.pipe(*(each.replace("--all", "web") for each in check)).returncode == 0
