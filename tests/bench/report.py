@@ -21,7 +21,9 @@ _TABLE = re.compile(r"^(=[= ]+\n)(Measurement .*\n)\1((?:.+\n)+?)\1", re.MULTILI
 
 
 def format_number(value: float, digits: int = 3) -> str:
-    """Round a number to at least `digits` significant digits."""
+    """Round a measurement to at least `digits` significant digits. An integer is a count."""
+    if isinstance(value, int):
+        return f"{value:,}"
     rounded = float(f"{value:.{digits}g}")
     return f"{value:,.0f}" if abs(rounded) >= 10 ** (digits - 1) else f"{value:#.{digits}g}"
 
@@ -75,22 +77,22 @@ def replace_section(page: str, name: str, section: str) -> str:
     return f"{before}{marker}\n{section}\n{following}{after}{END}{tail}"
 
 
-def _read_ratios(page: str, title: str) -> dict[str, dict[str, str]]:
-    """Return the ratios in the page's first table with a title, by row and column."""
-    match = re.search(_TABLE.pattern.replace("Measurement", title), page, re.MULTILINE)
-    if match is None:
-        return {}
-    peers, ratios = re.split(" {2,}", match[2].strip())[2:], {}
+def _read_comparison(page: str) -> dict[str, dict[str, str]]:
+    """Return the page's first table by row and column: lowsuper's values, and the peers' ratios."""
+    match = _TABLE.search(page)
+    _, subject, *peers = re.split(" {2,}", match[2].strip())
+    rows = {}
     for line in match[3].splitlines():
-        label, _, *cells = re.split(" {2,}", line)
-        values = (cell.partition("(")[2].rstrip(")") for cell in cells)
-        ratios[label.rpartition(",")[0]] = dict(zip(peers, values, strict=True))
-    return ratios
+        heading, value, *cells = re.split(" {2,}", line)
+        label, _, unit = heading.rpartition(", ")
+        ratios = (cell.partition("(")[2].rstrip(")") for cell in cells)
+        rows[label] = {subject: f"{value} {unit}", **dict(zip(peers, ratios, strict=True))}
+    return rows
 
 
 def replace_summary(readme: str, page: str) -> str:
-    """Return the README with the ratios of the page's comparisons of supervisors in its table."""
-    ratios = _read_ratios(page, "Measurement")
-    peers = [x for x in ratios[SUMMARY_ROWS[0]] if all(ratios[row][x] for row in SUMMARY_ROWS)]
-    rows = [["Measurement", *peers], *([x, *map(ratios[x].get, peers)] for x in SUMMARY_ROWS)]
+    """Return the README with a summary of the page's comparison of supervisors as its table."""
+    cells = _read_comparison(page)
+    columns = [x for x in cells[SUMMARY_ROWS[0]] if all(cells[row][x] for row in SUMMARY_ROWS)]
+    rows = [["Measurement", *columns], *([x, *map(cells[x].get, columns)] for x in SUMMARY_ROWS)]
     return _TABLE.sub(_format_rows(rows) + "\n", readme, count=1)

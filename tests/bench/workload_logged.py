@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from tests.bench.harness import cpu_time, memory, open_harness
 from tests.bench.peers import S6, Dinit, Lowsuper, Runit
 from tests.bench.workload import Samples, Table
-from tests.bench.workload_supervisors import STOP_UPTIME, measure_restarts
+from tests.bench.workload_supervisors import STABLE, STOP_UPTIME, measure_restarts
 
 TIME_LIMIT = 600
 
@@ -80,11 +80,15 @@ def measure(quick: bool) -> Iterator[Table]:
             run = harness.launch(peer.configure, count, peer.stop_signal)
             elapsed = run.wait_for(count) - run.started_at
             samples.add(f"Start {count:,} daemons, ms", name, elapsed * 1000)
-            time.sleep(STOP_UPTIME)
+            time.sleep(STABLE)
             own = run.own_pids()
             samples.add("CPU time for that start, ms", name, cpu_time(own) * 1000)
             samples.add("Processes of the supervisor", name, len(own))
             samples.add(f"Memory with {count:,} daemons, MB", name, memory(own) / 1000)
+            samples.add(
+                f"Restart {count:,} daemons after a crash, ms", name, run.kill(count) * 1000
+            )
+            time.sleep(STOP_UPTIME)
             samples.add(f"Stop {count:,} daemons, ms", name, run.stop(peer.stop_signal) * 1000)
             harness.stop_all()
             yield Table("With logs", samples.medians(), "lowsuper")

@@ -5,8 +5,8 @@ container. The host and a remote client are namespaces joined by a veth pair. A 
 and a checksum; it fails if it stalls for 10 seconds. For the download rate, tbf limits the link to
 1 Gbit/s. wrk requests 600 bytes from nginx over 16 connections; its values are medians of five
 alternating runs of two seconds. ``BENCH_PASTA=DIRECTORY`` names the place of Debian 13's pasta,
-which adds a column beside Debian 12's. For the rates, ratios above 1 favor lowsuper. The forwarder
-sends each request through TCP a second time, whereas podman only rewrites addresses.
+which adds a column for lowsuper with it. For the rates, ratios above 1 favor lowsuper. The
+forwarder sends each request through TCP a second time, whereas podman only rewrites addresses.
 """
 
 from __future__ import annotations
@@ -254,7 +254,9 @@ def measure(quick: bool) -> Iterator[Table]:
         return
     paths = {"lowsuper": os.environ["PATH"]}
     if directory := os.environ.get("BENCH_PASTA"):
-        paths["Debian 13's pasta"] = f"{os.path.abspath(directory)}:{os.environ['PATH']}"
+        paths["lowsuper with Debian 13's pasta"] = (
+            f"{os.path.abspath(directory)}:{os.environ['PATH']}"
+        )
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with ExitStack() as stack:

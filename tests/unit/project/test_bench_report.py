@@ -18,16 +18,17 @@ def test_section_is_added_and_replaced_without_changing_the_rest():
 def test_table_shows_values_and_ratios():
     rows = {"start": {"own": 1234.5, "peer": 617, "idle": 0}, "stop": {"peer": 99.96}}
     lines = report.format_table(Table("Time", rows, "own")).splitlines()
-    assert lines[3].split() == ["start", "1,234", "617", "(2.0)", "0.00"]
+    assert lines[3].split() == ["start", "1,234", "617", "(2.0)", "0"]
     assert lines[4].split() == ["stop", "n/a", "100", "n/a"]
 
 
-def test_summary_has_the_ratios_of_the_fully_measured_peers():
+def test_summary_has_the_own_values_and_the_ratios_of_the_fully_measured_peers():
     rows = {f"{label}, ms": {"own": 3, "peer": 2} for label in report.SUMMARY_ROWS}
     rows["Stop 1,000 daemons, ms"] = {"own": 1, "peer": 4, "partial": 1}
     page = report.format_table(Table("Measurement", rows, "own")) + "\n"
     before = README.read_text().splitlines()
     after = report.replace_summary(README.read_text(), page).splitlines()
-    added = [line.split()[-1] for line in after if line not in before and line[0] != "="]
-    assert added == ["peer", "1.5", "0.25", "1.5", "1.5", "1.5"]
+    head, *added = (line.split()[-3:] for line in after if line not in before and line[0] != "=")
+    assert head == ["Measurement", "own", "peer"]
+    assert added == [["3", "ms", "1.5"], ["1", "ms", "0.25"], *[["3", "ms", "1.5"]] * 3]
     assert len(after) == len(before)
