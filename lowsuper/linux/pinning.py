@@ -16,6 +16,7 @@ import sys
 from lowsuper.importer import FINDER
 from lowsuper.linux import native
 from lowsuper.linux.bytecode_archive import ARCHIVE, PACKAGE, STANDARD_LIBRARY
+from lowsuper.linux.files import kernel_errors
 
 
 class _Pinner:
@@ -31,7 +32,8 @@ class _Pinner:
         This lets a master start its first daemons before it calls `pin_modules`.
         """
         if not self._is_done and self._reserved_fd < 0:
-            self._reserved_fd = native.move_high(os.eventfd(0))
+            with kernel_errors("eventfd"):
+                self._reserved_fd = native.move_high(os.eventfd(0))
             FINDER.before_search = self._pin_if_exhausted
 
     def _pin_if_exhausted(self) -> None:
