@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tarfile
 
 import pytest
@@ -9,7 +10,8 @@ import pytest
 from lowsuper.config.daemon.isolation import parse_mounts
 from lowsuper.control.describe_changes import format_value
 from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
-from tests.support.masters import needs_root
+from tests.support.jails import BUSYBOX
+from tests.support.masters import need, needs_root
 
 pytestmark = needs_root
 
@@ -144,10 +146,14 @@ def test_volume_is_created_on_a_disk_that_is_mounted_later(host):
     host.stop()
 
 
-def test_device_nodes_are_not_copied(host):
+@pytest.mark.parametrize("utilities", [(), ("cp", "find", "rm", "sync")], ids=["GNU", "BusyBox"])
+def test_device_nodes_are_not_copied(host, utilities):
+    need(os.path.exists(BUSYBOX), "busybox-static")
     zero = {"type": tarfile.CHRTYPE, "devmajor": 1, "devminor": 5}
     files = {"/data/seed": "", "/data/zero": zero}
     host.build_cached(files=files, Cmd=["sh", "-c", "ls /data >/out/result"])
+    for name in utilities:
+        host.output(f"mount --bind -o ro {BUSYBOX} $(command -v {name})")
     assert host.run_once(VOLUME) == "seed"
 
 
