@@ -19,7 +19,7 @@ from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, exit_code, print_e
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.client import Daemon
+    from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
     from lowsuper.control.responses import StatusResponse
 
@@ -31,7 +31,7 @@ def status(call: Invocation) -> int:
         from lowsuper.commands.watch import watch
 
         return watch(call)
-    results, code = query_masters(call)
+    results, code = query_masters(call, notes_substitute=True)
     daemons: list[Daemon] = []
     for number, (heading, response, memory) in enumerate(results):
         text, listed = render_status(call, response, memory)
@@ -48,7 +48,7 @@ def status(call: Invocation) -> int:
 
 
 def query_masters(
-    call: Invocation,
+    call: Invocation, *, notes_substitute: bool = False
 ) -> tuple[list[tuple[str, StatusResponse, MemoryUsageReader]], int]:
     """Request the daemon status from every matching master, and report failed requests.
 
@@ -61,6 +61,7 @@ def query_masters(
     """
     masters = discovery.find_masters(call.options.get("instance"), call.names)
     results: list[tuple[str, StatusResponse, MemoryUsageReader]] = []
+    clients: list[Client] = []
     problems: list[ClientError] = []
     for each in masters:
         try:
@@ -76,8 +77,11 @@ def query_masters(
             problems.append(error)
         else:
             results.append((f"{each.name}  {each.file}".rstrip(), response, memory))
+            clients.append(master)
     if not results:
         raise problems[0]
+    if notes_substitute and len(clients) == 1:  # several tables have headings with their files
+        call.note_substitute(clients[0])
     # With several masters, it is normal that some lack the daemon or deny access.
     problems = [each for each in problems if each.code not in ("unknown-name", "not-permitted")]
     for problem in problems:
