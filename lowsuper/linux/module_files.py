@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 # tests/unit/project/test_pinning.py checks these lists against the code.
-CLIENT_PACKAGES = ("client", "commands", "convert", "pytest_plugin", "pytest_remote")
+CLIENT_PACKAGES = (
+    *("client", "commands", "convert"),
+    *("pytest_export", "pytest_plugin", "pytest_remote"),
+)
 """The parts of lowsuper that a master never imports. All other parts are pinned."""
 
 LIBRARY_MODULES = """

@@ -146,7 +146,8 @@ class MachinePlugin:
         """Run the daemons of a file in the machine; see `lowsuper.launch`."""
         guard = self._log_in()
         names = self._config.getini("lowsuper_env")
-        environ = {name: os.environ[name] for name in names if name in os.environ}
+        available = options.pop("_environ", os.environ)
+        environ = {name: available[name] for name in names if name in available}
         attributes = self._call(
             "start", file=os.path.abspath(file), cwd=os.getcwd(), environ=environ, options=options
         )

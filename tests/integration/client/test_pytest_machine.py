@@ -629,3 +629,37 @@ def test_recovery_forwards_the_daemons_of_a_new_run_directory(project):
             assert services.exec("web", ["test", "-e", before]).returncode == 1
         """
     project.run(tests)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("-p", "xdist", "-n", "2")], ids=["serial", "xdist"])
+def test_exported_values_lead_to_the_machine(project, options):
+    project.write("pytest.ini", "[pytest]\nlowsuper_export = true\nlowsuper_env = COLOR\n")
+    project.write(
+        "services.ini",
+        """\
+        [lowsuper]
+        edition = 2
+        run-env = COLOR=$(COLOR)ish
+        run-env = PLACES=%(run-address) %(free-port:web) %(port:idle) %(run-dir)/socket
+        [daemon:web]
+        command = busybox httpd -f -p %(free-port:web)
+        ready = tcp:%(free-port:web)
+        [daemon:idle]
+        listen = %(run-address):0
+        listen = %(run-dir)/socket
+        command = sleep 1000
+        """,
+    )
+    tests = """
+        address, web, idle, path = os.environ["PLACES"].split()
+
+        def test_values(services):
+            assert os.environ["COLOR"] == "greenish"
+            assert fetch(address, web) == b"current"
+            socket.create_connection((address, idle)).close()
+            with socket.socket(socket.AF_UNIX) as client:
+                client.connect(path)
+            assert path.startswith("/var/tmp/"), "the directory must survive a reboot"
+        """
+    project.run(tests, *options)

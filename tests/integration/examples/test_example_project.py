@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import shutil
@@ -13,14 +14,14 @@ from pathlib import Path
 import pytest
 
 import lowsuper
-from tests.support.masters import DEADLINE, NOBODY, ROOT, find_program, needs_root
+from tests.support.masters import DEADLINE, NOBODY, ROOT, find_program, need, needs_root
 
 
-def run_pytest(project):
+def run_pytest(project, *options):
     env = {name: text for name, text in os.environ.items() if not name.startswith("PYTEST_")}
     plugins = ("-p", "lowsuper.pytest_plugin", "-p", "no:cacheprovider")
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", *plugins],
+        [sys.executable, "-m", "pytest", *plugins, *options],
         cwd=project,
         env={**env, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
@@ -100,3 +101,61 @@ def test_fixture_in_the_guide_gives_each_test_a_clean_database(tmp_path):
     (tmp_path / "schema.sql").write_text("create table t (id int primary key)")
     (tmp_path / "pytest.ini").touch()
     assert "2 passed" in run_pytest(tmp_path)
+
+
+@pytest.mark.slow
+def test_override_in_the_guide_keeps_redis_private(tmp_path):
+    find_program("redis-server")
+    guide = (ROOT / "docs" / "integration-tests.rst").read_text()
+    (block,) = (each for each in guide.split("\n\n") if 'override("redis"' in each)
+    (tmp_path / "test_a.py").write_text(
+        "def test_a(services):\n"
+        "    def ask(text):\n"
+        "        return services.exec('redis', f'redis-cli -h {services.address} {text}').stdout\n"
+        f"{block}\n"
+        "        assert ask('config get bind').split() == ['bind', services.address]\n"
+        "        assert 'OOM' in ask('set a b')\n"
+    )
+    for name in ("services.ini", "pytest.ini"):
+        shutil.copy(ROOT / "vagrant" / "project" / name, tmp_path)
+    assert "1 passed" in run_pytest(tmp_path)
+
+
+DJANGO_PROJECT = {
+    "services.ini": """\
+        [lowsuper]
+        run-env = DATABASE=%(run-dir)/db/file
+        [daemon:db]
+        type = oneshot
+        command = mkdir %(run-dir)/db
+        """,
+    "shop/settings.py": """\
+        import os
+        names = {"NAME": "unused", "TEST": {"NAME": os.environ["DATABASE"]}}
+        DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", **names}}
+        INSTALLED_APPS = ["django.contrib.contenttypes"]
+        """,
+    "test_a.py": """\
+        from django.contrib.contenttypes.models import ContentType
+        from django.db import connection
+
+        def test_without_the_fixture(db):
+            assert ContentType.objects.exists()
+
+        def test_file(db, services):
+            assert connection.settings_dict["NAME"].startswith(services.directory)
+        """,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("-p", "xdist", "-n", "2")], ids=["serial", "xdist"])
+def test_django_recipe_in_the_guide_uses_the_private_database(tmp_path, monkeypatch, options):
+    need(importlib.util.find_spec("pytest_django") is not None, "pytest-django")
+    monkeypatch.setenv("DATABASE", str(tmp_path / "development"))
+    guide = (ROOT / "docs" / "integration-tests.rst").read_text()
+    (block,) = re.findall(r"code-block:: ini\n\n((?:    .*\n)+)", guide)
+    (tmp_path / "shop").mkdir()
+    for name, text in {**DJANGO_PROJECT, "pytest.ini": block}.items():
+        (tmp_path / name).write_text(textwrap.dedent(text))
+    assert "2 passed" in run_pytest(tmp_path, "-p", "pytest_django.plugin", *options)
