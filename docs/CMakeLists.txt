@@ -1,4 +1,5 @@
-# Manual pages and completions for shells, where man(1) and the shells look for them.
+# Manual pages and completions for shells, where man(1) and the shells look for them, and the
+# sources of all pages, where `lowsuper help` does.
 if(SKBUILD_DATA_DIR)
   set(share "${SKBUILD_DATA_DIR}/share")
 else()
@@ -24,6 +25,9 @@ foreach(page IN LISTS pages)
   list(APPEND made "${name}")
   install(FILES "${CMAKE_CURRENT_BINARY_DIR}/${name}" DESTINATION "${share}/man/man${section}")
 endforeach()
+
+file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/*.rst")
+install(FILES ${sources} DESTINATION "${share}/doc/lowsuper")
 
 # SHELL FILE DIRECTORY
 function(add_completion shell name directory)

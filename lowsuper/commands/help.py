@@ -1,4 +1,4 @@
-"""`lowsuper help NAME`: print the manual entry for a setting, or the help for a command."""
+"""`lowsuper help NAME`: print the entry for a setting or a command, or name a guide."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import re
 
 import lowsuper
 from lowsuper.commands import screen
+from lowsuper.commands.guides import describe_guide
 from lowsuper.commands.main import format_help
 from lowsuper.commands.subcommands import (
     FAILED,
@@ -57,9 +58,8 @@ def main(args: Sequence[str]) -> int:
     status = 0
     separator = ""
     for word in args:
-        found = list(describe(word))
-        if found:
-            screen.write(separator + "\n".join(found))
+        if text := "\n".join(describe(word)) or describe_guide(word):
+            screen.write(separator + text)
             separator = "\n"
         else:
             status = FAILED

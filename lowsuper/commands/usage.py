@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 import lowsuper
-from lowsuper.commands.screen import fold, is_terminal
-from lowsuper.core.verbs import DAEMON_VERBS, MASTER_VERBS, QUERY_VERBS, SYSTEM_VERBS
+from lowsuper.commands.screen import is_terminal
+from lowsuper.core.verbs import SUBCOMMANDS
 from lowsuper.linux.stdio import write
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.core.verbs import Verb
+_TASKS = {
+    "See what is running": "status why logs tree list events plot legion instances",
+    "Control daemons": "start stop restart try-restart disable enable signal reset-failed adopt",
+    "Work inside a daemon": "exec attach",
+    "Deploy, upgrade and shut down": "diff apply reload reexec shutdown",
+    "Check from a script": "is-healthy is-active is-ready is-failed wait",
+    "End the system, if lowsuper-init is PID 1": "poweroff reboot halt kexec",
+}
 
 
-def _list(verbs: Sequence[Verb]) -> str:
-    return fold("  " + " ".join(verb.name for verb in verbs if verb.description), 2).lstrip()
+def _format_tasks() -> str:
+    lines = []
+    for task, names in _TASKS.items():
+        lines += ["", f"{task}:"]
+        lines += [f"  {name:<14}{SUBCOMMANDS[name].description}" for name in names.split()]
+    return "\n".join(lines)
 
 
 _SYNOPSIS = "usage: lowsuper SUBCOMMAND [ARGUMENT]...\n"
@@ -36,7 +47,7 @@ Then, in that directory:
   lowsuper check                    validate the file; start nothing
   lowsuper run                      supervise the daemons until Ctrl-C
   lowsuper run -d master.log        the same, in the background
-  lowsuper status [-w]              show the daemons; -w keeps updating
+  lowsuper status [-w]              show the daemons; -w opens a live dashboard
   lowsuper why NAME                 explain why a daemon is in its current state
   lowsuper logs [-f] NAME           show a daemon's output
   lowsuper start|stop|restart NAME  control a daemon
@@ -46,13 +57,10 @@ Then, in that directory:
 """
 
 _REFERENCE = f"""\
-For a running supervisor, which -n FILE selects; see lowsuper SUBCOMMAND --help:
-  {_list(QUERY_VERBS)}
-  {_list(DAEMON_VERBS)}
-  {_list(MASTER_VERBS)}
-  {_list(SYSTEM_VERBS)} (only if lowsuper-init is PID 1)
+Each subcommand has --help. Use -n FILE to select a running supervisor.
+{_format_tasks()}
 
-Other commands, each of which has --help:
+Other commands:
   lowsuper [run] FILE.ini           supervise the daemons of another file
   lowsuper run FILE.ini -- COMMAND  run the daemons for as long as a command
   lowsuper example [NAME]           list or print the example configurations
@@ -61,6 +69,8 @@ Other commands, each of which has --help:
   lowsuper image pull|list|prune    fetch, list and delete OCI images
   lowsuper enter FILE|NAME|PID      run a shell or a command in a jail
   lowsuper boot [FILE.ini]          bring up a whole system (for lowsuper-init)
+  lowsuper completion SHELL         print a completion script: bash, zsh or fish
+  lowsuper help workstation|pytest  name the file of a guide
 
 Every configuration option can also be given on the command line:
   lowsuper --attach-daemon "memcached -p 11311 -u nobody"

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 
+import lowsuper
 from lowsuper import cli
+from lowsuper.commands import guides, usage
 from lowsuper.commands import help as entry
-from lowsuper.commands import usage
 from lowsuper.config.advice.hints import ADVICE
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import machine, options
@@ -33,6 +37,31 @@ def test_first_commands_stay_on_a_small_terminal(capfd, monkeypatch, words, fd):
     assert {"check", "run", "status", "why", "logs", "shutdown"} <= commands
     assert max(map(len, screen)) <= 80
     assert sorted(lines) == sorted(usage.USAGE.splitlines())
+
+
+def test_usage_describes_every_subcommand():
+    for name in SUBCOMMANDS:
+        assert re.search(rf"(?m)^  (lowsuper )?{name} .* \w+ \w+", usage.USAGE), name
+
+
+@pytest.mark.parametrize("topic", [*guides.TOPICS, "Django", "tutorial"])
+def test_topic_names_a_guide_about_it(capfd, topic):
+    status, text, _ = run_cli(capfd, "help", topic)
+    assert status == 0
+    assert topic.lower() in Path(text.partition(" see ")[2].strip()).read_text().lower()
+
+
+@pytest.mark.parametrize("site", ["lib/python3.11/site-packages", "lib/lowsuper/1.0", "."])
+def test_guide_is_found_in_the_prefix_of_the_package(capfd, monkeypatch, tmp_path, site):
+    pages = tmp_path / "share/doc/lowsuper"
+    pages.mkdir(parents=True)
+    for name in ("workstation", "ready", "status"):
+        (pages / f"{name}.rst").touch()
+    entry.load_entries()  # while the package is still in its place
+    monkeypatch.setattr(lowsuper, "__path__", [str(tmp_path / site / "lowsuper")])
+    assert f"{pages}/workstation.rst" in run_cli(capfd, "help", "workstation")[1]
+    assert str(pages) not in run_cli(capfd, "help", "ready", "status")[1]
+    assert "integration-tests.rst" in run_cli(capfd, "help", "pytest")[1], "although it is missing"
 
 
 def test_every_key_and_option_has_an_entry():
