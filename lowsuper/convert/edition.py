@@ -13,7 +13,7 @@ from lowsuper.config.edition.syntax import remove_comments
 from lowsuper.config.read.ini import INI, ConfigLine
 from lowsuper.config.read.option import ConfigFile
 from lowsuper.config.read.requests import FileContents, restore_literal
-from lowsuper.convert.model import ConvertError
+from lowsuper.convert.model import ConvertError, has_variable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def _uses_master_directory(daemon: DaemonSection) -> bool:
 
 def _list_log_files(daemon: DaemonSection) -> list[str]:
     values = (line.value for line in daemon.find("log", "log_stderr"))
-    return [value for value in values if "/" in value or "\0" in value]
+    return [value for value in values if "/" in value or has_variable(value)]
 
 
 def translate(text: str) -> str:

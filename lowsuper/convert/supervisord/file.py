@@ -12,6 +12,7 @@ from lowsuper.convert.model import (
     REFERENCE,
     ConvertError,
     display_text,
+    has_variable,
     variable_marker,
 )
 
@@ -155,7 +156,7 @@ def expand(text: str, names: Mapping[str, str | int]) -> str:
         if name not in names and not re.fullmatch(r"ENV_[A-Za-z_]\w*", name, re.ASCII):
             raise ConvertError(f"unknown supervisord variable %({name}){kind}")
         value = names.get(name, variable_marker("$", name[4:]))
-        if "\0" in str(value) and flags + kind != "s":
+        if has_variable(str(value)) and flags + kind != "s":
             raise ConvertError(f"{match[0]}: cannot format a variable; use %({name})s")
         try:
             result = f"%{flags}{kind}" % value
