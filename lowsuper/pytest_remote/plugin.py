@@ -1,4 +1,8 @@
-"""The pytest hooks behind --lowsuper-vagrant and --lowsuper-ssh-config."""
+"""The pytest hooks behind --lowsuper-vagrant and --lowsuper-ssh-config.
+
+They ask a subprocess, `machine.Machine`, to operate the machine. It runs ssh, and through that the
+`agent.Agent`, which launches the daemons. The tests get a `client.RemoteClient` for their master.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ PROGRAM = (
     "import sys; sys.path.append(sys.argv.pop()); "
     "from lowsuper.pytest_remote.machine import main; main()"
 )
-WORKER_KEY = "lowsuper_machine"
+"""Runs `Machine` from this copy of lowsuper, whose directory is the last argument."""
+WORKER_KEY = "lowsuper_machine"  # in the data that pytest-xdist sends to a worker
 
 
 def query_vagrant(machine: str, directory: Path) -> bytes:
@@ -49,8 +54,12 @@ def query_vagrant(machine: str, directory: Path) -> bytes:
 
 
 def choose_host(path: Path, machine: str) -> str:
-    """Return the named machine, or else the only host of an ssh configuration."""
-    try:
+    """Return the named machine, or else the only host of an ssh configuration.
+
+    The lines `Host *`, `Host web web.example` and `host="web"` give `web`: only the first name of
+    a line counts, and a pattern names no machine.
+    """
+    try:  # even for a named machine, so that a wrong path fails before the first test
         text = path.read_text("utf-8", "replace")
     except OSError as error:
         raise pytest.UsageError(f"cannot read {path}: {error.strerror}") from None
@@ -81,7 +90,7 @@ class MachinePlugin:
             command, stdin=stdin, stdout=stdout, start_new_session=True
         )
         self._channel.close_child_fds()
-        config.add_cleanup(self.pytest_sessionfinish)
+        config.add_cleanup(self.pytest_sessionfinish)  # a usage error skips that hook
 
     def _call(self, method: str, **arguments: object) -> Any:  # noqa: ANN401  # decoded JSON
         """Call a method of `Machine`."""
@@ -96,7 +105,7 @@ class MachinePlugin:
     def pytest_sessionstart(self) -> None:
         """Find the machine. Workers reuse the result, since Vagrant rejects concurrent commands."""
         config = self._config
-        if hasattr(config, "workerinput"):
+        if hasattr(config, "workerinput"):  # this is a worker of pytest-xdist
             self._ssh_config, self._host = config.workerinput[WORKER_KEY]
             return
         machine = config.option.lowsuper_vagrant
@@ -105,6 +114,7 @@ class MachinePlugin:
             text = query_vagrant(machine, config.rootpath).decode("utf-8", "surrogateescape")
             path = Path(self._call("save_config", text=text))
         else:
+            # The shell leaves the tilde in --lowsuper-ssh-config=~/FILE.
             path = config.invocation_params.dir / os.path.expanduser(file)
         self._ssh_config, self._host = str(path), choose_host(path, machine)
 
@@ -121,7 +131,8 @@ class MachinePlugin:
     def pytest_runtest_call(self, item: pytest.Item) -> None:
         """Fail a test that passed while its daemons were unreachable or not in the machine."""
         uses_services = "services" in getattr(item, "fixturenames", ())
-        if uses_services and list_launched() and not self._masters:
+        has_only_local_daemons = bool(list_launched()) and not self._masters
+        if uses_services and has_only_local_daemons:
             text = (
                 f"the project's own services fixture ran its daemons locally, not in {self._host}; "
                 "remove that fixture, or let it request the plugin's services fixture"
@@ -136,7 +147,7 @@ class MachinePlugin:
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
         """Disconnect now, because pytest-xdist kills a worker that is slow to exit."""
-        if self._process.returncode is None:
+        if self._process.returncode is None:  # the cleanup calls this a second time
             self._channel.hang_up()
             self._channel.close()
             self._process.wait()
@@ -161,15 +172,17 @@ class MachinePlugin:
                 yield master
         finally:
             self._masters.clear()
-            guard.pids.clear()
+            guard.pids.clear()  # a process on the host may get one of these numbers
             self._call("stop", keep=master is not None and master.keep_directory)
 
     def _connect(self, run: RemoteRun) -> RemoteClient:
+        """Return a client, once a request has shown that the forwarding works."""
         try:
+            # ssh accepts a connection even if sshd then refuses to forward it.
             with RemoteClient(run) as client:
                 client.hello()
             return RemoteClient(run)
-        except LaunchError:
+        except LaunchError:  # a kind of ClientError that has its own advice
             raise
         except ClientError as error:
             raise MachineError(
@@ -178,6 +191,7 @@ class MachinePlugin:
             ) from None
 
     def _log_in(self) -> PidGuard:
+        """Log in on the first call, and return the guard for the machine's PIDs."""
         if self._login_error:
             raise MachineError(self._login_error)  # do not wait for a timeout in every test
         if self._guard is None:
@@ -193,6 +207,6 @@ class MachinePlugin:
                 self._login_error = error.message
                 raise
             self._guard = PidGuard()
-            if has_own_pids:
+            if has_own_pids:  # otherwise, os.kill reaches the right process
                 sys.addaudithook(self._guard.audit)
         return self._guard
