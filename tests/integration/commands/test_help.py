@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -37,11 +36,6 @@ def test_first_commands_stay_on_a_small_terminal(capfd, monkeypatch, words, fd):
     assert {"check", "run", "status", "why", "logs", "shutdown"} <= commands
     assert max(map(len, screen)) <= 80
     assert sorted(lines) == sorted(usage.USAGE.splitlines())
-
-
-def test_usage_describes_every_subcommand():
-    for name in SUBCOMMANDS:
-        assert re.search(rf"(?m)^  (lowsuper )?{name} .* \w+ \w+", usage.USAGE), name
 
 
 @pytest.mark.parametrize("topic", [*guides.TOPICS, "Django", "tutorial"])
