@@ -5,17 +5,21 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Up
-from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, HealthCheckResult
+from lowsuper.core.daemon import Stopping, Up
+from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, UNAVAILABLE, HealthCheckResult
 from tests.sim.scenario import Master, Operator
 
 WEB = "web: v1 overlap=true listen=:80 health=tcp:80 health_every=2 min_uptime=3"
 OK, HANG, REFUSED = ("", ""), ("timed out", TIMED_OUT), ("429", RATE_LIMITED)
+BUSY, ERROR = ("503", UNAVAILABLE), ("500", "")
 
 
 @pytest.fixture
 def responses(monkeypatch):
-    """Map releases to their responses. An old process that runs answers every probe itself."""
+    """Map releases to their responses. An old process that runs answers every probe itself.
+
+    So does one that is stopping, if there is a response for "stopping".
+    """
     by_release = {}
 
     def run_check(self, name, check):
@@ -26,6 +30,8 @@ def responses(monkeypatch):
         has_old = any("~" in each and isinstance(states[each], Up) for each in states)
         release = self.supervisor.specs[name].command.argv[1]
         detail, cause = OK if has_old else by_release.get(release, OK)
+        if any("~" in each and isinstance(states[each], Stopping) for each in states):
+            detail, cause = by_release.get("stopping", (detail, cause))
         self.post(name, HealthCheckResult(check[1], detail, cause=cause))
 
     monkeypatch.setattr(Master, "_run_check", run_check)
@@ -111,3 +117,43 @@ def test_429_passes_the_final_check_and_is_recorded_until_the_check_changes(resp
     responses.clear()
     operator.play("apply web: health=tcp:81")
     assert not supervisor.states["web"].is_rate_limited
+
+
+@pytest.mark.parametrize("keys", ["", "replicas=3"])
+def test_503_of_a_draining_process_does_not_fail_a_good_release(responses, keys):
+    responses["stopping"] = BUSY
+    operator = boot(f"health_fails=1 --stop=9 {keys}")
+    assert "unhealthy" not in operator.play("apply web: v2")
+    specs = operator.master.supervisor.specs
+    assert {each.command.argv[1] for each in specs.values()} == {"v2"}
+    assert operator.play("problems") == "nothing"
+
+
+@pytest.mark.parametrize(
+    ("response", "drain", "seconds"), [(BUSY, 120, 39), (BUSY, 10, 17), (ERROR, 120, 7)]
+)
+def test_only_503_is_excused_and_only_for_30_seconds_of_a_drain(
+    responses, response, drain, seconds
+):
+    responses["v2"] = response
+    log = boot(f"stop_timeout=150 --stop={drain}").play("apply web: v2")
+    assert f", {seconds}s unhealthy web, stop web, recover web" in log
+
+
+def test_503_fails_the_first_replica_at_once_despite_the_drain_of_an_earlier_release(responses):
+    operator = boot("replicas=2 stop_timeout=150 --stop=120")
+    operator.play("apply web: v2 (15s)")
+    responses["stopping"] = BUSY
+    assert "recover web-1" in operator.play("apply web: v3 (10s)")
+
+
+def test_excused_503_begins_the_series_of_a_later_replica_again(responses):
+    operator = boot("replicas=2 stop_timeout=150 --stop=120")
+    operator.play("apply web: v2 (4s)")
+    responses["stopping"] = BUSY
+    operator.play("wait (5s)")
+    supervisor = operator.master.supervisor
+    checked = supervisor.states["web-2"]
+    supervisor.table.states["web-2"] = checked.replace(probes=checked.series - 1)
+    operator.play("wait (1s)")
+    assert (supervisor.states["web-2"].series, supervisor.states["web-2"].probes) == (45, 0)

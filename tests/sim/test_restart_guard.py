@@ -195,6 +195,12 @@ def test_restart_in_the_old_release_does_not_repeat_the_migration_for_a_smoke_te
     assert operator.play("restart web") == "stop web, 1s start web:v1"
 
 
+def test_log_names_the_old_release_that_is_gone():
+    operator = play(FAILED_RELEASE, "prune /current", "touch /stamp", keys=RELEASE)
+    (refusal,) = operator.master.logged(RequestIgnored)
+    assert "/current" in str(refusal)
+
+
 def test_release_is_no_excuse_if_the_daemon_is_up_to_date_or_still_lacks_the_key():
     assert refuses(play(*FAIL, keys=RELEASE), "restart web")
     assert refuses(play(f"{FAILED_RELEASE} release=/current"), "restart web")

@@ -12,6 +12,7 @@ from lowsuper.core.master import overlap, rejected, reloading, rollout, stop_ord
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.pending import (
+    find_deployed,
     find_previous,
     is_stopped,
     is_substitute,
@@ -199,7 +200,7 @@ def _advance_plan(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
     members = index.select(undecided) if index.connectors else ()
     in_progress = deployment.pinned.union(
         undecided,
-        (name for name, _ in deployment.old_instances),
+        {name for name, _ in deployment.old_instances} - find_deployed(state),
         (connector_name(each.network) for each in members if each.network),  # see `_revert_ports`
     )
     done = replacements_of(state).keys() - in_progress

@@ -148,9 +148,13 @@ def apply_busy_address(bed, checker, targets):
 
 
 def _has_unfinished_overlap(subject: Subject) -> bool:
-    """Return whether a changed daemon has an old process, so that `apply` deploys it again."""
+    """Return whether a changed daemon is on trial, so that `apply` deploys it again.
+
+    An old process that merely drains is no reason for that.
+    """
     is_changed = subject.has("overlap") and subject.revision > 0
-    return is_changed and any(run.pid for run in subject.runs[:-1])
+    is_on_trial = subject.status.get("rollout") or any(x.is_active for x in subject.runs[:-1])
+    return is_changed and bool(is_on_trial)
 
 
 @operation(6)

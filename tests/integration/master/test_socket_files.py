@@ -1,18 +1,21 @@
-"""The file of a shared Unix socket returns when a stopping process removes it."""
+"""The file of a shared Unix socket returns if a stopping process removes it, or is reported."""
 
 from __future__ import annotations
 
 import os
 import socket
 import stat
+import sys
 from contextlib import closing
+from importlib.util import find_spec
 
 import pytest
 
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux.listener import Listener
 from tests.support.control import Client, socket_of
-from tests.support.masters import needs_root, wait_file
+from tests.support.masters import need, needs_root, wait_file
+from tests.support.polling import wait_until
 
 # On SIGTERM, it removes the socket file, says so, and exits once the test lets it.
 SERVER = """
@@ -102,6 +105,53 @@ def test_file_of_the_last_process_stays_removed_until_the_next_start(masters, pa
         assert os.listdir(path.parent) == []
         client.done("start", "web")
         client.wait("ready", "web")
+    connect(path)
+    assert master.stop() == 0
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("settings", ["", "overlap = true", "replicas = 2", "start = on-demand"])
+def test_missing_file_is_a_problem_until_its_advice_is_followed(masters, path, settings):
+    for step in ("remove", "leave"):
+        (masters.directory / step).touch()
+    master = masters.start(f"{WEB}{settings}\n")
+    with Client(socket_of(masters)) as client:
+        status = client.done("status")
+        assert status["problems"] == []
+        old = {each["pid"] for each in status["daemons"]}
+        path.unlink()
+        problems = client.done("status")["problems"]
+        assert {each["reason"] for each in problems} == {"stuck"}
+        advice = problems[0]["text"].rpartition("run lowsuper ")[2].split()
+        client.done(*advice)
+        # The old process removes the new file too, which then returns.
+        wait_until(lambda: has_only_new_runs(client, old))
+        assert client.done("status")["problems"] == []
+    connect(path)
+    assert master.stop() == 0
+
+
+def has_only_new_runs(client, old):
+    """Return whether all processes are ready, and none of them is in `old`."""
+    daemons = client.done("status")["daemons"]
+    return all(each["ready"] and each["pid"] not in old for each in daemons)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", ["exec {}", "sh -c 'LISTEN_PID=$$ exec {}'; exit"])
+def test_failed_gunicorn_keeps_the_file_if_a_script_passes_the_socket_on(masters, path, script):
+    need(find_spec("gunicorn") is not None, "gunicorn")
+    app = masters.directory / "app.py"
+    app.write_text("print('loaded', flush=True)\nwsgi = print\n")
+    command = f"{sys.executable} -m gunicorn app:wsgi"
+    (masters.directory / "server.sh").write_text(script.format(command))
+    settings = f"overlap = true\nrestart = never\nenv = HOME={masters.directory}\n"
+    master = masters.start(WEB.replace("fd:4", "log:loaded") + settings)
+    app.write_text("raise SystemError\n")
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        client.done("restart", "web")
+    master.wait_event("DaemonFailed", name="web")
     connect(path)
     assert master.stop() == 0
 

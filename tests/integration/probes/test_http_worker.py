@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.events import RATE_LIMITED, TIMED_OUT
+from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, UNAVAILABLE
 from lowsuper.linux.loop import EventLoop
 from lowsuper.probes.http import HttpWorker
 from tests.support.masters import DEADLINE, wait_child
@@ -83,7 +83,7 @@ def test_other_final_status_fails(probes):
     statuses = (b"101 Upgrade", b"2\xb20", b"2000", b"20", b"200\0", b"000", b"400", b"503 Bu\x1by")
     for line in (b"SSH 200", b"", *(b"HTTP/1.1 " + status for status in statuses)):
         assert probes.respond(HINTS + line + b"\r\n\r\n" + OK) == "fail", line
-    assert (probes.finding, probes.cause) == ("503 Bu?y", "")
+    assert (probes.finding, probes.cause) == ("503 Bu?y", UNAVAILABLE)
 
 
 def test_rate_limit_is_recognized(probes):
