@@ -1,0 +1,105 @@
+"""`dotenv` with real masters: who gets the variables, and where they must never appear."""
+
+from __future__ import annotations
+
+import pytest
+
+import lowsuper
+from tests.support.image_host import Host
+from tests.support.masters import needs_root
+
+HEAD = "[lowsuper]\nedition = 2\nkill-domain = shim\ndotenv = -.env\n"
+SECRET = "hunter"
+WEB = """[daemon:web]
+command = sh -c 'test $KEY != hunter-bad && exec sleep 1000'
+min_uptime = 300ms
+uid = nobody
+"""
+SMART = """[daemon:smart]
+command = sh -c 'sleep 1000 & echo $! >/run/out/pid'
+pidfile = /run/out/pid
+"""
+START = "lowsuper run lowsuper.ini --daemonize2 log"
+JAIL = "--unshare ipc"
+
+
+@pytest.fixture
+def host(tmp_path):
+    with Host(tmp_path) as host:
+        host.output(f"chmod 755 .; echo KEY={SECRET}1 >.env")
+        yield host
+
+
+def read_key(host, name):
+    """Return the value that the main process of a daemon has."""
+    pid = host.output(f"lowsuper exec {name} -- printenv MAINPID").strip()
+    return host.output(f"tr '\\0' '\\n' </proc/{pid}/environ | sed -n s/^KEY=//p").strip()
+
+
+def test_daemon_its_commands_and_the_launching_program_get_the_variables(tmp_path):
+    values = {"KEY": "a$b", "OWN": "file", "LONG": "é" * 9000}
+    (tmp_path / ".env").write_text("".join(f"{k}='{v}'\n" for k, v in values.items()))
+    (tmp_path / "own").write_text("OWN=own\n")
+    record = """sh -c 'echo $KEY $OWN >>seen'"""
+    daemon = f"command = sh -c 'echo $KEY $OWN >main; exec sleep 1000'\npre_start = {record}\n"
+    daemon += 'envfile = own\nready = exec:grep -qsxF "$KEY own" main\nready_every = 10ms\n'
+    (tmp_path / "a.ini").write_text(f"{HEAD}[daemon:web]\n{daemon}")
+    with lowsuper.launch(tmp_path / "a.ini") as master:
+        assert values.items() <= master.environ.items()
+    assert (tmp_path / "seen").read_text() == "a$b own\n"
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize("jail", ["", JAIL])
+def test_command_of_run_gets_long_and_numerous_values(host, jail):
+    values = {f"V{n}": str(n) for n in range(2000)} | {"LONG": "é" * 50_000}
+    (host.directory / ".env").write_text("".join(f"{k}={v}\n" for k, v in values.items()))
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}[daemon:web]\ncommand = sleep 1000\n")
+    lines = host.output(f"lowsuper run -q lowsuper.ini {jail} -- env").splitlines()
+    assert {f"{k}={v}" for k, v in values.items()} <= {*lines}
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize("jail", ["", JAIL])
+def test_edit_is_applied_and_reverted_without_showing_or_storing_a_value(host, jail):
+    (host.directory / "lowsuper.ini").write_text(HEAD + WEB + SMART)
+    shown = host.output(f"{START} {jail}; lowsuper wait --all")
+    host.output(f"echo KEY={SECRET}2 >.env")
+    shown += host.output("lowsuper diff; lowsuper diff --json; lowsuper apply")
+    assert "KEY" in shown
+    assert [read_key(host, each) for each in ("web", "smart")] == [f"{SECRET}2"] * 2
+    host.output(f"echo KEY={SECRET}-bad >.env")
+    shown += host.output("lowsuper apply --json", 1)
+    host.output("true" if jail else "lowsuper reexec")
+    host.output("lowsuper wait web")
+    assert read_key(host, "web") == f"{SECRET}2"
+    for command in ("check", "status", "why web", "why smart", "diff"):
+        shown += host.run(f"lowsuper {command}; lowsuper {command} --json")[1]
+    stored = host.run(f"grep -rhs -D skip -a {SECRET}2 log /run /var/lib/lowsuper")[1]
+    assert f"{SECRET}1" not in shown + stored
+    assert f"{SECRET}2" not in shown + stored
+    host.output("lowsuper stop --all; lowsuper shutdown")
+
+
+@needs_root
+@pytest.mark.slow
+def test_smart_daemon_that_outlived_an_edit_is_restarted_by_apply(host):
+    (host.directory / "lowsuper.ini").write_text(HEAD + SMART)
+    host.output(f"{START}; lowsuper wait --all; lowsuper shutdown; echo KEY={SECRET}2 >.env")
+    host.output(f"{START}; lowsuper wait --all")
+    assert read_key(host, "smart") == f"{SECRET}1"
+    host.output("lowsuper apply")
+    assert read_key(host, "smart") == f"{SECRET}2"
+    host.output("lowsuper stop --all; lowsuper shutdown")
+
+
+@needs_root
+@pytest.mark.slow
+def test_apply_notes_a_variable_that_the_master_overrides(host):
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}[daemon:web]\ncommand = sleep 1000\n")
+    host.output(f"KEY=shell {START}")
+    assert "KEY" in host.output("lowsuper apply >/dev/null")
+    assert host.output("lowsuper apply -q") == ""
+    host.output("lowsuper shutdown")
