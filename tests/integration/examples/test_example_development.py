@@ -54,3 +54,28 @@ def test_user_starts_with_an_empty_directory_or_after_an_interrupted_initdb(open
     with Shell(open_masters.directory) as shell:
         for step in steps:
             shell.check(step)
+
+
+@pytest.mark.slow
+@needs_root
+def test_redis_templates_and_an_edit_of_the_variables(open_masters):
+    find_program("pg_isready")
+    find_program("redis-server")
+    servers = "for d in db redis; do lowsuper exec $d -- printenv MAINPID; done"
+    steps = (
+        Step(r"lowsuper example development | sed 's/^;\([^ ]\)/\1/' >lowsuper.ini"),
+        Step("sed -i '/^ready = tcp/d; s/^command = python3 .*/command = sh app/' lowsuper.ini"),
+        Step("""echo 'redis-cli -u "$REDIS_URL" incr "$KEY"; exec sleep 1000' >app"""),
+        Step("""grep -o 'REDIS_[A-Z]*=[^ ]*' lowsuper.ini >.env && echo KEY=one >>.env"""),
+        Step("mkdir -p notes/templates/notes && touch schema.sql"),
+        Step("lowsuper run -d master.log && lowsuper start -q --all"),
+        Step("redis-cli -s .redis.sock get one", "2", retry=True),
+        Step("echo page >notes/templates/notes/page.html"),
+        Step("redis-cli -s .redis.sock get one", "4", retry=True),
+        Step(f"before=$({servers}) && echo KEY=two >>.env && lowsuper apply -q"),
+        Step("redis-cli -s .redis.sock get two", "2", retry=True),
+        Step(f'test "$before" = "$({servers})"'),
+    )
+    with Shell(open_masters.directory) as shell:
+        for step in steps:
+            shell.check(step)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
+import lowsuper
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.control.describe_changes import describe_changes
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.fingerprints import find_ignored
 from lowsuper.process.plan import Environment, with_dotenv
@@ -118,3 +122,11 @@ def test_caller_with_the_files_value_is_not_warned():
     used = dict(load("[daemon:web]\ncommand = web $KEY", facts=RELOAD).variables)
     assert find_ignored(used, {"KEY": "hunter2"}) == []
     assert find_ignored(used, {"KEY": "other"}) == ["KEY"]
+
+
+def test_development_example_retries_its_migration_soon_but_not_on_a_save():
+    text = (Path(lowsuper.__file__).parent / "examples/development.ini").read_text()
+    daemons = {each.name: each for each in load_text(text, {DOTENV: "KEY=1"}).daemons}
+    assert {name for name, each in daemons.items() if each.dotenv} == {"migrate", "web", "worker"}
+    assert daemons["migrate"].watch == ()
+    assert max(daemons["migrate"].backoff) <= 5 * SECOND
