@@ -6,7 +6,8 @@ import tempfile
 
 import pytest
 
-from lowsuper.check.conditions import require_output
+from lowsuper.check.command import read_and_check
+from lowsuper.check.conditions import StartConditions, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
 from lowsuper.check.programs import Launcher
 from lowsuper.check.smart import (
@@ -294,3 +295,19 @@ def test_program_is_found_in_path(make, tmp_path):
     assert judge("tool", path=path) == judge("./tool", directory=str(tmp_path)) == ""
     assert "not executable" in judge("plain", path=path)
     assert "not found" in judge("nope", path=path)
+
+
+@pytest.mark.parametrize("lines", ["logto = logs/new/out.log\n{}", "{}log = logs/new/out.log"])
+def test_log_directory_may_appear_during_the_check(tmp_path, monkeypatch, lines):
+    find_created = StartConditions.find_created
+
+    def let_the_master_win(*arguments):
+        first = find_created(*arguments)
+        (tmp_path / "logs").mkdir(exist_ok=True)
+        return first
+
+    monkeypatch.setattr(StartConditions, "find_created", let_the_master_win)
+    text = "[lowsuper]\nedition = 2\n" + lines.format("[daemon:web]\ncommand = sleep 1000\n")
+    (tmp_path / "a.ini").write_text(text)
+    _, problems = read_and_check([f"{tmp_path}/a.ini"], runs_commands=False)
+    assert (list(problems), (tmp_path / "logs").is_dir()) == ([], True)
