@@ -303,10 +303,12 @@ def test_status_shows_the_probe_of_a_trial(masters, keys, result):
     [
         ("command = %(here)/current/app", "command = ./app"),
         ("command = ../current/app", "command = ./app"),
+        ("command = sh %(here)/current/app", "command = sh ./app"),
+        ("command = ./app --env=%(here)/current/env", "command = ./app --env ./env"),
         ("command = app\nenv = PATH=/bin:%(here)/current", "command = app\nenv = PATH=/bin:."),
     ],
 )
-def test_check_warns_about_a_program_that_is_found_through_the_link(masters, keys, advised):
+def test_check_warns_about_a_file_that_is_found_through_the_link(masters, keys, advised):
     def check(lines):
         file = masters.write(f"{EDITION}[daemon:web]\nrelease = current\n{lines}\n")
         command = [*PROGRAM, "check", str(file)]
