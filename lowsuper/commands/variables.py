@@ -49,5 +49,5 @@ def _warn(used: Mapping[str, int | None]) -> None:
         print_error(
             f"warning: ignoring your {', '.join(names)}: the configuration uses the environment "
             "of the master, not that of this command; restart the master, or move the value from "
-            "its environment to a file (see lowsuper help include-env)"
+            "its environment to a file (see lowsuper help dotenv)"
         )

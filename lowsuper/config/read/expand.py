@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 EXEC_ADVICE = "use --exec"
 """The advice that marks a warning about a value from a command that was not run."""
-UNSET_VARIABLE = "the variable is not set; set it in the master's environment or with include-env"
+UNSET_VARIABLE = (
+    "the variable is not set; set it in the master's environment, or with dotenv or include-env"
+)
 """The explanation for a value that is invalid because it still contains `$(NAME)`."""
 
 _MAX_EXPANSIONS = 1_000
