@@ -214,7 +214,9 @@ roll_back() {
   [ -z "$abandoned" ] ||
     die "root $used is unhealthy; not rolling back: root $abandoned repeatedly failed to boot"
   echo "update-root: root $used is unhealthy; rolling back to $good" >&2 || :
-  write_reason "it was unhealthy: $output"
+  # The progress notices would crowd out the verdict, and also name daemons that became ready.
+  verdict=$(printf '%s\n' "$output" | sed '/^lowsuper: waiting for /d')
+  write_reason "it was unhealthy: $verdict"
   run_lowsuper reboot
 }
 

@@ -234,3 +234,20 @@ def test_interrupted_installation_leaves_no_directory():
     with open(writer, "wb") as lost:
         left = subprocess.check_output((*command, "-"), input=IMAGE[:9], stderr=lost, timeout=120)
     assert left.split() == [b"/run/update-root.img"]
+
+
+def test_reason_for_a_rollback_is_the_verdict_without_the_progress():
+    stub = """lowsuper() {
+      [ "$1" = wait ] || return 0
+      for count in $(seq 30); do echo 'lowsuper: waiting for ssh (starting), app (starting)'; done
+      echo 'lowsuper: timed out waiting for state ready: app: starting'
+      return 124
+    } >&2
+    """
+    Path("script").write_text(stub + SCRIPT.read_text())
+    Path("record").write_text("b a tried\n")
+    command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", "script", "confirm", "ssh", "app")
+    log = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout
+    reason = "it was unhealthy: lowsuper: timed out waiting for state ready: app: starting"
+    assert Path("record").read_text()[1024:] == f"{reason:511}\n"
+    assert "ssh" in log
