@@ -5,6 +5,7 @@ from __future__ import annotations
 import grp
 import os
 import py_compile
+import re
 import shutil
 import stat
 import subprocess
@@ -36,6 +37,8 @@ wait-for-mountpoint = /data
 exec-as-root = grep -q root /etc/passwd || echo >/opt/time
 [daemon:on-disk]
 command = /data/program
+post_stop = test -e /run/done || getent passwd root
+on_failure = getconf PAGESIZE
 """
 JAIL = """
 [uwsgi]
@@ -125,8 +128,41 @@ def test_image_is_complete():
     expected = {"/opt/app/main": 42, "script": 43, "/opt/app/python": 0, "id daemon": 0}
     expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0, "mountpoint -V": 0}
     expected |= {"/sbin/mke2fs -V": 0, "mkfs -t ext3 -q /tmp/disk 4096": 0}
+    expected |= {"getent passwd root": 0, "getconf PAGESIZE": 0}
     expected |= {"test -L /etc/passwd": 1, "test -L /opt/time": 1}
     assert {text: run_inside(tree, text) for text in expected} == expected
+    assert not [*tree.glob("usr/share/doc"), *tree.rglob("*.rst")]  # the manual stays on the host
+
+
+@pytest.mark.slow
+def test_problems_of_lifecycle_commands_and_python_modules_are_single_warnings():
+    lifecycle = "[daemon:a]\ncommand = sleep 9\npre_start = no-such-program\n"
+    write("init.ini", f"{lifecycle}[daemon:b]\ncommand = python3 -m app\n")
+    write("app/__main__.py", "import sqlite3, no_such_module")
+    result = build("--add=app:/opt/lowsuper/app", "init.ini")
+    assert result.returncode == 0, result.stderr
+    program, module = (line for line in result.stderr.splitlines() if "such" in line)
+    assert re.search(r"init.ini:3: warning: .* --add \S+:/usr/bin/no-such-program$", program)
+    assert re.search(r": warning: .* --add \S+:/opt/lowsuper/no_such_module$", module)
+
+
+def test_refusal_of_a_host_program_for_arm_gives_the_path_in_the_sysroot(tmp_path):
+    target = Target.__new__(Target)  # without downloading the packages
+    target.architecture = ARCHITECTURES["arm64"]
+    target.root = tmp_path
+
+    def read_advice(path):
+        programs = Programs(Archive(), target)
+        with pytest.raises(BuildError) as refusal:
+            programs.add_dependencies(*programs.copy(Path(path), "/opt/program"))
+        return str(refusal.value)
+
+    addition = f"--add {tmp_path}/usr/bin/getent:/opt/program"
+    assert read_advice("/usr/bin/getent").endswith(f"--package libc-bin {addition}")
+    (tmp_path / "usr").mkdir()
+    write("usr/bin/getent", "")
+    assert read_advice("/usr/bin/getent").endswith(f"use {addition}")
+    assert "aarch64-linux-gnu-gcc" in read_advice(shutil.copy("/usr/bin/getent", "own"))
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ The appliance builder and the tests in virtual machines both use this module.
 
 from __future__ import annotations
 
+import contextlib
 import lzma
 import os
 import py_compile
@@ -21,7 +22,7 @@ from typing import NamedTuple
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
 SITE = "/opt/lowsuper"
 """The directory of lowsuper and its dependencies in the guest."""
@@ -178,6 +179,11 @@ def resolve_links(path: str, read_link: Callable[[str], str | None]) -> str:
     return "/".join(resolved)
 
 
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return whether a path is inside one of the directories, disregarding the root directory."""
+    return any(path.startswith(f"{each.rstrip('/')}/") for each in directories if each != "/")
+
+
 class Entry(NamedTuple):
     """A file of any type in an archive."""
 
@@ -219,6 +225,13 @@ class Archive:
         """Return whether a name refers to a directory, following symbolic links."""
         entry = self.find(name)
         return stat.S_ISDIR(entry.mode) if entry else not self.resolve(name)
+
+    def leads_to_mount(self, path: str, mount_points: Sequence[str]) -> bool:
+        """Return whether an absolute path, or its target, is at or below a mount point."""
+        paths = [path]
+        with contextlib.suppress(BuildError):  # a loop of links leads nowhere
+            paths.append(f"/{self.resolve(path)}")
+        return any(is_below(f"{each}/", mount_points) for each in paths)
 
     def add(self, name: str, entry: Entry, *, replace: bool = False) -> None:
         """Add an entry and its parent directories. A directory is never replaced."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from pathlib import Path
 
 from elf import MAGIC, parse_elf
 from image import BuildError, Entry, MissingError, run_quietly
-from target import SEARCH_PATH
+from target import HOST, SEARCH_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -89,13 +90,31 @@ class Programs:
             self._sources[name] = source.resolve()
         self.add_dependencies(name, inherited)
 
-    def add_program(self, word: str, search_path: str = SEARCH_PATH) -> bool:
-        """Add a program, given by name or absolute path; return False if it is not found."""
+    @contextlib.contextmanager
+    def atomically(self) -> Iterator[None]:
+        """Remove what the block has added if it raises an exception."""
+        entries = dict(self._archive.entries)
+        state = (dict(self._sources), set(self._resolved), list(self.python_scripts))
+        try:
+            yield
+        except BaseException:
+            self._archive.entries = entries
+            self._sources, self._resolved, self.python_scripts = state
+            raise
+
+    def find(self, word: str, search_path: str = SEARCH_PATH) -> str | None:
+        """Return the path of a program that the image already has."""
         for directory in search_path.split(":"):
             entry = self._archive.find(path := os.path.join(directory, word))
             if entry is not None and stat.S_ISREG(entry.mode):
-                self.add_dependencies(path)
-                return True
+                return path
+        return None
+
+    def add_program(self, word: str, search_path: str = SEARCH_PATH) -> bool:
+        """Add a program, given by name or absolute path; return False if it is not found."""
+        if path := self.find(word, search_path):
+            self.add_dependencies(path)
+            return True
         directory, name = os.path.split(word)
         # Elsewhere, as in /etc/passwd, the name of an applet is a coincidence.
         if name in self._applets and os.path.basename(directory) in ("bin", "sbin"):
@@ -156,7 +175,10 @@ class Programs:
     def _add_libraries(self, name: str, data: bytes, inherited: Sequence[Directory]) -> None:
         elf, architecture = parse_elf(data), self._target.architecture
         if elf.machine != architecture.elf_machine:
-            raise BuildError(f"not compiled for {architecture.name}")
+            problem = f"not compiled for {architecture.name}"
+            if elf.machine == HOST.elf_machine and (source := self._sources.get(name)):
+                problem += f"; {self._target.advise_on_host_file(source, f'/{name}')}"
+            raise BuildError(problem)
         if elf.interpreter and not self.add_program(elf.interpreter):
             raise BuildError(f"dynamic linker {elf.interpreter} not found")
         directories: list[Directory] = []

@@ -1,0 +1,84 @@
+"""The appliance builder sees the program of every key that takes a command."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from requirements import describe
+
+from lowsuper.config.daemon.keys import KEYS
+from lowsuper.config.instance.machine import MACHINE_KEYS
+from lowsuper.config.instance.options import OPTIONS
+from lowsuper.config.read.files import load_config
+
+PROGRAM = "wanted-program"
+SECTIONS = {
+    "[lowsuper]": OPTIONS,
+    "[machine]": MACHINE_KEYS,
+    "[daemon:app]\ncommand = sleep 9": KEYS,
+}
+LEGION = """[lowsuper]
+legion = solo 127.0.0.1:4242 90 aes-256-gcm:0123456789abcdef0123456789abcdef
+legion-node = solo 127.0.0.1:4243
+"""
+SAMPLES = {
+    "COMMAND": PROGRAM,
+    "ACTION": f"exec:{PROGRAM}",
+    "HANDLER:ARGUMENTS": f"exec:{PROGRAM}",
+    "LEGION": "solo",
+    "DEVICE": "/dev/vda",
+    "PATH": "/run/file",
+    "PIDFILE[,FREQ]": "/run/pid",
+    "[KEY=VALUE,...]": "minute=1",
+    **dict.fromkeys(("MINUTE", "HOUR", "DAY", "MONTH", "WEEKDAY"), "-1"),
+}
+"""A value for each word in the syntax of a key."""
+
+ELSEWHERE = {"entrypoint"}  # it names a program in an OCI image
+
+
+def list_settings():
+    """Yield a setting for each key whose syntax has a command, and for those that can have one."""
+    for section, keys in SECTIONS.items():
+        for key in keys:
+            syntax = key.value_type.upper()
+            if re.search("COMMAND|ACTION|HANDLER", syntax) and key.names[0] not in ELSEWHERE:
+                value = " ".join(SAMPLES.get(word, word) for word in syntax.split())
+                header = section.partition("\n")[0] if key.names[0] == "command" else section
+                yield pytest.param(f"{header}\n{key.names[0]} = {value}", id=key.names[0])
+    for key in ("ready", "health"):
+        yield pytest.param(f"[daemon:app]\ncommand = sleep 9\n{key} = exec:{PROGRAM}", id=key)
+    yield pytest.param(f"[lowsuper]\nattach-daemon2 = cmd={PROGRAM}", id="attach-daemon2")
+
+
+def read_needs(directory, text):
+    (file := directory / "init.ini").write_text(f"{text}\n")
+    return describe(str(file), load_config([str(file)], {}, runs_commands=False))
+
+
+@pytest.mark.parametrize("setting", list(list_settings()))
+def test_no_key_with_a_command_is_overlooked(tmp_path, setting):
+    base = LEGION if "legion" in setting else "[lowsuper]\n"
+    base += "unshare = net\n" if "jail" in setting else ""
+    needs = read_needs(tmp_path, base + setting)
+    programs = [program for program, _ in needs["programs"]]
+    assert PROGRAM in (*programs, *(each["program"] for each in needs["lifecycle"]))
+
+
+@pytest.mark.parametrize(
+    ("command", "modules"),
+    [
+        ("python3 -m app.main -m other", ["app.main"]),
+        ("/usr/bin/python3.11 -u -X dev -Wignore -m app", ["app"]),
+        ("python3 -Ium app", ["app"]),
+        ("python3 -mapp", ["app"]),
+        ("timeout 9 python3 -m app", ["app"]),
+        ("cd /opt && python3 -m one && exec python3 -m two", ["one", "two"]),
+        ("python3 /opt/main.py -m fast", []),
+        ("python3 -c pass -m fast", []),
+    ],
+)
+def test_module_is_the_argument_of_the_interpreter(tmp_path, command, modules):
+    (python,) = read_needs(tmp_path, f"[daemon:app]\ncommand = {command}")["python"]
+    assert python["modules"] == modules
