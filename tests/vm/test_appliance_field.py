@@ -2,39 +2,28 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
-import textwrap
-from argparse import Namespace
-from contextlib import contextmanager
 
 import pytest
 from built_appliances import build, call
-from emulator import Machine, create_root_disks, ssh_command
+from emulator import create_root_disks
+from guide_appliance import LEASED, find_block, power_on
 from machine import on_demand
-from qemu import MINIMAL, PROCESSOR
 
-from tests.support.guides import DOCS
 from tests.support.polling import retry
 
-GUIDE = (DOCS / "appliance.rst").read_text()
-LEASED, STATIC = "10.0.2.15", "10.0.2.50"
+STATIC = "10.0.2.50"
 LOCAL = f"[machine]\nhostname = field\nlink = eth0,address={STATIC}/24,gateway=10.0.2.2\n"
 BLOCK = 4096
 LATER = 2_000_000_000  # a time that only the device knows
-
-
-def find_block(text):
-    """Return the guide's code block that contains a text."""
-    blocks = re.findall(r"code-block:: \w+\n((?:\n|    .*\n)+)", GUIDE)
-    (block,) = (textwrap.dedent(each) for each in blocks if text in each)
-    return block
 
 
 def build_appliance(directory):
     sections = ("sensor", "mdev", "save-time", "reset")
     main, *additions = (find_block(f"[daemon:{name}]") for name in sections)
     main = main.replace("requires = mount:/data", "requires = mount:/data reset")
+    # This device has no time server, so it leaves out the section that requires one.
+    additions = [each.partition("[daemon:save-new-time]")[0] for each in additions]
     (directory / "rules").write_text(find_block("ttyUSB0").replace("ttyUSB0", "ttyS1"))
     (directory / "sensor.c").write_text(find_block("int main"))
     call("gcc", "-DVERSION=1", "-o", directory / "sensor", directory / "sensor.c")
@@ -45,30 +34,6 @@ def build_appliance(directory):
     image = (directory / "root").read_bytes()
     (directory / "update").write_bytes(image[:BLOCK])
     (directory / "root.b").write_bytes(bytes(BLOCK) + image[BLOCK:])
-
-
-@contextmanager
-def power_on(directory, kernel, address):
-    """Boot, and yield a function that runs a script over SSH. Cut the power at the end."""
-    # The same kernel, which need not decompress itself, and a clock that has no battery.
-    qemu = ["-cpu", PROCESSOR, "-kernel", str(kernel), "-rtc", "base=2000-01-01"]
-    options = Namespace(accel="tcg", memory=256, port=[], data=None, append=MINIMAL, qemu=qemu)
-    machine = Machine(directory, options, is_quiet=True)
-
-    def run(script, stdin=subprocess.DEVNULL):
-        command = ssh_command(directory, [f"set -ex\n{script}"])
-        return subprocess.run(command, stdin=stdin, stdout=subprocess.PIPE, text=True, check=True)
-
-    try:
-        forward = f"tcp:127.0.0.1:{machine.port}"
-        for line in (f"hostfwd_remove {forward}", f"hostfwd_add {forward}-{address}:22"):
-            machine.command("human-monitor-command", **{"command-line": line})
-        (directory / "ssh_config").write_text(f"Port {machine.port}\n")
-        machine.wait_ssh()
-        yield run
-    finally:
-        machine.kill()
-        print(machine.console.read_text(errors="replace"))  # noqa: T201
 
 
 @pytest.mark.slow

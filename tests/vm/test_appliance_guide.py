@@ -8,6 +8,7 @@ import sys
 import textwrap
 
 from built_appliances import CONFIG, build, call, run
+from guide_appliance import find_block
 from machine import on_demand
 from target import ARCHITECTURES, Target
 
@@ -31,19 +32,17 @@ def test_guide(images, tmp_path):
 
 NTP_SERVER = """
 [daemon:server]
-command = chronyd -dx -u root local allow 'cmdport 0' 'pidfile /run/server.pid'
+command = chronyd -dx -u root local allow 'cmdport 0' 'bindcmdaddress /' 'pidfile /run/server.pid'
 start = manual
 """
 
 
 @on_demand
 def test_mdev_and_waiting_for_the_clock(images, tmp_path):
-    section = GUIDE.read_text().partition("\nHot-plugged devices")[2]
-    blocks = re.findall(r"code-block:: \w+\n((?:\n|    .*\n)+)", section)
-    mdev, rules, clock = map(textwrap.dedent, blocks[:3])
+    mdev, rules, clock = map(find_block, ("[daemon:mdev]", "ttyUSB0", "[daemon:set-clock]"))
     (tmp_path / "rules").write_text(rules.replace("ttyUSB0", "ttyS1"))
     clock, count = re.subn(r"pool \S+", "server 127.0.0.1", clock.replace("-t 60", "-t 15"))
-    assert count == 1
+    assert count == 2
     build(tmp_path, CONFIG + mdev + clock + NTP_SERVER, f"--add={tmp_path}/rules:/etc/mdev.conf")
     script = """
     until lowsuper is-active -q modem; do sleep 1; done
@@ -109,9 +108,9 @@ def test_cross_compiling(images, tmp_path):
     names = ("csrc", "docs", "lowsuper", "vagrant/appliance")
     subprocess.run(("cp", "-r", "--parents", *names, tmp_path), cwd=DOCS.parent, check=True)
     (script,) = re.findall(r"(?m)^    sysroot=.*\n(?:    .*\n)+", GUIDE.read_text())
-    script = re.sub(r".*pip install.*", "", script)  # the tests already require docutils
     subprocess.run(("sh", "-ec", script), cwd=tmp_path, check=True)
     assert (tmp_path / "staging/usr/bin/lowsuper").exists()
+    assert not (tmp_path / "staging/usr/share/doc").exists()
     package = tmp_path / "staging/usr/lib/python3/dist-packages/lowsuper"
     for name in ("lowsuper-init", "lowsuper-helper", "_native.abi3.so"):
         header = (package / name).read_bytes()

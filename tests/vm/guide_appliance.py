@@ -1,0 +1,66 @@
+"""Take an appliance's files from "Building an appliance", and boot it until a power cut."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import textwrap
+from argparse import Namespace
+from contextlib import contextmanager
+
+from emulator import Machine, ssh_command
+from qemu import MINIMAL, PROCESSOR
+
+from tests.support.guides import DOCS
+
+GUIDE = (DOCS / "appliance.rst").read_text()
+LEASED = "10.0.2.15"
+
+
+def list_blocks(language=r"\w+"):
+    """Return the guide's code blocks."""
+    blocks = re.findall(rf"code-block:: {language}\n((?:\n|    .*\n)+)", GUIDE)
+    return [textwrap.dedent(each) for each in blocks]
+
+
+def find_block(text):
+    """Return the guide's code block that contains a text."""
+    (block,) = (each for each in list_blocks() if text in each)
+    return block
+
+
+@contextmanager
+def start_machine(directory, kernel, *qemu, append=""):
+    """Yield a booting machine. Cut the power at the end."""
+    # The same kernel, which need not decompress itself, and a clock that has no battery.
+    qemu = ["-cpu", PROCESSOR, "-kernel", str(kernel), "-rtc", "base=2000-01-01", *qemu]
+    append = f"{MINIMAL} {append}"
+    options = Namespace(accel="tcg", memory=256, port=[], data=None, append=append, qemu=qemu)
+    machine = Machine(directory, options, is_quiet=True)
+    try:
+        yield machine
+    finally:
+        machine.kill()
+        print(machine.console.read_text(errors="replace"))  # noqa: T201
+
+
+def connect(machine, directory, address):
+    """Wait for the SSH server, and return a function that runs a script over SSH."""
+
+    def run(script, stdin=subprocess.DEVNULL):
+        command = ssh_command(directory, [f"set -ex\n{script}"])
+        return subprocess.run(command, stdin=stdin, stdout=subprocess.PIPE, text=True, check=True)
+
+    forward = f"tcp:127.0.0.1:{machine.port}"
+    for line in (f"hostfwd_remove {forward}", f"hostfwd_add {forward}-{address}:22"):
+        machine.command("human-monitor-command", **{"command-line": line})
+    (directory / "ssh_config").write_text(f"Port {machine.port}\n")
+    machine.wait_ssh()
+    return run
+
+
+@contextmanager
+def power_on(directory, kernel, address, *qemu):
+    """Boot, and yield a function that runs a script over SSH. Cut the power at the end."""
+    with start_machine(directory, kernel, *qemu) as machine:
+        yield connect(machine, directory, address)
