@@ -106,7 +106,11 @@ def list_aborted_mounts() -> set[str]:
 
 
 def _is_aborted(line: str) -> bool:
-    """Examine a line of mountinfo. Unlike mount(8), the kernel changes only the superblock."""
+    """Return whether a line of mountinfo shows a writable mount whose file system has failed.
+
+    mount(8) makes the mount read-only, whereas after an error, the kernel changes only the
+    superblock.
+    """
     mount = proc.parse_mount(line)
     if mount.fstype not in _ABORTING_TYPES or not line.split(" ")[5].startswith("rw"):
         return False

@@ -7,6 +7,7 @@ dependency makes room for a substitute that fails beside it, and comes back if t
 from __future__ import annotations
 
 from lowsuper.core.base.aliases import is_alias_of
+from lowsuper.core.base.record import Record
 from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
 from lowsuper.core.master import overlap, rejected, reloading, rollout, stop_order, trials
 from lowsuper.core.master.conditions import is_serving
@@ -32,6 +33,14 @@ if TYPE_CHECKING:
     from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
     from lowsuper.core.reload.changes import Removal
     from lowsuper.core.spec.model import MasterSpec
+
+
+class _Retreat(Record):
+    """What a revert does with the replicas that have the new settings already."""
+
+    halted: set[str]  # stopped: there is no earlier process to return to, or it is still serving
+    first: Names  # return at once: the failed daemon, and any that is active but not serving
+    queue: Names  # return in turn, because they are serving
 
 
 def on_run_failed(
@@ -105,7 +114,7 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
         return state, ()
     # The replicas that have the new settings already.
     moved = [n for n in group if n not in deployment.pinned and n in changes]
-    halted, first, queue = _divide(state, name, moved, undone, daemons)
+    retreat = _plan_retreat(state, name, moved, undone, daemons)
     changes = {
         n: x.replace(method=ONE_BY_ONE, awaited=()) if n in undone else x
         for n, x in changes.items()
@@ -115,13 +124,14 @@ def _revert(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -
         pinned=deployment.pinned | undone,
         undone=deployment.undone | undone,
     )
-    if queue:
-        state = rollout.enqueue(state, queue, first)
+    if retreat.queue:
+        state = rollout.enqueue(state, retreat.queue, retreat.first)
     # The previous settings need a trial too, since the files may have changed.
-    state = trials.set_outcome(trials.begin(state, first), {name} & {*first}, REVERTED)
-    state = state.with_order(restarting=state.order.restarting - halted)
-    state, stops = stop_order.stop(spec, state, halted, TERMINATE, daemons)
-    state, restarts = stop_order.stop_and_start(spec, state, first, TERMINATE, daemons)
+    state = trials.begin(state, retreat.first)
+    state = trials.set_outcome(state, {name} & {*retreat.first}, REVERTED)
+    state = state.with_order(restarting=state.order.restarting - retreat.halted)
+    state, stops = stop_order.stop(spec, state, retreat.halted, TERMINATE, daemons)
+    state, restarts = stop_order.stop_and_start(spec, state, retreat.first, TERMINATE, daemons)
     log = Log(RecoveryStarted(name, "returning to the previous settings"))
     return state, (log, *stops, *restarts)
 
@@ -143,20 +153,18 @@ def _revert_ports(spec: MasterSpec, state: MasterState, name: str, daemons: Daem
     return trials.set_outcome(state, (change.name,), None), actions  # it has not failed itself
 
 
-def _divide(
+def _plan_retreat(
     state: MasterState, name: str, moved: list[str], undone: set[str], daemons: Daemons
-) -> tuple[set[str], Names, Names]:
-    """Return the replaced daemons that stop, that return at once, and that return in turn."""
-    # These have no earlier process to return to, or it is still serving.
+) -> _Retreat:
+    """Divide the replaced replicas, `moved`, after `name` has failed."""
     halted = {n for n in moved if n in state.deployment.unproven and n not in undone}
     halted.update(n for n in moved if _has_old_process(state, n, daemons))
     returning = [n for n in moved if n in undone - halted]
-    # The failed daemon returns at once, and so does any other that is active but not serving.
     queue = tuple(n for n in returning if n != name and is_serving(daemons.get(n)))
     first = tuple(
         n for n in returning if n not in queue and (n == name or not is_stopped(state, n, daemons))
     )
-    return halted, first, queue
+    return _Retreat(halted, first, queue)
 
 
 def _has_old_process(state: MasterState, name: str, daemons: Daemons) -> bool:

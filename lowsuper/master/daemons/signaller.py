@@ -38,20 +38,20 @@ class RunSignaller:
         self._holds: dict[DaemonRun, bool] = {}  # whether the wait for a script has timed out
 
     def signal(
-        self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
+        self, name: str, run: RunId, signal: int, *, group: bool = True, is_stop: bool = False
     ) -> None:
         """Signal a daemon's main process, or its remaining processes if that has exited.
 
-        `group` includes the process group. `wakes` marks a stop request: it also continues
+        `group` includes the process group. `is_stop` marks a stop request: it also continues
         processes stopped by SIGSTOP, and waits for an image's entry point script.
         """
-        if wakes and signal and not group and self._hold(name, run, signal):
+        if is_stop and signal and not group and self._hold(name, run, signal):
             signal = 0
 
         def send(daemon_run: DaemonRun | SmartDaemonRun) -> None:
             if signal:  # 0 is `stopsignal = none`
                 daemon_run.signal(signal, group=group)
-            if wakes:
+            if is_stop:
                 daemon_run.wake()
 
         self._apply_with_retry(name, run, "signal", send)
