@@ -65,14 +65,14 @@ class ConfigApplier:
         """Provide the users, sockets and images of a configuration and of earlier generations."""
         in_effect = self._context.supervisor.table.in_effect(spec)
         self._context.users.configure(spec, in_effect)
-        if (overlays := self._runs.preparer.overlays) is not None:
+        if (overlays := self._runs.resources.overlays) is not None:
             overlays.may_revert = lambda: self._may_revert(spec)
         self._runs.configure(spec, in_effect)
 
     def _may_revert(self, spec: MasterSpec) -> bool:
         """Return whether a hook, or an address that displaces a socket, can still undo a change."""
         return may_revert(self._context.supervisor.master) or any(
-            self._runs.preparer.listen_sockets.find_conflicting(each)
+            self._runs.resources.listen_sockets.find_conflicting(each)
             for each in spec.daemons
             if each.listen
         )

@@ -70,7 +70,7 @@ class LegionCallbacks:
         own = {x.endpoint for each in specs if each.legion == legion for x in each.listen}
         shared = {x.endpoint for each in specs if each.legion != legion for x in each.listen}
         if own - shared:
-            self._runs.preparer.listen_sockets.stop_listening(own - shared)
+            self._runs.resources.listen_sockets.stop_listening(own - shared)
 
     def fence(self, legion: str, until: Ns) -> None:
         """Have a legion's daemons and commands killed by a CLOCK_BOOTTIME deadline."""
