@@ -64,22 +64,19 @@ static const char *next_string(const char *text)
 	return text;
 }
 
-/* Return whether the content of a file is exactly `bytes`. */
-static int has_content(const char *path, const char *bytes, size_t size)
+/* Return whether a file has this checksum, which is the 64-bit FNV-1a of its content. */
+static int has_checksum(const char *path, uint64_t expected)
 {
 	const int fd = open(path, O_RDONLY | O_CLOEXEC);
-	char part[512];
-	ssize_t count = -1;
-	int is_same = 1;
+	uint64_t checksum = 0xcbf29ce484222325;
+	unsigned char part[512];
+	ssize_t count;
 
-	while (is_same && (count = read(fd, part, sizeof part)) > 0) {
-		is_same = (size_t)count <= size;
-		for (ssize_t i = 0; is_same && i < count; i++)
-			is_same = part[i] == *bytes++;
-		size -= (size_t)count;
-	}
+	while ((count = read(fd, part, sizeof part)) > 0)
+		for (ssize_t i = 0; i < count; i++)
+			checksum = (checksum ^ part[i]) * 0x100000001b3;
 	close(fd);
-	return is_same && !count && !size;
+	return !count && checksum == expected;
 }
 
 static int has_environment(char **envp, const char *text, const char *end)
@@ -279,8 +276,7 @@ static const char *apply_record(struct early *early, const struct lowsuper_early
 			return "the boot environment has changed";
 		return NULL;
 	case LOWSUPER_EARLY_FILE:
-		return has_content(text, next_string(text),
-				   (size_t)(end - next_string(text))) ? NULL : text;
+		return has_checksum(text, record->value) ? NULL : text;
 	case LOWSUPER_EARLY_MOUNT:
 		apply_mount(text, record->value);
 		return NULL;

@@ -13,7 +13,7 @@
 enum lowsuper_early_kind {
 	LOWSUPER_EARLY_VERSION = 1,	/* expected lowsuper version */
 	LOWSUPER_EARLY_ENVIRONMENT,	/* expected environment of PID 1, NUL-terminated entries */
-	LOWSUPER_EARLY_FILE,		/* a path, a NUL byte and the expected file content */
+	LOWSUPER_EARLY_FILE,		/* a path; value: the expected checksum of the file */
 	/* type, source, target, data; value: the flags of mount(2) */
 	LOWSUPER_EARLY_MOUNT,
 	LOWSUPER_EARLY_HOSTNAME,

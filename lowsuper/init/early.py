@@ -105,8 +105,8 @@ def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes
     variables = (f"{name}={value}" for name, value in VARIABLES.items())
     yield _record(lib.LOWSUPER_EARLY_ENVIRONMENT, *variables)
     for path in dict.fromkeys((*spec.files, *ACCOUNTS)):
-        with open(path, "rb") as file:
-            yield _pad(lib.LOWSUPER_EARLY_FILE, os.fsencode(path) + b"\0" + file.read())
+        with open(path, "rb") as file:  # only a checksum, because a .env file has secrets
+            yield _record(lib.LOWSUPER_EARLY_FILE, path, value=compute_checksum(file.read()))
     for mount, _ in FILE_SYSTEMS:
         fields = mount.fstype, mount.source, mount.target, mount.data
         yield _record(lib.LOWSUPER_EARLY_MOUNT, *fields, value=mount.flags)
@@ -122,6 +122,14 @@ def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes
         pipe = has_pipe and daemon.tty is None
         yield _record(lib.LOWSUPER_EARLY_LEAF, f"{daemon.name}.1", value=pipe)
         yield _pad(lib.LOWSUPER_EARLY_DAEMON, packed)
+
+
+def compute_checksum(data: bytes) -> int:
+    """Return the 64-bit FNV-1a hash, like `has_checksum` in early.c."""
+    checksum = 0xCBF29CE484222325
+    for byte in data:
+        checksum = (checksum ^ byte) * 0x100000001B3 % 2**64
+    return checksum
 
 
 def make_preparer(spec: MasterSpec) -> StartPreparer:
