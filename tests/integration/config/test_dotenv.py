@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 import lowsuper
-from tests.support.image_host import Host
+from lowsuper.check.command import read_and_check
+from tests.support.image_host import Host, in_both_layouts
 from tests.support.masters import needs_root
 
 HEAD = "[lowsuper]\nedition = 2\nkill-domain = shim\ndotenv = -.env\n"
@@ -103,3 +104,25 @@ def test_apply_notes_a_variable_that_the_master_overrides(host):
     assert "KEY" in host.output("lowsuper apply >/dev/null")
     assert host.output("lowsuper apply -q") == ""
     host.output("lowsuper shutdown")
+
+
+@needs_root
+@pytest.mark.slow
+@in_both_layouts
+def test_image_gets_only_the_variables_that_are_passed(host, layout):
+    host.build_cached(Cmd=["sleep", "1000"])
+    host.output("echo PORT=8000 >>.env")
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}{layout}env = PORT=$(PORT)\n")
+    host.output(f"{START}; lowsuper wait --all")
+    assert host.output("lowsuper exec app -- sh -c 'echo $KEY$PORT'") == "8000\n"
+    host.output(f"echo KEY={SECRET}2 >>.env")
+    assert "KEY" not in host.output("lowsuper diff")
+    host.output("lowsuper shutdown")
+
+
+def test_check_warns_that_a_zone_in_the_file_does_not_move_a_schedule(tmp_path, monkeypatch):
+    monkeypatch.delenv("TZ", raising=False)
+    (tmp_path / ".env").write_text("TZ=Asia/Tokyo\n")
+    (tmp_path / "a.ini").write_text(f"{HEAD}[daemon:job]\ncommand = true\nat = 0 4 * * *\n")
+    _, (warning,) = read_and_check([f"{tmp_path}/a.ini"], runs_commands=False)
+    assert warning.advice.endswith("timezone = $(TZ)")

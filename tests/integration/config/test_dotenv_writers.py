@@ -9,6 +9,7 @@ import pytest
 
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.linux import proc
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -96,3 +97,11 @@ def test_null_device_is_accepted_but_no_other_users_terminal(tmp_path):
     finally:
         os.close(keyboard)
         os.close(terminal)
+
+
+@pytest.mark.parametrize("capabilities", [0, 1 << 7])
+def test_other_master_is_guarded_only_if_it_has_capabilities(tmp_path, monkeypatch, capabilities):
+    create(tmp_path / ".env", "A=1", OTHER, OTHER, 0o666)
+    monkeypatch.setattr(os, "geteuid", lambda: NOBODY.pw_uid)
+    monkeypatch.setattr(proc, "read_capabilities", lambda: {"CapEff": capabilities})
+    assert bool(find_refusal(tmp_path)) == bool(capabilities)
