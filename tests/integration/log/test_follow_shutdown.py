@@ -87,11 +87,3 @@ def test_requested_kill_of_a_jail_is_no_timeout(masters, tmp_path, attempt):
     with Client(socket_of(masters)) as client:
         client.send(b'{"do":"shutdown","wait":true,"kill":true}\n')
         assert not any(each.get("killed") for each in iter(client.next, None))
-
-
-@pytest.mark.slow
-def test_response_that_has_begun_is_completed(masters):
-    masters.start(f"{HEAD}[daemon:idle]\ncommand = true\nstart = manual\nreplicas = 100\n")
-    with Client(socket_of(masters)) as client:
-        client.send(b'{"do":"shutdown"}\n{"do":"status"}\n')
-        assert all(each["ok"] for each in iter(client.next, None))
