@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
+import sys
 from errno import EAFNOSUPPORT, EINVAL, ENOSYS, EPERM, EPROTONOSUPPORT
 from pathlib import Path
 from socket import AF_INET6, AF_NETLINK
@@ -186,6 +188,23 @@ def test_emulated_helper_starts_a_daemon_without_leaking_its_descriptor(masters,
     master = masters.start(PLAIN, prefix=prefix)
     assert sorted(os.listdir(f"/proc/{master.pid_of('web')}/fd")) == ["0", "1", "2"]
     assert master.stop() == 0
+
+
+CLOSES_A_LISTENER = """
+import os, socket
+from lowsuper.linux import discard
+
+before = os.listdir("/proc/self/fd")
+discard.close_bound(socket.create_server(("127.0.0.1", 0)).detach())
+assert os.listdir("/proc/self/fd") == before
+"""
+
+
+@pytest.mark.slow
+def test_socket_is_discarded_although_the_child_shares_no_memory():
+    qemu = shutil.which(f"qemu-{os.uname().machine}")
+    need(qemu is not None, "Debian's qemu-user")
+    subprocess.run([qemu, sys.executable, "-c", CLOSES_A_LISTENER], timeout=DEADLINE, check=True)
 
 
 # A keeper's session.
