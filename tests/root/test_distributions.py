@@ -26,6 +26,7 @@ cd /packages
 dpkg-deb -x lowsuper_*.deb files
 zcat files/usr/share/man/man?/* >pages
 if grep 'System Message' pages; then exit 1; fi
+[ -f files/usr/share/doc/lowsuper/workstation.rst ]
 apt-get -qq install ./lowsuper_*.deb ./lowsuper-init_*.deb
 lowsuper example minimal >app.ini
 printf '[daemon:idle]\ncommand = sleep 1000\n' >>app.ini
@@ -45,6 +46,7 @@ PROVISION = r"""
 useradd --create-home user
 (umask 027; LOWSUPER_WHEELS=$PIP_FIND_LINKS sh vagrant/provision.sh install)
 [ ! -e /usr/bin/gcc ]
+su - user -c 'lowsuper help django' | grep /share/doc/lowsuper/integration-tests.rst
 su - user -c 'lowsuper example minimal >app.ini && lowsuper run app.ini -- true'
 sh vagrant/provision.sh uninstall
 unset PIP_FIND_LINKS

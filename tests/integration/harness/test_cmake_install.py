@@ -33,6 +33,7 @@ def test_installation_runs_a_daemon(tmp_path):
         package = prefix / site_dir / "lowsuper"
         assert (prefix / "sbin/lowsuper-init").samefile(package / "lowsuper-init")
         assert list(package.glob("__pycache__/cli.*.pyc"))
+        assert not (prefix / "share").exists(), "Buildroot's image must get no pages"
         daemon = "--attach-daemon2=cmd=touch started,control=true"
         variables = {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run", "PYTHONPATH": ""}
         run(prefix / "bin/lowsuper", daemon, timeout=DEADLINE, **variables)
