@@ -252,7 +252,7 @@ REFUSALS = [
     pytest.param(ENOSYS, "close_range", "close_range", id="Linux 5.4"),
     pytest.param(EPERM, "close_range", "close_range", id="old container profile"),
     pytest.param(EINVAL, SUBREAPER, "subreaper", id="old QEMU"),
-    pytest.param(EPERM, "pidfd_send_signal", "pidfd_open", id="no signals through pidfds"),
+    pytest.param(ENOSYS, "pidfd_open", "pidfd_open", id="old gVisor"),
     pytest.param(ENOSYS, "eventfd2", "signalfd, timerfd", id="no EVENTFD"),
     pytest.param(ENOSYS, "epoll_create1", "signalfd, timerfd", id="no EPOLL"),
 ]
