@@ -40,19 +40,27 @@ die() {
   exit 1
 }
 
+# run_or_give_up COMMAND...: run a step of the bootstrap, and show its output only if it fails.
+run_or_give_up() {
+  "$@" >"$temporary/log" 2>&1 && return
+  tail -n 40 "$temporary/log" >&2
+  die "cannot build Debian $suite; see above. It needs a Debian mirror and a current" \
+    'debian-archive-keyring. To run the tests that need neither: sh vagrant/provision.sh quick'
+}
+
 bootstrap() {
   if ! command -v mmdebstrap >/dev/null || ! command -v git >/dev/null; then
-    apt-get -qq -o DPkg::Lock::Timeout=300 update
-    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300 install \
-      --no-install-recommends mmdebstrap debian-archive-keyring git >/dev/null
+    run_or_give_up apt-get -qq -o DPkg::Lock::Timeout=300 update
+    run_or_give_up env DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300 \
+      install --no-install-recommends mmdebstrap debian-archive-keyring git
   fi
   echo "fresh-root: bootstrapping Debian $suite in $root" >&2
   copy_checkout "$checkout" "$temporary/src" &
   copy=$!
   # The package lists are kept, so that an update need not download them again.
-  bootstrap_debian "$suite" "$root" --quiet --variant=minbase --include=git,python3,ca-certificates \
-    --dpkgopt=force-unsafe-io --extract-hook="$exclude_documentation" \
-    --skip=cleanup/apt \
+  run_or_give_up bootstrap_debian "$suite" "$root" --variant=minbase \
+    --include=git,python3,ca-certificates --dpkgopt=force-unsafe-io \
+    --extract-hook="$exclude_documentation" --skip=cleanup/apt \
     --essential-hook="mkdir \"\$1/$essential\" && tar -cC \"\$1\" --one-file-system \
       --exclude=./$essential --exclude='./var/*/apt' . | tar -xC \"\$1/$essential\""
   wait "$copy"

@@ -17,6 +17,11 @@ list_missing_privileges() {
     echo "root (this is user $(id -u))"
     return
   fi
+  # Such a host may have BusyBox's unshare, which would fail for lack of an option.
+  if ! command -v apt-get >/dev/null; then
+    echo 'apt-get, to create a Debian root'
+    return
+  fi
   unshare --mount --pid --uts --ipc --net --cgroup --fork --mount-proc true 2>/dev/null ||
     echo 'permission to create namespaces and mounts'
   unshare --user true 2>/dev/null || echo 'user namespaces'
@@ -24,7 +29,6 @@ list_missing_privileges() {
     has_capability "${capability#*=}" || echo "CAP_${capability%=*}"
   done
   has_writable_cgroup || echo 'a writable cgroup v2 hierarchy'
-  command -v apt-get >/dev/null || echo 'apt-get, to create a Debian root'
 }
 
 # Print the groups of tests that the privileges and devices of this host rule out, one per line.

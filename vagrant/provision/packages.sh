@@ -6,7 +6,8 @@ build_packages='gcc libc6-dev libcap-dev musl-tools'
 [ -z "$wheels" ] || build_packages=
 example_packages='memcached redis-server'
 cross_packages='gcc-aarch64-linux-gnu libc6-dev-arm64-cross'
-vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin e2fsprogs'
+vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin e2fsprogs ca-certificates netbase
+  tzdata openssl'
 box_tools='mmdebstrap e2fsprogs busybox-static openssh-client qemu-system-x86 qemu-utils'
 arm_packages='cmake make qemu-system-arm qemu-user'
 rauc_packages='rauc u-boot-qemu u-boot-tools libubootenv-tool squashfs-tools dbus-daemon fdisk
@@ -70,9 +71,13 @@ list_arm_packages() {
   esac
 }
 
+has_dpkg() {
+  command -v dpkg-query >/dev/null
+}
+
 # list_missing PACKAGE...: print the packages that are not installed.
 list_missing() {
-  command -v dpkg-query >/dev/null || die "this command requires Debian, for the packages $*"
+  has_dpkg || die "this command requires Debian, for the packages $*"
   installed=" $(dpkg-query -W -f '${Package}=${db:Status-Status} ' "$@" 2>/dev/null || :)"
   for package; do
     case $installed in
@@ -83,7 +88,7 @@ list_missing() {
 }
 
 can_install() {
-  is_root && command -v apt-get >/dev/null && command -v dpkg-query >/dev/null
+  is_root && command -v apt-get >/dev/null && has_dpkg
 }
 
 # try_to_install PACKAGE...: like install_packages, but a failure is only reported.
@@ -98,7 +103,7 @@ try_to_install() {
 install_packages() {
   missing=$(list_missing "$@")
   [ -n "$missing" ] || return 0
-  is_root || die "only root can install the missing packages: $missing"
+  is_root || die "packages are missing, which only root can install: apt-get install $missing"
   if [ ! -e "$policy" ]; then
     printf '#!/bin/sh\n# %s: do not start services during installation.\nexit 101\n' \
       "$policy_mark" >"$policy"

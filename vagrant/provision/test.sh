@@ -3,7 +3,7 @@
 
 omissions='' # what this run leaves out and why, one per line
 scratch=''   # the temporary directory of a restricted run
-tester=''    # the temporary user of a restricted run
+tester=''    # the user as whom root runs the tests of a restricted run
 marks=''     # the argument of pytest's -m; empty if the slow tests run too
 quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
@@ -39,14 +39,24 @@ prepare_restricted_run() {
   root=$scratch/src venv=$scratch/src/.venv
   export PATH="$PATH:/usr/sbin:/sbin" # for nginx and mke2fs
   is_root || return 0
+  if ! command -v useradd >/dev/null; then # BusyBox lacks it
+    tester=nobody
+    return
+  fi
   run_step "creating the temporary user lowsuper-$$" 'run this as an ordinary user' \
     useradd --system --user-group --home-dir "$scratch" "lowsuper-$$"
   tester=lowsuper-$$
 }
 
 end_restricted_run() {
-  [ -z "$tester" ] || userdel "$tester" || :
-  [ -z "$scratch" ] || rm -rf --one-file-system "$scratch"
+  [ "$tester" != "lowsuper-$$" ] || userdel "$tester" || :
+  [ -n "$scratch" ] || return 0
+  # Spare a leaked mount. BusyBox's rm has no option for that.
+  if grep -qF "/${scratch##*/}/" /proc/self/mounts; then
+    inform "keeping $scratch, because something is mounted in it"
+  else
+    rm -rf "$scratch"
+  fi
 }
 
 # in_background COMMAND...: the caller waits for $!. The job has its own log for run_step.
@@ -67,6 +77,11 @@ install_test_programs() {
   unpack_sshd
   unpack_rsyslog
   [ -n "$marks" ] || unpack_prometheus
+}
+
+# Elsewhere, fail without a message, because the run goes on.
+install_test_programs_on_debian() {
+  has_dpkg && install_test_programs
 }
 
 # Install the part of the extra "test" that needs no compiler.
@@ -134,7 +149,7 @@ selects_only_quick_tests() (
     -k | -m | --deselect | --ignore | --rootdir) is_value=true ;; # it may look like a test's path
     -*) ;;
     *)
-      path=$(readlink -m "${argument%%::*}")
+      path=$(readlink -f "${argument%%::*}") || continue
       if is_in_quick_tier "$path"; then
         has_quick_path=true
       else
@@ -159,19 +174,30 @@ set_up_selected_tests() {
 # A restricted run goes on without the programs that could not be installed. Tests check for most
 # programs that they use, but those with real processes take a few for granted.
 omit_tiers_without_programs() {
-  # shellcheck disable=SC2086
-  missing=$(list_missing $example_packages $basic_test_packages 2>/dev/null) || missing=dpkg
-  [ -n "$missing" ] || return 0
+  reason="they use Debian's programs"
+  if has_dpkg; then
+    # shellcheck disable=SC2086
+    missing=$(list_missing $example_packages $basic_test_packages)
+    [ -n "$missing" ] || return 0
+    reason="missing packages: $missing"
+  fi
   slow_tiers=''
-  omission="tests/integration, tests/root and tests/vm; missing packages: $missing"
+  omission="tests/integration, tests/root and tests/vm; $reason"
   report_omissions "$omission"
   omissions=$(printf '%s\n' "$omissions" "$omission")
 }
 
+# run_as_tester COMMAND...: BusyBox's setpriv cannot switch users.
+run_as_tester() {
+  HOME=$scratch USER=$tester LOGNAME=$tester "$python" -I -c 'import os, pwd, sys
+user = pwd.getpwnam(os.environ["USER"])
+os.initgroups(user.pw_name, user.pw_gid); os.setgid(user.pw_gid); os.setuid(user.pw_uid)
+os.execvp(sys.argv[1], sys.argv[1:])' "$@"
+}
+
 run_pytest() {
   set -- "$venv/bin/python" -m pytest "$@"
-  [ -z "${tester:-}" ] || set -- setpriv --reuid="$tester" --regid="$tester" --init-groups \
-    env HOME="$scratch" USER="$tester" LOGNAME="$tester" "$@"
+  [ -z "${tester:-}" ] || set -- run_as_tester "$@"
   "$@"
 }
 
@@ -204,7 +230,7 @@ run_with_retry() {
 
 # Others than root, and other distributions, must provide these packages in advance.
 install_if_possible() {
-  if is_root && command -v dpkg-query >/dev/null; then install_packages "$@"; fi
+  if can_install; then install_packages "$@"; fi
 }
 
 check_python() {
@@ -234,7 +260,7 @@ set_up_and_lint() {
   compilers=$!
   install_test_tools
   wait "$compilers" || exit 1
-  in_background install_test_programs
+  in_background install_test_programs_on_debian
   programs=$!
   install_test_environment
   unset PIP_COMPILE
@@ -260,11 +286,12 @@ run_guest_test() {
 # The quick checks come first, and a failure among them ends the run.
 # shellcheck disable=SC2086
 run_all_checks() {
+  can_install || check_build_tools git
   install_if_possible git $venv_package
   [ -z "$(list_missing_privileges)" ] || prepare_restricted_run
   cd "$root" || exit
   set_up_and_lint
-  [ -z "$tester" ] || chown -R "$tester:" "$scratch"
+  [ -z "$tester" ] || chown -R "$tester:$(id -g "$tester")" "$scratch"
   skipped=$venv/skipped-tests result=0
   rm -f "$skipped"
   inform 'running the quick tests, and then those that start real processes'

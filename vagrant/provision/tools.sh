@@ -2,6 +2,7 @@
 # shellcheck shell=sh disable=SC2034,SC2154
 
 venv_package=
+os_release=/etc/os-release
 
 # identify_python PYTHON: print the version and the resolved path of an interpreter.
 identify_python() {
@@ -112,10 +113,27 @@ find_missing_tool() {
   fi
 }
 
-# Print the command for this host's package manager, or all commands if it has none of them.
+# Enterprise Linux has glibc-static only in the repository CRB, which is disabled and has several
+# names. Fedora has no such repository, and dnf rejects an unknown name.
+print_crb_option() (
+  # shellcheck disable=SC1090
+  [ ! -r "$os_release" ] || . "$os_release"
+  major=${VERSION_ID:-}
+  major=${major%%.*}
+  case "${ID:-} ${ID_LIKE:-} $major" in
+  'rhel '*) echo " --enablerepo=codeready-builder-for-rhel-$major-$(uname -m)-rpms" ;;
+  'ol '*) echo " --enablerepo=ol${major}_codeready_builder" ;;
+  *rhel*' 8') echo ' --enablerepo=powertools' ;;
+  *rhel*) echo ' --enablerepo=crb' ;;
+  esac
+)
+
+# print_install_command [PACKAGE]: print the command that installs the build tools and a package
+# with this host's package manager, or all commands if it has none of them.
 print_install_command() {
+  extra=${1:+ $1}
   set -- "apt-get update && apt-get install ${build_packages# }" \
-    "dnf install gcc glibc-static libcap-devel $python_package-devel" \
+    "dnf install$(print_crb_option) gcc glibc-static libcap-devel $python_package-devel" \
     'apk add gcc musl-dev linux-headers libcap-dev python3-dev' \
     'pacman -S --needed gcc libcap python'
   for line; do
@@ -124,13 +142,22 @@ print_install_command() {
       break
     fi
   done
-  printf '\n  %s' "$@"
+  for line; do printf '\n  %s%s' "$line" "$extra"; done
+}
+
+# check_build_tools PROGRAM: exit if a build tool or the program is missing. PROGRAM may be empty;
+# otherwise it is also the name of its package.
+check_build_tools() {
+  missing=$(find_missing_tool)
+  extra=
+  [ -z "$1" ] || command -v "$1" >/dev/null || extra=$1
+  [ -z "$missing$extra" ] ||
+    die "cannot find ${missing:-$extra}; run this as root first:$(print_install_command "$extra")"
 }
 
 # Install the build tools if that is possible. Exit only if one is then missing.
 require_build_tools() {
   # shellcheck disable=SC2086
   try_to_install $build_packages
-  missing=$(find_missing_tool)
-  [ -z "$missing" ] || die "cannot find $missing; run this as root first:$(print_install_command)"
+  check_build_tools ''
 }

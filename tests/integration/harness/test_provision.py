@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.masters import ROOT, need
+from tests.support.masters import ROOT, need, needs_root
 
 PYTHON = Path(sys.executable).resolve()
 PRELUDE = """
 python=python3 wheels=
-for part in common packages tools environment run test; do
+for part in common packages tools environment host run test; do
   . "$root/vagrant/provision/$part.sh"
 done
 log=log
@@ -32,7 +32,7 @@ def write_script(path: Path, text: str) -> None:
 def provision(tmp_path):
     """Run provision.sh's functions on a host without a package manager, compiler or Python."""
     (tmp_path / "bin").mkdir()
-    for name in ("sh", "find", "grep", "id", "readlink", "rm", "tail", "tr"):
+    for name in ("sh", "find", "grep", "id", "readlink", "rm", "sed", "tail", "tr", "uname"):
         (tmp_path / "bin" / name).symlink_to(shutil.which(name))
 
     def run(script):
@@ -69,6 +69,105 @@ def test_missing_build_tools_are_named_in_one_command(provision, tmp_path, manag
     (command,) = map(str.split, result.stderr.splitlines()[1:])
     assert (result.returncode, command[0]) == (1, manager)
     assert {"gcc", package} <= set(command)
+
+
+@pytest.mark.parametrize(
+    ("name", "like", "version", "repository"),
+    [
+        ("rocky", "rhel centos fedora", "9.5", "crb"),
+        ("almalinux", "rhel centos fedora", "8.10", "powertools"),
+        ("rhel", "fedora", "9.5", f"codeready-builder-for-rhel-9-{os.uname().machine}-rpms"),
+        ("ol", "fedora", "9.5", "ol9_codeready_builder"),
+        ("fedora", "", "42", None),
+    ],
+)
+def test_dnf_enables_the_repository_of_glibc_static(
+    provision, tmp_path, name, like, version, repository
+):
+    write_script(tmp_path / "bin/dnf", "exit 1")
+    (tmp_path / "release").write_text(f'ID={name}\nID_LIKE="{like}"\nVERSION_ID="{version}"\n')
+    words = provision("os_release=./release; require_python; require_build_tools").stderr.split()
+    options = [word for word in words if word.startswith("--")]
+    assert "glibc-static" in words
+    assert options == ([f"--enablerepo={repository}"] if repository else [])
+
+
+@pytest.mark.parametrize(("tool", "program"), [("a header", "git"), ("", "other")])
+def test_full_run_asks_for_its_tools_before_it_starts(provision, tmp_path, tool, program):
+    write_script(tmp_path / "bin/apk", "exit 1")
+    write_script(tmp_path / "bin" / program, "")
+    result = provision(f"""
+        find_missing_tool() {{ echo '{tool}'; }}
+        prepare_restricted_run() {{ exit 9; }}
+        require_python; run_all_checks
+    """)
+    command = result.stderr.splitlines()[-1].split()
+    assert (result.returncode, command[:2]) == (1, ["apk", "add"])
+    assert ("git" in command) == (program != "git")
+
+
+def test_host_without_apt_is_not_told_that_it_needs_debian(provision):
+    result = provision("""
+        for name in create_log install_test_tools install_test_environment compile_tests; do
+            eval "$name() { :; }"
+        done
+        TEST_SKIP_LINTERS=1 scratch=scratch; set_up_and_lint; echo "[$slow_tiers]"
+    """)
+    assert (result.returncode, result.stdout) == (0, "[]\n")
+    assert "tests/integration" in result.stderr
+    assert "requires" not in result.stderr
+
+
+@pytest.fixture
+def busybox(provision, tmp_path):
+    """Like `provision`, with BusyBox's utilities instead of the host's."""
+    need(shutil.which("busybox") is not None, "busybox-static")
+    shutil.rmtree(tmp_path / "bin")
+    (tmp_path / "bin").mkdir()
+    subprocess.run([shutil.which("busybox"), "--install", "-s", tmp_path / "bin"], check=True)
+    return provision
+
+
+def test_restricted_run_removes_its_copy_with_busybox(busybox, tmp_path):
+    write_script(tmp_path / "lowsuper-test.copy/src/file", "")
+    assert busybox("scratch=$PWD/lowsuper-test.copy; end_restricted_run").returncode == 0
+    assert not (tmp_path / "lowsuper-test.copy").exists()
+
+
+def test_quick_tests_are_recognized_with_busybox(busybox):
+    assert busybox("selects_only_quick_tests tests/unit --basetemp /absent/x").returncode == 0
+
+
+@needs_root
+def test_root_runs_the_tests_as_another_user_with_busybox(busybox, tmp_path):
+    result = busybox(f"""
+        copy_checkout() {{ :; }}
+        command() {{ false; }}  # there is no useradd
+        python='{PYTHON}' TMPDIR=$PWD
+        prepare_restricted_run; run_as_tester /bin/sh -c 'PATH=/usr/bin:/bin id -u'
+        end_restricted_run
+    """)
+    assert (result.returncode, result.stdout) == (0, "65534\n"), result.stderr
+
+
+@needs_root
+def test_failed_bootstrap_shows_its_reason_and_an_alternative(tmp_path):
+    write_script(
+        tmp_path / "bin/mmdebstrap", "case $* in *--quiet*) ;; *) echo NO_PUBKEY; esac; false"
+    )
+    for name in ("git", "apt-get", "apt-config"):
+        write_script(tmp_path / "bin" / name, "")
+    result = subprocess.run(
+        ["sh", ROOT / "vagrant/fresh-root.sh", "true"],
+        env={"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 1
+    assert "NO_PUBKEY" in result.stderr
+    assert "provision.sh quick" in result.stderr
+    assert os.listdir(tmp_path) == ["bin"]
 
 
 def test_wheels_need_no_compiler(provision):
@@ -138,7 +237,7 @@ def test_release_check_repeats_only_the_stages_that_have_not_passed(tmp_path):
     write_script(tmp_path / "vagrant/machines.sh", "echo $1 >>calls")
     write_script(tmp_path / "vagrant/provision.sh", "echo $1 >>calls; [ $1 != dist ] || ls fixed")
     script = shutil.copy(ROOT / "vagrant/release.sh", tmp_path / "vagrant")
-    for stage in ("suite", "guides", "upgrades", "machines", "appliance"):
+    for stage in ("suite", "guides", "upgrades", "platforms", "machines", "appliance"):
         (tmp_path / f"{stage}.passed").touch()
 
     def check(*stages):
