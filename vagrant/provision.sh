@@ -20,8 +20,8 @@
 #   examples [NAME...]   Install lowsuper and the examples, with their programs and data.
 #   wheels DIRECTORY     Build wheels of lowsuper and its dependencies for this platform, to
 #                        install without a network or compiler.
-#   dist DIRECTORY       Build the source distribution, and wheels for x86-64 and aarch64 and all
-#                        supported Python versions. Requires an x86-64 host.
+#   dist DIRECTORY       Build the source distribution, and wheels for x86-64 and aarch64, glibc and
+#                        musl, and all supported Python versions. Requires an x86-64 host.
 #   kernel DIRECTORY PACKAGE
 #                        Unpack a Debian kernel, for use with LOWSUPER_VM_KERNEL=DIRECTORY.
 #   box                  Install the prerequisites of "machines.sh box".
@@ -159,7 +159,8 @@ wheels)
   ;;
 dist)
   [ "$(uname -m)" = x86_64 ] || die 'dist requires an x86-64 host; use "wheels" for this platform'
-  install_packages $build_packages $cross_packages
+  install_packages $(printf '%s\n' $build_packages | grep -vx musl-tools) $cross_packages
+  try_to_install musl-tools
   build_dist "$1"
   ;;
 box)

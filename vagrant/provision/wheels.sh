@@ -13,4 +13,5 @@ build_wheels() {
 build_dist() {
   run_step "building wheels for all platforms in $1 (several minutes)" \
     'see the output above; network access is required' sh "$root/vagrant/wheels.sh" "$python" "$1"
+  sed -n 's/^wheels\.sh: /provision: /p' "$log" >&2
 }
