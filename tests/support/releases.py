@@ -187,6 +187,7 @@ def pack_wheels(place: Path) -> Path:
     texts = {
         f"{name}-{version}.data/scripts/lowsuper": f"#!python\n{ENTRY_SCRIPT}",
         f"{name}-{version}.data/data/share/man/man8/lowsuper.8": '.TH "lowsuper" 8\n',
+        f"{name}-{version}.data/data/share/doc/lowsuper/workstation.rst": "A guide\n",
         **describe_wheel(info, name, version, needs),
     }
     write_wheel(place / f"{name}-{version}-{WHEEL_TAG}.whl", info, files, texts)

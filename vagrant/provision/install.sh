@@ -169,13 +169,13 @@ link_command() {
   fi
 }
 
-# Link the manual pages and shell completions into /usr/local/share.
+# Link the manual pages, the shell completions and the directory of the guides into /usr/local/share.
 link_shared() {
-  find "$tree/share" -type f -name '*lowsuper*' 2>/dev/null | while read -r file; do
+  find "$tree/share" -name '*lowsuper*' -prune 2>/dev/null | while read -r file; do
     destination=/usr/local/share/${file#"$tree/share/"}
     is_foreign "$destination" || replace_symlink "$destination" "$file"
   done
-  inform 'installed: manual pages (man lowsuper) and completions for bash, zsh and fish'
+  inform 'installed: manual pages (man lowsuper), guides, and completions for bash, zsh and fish'
 }
 
 # Release 0.1.0 was installed in $prefix itself, which must remain a directory while its masters run.

@@ -163,6 +163,7 @@ def test_installation_does_not_break_running_masters(
     assert not unused.directory.exists()
     assert COMMAND.resolve() == Path(f"{PREFIX}-3/bin/lowsuper")
     assert PAGE.resolve() == Path(f"{PREFIX}-3/share/man/man8/lowsuper.8")
+    assert Path("/usr/local/share/doc/lowsuper/workstation.rst").exists()
     assert quiet.stop() == 0, quiet.text
     quiet.expect_silence("Traceback|Error")
     use_everything(masters, busy)
