@@ -30,12 +30,11 @@ def find_block(text):
 
 
 @contextmanager
-def start_machine(directory, kernel, *qemu, append=""):
+def start_machine(directory, kernel, *qemu):
     """Yield a booting machine. Cut the power at the end."""
     # The same kernel, which need not decompress itself, and a clock that has no battery.
     qemu = ["-cpu", PROCESSOR, "-kernel", str(kernel), "-rtc", "base=2000-01-01", *qemu]
-    append = f"{MINIMAL} {append}"
-    options = Namespace(accel="tcg", memory=256, port=[], data=None, append=append, qemu=qemu)
+    options = Namespace(accel="tcg", memory=256, port=[], data=None, append=MINIMAL, qemu=qemu)
     machine = Machine(directory, options, is_quiet=True)
     try:
         yield machine
@@ -44,23 +43,18 @@ def start_machine(directory, kernel, *qemu, append=""):
         print(machine.console.read_text(errors="replace"))  # noqa: T201
 
 
-def connect(machine, directory, address):
-    """Wait for the SSH server, and return a function that runs a script over SSH."""
+@contextmanager
+def power_on(directory, kernel, address, *qemu):
+    """Boot, and yield a function that runs a script over SSH. Cut the power at the end."""
 
     def run(script, stdin=subprocess.DEVNULL):
         command = ssh_command(directory, [f"set -ex\n{script}"])
         return subprocess.run(command, stdin=stdin, stdout=subprocess.PIPE, text=True, check=True)
 
-    forward = f"tcp:127.0.0.1:{machine.port}"
-    for line in (f"hostfwd_remove {forward}", f"hostfwd_add {forward}-{address}:22"):
-        machine.command("human-monitor-command", **{"command-line": line})
-    (directory / "ssh_config").write_text(f"Port {machine.port}\n")
-    machine.wait_ssh()
-    return run
-
-
-@contextmanager
-def power_on(directory, kernel, address, *qemu):
-    """Boot, and yield a function that runs a script over SSH. Cut the power at the end."""
     with start_machine(directory, kernel, *qemu) as machine:
-        yield connect(machine, directory, address)
+        forward = f"tcp:127.0.0.1:{machine.port}"
+        for line in (f"hostfwd_remove {forward}", f"hostfwd_add {forward}-{address}:22"):
+            machine.command("human-monitor-command", **{"command-line": line})
+        (directory / "ssh_config").write_text(f"Port {machine.port}\n")
+        machine.wait_ssh()
+        yield run
