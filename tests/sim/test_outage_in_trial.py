@@ -7,6 +7,7 @@ import pytest
 from lowsuper.control.describe import describe_rejection
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HealthCheckResult
+from lowsuper.core.master import rejected
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.values import Endpoint, ListenSocket, ProbeSpec
@@ -117,3 +118,32 @@ def test_outage_is_remembered_if_another_process_has_to_check():
     site.is_outage, site.latency = False, SECOND // 10
     site.steer("stop", ("web-2",))
     assert site.run(60 * SECOND).serving == {"web-1", "web-3"}
+
+
+def test_other_process_is_not_restarted_for_its_check_within_its_grace_period():
+    patient = REPLICAS[1].replace(health_grace=500 * SECOND, health_fails=1)
+    site = fail_trial([REPLICAS[0], patient], is_outage=True).run(30 * SECOND)
+    assert (site.state("web-2").run, site.rejection) == (1, "outage")
+
+
+def test_rejection_ends_once_a_start_is_pending_or_has_happened():
+    site = fail_trial(REPLICAS, is_outage=False, is_broken=True).run(10 * SECOND)
+    spec, state, daemons = site.spec, site.supervisor.master, site.supervisor.states
+
+    def stays_rejected(state, daemons):
+        after, actions = rejected.advance(spec, state, daemons)
+        assert not actions
+        return "web-1" in after.deployment.rejected
+
+    assert stays_rejected(state, daemons)
+    assert not stays_rejected(state.with_order(waiting=frozenset({"web-1"})), daemons)
+    assert not stays_rejected(state, {**daemons, "web-1": daemons["web-2"]})
+
+
+def test_rejected_process_returns_while_the_only_other_one_is_stopped_as_unhealthy():
+    site = fail_trial(REPLICAS[:2], is_outage=False, is_broken=True).run(10 * SECOND)
+    site.live["web-2"].behaviour = Behaviour(stops_after=5 * SECOND)
+    site.is_outage = True
+    while is_serving(site.state("web-2")):
+        site.run(SECOND)
+    assert not site.supervisor.master.deployment.rejected

@@ -83,7 +83,7 @@ def _ask_witnesses(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Re
         peers = () if each.witness else sorted(_find_peers(spec, state, each.name))
         witness = next((name for name in peers if is_serving(daemons.get(name))), "")
         if isinstance(current := daemons.get(witness), Up):
-            checks[witness] = Dispatch(witness, CheckHealth(current.since or -1))
+            checks[witness] = Dispatch(witness, CheckHealth(current.since))
         inquiries.append(each.replace(witness=each.witness or witness))
     return state.with_deployment(inquiries=tuple(inquiries)), tuple(checks.values())
 
