@@ -176,3 +176,11 @@ def test_serving_connector_alone_does_not_keep_the_master():
 def test_exit_code_is_that_of_a_failure_even_if_no_process_ran(fault, code):
     spec, _, daemons = play(f"boot web: type=oneshot restart=never {fault}")
     assert outcomes.final_exit_code(spec, daemons) == code
+
+
+@pytest.mark.parametrize(("keys", "fatal"), [("", None), ("every=1h", "web-1")])
+def test_another_replica_covers_in_a_deployment_unless_it_is_a_job(keys, fatal):
+    spec, state, daemons = play(f"boot web: replicas=2 on_give_up=exit restart=never {keys}")
+    state = state.with_deployment(pinned=frozenset({"web-2"}))
+    state = state.with_order(starting=frozenset({"web-2"}))
+    assert outcomes.find_fatal(spec, state, DaemonFinished("web-1", True, 0), daemons) == fatal
