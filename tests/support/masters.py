@@ -106,6 +106,7 @@ class Master:
         self._partial = b""
         self.lines: list[str] = []
         self._seen = {True: 0, False: 0}
+        self._consumed: set[int] = set()  # the indexes of the lines that `wait_ready` has taken
 
     # Output.
 
@@ -154,8 +155,11 @@ class Master:
         end = time.monotonic() + timeout
         while True:
             while self._seen[own] < len(self.lines):
-                line = self.lines[self._seen[own]]
+                index = self._seen[own]
                 self._seen[own] += 1
+                if index in self._consumed:
+                    continue
+                line = self.lines[index]
                 if own == (PREFIX in line) and (match := _search(patterns, line)):
                     return match
             if time.monotonic() >= end or not self._read(end - time.monotonic()):
@@ -215,7 +219,23 @@ class Master:
         return int(self.wait_event("MainPidChanged", name=name)["new_pid"])
 
     def wait_ready(self) -> Master:
+        """Wait until the startup is complete, consuming only the first start of each daemon.
+
+        Whatever a daemon causes, such as its exit or a full log, may be logged before or after
+        "ready". Such lines therefore remain for the next wait.
+        """
+        first = self._seen[True]
         self.wait_event("StartupCompleted")
+        ready = self._seen[True] - 1
+        self._seen[True] = first
+        self._consumed.add(ready)
+        for kind in ("DaemonStarted", "DaemonAdopted", "DaemonReady"):
+            patterns = self._patterns_of(kind)
+            starts: dict[str, int] = {}
+            for index in range(first, ready):
+                if match := _search(patterns, self.lines[index]):
+                    starts.setdefault(match["name"], index)
+            self._consumed.update(starts.values())
         return self
 
     def pid_of(self, name: str) -> int:

@@ -59,14 +59,14 @@ class EarlierMaster(Master):
     """A master of an earlier release, whose messages stay the same when today's are reworded."""
 
     MESSAGES: ClassVar = {
-        "DaemonStarted": r"{name}: started, pid (?P<pid>\d+)",
+        "DaemonStarted": r"(?P<name>{name}): started, pid (?P<pid>\d+)",
         "StartupCompleted": "ready: ",
     }
 
     def _patterns_of(self, kind: str, /, **fields: object) -> list[Pattern]:
         patterns = super()._patterns_of(kind, **fields)  # for the lines after a re-exec
         if kind in self.MESSAGES:
-            patterns.append(PREFIX + self.MESSAGES[kind].format(**fields))
+            patterns.append(PREFIX + self.MESSAGES[kind].format(**{"name": r"\S+"} | fields))
         return patterns
 
 
