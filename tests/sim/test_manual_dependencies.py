@@ -7,6 +7,7 @@ import pytest
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import StartTriggered
+from lowsuper.core.master import find_waiting
 from lowsuper.core.report.log_events import DaemonStarted
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
@@ -67,3 +68,10 @@ def test_reload_does_not_start_a_dependency_that_was_stopped():
     world.run(5 * SECOND).steer("stop", ("cache",))
     world.run(5 * SECOND).reload(world.spec_now)
     assert started(world)[3:] == ["web"]
+
+
+def test_manual_daemon_is_reported_as_waiting_while_the_master_starts():
+    spec = config(daemon("slow", kind="oneshot"), daemon("a", start="manual", requires=("slow",)))
+    world = SimulatedMaster(spec).boot().run(SECOND)
+    world.steer("start", ("a",))
+    assert "a" in find_waiting(spec, world.run(SECOND).supervisor.master)

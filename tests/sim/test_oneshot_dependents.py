@@ -9,12 +9,14 @@ from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.report.log_events import DependencyUnavailable
 from lowsuper.core.spec.values import ProbeSpec
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+from tests.support.sim_setups import BROKEN, running
 
 SUCCEEDS, FAILS = Behaviour(lives=SECOND), Behaviour(lives=SECOND, status=256)
 DB = daemon("db", restart="never")
 MIGRATE = daemon("migrate", kind="oneshot", restart="never", requires=("db",))
 SMOKE = MIGRATE.replace(name="smoke", requires=("migrate",))
 WEB = daemon("web", requires=("migrate",))
+DONE = Behaviour(lives=SECOND)
 
 
 class Stack(SimulatedMaster):
@@ -149,3 +151,28 @@ def test_stop_of_a_completed_oneshot_stops_an_untouched_daemon_too():
     stack = boot(FAILS, daemons=(DB, MIGRATE, smoke, web))
     assert stack.deploy(DB, MIGRATE.replace(nice=1), smoke, web).web == 1
     assert stack.do("stop", "smoke").web == 0
+
+
+def boot_site(restart="always"):
+    migrate = daemon("migrate", kind="oneshot", restart=restart)
+    spec = config(migrate, daemon("site", requires=("migrate",)))
+    return SimulatedMaster(spec, scripts={"migrate": [DONE, BROKEN]}).boot().run(10 * SECOND)
+
+
+def test_start_does_not_rerun_a_finished_oneshot():
+    world = boot_site()
+    for verb in ("start", "stop", "start", "stop", "restart"):
+        world.steer(verb, ("site",))
+        world.run(SECOND)
+    assert running(world) == {"site"}
+    assert world.state("migrate").run == 1
+
+
+@pytest.mark.parametrize("restart", ["always", "never"])
+def test_failing_oneshot_leaves_running_dependents_alone(restart):
+    world = boot_site(restart)
+    before = world.state("site")
+    for seconds in (1, 10, 10):
+        world.steer("restart", ("migrate",))
+        assert world.run(seconds * SECOND).state("site") == before
+    assert world.state("migrate").run >= 4

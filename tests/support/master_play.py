@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from lowsuper.core import master
-from lowsuper.core.daemon import Backoff, Down, Up
+from lowsuper.core.daemon import Backoff, Down, Stopping, Up
 from lowsuper.core.events import (
     Boot,
+    ConfigApplied,
     ConfigReloaded,
+    ControlCommand,
     DaemonDown,
     StartOutcome,
 )
@@ -14,11 +16,15 @@ from lowsuper.core.master import (
     RUNNING,
     MasterState,
 )
+from lowsuper.core.reload.changes import Removal, Replacement
+from lowsuper.core.spec.hook import Exec, Hook
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
+from tests.support.actions import acts
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 UP = Up(1, 0, 1, 77)
+HUP, INT, QUIT, USR1, TERM = 1, 2, 3, 10, 15
 
 
 def daemon(name, **fields):
@@ -27,6 +33,26 @@ def daemon(name, **fields):
 
 def config(*daemons, **fields):
     return MasterSpec("m", daemons=daemons, **fields)
+
+
+def hook(phase, text="true", action=None, **fields):
+    action = action or Exec(Command(text, (text,)))
+    return Hook(phase, action, ConfigOrigin("f.ini", 1, f"exec-{phase}", text), **fields)
+
+
+def applied(added, removed, changed, waits=()):
+    """Return the event for a plan in which no daemon waits for a dependency."""
+    methods = {"add": added, "stop-first": changed}
+    plan = tuple(Replacement(name, method) for method, names in methods.items() for name in names)
+    return ConfigApplied(plan, tuple(map(Removal, removed)), waits, added)
+
+
+def going(then="down"):
+    """A daemon that is stopping."""
+    return Stopping(1, 0, 0, 0, 1, 7, then)
+
+
+SMART = daemon("s", pidfile="/s")
 
 
 class Play:
@@ -68,3 +94,7 @@ class Play:
             name: state for name, state in self.daemons.items() if state != Down()
         }
         return self.step(ConfigReloaded())
+
+
+def ask(play, verb, *names):
+    return acts(play.step(ControlCommand(verb, names)))

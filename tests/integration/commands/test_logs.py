@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from tests.support.masters import wait_text
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
@@ -79,3 +80,18 @@ def test_output_from_before_the_master_is_reported_if_it_is_recent_enough(master
     assert shell.pipe("reexec").returncode == 0
     assert str(file) in shell.pipe("logs", "--since=1h").stderr
     assert not shell.pipe("logs", "--since=20m").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("log", ["", "log = {T}/out"])
+def test_logs_offers_both_streams(masters, log):
+    command = "echo normal; echo traceback >&2; exec sleep 1000"
+    masters.start(f"[daemon:web]\ncommand = {command}\n{log}\nlog_stderr = {{T}}/err\n")
+    wait_text(masters.directory / "err", "traceback")
+    shell = Shell(masters.directory / ".run")
+    with shell.terminal("logs", "-f", "--both", "web") as terminal:
+        terminal.wait_text("(?s)normal.*traceback|traceback.*normal")
+    plain = shell.pipe("logs", "web")
+    assert (plain.stdout, plain.stderr) == ("normal\n", "")
+    assert "--both" in shell.show("logs", "web")[1]
+    assert {"normal", "traceback"} <= {*shell.pipe("logs", "--both", "web").stdout.split()}

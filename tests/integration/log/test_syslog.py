@@ -15,7 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.bash_masters import SLEEP, start_master
 from tests.support.control import Client, socket_of
+from tests.support.guides import Step
 from tests.support.jails import BUSYBOX, make_root
 from tests.support.masters import (
     DEADLINE,
@@ -254,3 +256,12 @@ def test_timestamp_is_in_the_time_zone_of_the_master(masters, tmp_path):
     with listen(tmp_path / "log") as receiver:
         masters.start(config(BOTH, "syslog:{T}/log"), env={"TZ": "JST-9"})
         assert re.search(r"\d\d:\d\d:\d\d", receiver.recv(65536).decode())[0] in stamps(start)
+
+
+def test_only_problems_get_a_priority_and_only_in_the_journal(bash):
+    text = f"{SLEEP}[daemon:b]\ncommand = /bin/false\nrestart = never\n"
+    start_master(bash, text, "touch log; JOURNAL_STREAM=$(stat -c %d:%i log)")
+    bash.check(Step("grep -q '^<3>.* b: ' log && ! grep '^<.* a: ' log", retry=True))
+    bash.run("kill $!; wait $!; rm log")
+    start_master(bash, text, "JOURNAL_STREAM=1:1")
+    bash.check(Step("grep -q 'b: .*exited' log && ! grep '^<' log", retry=True))

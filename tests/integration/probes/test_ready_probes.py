@@ -425,3 +425,10 @@ def test_unready_smart_daemon_is_stopped_and_started_during_a_reload_hook(master
     (masters.directory / "hold").unlink()
     master.wait_started("web")
     assert master.stop() == 0
+
+
+@needs_root
+@pytest.mark.slow
+def test_daemon_that_stays_unready_is_logged_with_the_result_of_its_probe(masters):
+    master = masters.begin("[daemon:a]\ncommand = sleep 1000\nready = unix:typo.sock\n")
+    assert "typo.sock" in master.wait_event("ReadinessOverdue", within=90, name="a").string

@@ -78,6 +78,7 @@ from lowsuper.core.report.log_events import (
 )
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
+from tests.support.actions import notes
 
 RUN = 3
 BORN = 100 * SECOND
@@ -247,10 +248,6 @@ TABLE = {
 
 def name_of(action):
     return type(action.event if isinstance(action, Log) else action).__name__
-
-
-def notes(actions):
-    return [action.event for action in actions if isinstance(action, Log)]
 
 
 def only(actions, kind):

@@ -95,6 +95,7 @@ from lowsuper.core.report.log_events import (
 )
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
+from tests.support.actions import notes
 
 RUN = 3
 BORN = 100 * SECOND
@@ -427,10 +428,6 @@ def name_of(action):
 
 def names(actions):
     return " ".join(map(name_of, actions))
-
-
-def notes(actions):
-    return [action.event for action in actions if isinstance(action, Log)]
 
 
 def of_kind(actions, *kinds):

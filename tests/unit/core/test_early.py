@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.daemon.early_start import SUPPORTED_FIELDS, refusal_reason, unsupported_fields
-from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from tests.support.config_world import load_text
+from tests.support.daemon_steps import daemon
 
 DAEMON = "[daemon:a]\ncommand = x\nstart = early\n"
 
@@ -40,3 +41,10 @@ def test_master_settings_that_daemons_inherit_prevent_an_early_start(options, wh
 
 def test_exit_hook_does_not_prevent_an_early_start():
     assert refusal_reason(load_text(f"[lowsuper]\nexec-as-user-atexit = true\n{DAEMON}")) == ""
+
+
+@pytest.mark.parametrize(("chdir", "is_refused"), [("/app", False), ("app", True), (None, True)])
+def test_chdir_of_the_master_does_not_matter_to_an_early_daemon_with_its_own(chdir, is_refused):
+    early = daemon("start = early").replace(chdir=chdir)
+    spec = MasterSpec("m", daemons=(early,), chdir="/srv")
+    assert bool(refusal_reason(spec)) == is_refused

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import idleness
+from tests.support.daemon_steps import BORN, NOW
 
 TIMEOUT = 80
 
@@ -53,3 +55,15 @@ def test_clients_that_coincide_with_checks_keep_it_running():
 
 def test_checks_that_do_not_connect_are_never_skipped():
     assert play(checks=range(5, 2000, 5), checks_connect=False) == (80, [*range(5, 80, 5)])
+
+
+def test_open_connection_ends_the_idle_time():
+    state = idleness.IdleState(BORN, NOW, used=BORN)
+    after = idleness.sample(state, NOW, 4 * SECOND, has_arrived=False, is_connected=True)
+    assert not idleness.is_idle(after, NOW, 4 * SECOND)
+
+
+def test_health_checks_may_postpone_an_idle_stop_by_half_of_its_time():
+    state = idleness.IdleState(BORN + SECOND, NOW, used=BORN)
+    assert idleness.allows_check(state, NOW, 10 * SECOND)
+    assert not idleness.allows_check(state, NOW + SECOND, 10 * SECOND)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 
 import pytest
 
@@ -15,6 +16,7 @@ from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, ProbeSpec
+from tests.support.daemon_steps import NOW, READY, RUN, daemon
 
 SPEC = DaemonSpec("d", parse_command("d"), ConfigOrigin("", 0, "", ""), stop_timeout=10)
 
@@ -180,3 +182,18 @@ def test_only_an_image_that_is_not_ready_may_be_initializing(event, image_env, i
     spec = SPEC.replace(image_env=image_env, ready=ProbeSpec("notify"))
     state, _ = step(spec, Up(1, 0, 1, 7, ready=is_ready), event, SECOND)
     assert state.may_be_initializing == is_early
+
+
+def test_stop_after_a_forced_shutdown_does_not_bring_post_stop_back():
+    spec = daemon("post_stop = true")
+    state, _ = step(spec, READY, events.Kill(), NOW)
+    state, _ = step(spec, state, events.Stop(), NOW)
+    _, actions = step(spec, state, events.Exited(RUN, signal.SIGKILL, has_processes=False), NOW)
+    assert not any(isinstance(each, events.RunCommands) for each in actions)
+
+
+def test_volume_is_filled_before_the_start_even_without_pre_start():
+    spec = daemon("mounts = /data:/mnt")
+    spec = spec.replace(mounts=(spec.mounts[0].replace(is_volume=True),))
+    _, actions = step(spec, Down(), events.Start(), NOW)
+    assert any(isinstance(each, events.RunCommands) for each in actions)

@@ -7,7 +7,7 @@ import pytest
 from lowsuper.check.networks import list_warnings
 from lowsuper.config.instance.publish import parse_port
 from lowsuper.core.daemon import Down, Up
-from lowsuper.core.master import RUNNING, MasterState
+from lowsuper.core.master import RELOADING, RUNNING, MasterState
 from lowsuper.core.master.published_ports import assign_ports, is_connected, list_publishers
 from lowsuper.jail import resolver
 from tests.support.config_world import load_text
@@ -17,6 +17,15 @@ WEB = "[daemon:web]\ncommand = web\nnetwork = shop\npublish = 8080:80\n"
 TOOL = "[daemon:tool]\ncommand = tool\nnetwork = shop\n"
 STATE = MasterState(phase=RUNNING)
 UP = Up(1, 0, 1, 7)
+MEMBERS = """
+[daemon:web]
+command = web
+network = shop
+publish = 8080:80
+[daemon:db]
+command = db
+network = shop
+"""
 
 
 def list_inner_ports(spec, state, started, daemons):
@@ -119,3 +128,17 @@ def test_unreachable_name_servers_get_a_warning(tmp_path, monkeypatch, servers, 
     path.write_text("".join(f"nameserver {each}\n" for each in servers.split()))
     monkeypatch.setattr(resolver, "HOST_FILE", str(path))
     assert len(resolver.list_unreachable_servers()) == count
+
+
+def test_ports_of_a_removed_member_close_with_its_process():
+    spec = load_text(MEMBERS)
+    without = spec.replace(daemons=tuple(each for each in spec.daemons if each.name != "web"))
+    state = MasterState(phase=RUNNING)
+    running = list_publishers(without, state, spec.daemons, {"web": UP})
+    assert [each.name for each in running] == ["web"]
+    assert list_publishers(without, state, spec.daemons, {"web": Down(1)}) == []
+
+
+def test_network_keeps_its_ports_while_a_reload_runs_its_hooks():
+    state = MasterState(phase=RELOADING)
+    assert is_connected(load_text(MEMBERS), state, "net-shop", {})

@@ -8,10 +8,12 @@ from lowsuper.core.daemon.spare_policy import (
     MAX_SPARES,
     find_dependencies,
     stays_active,
+    supports_spare,
     wants_spare,
 )
 from lowsuper.core.daemon.states import DOWN, UNREADY, Down, Starting, Stopping, Up
 from tests.support.config_world import load_text
+from tests.support.daemon_steps import FREQ, daemon
 
 
 def wants(line="", run=3, *, is_awaited=False, others=0):
@@ -62,3 +64,9 @@ def test_spare_is_kept_while_the_daemon_should_run():
     stopping = Stopping(1, 0, 0, 0, 1, 7, then=UNREADY)
     assert all(map(stays_active, (Up(1, 0, 1, 7), Starting(2, 0, 1), stopping)))
     assert not any(map(stays_active, (Down(), stopping.replace(then=DOWN))))
+
+
+@pytest.mark.parametrize("fields", [{"legion": "l"}, {"every": FREQ}])
+def test_legion_daemons_and_jobs_get_no_spare(fields):
+    assert supports_spare(daemon())
+    assert not supports_spare(daemon().replace(**fields))

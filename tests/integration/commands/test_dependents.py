@@ -1,4 +1,4 @@
-"""Subcommands say what they leave out, what else they affect, and reach the right master."""
+"""What `stop` and `restart` do with the dependents of a daemon, and say about them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from threading import Timer
 import pytest
 
 from lowsuper.commands.dependents import RETURN_TIMEOUT
-from tests.support.masters import RUNTIME, Master, quote, wait_text
+from tests.support.masters import Master, quote
 from tests.support.shell import Shell
 
 STACK = """
@@ -61,46 +61,6 @@ def test_restart_waits_for_the_dependents_only_on_a_terminal(masters):
         assert shell.pipe("is-ready", "web").returncode != 0
     finally:
         opener.cancel()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("log", ["", "log = {T}/out"])
-def test_logs_offers_both_streams(masters, log):
-    command = "echo normal; echo traceback >&2; exec sleep 1000"
-    masters.start(f"[daemon:web]\ncommand = {command}\n{log}\nlog_stderr = {{T}}/err\n")
-    wait_text(masters.directory / "err", "traceback")
-    shell = Shell(masters.directory / ".run")
-    with shell.terminal("logs", "-f", "--both", "web") as terminal:
-        terminal.wait_text("(?s)normal.*traceback|traceback.*normal")
-    plain = shell.pipe("logs", "web")
-    assert (plain.stdout, plain.stderr) == ("normal\n", "")
-    assert "--both" in shell.show("logs", "web")[1]
-    assert {"normal", "traceback"} <= {*shell.pipe("logs", "--both", "web").stdout.split()}
-
-
-@pytest.mark.slow
-def test_job_reaches_its_own_master_if_that_has_the_daemon(masters):
-    web = "[daemon:web]\ncommand = sleep 1000\n"
-    other = masters.start(f"{web}[daemon:db]\ncommand = sleep 1000\n", name="other.ini")
-    program = f"{RUNTIME}=./.run/ {quote(*Master.program)}"
-    job = f"{program} restart web; {program} restart db; {program} stop -n other web"
-    own = masters.begin(f"{web}[daemon:job]\ntype = oneshot\nafter = web\ncommand = {job}\n")
-    own.wait_event("DaemonStopping", name="web", reason="restart")
-    other.wait_event("DaemonStopping", name="db")
-    other.wait_event("DaemonStopping", name="web")
-    own.wait_event("DaemonCompleted", name="job")
-    assert len(other.find_events("DaemonStarted", name="web")) == 1
-
-
-def test_runtime_directory_of_a_job_overrides_its_own_master(masters):
-    web, runtime = "[daemon:web]\ncommand = sleep 1000\n", masters.directory / "other"
-    other = masters.start(web, name="other.ini", env={RUNTIME: str(runtime)})
-    stop = f"{quote(*Master.program)} stop web"
-    job = f"{RUNTIME}={runtime} {stop} && ! {RUNTIME}={runtime}-empty {stop}"
-    own = masters.begin(f"{web}[daemon:job]\ntype = oneshot\nafter = web\ncommand = {job}\n")
-    other.wait_event("DaemonStopping", name="web")
-    own.wait_event("DaemonCompleted", name="job")
-    own.expect_no_event("DaemonStopping", name="web")
 
 
 @pytest.mark.slow_matrix

@@ -1,4 +1,4 @@
-"""Command lines that users bring from Compose and foreman."""
+"""A project's `lowsuper.ini`: when commands use it, and when another file replaces it."""
 
 from __future__ import annotations
 
@@ -6,26 +6,11 @@ import re
 
 import pytest
 
-from tests.support.image_host import Host, in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
-PROJECT = """[lowsuper]
-edition = 2
-kill-domain = shim
-[daemon:web]
-command = sh -c 'echo first; pwd; exec sleep 1000'
-"""
+
 START = "lowsuper run --daemonize2 log && lowsuper wait -q --running web"
-
-
-@pytest.fixture
-def host(tmp_path):
-    for name in "ab":
-        (tmp_path / name / "src").mkdir(parents=True)
-        (tmp_path / name / "lowsuper.ini").write_text(PROJECT)
-    with Host(tmp_path) as found:
-        yield found
 
 
 @pytest.mark.slow
@@ -72,15 +57,6 @@ def test_two_projects_are_not_confused(host):
     host.output("lowsuper shutdown; cd ..; lowsuper is-active web && lowsuper shutdown")
 
 
-@pytest.mark.slow
-@in_both_layouts
-def test_background_start_of_a_good_container_is_silent(host, layout):
-    host.build_cached(Cmd=["sleep", "1000"])
-    host.write(layout + "uid = 1000:1000")
-    assert host.output("lowsuper app.ini --daemonize2 log") == ""
-    host.output("lowsuper wait app && lowsuper shutdown")
-
-
 def test_installed_file_is_reachable_from_a_project(host):
     host.output("cd a; lowsuper ../b/lowsuper.ini --daemonize2 log && lowsuper shutdown")
 
@@ -94,31 +70,6 @@ def test_file_as_operand(host):
     host.output("touch x.ini; lowsuper status x.ini", 3)
     host.output("lowsuper apply x.ini", 2)
     host.output("lowsuper shutdown; cd ../a; lowsuper shutdown")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("option", ["--daemonize", "--daemonize2"])
-def test_background_start_prints_the_errors_of_check(host, option):
-    host.write("env = A=@(exec://echo read >>reads)\n[daemon:web]\ncommand = /missing")
-    said = host.output(f"lowsuper app.ini {option} log")
-    errors = re.findall(".*: error: .*", host.output("lowsuper check app.ini", 78))
-    assert said.splitlines() == [f"lowsuper: {each}" for each in errors]
-    assert host.output("lowsuper shutdown -q; cat reads") == "read\n"
-
-
-@pytest.mark.slow
-def test_background_start_and_its_end_get_working_advice(host):
-    option = re.search("as in (.*)", host.output("cd a; lowsuper run -d", 78))[1]
-    host.output(f"lowsuper run {option} && lowsuper wait web")
-    command = re.search(r"did you mean (\w+)", host.output("lowsuper down", 2))[1]
-    host.output(f"lowsuper {command}")
-    host.output("lowsuper status", 4)
-
-
-def test_compose_habits_get_a_remedy(host):
-    assert "replicas" in host.output("cd a; lowsuper scale web=2", 2)
-    assert "lowsuper exec" in host.output("lowsuper run web sh", 78)
-    assert "exec:" in host.output("echo 'ready = tcp:$PORT' >>lowsuper.ini; lowsuper check", 78)
 
 
 def test_subdirectory_of_a_project_is_pointed_to_its_file(host):

@@ -1,0 +1,71 @@
+"""A master stops its smart daemons if the system or the container ends with it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.bash_masters import HEADER, SLEEP, start_master
+from tests.support.guides import Step
+from tests.support.masters import ROOT, needs_root
+
+pytestmark = needs_root
+
+
+@pytest.mark.parametrize(
+    ("systemctl", "stopped"),
+    [
+        ("echo stopping", "web db"),
+        ("echo running", ""),
+        ("exit 1", ""),
+        ("test -e /run/asked && echo stopping; touch /run/asked", "web db"),
+        pytest.param("sleep 22; echo running", "", marks=pytest.mark.slow),
+        pytest.param("sleep 22; echo stopping", "web db", marks=pytest.mark.slow),
+    ],
+)
+def test_only_a_certain_system_shutdown_stops_smart_daemons(bash, systemctl, stopped):
+    bash.run(
+        "mkdir -p /run/systemd/system /run/bin; cd /run; touch stopped\n"
+        f"printf '#!/bin/sh\n{systemctl}\n' >bin/systemctl; chmod +x bin/systemctl"
+    )
+    text = "".join(
+        f"[daemon:{name}]\ncommand = sleep 1000\npidfile = /run/{name}.pid\ndaemonize = true\n"
+        f"post_stop = echo {name} >>stopped\n"
+        for name in ("db", "web")
+    )
+    start_master(
+        bash, f"kill-domain = shim\n{text}requires = db\n", "INVOCATION_ID=1 PATH=/run/bin:$PATH"
+    )
+    bash.check(Step("kill $!; wait $! && cat stopped", stopped), timeout=150)
+    assert (bash.run("kill -0 $(cat db.pid)")[0] == 0) == (not stopped)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wrapper", "stopped"),
+    [
+        ("", "db"),
+        (f"{ROOT}/lowsuper/lowsuper-init --", "db"),
+        (f"{ROOT}/lowsuper/lowsuper-init -- sh -c '(\"$@\" &); exec sleep 1000' -", ""),
+    ],
+    ids=["pid 1", "command of an init", "orphan"],
+)
+def test_master_whose_exit_ends_the_container_stops_smart_daemons(bash, wrapper, stopped):
+    text = "[daemon:db]\ncommand = sleep 1000\npidfile = /run/db.pid\ndaemonize = true\n"
+    container = f"touch stopped; unshare --pid --fork --mount-proc --kill-child {wrapper}"
+    start_master(bash, f"kill-domain = shim\n{text}post_stop = echo db >>stopped\n", container)
+    inside = "nsenter --pid=/proc/$!/ns/pid_for_children --mount=/proc/$!/ns/mnt lowsuper"
+    bash.check(Step(f"{inside} reload -q && {inside} reexec -q && cat stopped", ""))
+    bash.run(f"{inside} shutdown")
+    bash.check(Step("grep -q 'shutdown complete' log", retry=True))
+    assert bash.run("cat stopped")[1].strip() == stopped
+
+
+def test_run_that_ends_the_container_stops_smart_daemons_last(bash):
+    text = (
+        f"{HEADER}kill-domain = shim\n{SLEEP}post_stop = sleep 0.5; echo a >>stopped\n"
+        "[daemon:db]\ncommand = sleep 1000\npidfile = /run/db.pid\ndaemonize = true\n"
+        "post_stop = echo db >>stopped\n"
+    )
+    bash.run(f"cd /run; cat >app.ini <<'END'\n{text}END")
+    run = "unshare --pid --fork --mount-proc --kill-child lowsuper run app.ini -- true"
+    bash.check(Step(f"{run} 2>log && cat stopped", "a db"))
