@@ -122,24 +122,26 @@ OTHER_BORN = 50 * SECOND
 STATES = {
     "Down": Down(RUN),
     "CheckingPidfile": CheckingPidfile(RUN, 1, first_attempt=True),
-    "held": CheckingPidfile(RUN, 1, locked=True),
-    "expelling": CheckingPidfile(RUN, 0, stop_reason="no lord"),
+    "CheckingPidfile, locked": CheckingPidfile(RUN, 1, locked=True),
+    "CheckingPidfile, to stop it": CheckingPidfile(RUN, 0, stop_reason="no lord"),
     "Starting": Starting(RUN, BORN, 1, first_attempt=True),
     "SpawnAborted": SpawnAborted(RUN, BORN, 1, SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)),
     "AwaitingPidfile": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, first_attempt=True),
-    "gone": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, exited=True, status=0),
-    "lost": AwaitingPidfile(
+    "AwaitingPidfile, command exited": AwaitingPidfile(
+        RUN, BORN, NOW, BORN, 1, 77, exited=True, status=0
+    ),
+    "AwaitingPidfile, main process exited": AwaitingPidfile(
         RUN, BORN, NOW, BORN - FREQ, 1, 77, main_lost=True, exited=True, status=0, logged=True
     ),
-    "failed": AwaitingPidfile(
+    "AwaitingPidfile, main process failed, expired": AwaitingPidfile(
         RUN, BORN, NOW, BORN, 1, 77, main_lost=True, exited=True, status=256, expired=True
     ),
     "Up": Up(RUN, BORN, 1, 77),
-    "doubting": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_SUSPECT),
-    "asking": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_RECHECK),
-    "doubted": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_MISMATCH),
-    "unnamed": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNREADABLE),
-    "unwritten": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNWRITABLE),
+    "Up, pidfile suspect": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_SUSPECT),
+    "Up, pidfile being rechecked": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_RECHECK),
+    "Up, pidfile mismatch": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_MISMATCH),
+    "Up, pidfile unreadable": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNREADABLE),
+    "Up, pidfile unwritable": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNWRITABLE),
     "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, RESTART, main_exited=True),
     "Backoff": Backoff(RUN, 2, NOW),
     "Finished": Finished(RUN, "failed", 256),
@@ -148,7 +150,7 @@ EVENTS = {
     "Start": Start(),
     "Stop": Stop(),
     "Reload": Reload(),
-    "changes": Reload(pidfile_changed=True),
+    "Reload, pidfile changed": Reload(pidfile_changed=True),
     "Kill": Kill(),
     "Restart": Restart(),
     "DependenciesReady": DependenciesReady(),
@@ -165,13 +167,15 @@ EVENTS = {
     "ExecOk": ExecOk(RUN, 77, 33, 33, "cgroup"),
     "SpawnFailed": SpawnFailed(RUN, "clone", 11, "", cloned=False),
     "Exited": Exited(RUN, 256, has_processes=False),
-    "left": Exited(RUN, 256, has_processes=True),
+    "Exited, processes remain": Exited(RUN, 256, has_processes=True),
     "KillDomainEmpty": KillDomainEmpty(RUN),
     "PidfileChanged": PidfileChanged(),
     "ProcessFound": ProcessFound(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY),
-    "found same": ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY),
+    "ProcessFound, same pid": ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY),
     "ProcessNotFound": ProcessNotFound(RUN, FINDING, has_processes=False, should_log=True),
-    "absent left": ProcessNotFound(RUN, FINDING, has_processes=True, should_log=True),
+    "ProcessNotFound, processes remain": ProcessNotFound(
+        RUN, FINDING, has_processes=True, should_log=True
+    ),
     "LookupFailed": LookupFailed(RUN, FINDING),
     "PidfileWriteFailed": PidfileWriteFailed(RUN, FINDING),
     "PidfileLocked": PidfileLocked(RUN, "main, pid 12"),
@@ -183,14 +187,51 @@ RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
 # For each state, the events that have an effect: the next state and the actions, in order. A log
 # action is written as its note. All other events are ignored.
+IGNORED = ("same", "")
 LEFT = ("Down", "DaemonLeftRunning CancelTimer ReleaseDaemon DaemonDown")
 AT_ONCE = ("Down", "CancelTimer ReleaseDaemon DaemonDown")
 LEFT_FIRST = ("Down", "DaemonLeftRunning StartOutcome CancelTimer ReleaseDaemon DaemonDown")
 ASKED = ("Stopping", "SendSignal SetTimer DaemonStopping")
+ASKED_FIRST = ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping")
+ADOPTED_AND_ASKED = ("Stopping", "DaemonAdopted SendSignal SetTimer DaemonStopping")
 KILLED = ("Stopping", "KillProcesses SetTimer StartOutcome")
 KILLED_BROKEN = ("Stopping", "KillProcesses SetTimer StartFailed")
 FOUND = ("Up", "DaemonAdopted StartOutcome")
 LOOKED = ("same", "FindRunning")
+LOOKED_AGAIN = ("AwaitingPidfile", "FindRunning")
+
+STOPS = ("Terminate", "Stop", "Reload", "Reload, pidfile changed")
+CHECKS = {
+    "ProcessFound": FOUND,
+    "ProcessFound, same pid": FOUND,
+    "ProcessNotFound": ("Starting", "PidfileProblem Spawn SetTimer"),
+    "ProcessNotFound, processes remain": ("AwaitingPidfile", "SetTimer WaitingForPidfile"),
+}
+AWAITS = {
+    "Terminate": ASKED,
+    "Restart": ASKED,
+    "ResetFailures": ("AwaitingPidfile", ""),
+    "Stop": LEFT,
+    "Reload": LEFT,
+    "Reload, pidfile changed": ASKED,
+    "TimerExpired": LOOKED_AGAIN,
+    "Exited": LOOKED_AGAIN,
+    "Exited, processes remain": LOOKED_AGAIN,
+    "PidfileChanged": LOOKED,
+    "ProcessFound": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+    "ProcessFound, same pid": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+    "ProcessNotFound": ("AwaitingPidfile", ""),
+    "ProcessNotFound, processes remain": ("AwaitingPidfile", ""),
+    "LookupFailed": ("AwaitingPidfile", ""),
+    "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
+}
+AWAITS_SUCCESSOR = {
+    **AWAITS,
+    "KillDomainEmpty": LOOKED_AGAIN,
+    "ProcessFound": ("Up", "CancelTimer MainPidChanged StartOutcome"),
+    "ProcessFound, same pid": ("Up", "CancelTimer StartOutcome"),
+    "Reaped": LOOKED_AGAIN,
+}
 RUNS = {
     "Terminate": ASKED,
     "Restart": ASKED,
@@ -198,226 +239,135 @@ RUNS = {
     "WatchdogMissed": ("Stopping", "WatchdogExpired SendSignal SetTimer DaemonStopping"),
     "Stop": LEFT,
     "Reload": LEFT,
-    "changes": ASKED,
-    "Exited": ("AwaitingPidfile", "FindRunning"),
-    "left": ("AwaitingPidfile", "FindRunning"),
+    "Reload, pidfile changed": ASKED,
+    "Exited": LOOKED_AGAIN,
+    "Exited, processes remain": LOOKED_AGAIN,
     "PidfileChanged": LOOKED,
     "ProcessFound": ("Up", "MainPidChanged"),
     "LookupFailed": ("Up", "PidfileMismatch"),
     "PidfileWriteFailed": ("Up", "SetTimer PidfileMismatch"),
+}
+CANCELS_TIMER = {
+    "Exited": ("AwaitingPidfile", "CancelTimer FindRunning"),
+    "Exited, processes remain": ("AwaitingPidfile", "CancelTimer FindRunning"),
+    "ProcessFound": ("Up", "CancelTimer MainPidChanged"),
+    "ProcessFound, same pid": ("Up", "CancelTimer"),
 }
 TABLE = {
     "Down": {
         "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
         "StopIfRunning": ("CheckingPidfile", "CancelTimer FindRunning"),
     },
-    "expelling": {
+    "CheckingPidfile, to stop it": {
+        **dict.fromkeys(STOPS, AT_ONCE),
         "Start": ("CheckingPidfile", ""),
-        "Terminate": AT_ONCE,
-        "Stop": AT_ONCE,
-        "Reload": AT_ONCE,
-        "changes": AT_ONCE,
-        "ProcessFound": ("Stopping", "DaemonAdopted SendSignal SetTimer DaemonStopping"),
-        "found same": ("Stopping", "DaemonAdopted SendSignal SetTimer DaemonStopping"),
+        "ProcessFound": ADOPTED_AND_ASKED,
+        "ProcessFound, same pid": ADOPTED_AND_ASKED,
         "ProcessNotFound": AT_ONCE,
-        "absent left": ("Stopping", "PidfileProblem SendSignal SetTimer"),
+        "ProcessNotFound, processes remain": ("Stopping", "PidfileProblem SendSignal SetTimer"),
         "LookupFailed": ("Down", "PidfileProblem CancelTimer ReleaseDaemon DaemonDown"),
         "PidfileLocked": AT_ONCE,
     },
     "CheckingPidfile": {
-        "Terminate": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
-        "Stop": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
-        "Reload": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
-        "changes": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
-        "ProcessFound": FOUND,
-        "found same": FOUND,
-        "ProcessNotFound": ("Starting", "PidfileProblem Spawn SetTimer"),
-        "absent left": ("AwaitingPidfile", "SetTimer WaitingForPidfile"),
+        **CHECKS,
+        **dict.fromkeys(STOPS, ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown")),
         "LookupFailed": ("Backoff", "SetTimer PidfileProblem StartOutcome"),
         "PidfileLocked": ("CheckingPidfile", "PidfileInUse StartOutcome"),
     },
-    "held": {
-        "Terminate": AT_ONCE,
-        "Stop": AT_ONCE,
-        "Reload": AT_ONCE,
-        "changes": AT_ONCE,
-        "ProcessFound": FOUND,
-        "found same": FOUND,
-        "ProcessNotFound": ("Starting", "PidfileProblem Spawn SetTimer"),
-        "absent left": ("AwaitingPidfile", "SetTimer WaitingForPidfile"),
+    "CheckingPidfile, locked": {
+        **CHECKS,
+        **dict.fromkeys(STOPS, AT_ONCE),
         "LookupFailed": ("Backoff", "SetTimer PidfileProblem"),
         "PidfileLocked": ("same", "PidfileInUse"),
         "PidfileUnlocked": LOOKED,
     },
     "Starting": {
-        "Terminate": KILLED,
-        "Restart": KILLED,
-        "Stop": KILLED,
-        "Reload": KILLED,
-        "changes": KILLED,
-        "Kill": KILLED,
+        **dict.fromkeys((*STOPS, "Restart", "Kill"), KILLED),
         "TimerExpired": ("Starting", "SpawnStalled StartOutcome"),
         "ExecOk": ("AwaitingPidfile", "SetTimer FindRunning"),
         "SpawnFailed": ("CheckingPidfile", "StartOutcome StartFailed CancelTimer FindRunning"),
         "Exited": ("AwaitingPidfile", "SetTimer FindRunning"),
-        "left": ("AwaitingPidfile", "SetTimer FindRunning"),
+        "Exited, processes remain": ("AwaitingPidfile", "SetTimer FindRunning"),
     },
     "SpawnAborted": {
-        "Terminate": KILLED_BROKEN,
-        "Restart": KILLED_BROKEN,
-        "Stop": KILLED_BROKEN,
-        "Reload": KILLED_BROKEN,
-        "changes": KILLED_BROKEN,
-        "Kill": KILLED_BROKEN,
+        **dict.fromkeys((*STOPS, "Restart", "Kill"), KILLED_BROKEN),
         "Exited": ("CheckingPidfile", "StartFailed CancelTimer FindRunning"),
-        "left": ("SpawnAborted", "KillProcesses"),
+        "Exited, processes remain": ("SpawnAborted", "KillProcesses"),
     },
     "AwaitingPidfile": {
-        "Terminate": ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping"),
-        "Restart": ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping"),
-        "ResetFailures": ("AwaitingPidfile", ""),
+        **AWAITS,
+        "Terminate": ASKED_FIRST,
+        "Restart": ASKED_FIRST,
         "Stop": LEFT_FIRST,
         "Reload": LEFT_FIRST,
-        "changes": ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping"),
-        "TimerExpired": ("AwaitingPidfile", "FindRunning"),
-        "Exited": ("AwaitingPidfile", "FindRunning"),
-        "left": ("AwaitingPidfile", "FindRunning"),
-        "PidfileChanged": LOOKED,
-        "ProcessFound": ("Up", "CancelTimer DaemonStarted StartOutcome"),
-        "found same": ("Up", "CancelTimer DaemonStarted StartOutcome"),
-        "ProcessNotFound": ("AwaitingPidfile", ""),
-        "LookupFailed": ("AwaitingPidfile", ""),
-        "absent left": ("AwaitingPidfile", ""),
+        "Reload, pidfile changed": ASKED_FIRST,
         "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer StartOutcome"),
     },
-    "gone": {
-        "Terminate": ASKED,
-        "Restart": ASKED,
-        "ResetFailures": ("AwaitingPidfile", ""),
-        "Stop": LEFT,
-        "Reload": LEFT,
-        "changes": ASKED,
-        "TimerExpired": ("AwaitingPidfile", "FindRunning"),
-        "Exited": ("AwaitingPidfile", "FindRunning"),
-        "left": ("AwaitingPidfile", "FindRunning"),
-        "KillDomainEmpty": ("AwaitingPidfile", "FindRunning"),
-        "PidfileChanged": LOOKED,
-        "ProcessFound": ("Up", "CancelTimer DaemonStarted StartOutcome"),
-        "found same": ("Up", "CancelTimer DaemonStarted StartOutcome"),
-        "ProcessNotFound": ("AwaitingPidfile", ""),
-        "LookupFailed": ("AwaitingPidfile", ""),
-        "absent left": ("AwaitingPidfile", ""),
-        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
+    "AwaitingPidfile, command exited": {
+        **AWAITS,
+        "KillDomainEmpty": LOOKED_AGAIN,
     },
-    "lost": {
-        "Terminate": ASKED,
-        "Restart": ASKED,
-        "ResetFailures": ("AwaitingPidfile", ""),
-        "Stop": LEFT,
-        "Reload": LEFT,
-        "changes": ASKED,
-        "TimerExpired": ("AwaitingPidfile", "FindRunning"),
-        "Exited": ("AwaitingPidfile", "FindRunning"),
-        "left": ("AwaitingPidfile", "FindRunning"),
-        "KillDomainEmpty": ("AwaitingPidfile", "FindRunning"),
-        "PidfileChanged": LOOKED,
-        "ProcessFound": ("Up", "CancelTimer MainPidChanged StartOutcome"),
-        "found same": ("Up", "CancelTimer StartOutcome"),
-        "ProcessNotFound": ("AwaitingPidfile", ""),
-        "LookupFailed": ("AwaitingPidfile", ""),
-        "absent left": ("AwaitingPidfile", ""),
-        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
-        "Reaped": ("AwaitingPidfile", "FindRunning"),
-    },
-    "failed": {
-        "Terminate": ASKED,
-        "Restart": ASKED,
-        "ResetFailures": ("AwaitingPidfile", ""),
-        "Stop": LEFT,
-        "Reload": LEFT,
-        "changes": ASKED,
+    "AwaitingPidfile, main process exited": AWAITS_SUCCESSOR,
+    "AwaitingPidfile, main process failed, expired": {
+        **AWAITS_SUCCESSOR,
         "TimerExpired": LOOKED,
-        "Exited": ("AwaitingPidfile", "FindRunning"),
-        "left": LOOKED,
-        "KillDomainEmpty": ("AwaitingPidfile", "FindRunning"),
-        "PidfileChanged": LOOKED,
-        "ProcessFound": ("Up", "CancelTimer MainPidChanged StartOutcome"),
-        "found same": ("Up", "CancelTimer StartOutcome"),
+        "Exited, processes remain": LOOKED,
         "ProcessNotFound": ("Stopping", "DaemonDied SendSignal SetTimer"),
+        "ProcessNotFound, processes remain": ("Stopping", "DaemonDied SendSignal SetTimer"),
         "LookupFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
-        "absent left": ("Stopping", "DaemonDied SendSignal SetTimer"),
-        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
         "Reaped": LOOKED,
     },
     "Up": {
         **RUNS,
         "ProcessNotFound": ("Up", "SetTimer"),
-        "absent left": ("Up", "SetTimer"),
+        "ProcessNotFound, processes remain": ("Up", "SetTimer"),
     },
-    "doubting": {
+    "Up, pidfile suspect": {
         **RUNS,
-        "Exited": ("AwaitingPidfile", "CancelTimer FindRunning"),
-        "left": ("AwaitingPidfile", "CancelTimer FindRunning"),
-        "ProcessFound": ("Up", "CancelTimer MainPidChanged"),
-        "found same": ("Up", "CancelTimer"),
+        **CANCELS_TIMER,
         "TimerExpired": ("Up", "FindRunning"),
         "LookupFailed": ("Up", "CancelTimer PidfileMismatch"),
-        "PidfileWriteFailed": ("Up", "SetTimer PidfileMismatch"),
     },
-    "asking": {
+    "Up, pidfile being rechecked": {
         **RUNS,
-        "found same": ("Up", ""),
+        "ProcessFound, same pid": ("Up", ""),
         "ProcessNotFound": ("Up", "PidfileMismatch"),
-        "absent left": ("Up", "PidfileMismatch"),
+        "ProcessNotFound, processes remain": ("Up", "PidfileMismatch"),
     },
-    "doubted": RUNS,
-    "unnamed": {
-        **{key: value for key, value in RUNS.items() if key != "LookupFailed"},
+    "Up, pidfile mismatch": RUNS,
+    "Up, pidfile unreadable": {
+        **RUNS,
+        "LookupFailed": IGNORED,
         "PidfileWriteFailed": ("Up", "SetTimer"),
     },
-    "unwritten": {
-        **{key: value for key, value in RUNS.items() if key != "LookupFailed"},
+    "Up, pidfile unwritable": {
+        **RUNS,
+        "LookupFailed": IGNORED,
         "TimerExpired": ("same", "WriteDaemonPidfile"),
-        "Exited": ("AwaitingPidfile", "CancelTimer FindRunning"),
-        "left": ("AwaitingPidfile", "CancelTimer FindRunning"),
-        "ProcessFound": ("Up", "CancelTimer MainPidChanged"),
-        "found same": ("Up", "CancelTimer"),
+        **CANCELS_TIMER,
         "PidfileWriteFailed": ("same", "SetTimer"),
     },
     "Stopping": {
-        "Terminate": ("Stopping", ""),
-        "ResetFailures": ("Stopping", ""),
-        "Stop": ("Stopping", ""),
-        "Reload": ("Stopping", ""),
-        "changes": ("Stopping", ""),
+        **dict.fromkeys((*STOPS, "ResetFailures"), ("Stopping", "")),
         "Kill": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
         "TimerExpired": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
         "SpawnFailed": ("CheckingPidfile", "DaemonStopped CancelTimer FindRunning"),
         "Exited": ("CheckingPidfile", "DaemonStopped CancelTimer FindRunning"),
-        "left": ("Stopping", "SendSignal"),
+        "Exited, processes remain": ("Stopping", "SendSignal"),
         "KillDomainEmpty": ("CheckingPidfile", "DaemonStopped CancelTimer FindRunning"),
     },
     "Backoff": {
-        "Terminate": AT_ONCE,
+        **dict.fromkeys((*STOPS, "Kill"), AT_ONCE),
         "Restart": ("CheckingPidfile", "CancelTimer FindRunning"),
         "ResetFailures": ("Backoff", ""),
         "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
-        "Stop": AT_ONCE,
-        "Reload": AT_ONCE,
-        "changes": AT_ONCE,
-        "Kill": AT_ONCE,
         "TimerExpired": ("CheckingPidfile", "CancelTimer FindRunning"),
         "SpawnFailed": ("same", "StartFailed"),
     },
     "Finished": {
         "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
         "StopIfRunning": ("CheckingPidfile", "CancelTimer FindRunning"),
-        "Stop": ("Down", ""),
-        "Terminate": ("Down", ""),
-        "Reload": ("Down", ""),
-        "changes": ("Down", ""),
-        "Kill": ("Down", ""),
-        "ResetFailures": ("Down", ""),
+        **dict.fromkeys((*STOPS, "Kill", "ResetFailures"), ("Down", "")),
     },
 }
 
@@ -487,7 +437,7 @@ def up(spec=SPEC):
 @pytest.mark.parametrize("state", STATES)
 def test_transitions_match_the_table(state):
     for name, event in EVENTS.items():
-        expected, actions = TABLE[state].get(name, ("same", ""))
+        expected, actions = TABLE[state].get(name, IGNORED)
         before = STATES[state]
         after, done = step(SPEC, before, event, NOW)
         assert names(done) == actions, name
@@ -498,7 +448,17 @@ def test_transitions_match_the_table(state):
             assert after != before, name
 
 
-@pytest.mark.parametrize("state", ["AwaitingPidfile", "gone", "lost", "Up", "doubting", "doubted"])
+@pytest.mark.parametrize(
+    "state",
+    [
+        "AwaitingPidfile",
+        "AwaitingPidfile, command exited",
+        "AwaitingPidfile, main process exited",
+        "Up",
+        "Up, pidfile suspect",
+        "Up, pidfile mismatch",
+    ],
+)
 @pytest.mark.parametrize(("event", "then"), [(Stop(), DOWN), (Reload(), RELOADED)])
 def test_legion_daemon_is_never_left_running(state, event, then):
     after, done = step(SPEC.replace(legion="l"), STATES[state], event, NOW)
