@@ -399,8 +399,7 @@ def test_isolated_lowsuper_lord_stops_before_uwsgi_takes_over(kinds, batch):
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
-def test_mixed_legion_recovers_from_random_faults(seed):
-    """Check only that no exception is raised and that the state stays bounded."""
+def test_mixed_legion_keeps_its_state_bounded_under_random_faults(seed):
     for number in range(seed * times(10), (seed + 1) * times(10)):
         source = random.Random(number)
         plan = pick_plan(source)

@@ -128,10 +128,12 @@ def test_check_names_a_missing_module(tmp_path, module, option, code):
 
 @pytest.mark.parametrize("hidden", [(), ("prctl",)])
 def test_title_needs_neither_prctl_nor_an_unchanged_environment(tmp_path, hidden):
-    options = ("--procname-master=title", "--attach-daemon2=cmd=true,control=true")
+    copy = "--attach-daemon2=cmd=read pid <pid; cat /proc/$pid/cmdline >title,control=true"
+    options = ("--procname-master=title", "--pidfile=pid", copy)
     env = {"PARENT_LOWSUPER": ""} | hiding(tmp_path, *hidden)  # the master removes this variable
     env["LOWSUPER_RUNTIME_DIR"] = f"{tmp_path}/run"
-    subprocess.run([*DOCTOR[:-1], *options], env=env, timeout=DEADLINE, check=True)
+    subprocess.run([*DOCTOR[:-1], *options], env=env, cwd=tmp_path, timeout=DEADLINE, check=True)
+    assert (tmp_path / "title").read_text().rstrip("\0") == "title"
 
 
 @needs_root

@@ -365,7 +365,9 @@ def test_try_restart_skips_stopped_daemons(fake):
         or {"schema": 1, "ok": True, "names": ["web", "db"], "runs": {"web": 1, "db": 1}}
     )
     with lowsuper.connect() as master:
-        master.try_restart("*", timeout=20)
+        master.try_restart("*", timeout=20)  # it would time out if it waited for db
+    actions = [each for each in fake.requests if each["do"] in ("start", "restart", "try-restart")]
+    assert actions == [{"do": "try-restart", "names": ["*"]}]
 
 
 def test_stop_waits_until_all_processes_have_exited(fake):

@@ -20,7 +20,7 @@ def test_background_start_and_its_end_get_working_advice(host):
     host.output("lowsuper status", 4)
 
 
-def test_compose_habits_get_a_remedy(host):
+def test_compose_commands_get_a_remedy(host):
     assert "replicas" in host.output("cd a; lowsuper scale web=2", 2)
     assert "lowsuper exec" in host.output("lowsuper run web sh", 78)
     assert "exec:" in host.output("echo 'ready = tcp:$PORT' >>lowsuper.ini; lowsuper check", 78)

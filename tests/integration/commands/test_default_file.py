@@ -33,8 +33,9 @@ def test_advice_on_how_to_begin_works(host):
     ],
 )
 def test_default_file_of_another_user_is_refused(host, setup):
-    host.output(f"{setup}; lowsuper run", 125)
-    host.output("lowsuper check --exec", 125)
+    # A missing file has the same exit status.
+    assert "another user" in host.output(f"{setup}; lowsuper run", 125)
+    assert "another user" in host.output("lowsuper check --exec", 125)
 
 
 @pytest.mark.slow

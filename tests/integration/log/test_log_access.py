@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import struct
 from contextlib import suppress
 
@@ -146,11 +147,17 @@ def test_user_can_open_the_successor_of_another_users_log(home):
 
 def test_rotations_within_a_second_lose_nothing(masters):
     log = masters.directory / "log"
-    begin(masters, f"logto = {log}", log)
+    count = "for n in `seq 99999`; do echo number $n; sleep 0.01; done"
+    begin(masters, f"logto = {log}", log, f"[daemon:counter]\ncommand = sh -c '{count}'\n")
+    wait_text(log, "number 2\n")
     (masters.directory / "fifo").write_text("LLL")
     for _ in attempts("a rotated file was overwritten"):
-        if len(list(masters.directory.glob("log.*"))) == 3:
+        if len(rotated := list(masters.directory.glob("log.*"))) == 3:
             break
+    # Once the output has reached the new log, the rotated files are complete.
+    text = wait_text(log, r"number \d+\n").string + "".join(each.read_text() for each in rotated)
+    numbers = sorted(map(int, re.findall(r"number (\d+)\n", text)))
+    assert numbers == list(range(1, numbers[-1] + 1))
 
 
 @pytest.mark.parametrize("name", ["log", "other"])

@@ -426,6 +426,7 @@ def test_directory_that_others_could_replace_is_refused(safe, owner, mode, why, 
 def test_sticky_parent_directory_is_accepted(safe):
     safe.chmod(0o1777)
     open_store(f"{safe}/a/state").close()
+    assert (safe / "a/state").is_dir()
     (safe / "mine").symlink_to(safe / "a")
     open_store(f"{safe}/mine/state").close()
 

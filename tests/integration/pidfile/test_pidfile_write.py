@@ -201,6 +201,7 @@ def test_removing_a_missing_file_succeeds(path):
     remove_pidfile(str(path), 123)
     remove_pidfile(str(path))
     remove_pidfile(f"{path}/none", 123)
+    assert os.listdir(path.parent) == []
 
 
 def test_pidfile_with_another_pid_is_kept(path):

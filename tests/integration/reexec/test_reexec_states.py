@@ -214,6 +214,7 @@ def test_start_command_keeps_waiting(start, masters, tmp_path):
         started = pool.submit(caller.start, "steady", timeout=3 * DEADLINE)
         client.wait("running", "steady")
         client.done("reexec")
+        assert not started.done()
         (tmp_path / "go").touch()
         started.result()
 

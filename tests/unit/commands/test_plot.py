@@ -56,7 +56,7 @@ def test_chart_is_self_contained_and_within_bounds():
 
 def test_chart_without_data_is_valid():
     for found in ([], [daemon_record("off", None, None)], [daemon_record("web", 5.0, 5.0)]):
-        ElementTree.fromstring(plot.draw("x", *plot.arrange(found)))
+        assert ElementTree.fromstring(plot.draw("x", *plot.arrange(found))).tag == f"{SVG}svg"
 
 
 def test_late_start_is_measured_from_its_dependency():

@@ -85,7 +85,7 @@ def test_every_option_has_a_valid_field():
 def test_every_parser_returns_a_value_or_rejects_the_text():
     for row in (*options.OPTIONS, *keys.KEYS):
         with contextlib.suppress(ValueError, UwsgiValueError):
-            row.parse("1")
+            assert row.parse("1") is not None, row
 
 
 def test_option_name_lists_do_not_overlap():
