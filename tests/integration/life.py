@@ -109,7 +109,7 @@ class FaultRun:
 
     def __init__(self, masters: Masters, bystanders: Bystanders, program: str, seed: int):
         masters.allow_survivors()
-        self.masters, self.program, self.dice = masters, program, random.Random(seed)
+        self.masters, self.program, self.rng = masters, program, random.Random(seed)
         self.place = masters.directory
         self.bystander = bystanders.add("bystander")
         self.changed: dict[str, int] = {}  # in which round a daemon was last changed
@@ -181,15 +181,15 @@ class FaultRun:
 
     def pick(self) -> list[str]:
         present = [name for name in ALL if name not in self.absent]
-        return self.dice.sample(present, self.dice.randint(1, 4))
+        return self.rng.sample(present, self.rng.randint(1, 4))
 
     def kill(self) -> None:
         """Kill daemons, or some of their children."""
         names, processes = self.pick(), self.find_processes()
         for name in names:
             for pid in processes.get(name, ()):
-                victims = [pid, *children_of(pid)] if self.dice.random() < 0.5 else [pid]
-                victim = self.dice.choice(victims)
+                victims = [pid, *children_of(pid)] if self.rng.random() < 0.5 else [pid]
+                victim = self.rng.choice(victims)
                 self.note("  kills", name, victim)
                 self.send(victim, signal.SIGKILL)
 
@@ -220,20 +220,20 @@ class FaultRun:
 
     def send_random_request(self) -> None:
         verbs = ("start", "stop", "restart", "restart", "try-restart")
-        self.ask(self.dice.choice(verbs), *self.pick())
+        self.ask(self.rng.choice(verbs), *self.pick())
 
     def configure(self) -> None:
         """Change some daemons, take others away, and bring them back."""
         for name in self.pick():
-            if self.dice.random() < 0.7 or name in ("ready", "after"):
+            if self.rng.random() < 0.7 or name in ("ready", "after"):
                 self.changed[name] = self.changed.get(name, 0) + 1
             else:
                 self.absent ^= {name}
         self.write()
-        self.ask(self.dice.choice(("apply", "apply", "reload")))
+        self.ask(self.rng.choice(("apply", "apply", "reload")))
 
     def load(self) -> None:
-        self.ask(self.dice.choice(("apply", "reload")))
+        self.ask(self.rng.choice(("apply", "reload")))
 
     def hang_up(self) -> None:
         # Before it has a handler a SIGHUP ends it, as any program.
@@ -256,18 +256,18 @@ class FaultRun:
         self.send(self.master.pid, signal.SIGSTOP)
 
     def kill_helper(self) -> None:
-        kind = self.dice.choice(("guard", "logger", "nsinit"))
+        kind = self.rng.choice(("guard", "logger", "nsinit"))
         pids = self.find_helpers(kind)
         if pids:
             self.note("  kills", kind)
             # How many lines found no room is told when there is some, by who has counted them.
             self.has_lost_count |= kind == "logger" and (self.place / "logs/.full").exists()
-            self.send(self.dice.choice(pids), signal.SIGKILL)
+            self.send(self.rng.choice(pids), signal.SIGKILL)
 
     def stop_helper(self) -> None:
-        pids = self.find_helpers(self.dice.choice(("guard", "logger")))
+        pids = self.find_helpers(self.rng.choice(("guard", "logger")))
         if pids:
-            self.stopped.append(self.dice.choice(pids))
+            self.stopped.append(self.rng.choice(pids))
             self.note("  stops", name_of(self.stopped[-1]))
             self.send(self.stopped[-1], signal.SIGSTOP)
 
@@ -283,12 +283,12 @@ class FaultRun:
 
     def corrupt_pidfile(self) -> None:
         """Remove a pidfile, or let it say something else."""
-        name = self.dice.choice(list(SMART))
+        name = self.rng.choice(list(SMART))
         path = self.place / "pids" / f"{name}.pid"
-        text = self.dice.choice(("", "x\n", "1\n", "1", f"{self.master.pid}\n", "4194000\n", None))
-        if self.dice.random() < 0.4:
+        text = self.rng.choice(("", "x\n", "1\n", "1", f"{self.master.pid}\n", "4194000\n", None))
+        if self.rng.random() < 0.4:
             others = self.find_processes().get(self.pick()[0], ())
-            text = f"{self.dice.choice((self.bystander.pid, *others))}\n"
+            text = f"{self.rng.choice((self.bystander.pid, *others))}\n"
         self.note("  pidfile of", name, repr(text))
         with contextlib.suppress(OSError):
             if text is None:
@@ -299,7 +299,7 @@ class FaultRun:
                 other.rename(path)
 
     def fill(self) -> None:
-        disk = self.dice.choice(list(DISKS))
+        disk = self.rng.choice(list(DISKS))
         self.note("  full:", disk)
         self.has_filled = True
         with contextlib.suppress(OSError), (self.place / disk / ".full").open("wb", 0) as file:
@@ -307,7 +307,7 @@ class FaultRun:
                 file.write(b"x" * 4096)
 
     def pause(self) -> None:
-        self.wait(self.dice.choice((0.01, 0.1, 0.5)))
+        self.wait(self.rng.choice((0.01, 0.1, 0.5)))
 
     def wait(self, seconds: float) -> None:
         """Let time pass; what the masters say is read meanwhile."""
@@ -393,7 +393,7 @@ class FaultRun:
         """See that no line is missing that the log does not say is missing."""
         path = self.place / "logs" / f"{name}.log"
         files = sorted(path.parent.glob(f"{path.name}.*"), key=lambda file: -int(file.suffix[1:]))
-        next_, lost, told = Counter(), 0, 0
+        next_, lost, reported = Counter(), 0, 0
         for line in "".join(map(self.read, (*files, path))).splitlines():
             if match := re.fullmatch(rf"{name} (\d+) (\d+)", line):
                 pid, number = map(int, match.groups())
@@ -403,9 +403,9 @@ class FaultRun:
             elif line != f"{self.place}/pids/{name}.pid: No space left on device":  # it says itself
                 match = re.fullmatch(r"lowsuper: lines dropped: .*: (\d+)", line)
                 assert match, f"{path}: {line!r} is no whole line"
-                told += int(match[1])
+                reported += int(match[1])
         if not self.has_lost_count:
-            assert lost <= told, f"{path}: {lost} lines are missing, and it tells of {told}"
+            assert lost <= reported, f"{path}: {lost} lines are missing, and it tells of {reported}"
 
     # A whole life.
 
@@ -419,8 +419,8 @@ class FaultRun:
         }  # fmt: skip
         for number in range(rounds):
             self.note("round", number)
-            for _ in range(self.dice.randint(2, 16)):
-                (act,) = self.dice.choices(list(choices), choices.values())
+            for _ in range(self.rng.randint(2, 16)):
+                (act,) = self.rng.choices(list(choices), choices.values())
                 if act != self.pause:
                     self.note(act.__name__)
                 act()

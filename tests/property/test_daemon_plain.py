@@ -361,7 +361,7 @@ class DaemonMachine(RuleBasedStateMachine):
         self.killed = self.wanted = False
         self.deadline = None  # the latest time for SIGKILL
         self.born = self.asked = -(10**12)
-        self.told = {"starts": 0, "downs": 0, "firsts": 0}
+        self.totals = {"starts": 0, "downs": 0, "firsts": 0}
         self.trace = []
 
     # Actions of the state machine.
@@ -397,14 +397,14 @@ class DaemonMachine(RuleBasedStateMachine):
             case AwaitDependencies():
                 assert self.state.awaits_dependencies
             case DaemonDown(abandoned=abandoned):
-                self.told["downs"] += 1
+                self.totals["downs"] += 1
                 assert isinstance(self.state, Down)
                 assert abandoned == bool(self.lives)
                 if abandoned:  # surviving processes no longer belong to this daemon
                     self.main = self.rest = False
                     self.outcome = self.exit = self.emptied = None
             case StartOutcome(ok=_, first=first):
-                self.told["firsts"] += first
+                self.totals["firsts"] += first
             case ControlDaemonExited():
                 assert self.spec.control
             case Log():
@@ -437,7 +437,7 @@ class DaemonMachine(RuleBasedStateMachine):
         if stale is not None and not isinstance(stale, Start):
             self.send(stale)
             assert isinstance(self.state, Down)
-        self.told["starts"] += 1
+        self.totals["starts"] += 1
         self.asked, self.wanted, self.may_start = self.now, True, True
         self.send(Start())
         if runs:
@@ -579,12 +579,12 @@ class DaemonMachine(RuleBasedStateMachine):
 
     @invariant()
     def every_start_goes_down_once(self):
-        if hasattr(self, "told"):
+        if hasattr(self, "totals"):
             running = not isinstance(self.state, Down)
-            assert self.told["starts"] - self.told["downs"] == running
-            assert self.told["firsts"] <= self.told["starts"]
+            assert self.totals["starts"] - self.totals["downs"] == running
+            assert self.totals["firsts"] <= self.totals["starts"]
             if not running or isinstance(self.state, Up | Backoff):
-                assert self.told["firsts"] == self.told["starts"]
+                assert self.totals["firsts"] == self.totals["starts"]
 
     def teardown(self):
         """Played again from the beginning, the trace leads to the same state."""

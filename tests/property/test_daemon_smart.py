@@ -105,13 +105,13 @@ class SmartMachine(RuleBasedStateMachine):
         self.waits_for_lock = False
         self.launched = self.watched = 0  # pids of this run
         self.failing = False  # the helper of this run has failed, or was never cloned
-        self.exec_told = True
+        self.exec_reported = True
         self.ended = False  # Exited of this run was posted
         self.deadline = None  # the latest time for SIGKILL
         self.killed = False
         self.late = []  # of runs that are over, or Reaped
         self.asked = self.born = -(10**12)
-        self.told = {"starts": 0, "downs": 0, "firsts": 0, "leaves": 0}
+        self.totals = {"starts": 0, "downs": 0, "firsts": 0, "leaves": 0}
         self.trace = []
 
     # Actions of the state machine.
@@ -156,7 +156,7 @@ class SmartMachine(RuleBasedStateMachine):
                 if self.writable:
                     self.file = 0
             case ReleaseDaemon():
-                self.told["leaves"] += 1
+                self.totals["leaves"] += 1
                 self.governed = self.waits_for_lock = False
                 self.deadline = None
             case SendSignal():
@@ -183,11 +183,11 @@ class SmartMachine(RuleBasedStateMachine):
             case CancelTimer():
                 self.timer = None
             case DaemonDown(abandoned=_):
-                self.told["downs"] += 1
-                assert self.told["leaves"] == self.told["downs"]
+                self.totals["downs"] += 1
+                assert self.totals["leaves"] == self.totals["downs"]
                 assert not self.governed
             case StartOutcome(first=first):
-                self.told["firsts"] += first
+                self.totals["firsts"] += first
             case ControlDaemonExited():
                 assert self.spec.control
                 assert not self.live
@@ -238,7 +238,7 @@ class SmartMachine(RuleBasedStateMachine):
             assert self.now - self.born >= SECOND, "too often"
         self.born = self.now
         self.launched, self.watched = self.fork(), 0
-        self.failing = self.exec_told = self.ended = self.killed = False
+        self.failing = self.exec_reported = self.ended = self.killed = False
         self.deadline = None
 
     def fork(self):
@@ -267,7 +267,7 @@ class SmartMachine(RuleBasedStateMachine):
     @precondition(lambda self: isinstance(self.state, Down))
     @rule(runs=st.booleans())
     def start(self, runs):
-        self.told["starts"] += 1
+        self.totals["starts"] += 1
         self.asked = self.now
         self.send(Start())
         if runs and isinstance(self.state, Starting):
@@ -307,41 +307,43 @@ class SmartMachine(RuleBasedStateMachine):
             self.asked = self.now
             self.send(Restart("touch /t"))
 
-    @precondition(lambda self: isinstance(self.state, Starting | Stopping) and not self.exec_told)
+    @precondition(
+        lambda self: isinstance(self.state, Starting | Stopping) and not self.exec_reported
+    )
     @rule()
     def execute(self):
         if self.launched in self.live and not self.failing:
-            self.exec_told = True
+            self.exec_reported = True
             self.send(ExecOk(self.state.run, self.launched, 0, 0, "x"))
 
-    @precondition(lambda self: isinstance(self.state, Starting) and not self.exec_told)
+    @precondition(lambda self: isinstance(self.state, Starting) and not self.exec_reported)
     @rule(cloned=st.booleans())
     def fail(self, cloned):
         if self.launched not in self.live or len(self.live) > 1:
             return
-        self.exec_told = self.failing = True
+        self.exec_reported = self.failing = True
         if not cloned:
             self.live.clear()
             self.ended = True
         self.send(SpawnFailed(self.state.run, "chdir", 2, "/x", cloned))
 
     @precondition(lambda self: self.live and not self.failing)
-    @rule(writes=st.booleans(), told=st.booleans())
-    def fork_another(self, writes, told):
+    @rule(writes=st.booleans(), notifies=st.booleans())
+    def fork_another(self, writes, notifies):
         """Simulate daemonization or an in-place upgrade."""
-        if not self.exec_told:
+        if not self.exec_reported:
             return
         pid = self.fork()
         if writes:
             self.file = pid
-            if told:
+            if notifies:
                 self.send(PidfileChanged())
 
-    @rule(pid=st.sampled_from([0, 0, 10**6, -1]), told=st.booleans())
-    def write_pidfile(self, pid, told):
+    @rule(pid=st.sampled_from([0, 0, 10**6, -1]), notifies=st.booleans())
+    def write_pidfile(self, pid, notifies):
         """Remove the pidfile, corrupt it, or write the correct pid to it."""
         self.file = max(self.live, default=0) if pid < 0 else pid
-        if told:
+        if notifies:
             self.send(PidfileChanged())
 
     @precondition(lambda self: self.live)
@@ -357,8 +359,8 @@ class SmartMachine(RuleBasedStateMachine):
             del self.live[pid]
             if status is None:
                 self.late.append(Reaped(self.state.run, 256))
-            if not self.exec_told and pid == self.launched:
-                self.exec_told = True
+            if not self.exec_reported and pid == self.launched:
+                self.exec_reported = True
                 self.late.append(ExecOk(self.state.run, pid, 0, 0, "x"))
             self.report(pid, status)
 
@@ -470,14 +472,14 @@ class SmartMachine(RuleBasedStateMachine):
 
     @invariant()
     def every_start_is_settled_and_goes_down_once(self):
-        if not hasattr(self, "told"):
+        if not hasattr(self, "totals"):
             return
         running = not isinstance(self.state, Down)
-        assert self.told["starts"] - self.told["downs"] == running
-        assert self.told["leaves"] == self.told["downs"]
-        assert self.told["firsts"] <= self.told["starts"]
+        assert self.totals["starts"] - self.totals["downs"] == running
+        assert self.totals["leaves"] == self.totals["downs"]
+        assert self.totals["firsts"] <= self.totals["starts"]
         if not running or isinstance(self.state, Up | Backoff | Stopping):
-            assert self.told["firsts"] == self.told["starts"]
+            assert self.totals["firsts"] == self.totals["starts"]
 
     @invariant()
     def whoever_is_not_down_governs_or_waits_for_the_lock(self):

@@ -236,30 +236,30 @@ def test_any_input_is_parsed_or_refused_in_c(parsers_program, name):
     assert count == len(texts), f"SEED={SEED}: {texts[count]!r}\n{found.stderr.decode()}"
 
 
-def change(dice: random.Random, data: bytes, samples: tuple[bytes, ...]) -> bytes:
+def change(rng: random.Random, data: bytes, samples: tuple[bytes, ...]) -> bytes:
     """Return a text with one change."""
-    begin = dice.randint(0, len(data))
-    end = min(len(data), begin + dice.choice((0, 1, 1, 2, 8, 64)))
-    other = dice.choice(samples)
-    start = dice.randint(0, len(other))
+    begin = rng.randint(0, len(data))
+    end = min(len(data), begin + rng.choice((0, 1, 1, 2, 8, 64)))
+    other = rng.choice(samples)
+    start = rng.randint(0, len(other))
     pieces = (
-        dice.choice(ODD),
-        dice.choice(ODD),
-        bytes((dice.randrange(256),)),
-        data[begin:end] * dice.choice((0, 2, 3, 50)),
-        other[start : start + dice.choice((4, 16, 64))],
+        rng.choice(ODD),
+        rng.choice(ODD),
+        bytes((rng.randrange(256),)),
+        data[begin:end] * rng.choice((0, 2, 3, 50)),
+        other[start : start + rng.choice((4, 16, 64))],
     )
-    return data[:begin] + dice.choice(pieces) + data[end:]
+    return data[:begin] + rng.choice(pieces) + data[end:]
 
 
 def make_cases(name: str, samples: tuple[bytes, ...], most: int, count: int) -> list[bytes]:
     """Return the samples and the requested number of seeded mutations."""
-    dice = random.Random(f"{SEED} {name}")
+    rng = random.Random(f"{SEED} {name}")
     cases = list(samples)
     for _ in range(count):
-        data = dice.choice(samples)
-        for _ in range(dice.choice((1, 1, 2, 4, 8))):
-            data = change(dice, data, samples)
+        data = rng.choice(samples)
+        for _ in range(rng.choice((1, 1, 2, 4, 8))):
+            data = change(rng, data, samples)
         cases.append(data[:most])
     return cases
 
@@ -300,10 +300,10 @@ def test_any_input_is_parsed_or_refused(name):
 
 @pytest.mark.parametrize("name", PARSERS)
 def test_parsing_time_is_linear_in_the_text(name):
-    dice, samples = random.Random(f"{SEED} {name}"), SAMPLES[name]
+    rng, samples = random.Random(f"{SEED} {name}"), SAMPLES[name]
     for data in make_cases(name, samples, 4096, GROWTHS)[-GROWTHS:]:
-        begin = dice.randint(0, len(data))
-        part = data[begin : begin + dice.choice((1, 2, 4, 16, 64))] or b"a"
+        begin = rng.randint(0, len(data))
+        part = data[begin : begin + rng.choice((1, 2, 4, 16, 64))] or b"a"
         # Use an even count, so that both texts agree on whether their quotes are balanced.
         count = PARSERS[name].most // len(part) // 16 * 2
         small, large = (data[:begin] + part * n + data[begin:] for n in (count, 8 * count))

@@ -83,7 +83,7 @@ class SmartRun:
     spec: object
     launched: int = 0
     named: int = 0
-    told: bool = False  # the main process's exit was reported
+    exit_reported: bool = False  # the main process's exit was reported
     over: bool = False  # the kill domain was reported empty
     outcome: bool = False  # the spawn outcome was reported
     written: int = 0  # PID written to the pidfile
@@ -339,14 +339,16 @@ class SimulatedSmartManager:
 
     def on_end(self, process: Process, status: int) -> None:
         for daemon_run in tuple(self.lives.values()):
-            if not daemon_run.told and process.pid == (daemon_run.named or daemon_run.launched):
+            if not daemon_run.exit_reported and process.pid == (
+                daemon_run.named or daemon_run.launched
+            ):
                 self._report_exit(daemon_run, process, status)
-            elif daemon_run.told and not daemon_run.over and not self.left(daemon_run):
+            elif daemon_run.exit_reported and not daemon_run.over and not self.left(daemon_run):
                 daemon_run.over = True
                 self.post(daemon_run, KillDomainEmpty(daemon_run.run))
 
     def _report_exit(self, daemon_run: SmartRun, process: Process, status: int) -> None:
-        daemon_run.told = True
+        daemon_run.exit_reported = True
         left = self.left(daemon_run)
         daemon_run.over = not left
         if not daemon_run.outcome:  # exited before the spawn outcome was reported
@@ -419,7 +421,9 @@ class SimulatedSmartManager:
         leaf = max((process.leaf for process in host.living(path, ours=True)), default=0)
         if chosen is None:
             if daemon_run is None and leaf:
-                daemon_run = SmartRun(spec.name, run, path, leaf, spec, told=True, outcome=True)
+                daemon_run = SmartRun(
+                    spec.name, run, path, leaf, spec, exit_reported=True, outcome=True
+                )
                 self.lives[spec.name] = daemon_run
             left = daemon_run is not None and self.left(daemon_run)
             self.absent[path] = host.time
@@ -452,7 +456,7 @@ class SimulatedSmartManager:
 
     def _accept(self, daemon_run: SmartRun, process: Process, reason: str) -> ProcessFound:
         if daemon_run.named != process.pid:
-            daemon_run.named, daemon_run.told, daemon_run.over = process.pid, False, False
+            daemon_run.named, daemon_run.exit_reported, daemon_run.over = process.pid, False, False
         self.host.records[daemon_run.path] = process.pid
         return ProcessFound(daemon_run.run, process.pid, 0, 0, "cgroup", process.born, reason)
 
@@ -508,7 +512,7 @@ class SimulatedSmartManager:
         """Signal the main process or, if it has exited, the remaining processes."""
         state = self.world.state(daemon_run.name)
         policy = self.world.supervisor.specs[daemon_run.name]  # `apply` changes it in place
-        told = isinstance(state, Down) and policy.notify_pid
+        is_notified = isinstance(state, Down) and policy.notify_pid
         configured = self.world.supervisor.table.configured.get(daemon_run.name, daemon_run.spec)
         ends = isinstance(state, Stopping) and (
             state.then in (RESTART, CRASHED, UNREADY)
@@ -521,7 +525,7 @@ class SimulatedSmartManager:
             or self.world.ended.get(daemon_run.name, -1) >= run_start_time(self.host, daemon_run)
         )
         self.world.rule(
-            told or ends or daemon_run.asked,
+            is_notified or ends or daemon_run.asked,
             f"{daemon_run.name}.{daemon_run.run} is signalled in {state}",
         )
         if isinstance(state, Stopping) and state.then == RESTART:
@@ -539,7 +543,7 @@ class SimulatedSmartManager:
             process = None
         targets = [process] if process else self.host.in_leaf(daemon_run.leaf)
         for target in targets:
-            if target.alive and target.role != "helper" and not (told and signal == 1):
+            if target.alive and target.role != "helper" and not (is_notified and signal == 1):
                 self.host.signal(target, signal)
 
     def is_changed(self, name: str, path: str) -> bool:

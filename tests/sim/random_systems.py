@@ -165,7 +165,9 @@ def check_recovers(world, scripts):
     hangs = {
         name
         for name, daemon_run in world.live.items()
-        if daemon_run.behaviour.exec_after is None and not daemon_run.killed and not daemon_run.told
+        if daemon_run.behaviour.exec_after is None
+        and not daemon_run.killed
+        and not daemon_run.spawn_reported
     }
     runs = any(  # runs requested by a client
         is_scheduled(world.supervisor.specs[name]) and isinstance(state, Up)

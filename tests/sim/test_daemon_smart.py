@@ -269,8 +269,8 @@ class History:
             assert world.code in (0, None) or control, self.tail(f"exit code {world.code}")
         assert not self.masters, self.tail("a master is left")
         assert not self.host.locks, self.tail("locks are left")
-        told = any(spec.notify_pid for spec in self.spec.daemons)
-        if told:
+        notifies = any(spec.notify_pid for spec in self.spec.daemons)
+        if notifies:
             return
         assert self.mains() == before, self.tail("a daemon did not survive")
         self.start_master()

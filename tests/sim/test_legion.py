@@ -249,10 +249,10 @@ def test_clock_jump_does_not_cause_two_lords(seconds):
     assert len(world.running) == 1
     assert not world.overlaps, world.format_trace()
     late, other = ("low0", 1) if seconds < 0 else ("low1", 0)
-    told = {what for _, _, what in world.trace if isinstance(what, str)}
+    logs = {what for _, _, what in world.trace if isinstance(what, str)}
     if abs(seconds) > 61:  # by that the two differ, whole seconds as they are
-        assert any(f"packets from {late}: they are " in text for text in told), world.format_trace()
-        assert any(f"behind that of low{other}; " in text for text in told), world.format_trace()
+        assert any(f"packets from {late}: they are " in text for text in logs), world.format_trace()
+        assert any(f"behind that of low{other}; " in text for text in logs), world.format_trace()
     world.nodes[0].clock.ahead -= seconds * SECOND
     world.run(60 * SECOND)
     assert len(world.running) == 1

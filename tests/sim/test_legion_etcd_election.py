@@ -236,7 +236,7 @@ class Low:
         self.read = 0
         self.term = 0  # token of the current leadership term
         self.occurred = []
-        self.told = []
+        self.log_lines = []
 
     def now(self):
         true = self.world.time
@@ -295,7 +295,7 @@ class Low:
             case TriggerHooks(event=event):
                 self.occurred.append(event)
             case LogLine(text=text):
-                self.told.append(text)
+                self.log_lines.append(text)
             case StopDriver():
                 self.alive = False
             case _:

@@ -35,7 +35,7 @@ def count_showing(world, text):
 
 
 def count_logged(world, text):
-    return [sum(text in line for line in low.told) for low in world.lows]
+    return [sum(text in line for line in low.log_lines) for low in world.lows]
 
 
 def test_long_history_is_reported_until_it_is_compacted(world):

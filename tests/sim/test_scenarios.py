@@ -192,7 +192,7 @@ def test_shutdown_cancels_the_remaining_starts(seed):
 
 def test_unexpected_start_error_affects_only_that_daemon(seed):
     world = SimulatedMaster(config(daemon("a"), daemon("b")), seed)
-    spawn, told = world.spawn, []
+    spawn, failures = world.spawn, []
 
     def spawn_or_fail(spec, run):
         if spec.name == "a" and run == 1:
@@ -200,9 +200,9 @@ def test_unexpected_start_error_affects_only_that_daemon(seed):
         return spawn(spec, run)
 
     world.spawn = spawn_or_fail
-    world.on_action_failed = lambda name, action, error: told.append((name, str(error)))
+    world.on_action_failed = lambda name, action, error: failures.append((name, str(error)))
     world.boot().run(5 * SECOND)
-    assert told == [("a", "out of luck")]
+    assert failures == [("a", "out of luck")]
     assert {name: len(times) for name, times in world.spawned.items()} == {"a": 1, "b": 1}
     assert stop(world).code == 0
 

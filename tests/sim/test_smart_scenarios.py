@@ -309,12 +309,12 @@ def test_upgrade_in_place_is_followed(host, late):
     assert host.launches == {PATH: 1}
 
 
-@pytest.mark.parametrize("told", [False, True])
-def test_failed_upgrade_returns_to_the_old_process(host, told):
+@pytest.mark.parametrize("has_status", [False, True])
+def test_failed_upgrade_returns_to_the_old_process(host, has_status):
     """The old process rewrites the pidfile when it notices that the new one has exited."""
     world = master(host, program=Program(workers=1))
     old = host.main(PATH)
-    parent = old.parent if told else None  # otherwise the exit is reported without a status
+    parent = old.parent if has_status else None  # otherwise the exit is reported without a status
     new = host.fork(PATH, old.leaf, "main", old.program, parent=parent)
     host.write(PATH, new.pid)
     host.run(SECOND)

@@ -68,10 +68,10 @@ def test_time_and_logs_outlast_a_reboot(images, tmp_path):
     )
     try:
         netdev = ("-netdev", ",".join(SERVER), "-device", "virtio-net-pci,netdev=ntp,romfile=")
-        told = int(run(tmp_path, network, WAIT, *netdev))
-        assert abs(told - time.time()) < 600  # an emulated machine's clock is slow
+        synchronized = int(run(tmp_path, network, WAIT, *netdev))
+        assert abs(synchronized - time.time()) < 600  # an emulated machine's clock is slow
         now, log = run(tmp_path, network, "date +%s; cat /data/log").split("\n", 1)
-        assert int(now) >= told
+        assert int(now) >= synchronized
         assert "clock was stepped" in log
         assert "root: hello" in log
         assert "shutdown (lowsuper-init: poweroff)" in log

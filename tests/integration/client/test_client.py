@@ -424,25 +424,25 @@ def test_shutdown_returns_pending_daemons(fake, monkeypatch):
     # The process acting as the master keeps running.
     monkeypatch.setattr(client.master, "TIMEOUT", 0.01)
     waiting = {"waiting": [{"name": "web", "pid": 1, "seconds": 1.0, "process_state": "S"}]}
-    was_told = threading.Event()
+    was_received = threading.Event()
 
     def answer(_request):
         later(end)
         return [{"schema": 1, "ok": True}, {"schema": 1, **waiting}]
 
     def end():
-        assert was_told.wait(20)
+        assert was_received.wait(20)
         for connection in list(fake._connections):
             connection.shutdown(2)
 
     fake.answers["shutdown"] = answer
-    told = []
+    received = []
     with lowsuper.connect() as master:
         for each in master.watch_shutdown():
-            told.append(each)
+            received.append(each)
             if "waiting" in each:
-                was_told.set()
-    assert told[1]["waiting"][0]["name"] == "web"
+                was_received.set()
+    assert received[1]["waiting"][0]["name"] == "web"
 
 
 @pytest.mark.parametrize("callback", [None, lambda: None])

@@ -72,11 +72,11 @@ def scenarios(first_seed: int) -> Iterator[Scenario]:
     """Yield the scenarios of a seed and of all later ones. Any six in a row have every fault."""
     faults = [(kind, fault) for kind, names in FAULTS.items() for fault in names]
     for seed in itertools.count(first_seed):
-        dice, (kind, fault) = random.Random(seed), faults[seed % len(faults)]
-        before, after = dice.sample(AFTERWARDS, 2)
+        rng, (kind, fault) = random.Random(seed), faults[seed % len(faults)]
+        before, after = rng.sample(AFTERWARDS, 2)
         if fault in ("crash-late", "turn-unhealthy") and before == "toggle-replica":
             before, after = after, before  # these faults need three replicas
-        meanwhile = dice.sample(WHILE_UNFINISHED[: None if "replicas" in kind else 2], 2)
+        meanwhile = rng.sample(WHILE_UNFINISHED[: None if "replicas" in kind else 2], 2)
         operations = [before, fault, *meanwhile, "roll-back", after]
         yield Scenario(seed=seed, options={"kind": kind}, daemons=[], operations=operations)
 

@@ -373,13 +373,13 @@ def test_events_prints_daemon_events(masters, shell):
     with lowsuper.connect() as client:
         events = client.events("web", timeout=DEADLINE)
         client.stop("web")
-        told = []
+        seen = []
         for event in events:
-            told.append(event["event"])
+            seen.append(event["event"])
             if event.get("state") == "stopped":
                 break
         events.close()
-    assert "DaemonGone" in told or "DaemonEnding" in told
+    assert "DaemonGone" in seen or "DaemonEnding" in seen
 
 
 def test_watch_follows_a_real_master(masters, shell):
@@ -438,8 +438,8 @@ def test_plot_draws_the_start(masters, shell, tmp_path, monkeypatch):
     assert (done.returncode, done.stderr) == (0, "")
     assert "waited" in done.stdout
     assert done.stdout.endswith("</svg>\n")
-    (told, _) = json.loads(shell.pipe("plot", "--json").stdout)["daemons"]
-    assert (told["name"], told["first"], told["failure"]) == ("web", ["db"], None)
+    (plotted, _) = json.loads(shell.pipe("plot", "--json").stdout)["daemons"]
+    assert (plotted["name"], plotted["first"], plotted["failure"]) == ("web", ["db"], None)
     code, text = shell.show("plot", columns=80)
     assert (code, text) == (
         2,

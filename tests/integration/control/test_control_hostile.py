@@ -234,9 +234,9 @@ def test_slow_subscriber_receives_lost_event_count(site):
         while data := read(client):
             lines += data
             run(site)
-        told = [json.loads(line) for line in lines.splitlines()[1:]]
-    pids = [each["pid"] for each in told if each["event"] == "DaemonStarted"]
-    lost = sum(each["count"] for each in told if each["event"] == "lost")
+        received = [json.loads(line) for line in lines.splitlines()[1:]]
+    pids = [each["pid"] for each in received if each["event"] == "DaemonStarted"]
+    lost = sum(each["count"] for each in received if each["event"] == "lost")
     assert pids == sorted(pids)
     assert pids[-1] == 9999
     assert lost > 0
@@ -332,12 +332,12 @@ def test_every_request_gets_a_response(site):
     """Each line of arbitrary bytes gets one response, and the server survives."""
     import random
 
-    dice = random.Random(11)
+    rng = random.Random(11)
     text = b"""{"do": "status" "wait" } , "names": ["web1"] \0 1e9 "for": "stopped" [ ] "timeout": 0
         null "why" "name": "logs" "web1" \xc3 "\\u true"""
     words = [*text.split(), b" "]
     for _ in range(500):
-        line = b"".join(dice.choice(words) for _ in range(dice.randrange(1, 9)))
+        line = b"".join(rng.choice(words) for _ in range(rng.randrange(1, 9)))
         with site.connect() as client:
             client.send(line + b"\n")
             run(site)

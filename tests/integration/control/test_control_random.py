@@ -67,24 +67,24 @@ WILD = (
 LOGS = ("", "log = ring", "log = {T}/NAME.log", "log = {T}/NAME.log\nlog_maxsize = 1M")
 
 
-def pick_config(dice: random.Random, kinds: dict[str, str]) -> str:
+def pick_config(rng: random.Random, kinds: dict[str, str]) -> str:
     """Return a configuration of these daemons, whose processes are known by the variable WHO."""
     names = list(kinds)
     return "".join(
-        pick_daemon(dice, name, kind, names[:place])
+        pick_daemon(rng, name, kind, names[:place])
         for place, (name, kind) in enumerate(kinds.items())
     )
 
 
-def pick_daemon(dice: random.Random, name: str, kind: str, before: list[str]) -> str:
+def pick_daemon(rng: random.Random, name: str, kind: str, before: list[str]) -> str:
     lines = [f"[daemon:{name}]", kind, f"env = WHO={name}"]
     if name in SMART:
         lines += ["pidfile = {T}/NAME.pid", "daemonize = true"]
-    lines += [dice.choice(LOGS), dice.choice(("", "groups = odd"))]
-    if before and dice.random() < 0.3:
-        lines.append(f"requires = {dice.choice(before)}")
+    lines += [rng.choice(LOGS), rng.choice(("", "groups = odd"))]
+    if before and rng.random() < 0.3:
+        lines.append(f"requires = {rng.choice(before)}")
     if IS_ROOT and ("sleep" in kind or "children" in kind):
-        lines.append(dice.choice(("", "ns_pid = true", f"uid = {NOBODY}\ngid = {NOBODY}")))
+        lines.append(rng.choice(("", "ns_pid = true", f"uid = {NOBODY}\ngid = {NOBODY}")))
     return "\n".join(lines).replace("NAME", name) + "\n"
 
 
@@ -92,12 +92,12 @@ class Site:
     """A master and the state that clients have requested."""
 
     def __init__(self, masters, seed: int):
-        dice = random.Random(seed)
-        kinds = {name: dice.choice(list(CALM)) for name in PLAIN} | dict.fromkeys(SMART, ALONE)
+        rng = random.Random(seed)
+        kinds = {name: rng.choice(list(CALM)) for name in PLAIN} | dict.fromkeys(SMART, ALONE)
         self.counts = {name: CALM[kind] for name, kind in kinds.items()}
         # Disable spare processes: on a busy host, only some daemons would have one by the end.
         calm = {name: f"{kind}\nquick_restart = false" for name, kind in kinds.items()}
-        self.text = pick_config(dice, kinds | {name: calm[name] for name in PLAIN})
+        self.text = pick_config(rng, kinds | {name: calm[name] for name in PLAIN})
         self.masters, self.master = masters, masters.start(self.text)
         self.path = socket_of(masters)
         self.writing = threading.Lock()
@@ -167,7 +167,7 @@ class RandomClient:
     """A client whose behaviour depends only on the seed."""
 
     def __init__(self, site: Site, seed: str):
-        self.site, self.dice = site, random.Random(seed)
+        self.site, self.rng = site, random.Random(seed)
         self.client = Client(site.path)
 
     def run(self) -> None:
@@ -178,7 +178,7 @@ class RandomClient:
         }  # fmt: skip
         with self.client:
             for _ in range(OPERATIONS):
-                (act,) = self.dice.choices(list(choices), choices.values())
+                (act,) = self.rng.choices(list(choices), choices.values())
                 self.note(act.__name__)
                 act()
 
@@ -186,9 +186,9 @@ class RandomClient:
         self.site.done.append(" ".join(map(str, words)))
 
     def pick_names(self) -> list[str]:
-        if self.dice.random() < 0.2:
-            return [self.dice.choice(("*", "[a-c]", "odd", "nobody"))]
-        return self.dice.sample(PLAIN + SMART, self.dice.choice((1, 1, 2, 3)))
+        if self.rng.random() < 0.2:
+            return [self.rng.choice(("*", "[a-c]", "odd", "nobody"))]
+        return self.rng.sample(PLAIN + SMART, self.rng.choice((1, 1, 2, 3)))
 
     def request(self, verb: str, *names: str, **fields) -> None:
         self.note(verb, *names, fields)
@@ -198,23 +198,21 @@ class RandomClient:
     # Client actions.
 
     def ask(self) -> None:
-        verb = self.dice.choice(
-            ("start", "start", "stop", "restart", "try-restart", "reset-failed")
-        )
+        verb = self.rng.choice(("start", "start", "stop", "restart", "try-restart", "reset-failed"))
         self.request(verb, *self.pick_names())
 
     def wait(self) -> None:
-        goal = self.dice.choice(("running", "ready", "stopped", "exited"))
-        timeout = self.dice.choice((0, 0.01, 0.1))
+        goal = self.rng.choice(("running", "ready", "stopped", "exited"))
+        timeout = self.rng.choice((0, 0.01, 0.1))
         self.request("wait", *self.pick_names(), **{"for": goal, "timeout": timeout})
 
     def send_query(self) -> None:
-        verb = self.dice.choice(("status", "why", "logs", "diff"))
-        named = {} if verb in ("status", "diff") else {"name": self.dice.choice(PLAIN + SMART)}
+        verb = self.rng.choice(("status", "why", "logs", "diff"))
+        named = {} if verb in ("status", "diff") else {"name": self.rng.choice(PLAIN + SMART)}
         self.request(verb, **named)
 
     def send(self) -> None:
-        number = self.dice.choice(("HUP", "TERM", "KILL", "USR1"))
+        number = self.rng.choice(("HUP", "TERM", "KILL", "USR1"))
         self.request("signal", *self.pick_names(), signal=number)
 
     def kill(self) -> None:
@@ -222,7 +220,7 @@ class RandomClient:
         pids = sorted(self.site.find_all())
         if not pids:
             return  # even the guard is briefly absent
-        pid = self.dice.choice(pids)
+        pid = self.rng.choice(pids)
         with contextlib.suppress(ProcessLookupError):
             pidfd = os.pidfd_open(pid)
             try:
@@ -236,22 +234,22 @@ class RandomClient:
     def send_command(self) -> None:
         """Send a request and wait for its result, as a script would."""
         with lowsuper.connect(self.site.path) as master:
-            act = self.dice.choice((master.start, master.restart, master.try_restart, master.stop))
+            act = self.rng.choice((master.start, master.restart, master.try_restart, master.stop))
             try:
-                act(self.pick_names(), timeout=self.dice.choice((0.01, 0.3)))
+                act(self.pick_names(), timeout=self.rng.choice((0.01, 0.3)))
             except lowsuper.ClientError as error:
                 if error.code not in REFUSALS:
                     raise
 
     def configure(self) -> None:
-        names = [name for name in PLAIN + SMART if self.dice.random() < 0.8]
-        kinds = {name: ALONE if name in SMART else self.dice.choice(WILD) for name in names}
-        text = pick_config(self.dice, kinds)
-        self.site.write(text if self.dice.random() < 0.9 else text + "nonsense = 1\n")
+        names = [name for name in PLAIN + SMART if self.rng.random() < 0.8]
+        kinds = {name: ALONE if name in SMART else self.rng.choice(WILD) for name in names}
+        text = pick_config(self.rng, kinds)
+        self.site.write(text if self.rng.random() < 0.9 else text + "nonsense = 1\n")
         self.load()
 
     def load(self) -> None:
-        verb = self.dice.choice(("apply", "apply", "reload", "SIGHUP"))
+        verb = self.rng.choice(("apply", "apply", "reload", "SIGHUP"))
         if verb == "SIGHUP":
             self.site.master.signal(signal.SIGHUP)
         else:
@@ -264,7 +262,7 @@ class RandomClient:
 
     def pause(self) -> None:
         """Sleep to vary the timing, not to wait for an event."""
-        time.sleep(self.dice.choice((0.001, 0.01, 0.1)))
+        time.sleep(self.rng.choice((0.001, 0.01, 0.1)))
 
 
 TEE = Counter(

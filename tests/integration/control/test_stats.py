@@ -356,9 +356,9 @@ def test_a_thousand_daemons(masters, tmp_path):
     master = masters.start("stats = {T}/s.sock\nmetrics = {T}/m.sock\n" + lines)
     with contextlib.ExitStack() as stack:
         slow = [stack.enter_context(connect(tmp_path / "s.sock")) for _ in range(30)]
-        told = json.loads(read_all(slow.pop()))["daemons"]
-        assert [daemon["name"] for daemon in told] == [f"d{n}" for n in range(1000)]
-        assert len({daemon["pid"] for daemon in told} - {0}) == 1000
+        listed = json.loads(read_all(slow.pop()))["daemons"]
+        assert [daemon["name"] for daemon in listed] == [f"d{n}" for n in range(1000)]
+        assert len({daemon["pid"] for daemon in listed} - {0}) == 1000
         assert fetch_page(tmp_path / "m.sock").count(b"lowsuper_daemon_up{") == 1000
     assert master.stop() == 0
 

@@ -89,20 +89,20 @@ def test_master_has_the_console_a_session_and_no_blocked_signal(start):
 
 
 @pytest.mark.parametrize(
-    ("end", "told"),
+    ("end", "message"),
     [
         (lambda m: m.kill(), "was killed by signal 9;"),
         (lambda m: m.exit(0), "exited with 0\r"),
         (lambda m: m.exit(78), "exited with 78;"),
     ],
 )
-def test_dead_master_is_restarted_immediately_and_its_children_survive(start, end, told):
+def test_dead_master_is_restarted_immediately_and_its_children_survive(start, end, message):
     init = start()
     first = init.next_master()
     first.send(ALIVE)
     child = first.evaluate("os.spawnlp(os.P_NOWAIT, 'sleep', 'sleep', '1000')")
     end(first)
-    init.console.expect(f"the master {told}")
+    init.console.expect(f"the master {message}")
     second = init.next_master()
     assert second.evaluate(f"os.getpid() > {child} and os.kill({child}, 0)") is None
     assert second.evaluate(f"os.kill({child}, signal.SIGTERM)") is None

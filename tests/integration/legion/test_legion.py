@@ -383,9 +383,9 @@ def test_legion_is_in_status_events_and_statistics(legion):
     lord = os.uname().nodename
     wait_reported(legion, f"legion l: {lord} is the lord (votes: 3, 2 needed)", "status")
     assert f"legion l (current lord: {lord})" in run_cli(legion, "why", DAEMON)
-    (told,) = json.loads(read_socket(f"{sockets}stats"))["legions"]
-    assert sorted(each["valor"] for each in told["members"]) == [20, 30]
-    assert (told["i_am_the_lord"], told["lord_valor"], told["quorum"]) == (0, 30, 2)
+    (stats,) = json.loads(read_socket(f"{sockets}stats"))["legions"]
+    assert sorted(each["valor"] for each in stats["members"]) == [20, 30]
+    assert (stats["i_am_the_lord"], stats["lord_valor"], stats["quorum"]) == (0, 30, 2)
     page = read_socket(f"{sockets}metrics", b"GET / HTTP/1.0\r\n\r\n")
     assert 'lowsuper_legion_votes{legion="l"} 3\n' in page
 
@@ -393,8 +393,8 @@ def test_legion_is_in_status_events_and_statistics(legion):
 def wait_reported(legion, text, *words):
     """Poll until the master reports the change, which it learns from the next packet."""
     end = time.monotonic() + 20
-    while text not in (told := run_cli(legion, *words)):
-        assert time.monotonic() < end, told
+    while text not in (output := run_cli(legion, *words)):
+        assert time.monotonic() < end, output
 
 
 def read_socket(path, request=b""):

@@ -587,7 +587,7 @@ def test_invalid_packets_are_ignored_and_logged_once(agents, attacker, observer,
     valid = receive_all(observer)
     assert len(valid) > 5
     mallory = attacker(legion)
-    events, leases, told = (
+    events, leases, line_count = (
         len(each) for each in (high.occurred(), high.of(messages.Lease), high.log_lines())
     )
     began = rss_of(high.pid)
@@ -599,7 +599,7 @@ def test_invalid_packets_are_ignored_and_logged_once(agents, attacker, observer,
     agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 5)
     assert high.occurred()[events:] == []
     assert low.last(messages.LegionStatus).lord == high.uuid
-    (news,) = high.log_lines()[told:]
+    (news,) = high.log_lines()[line_count:]
     sender = f"127.0.0.1:{mallory.socket.getsockname()[1]}"
     assert re.fullmatch(rf"rejected a packet from {sender}: \w.+", news)
     assert rss_of(high.pid) - began < 4 << 20
@@ -761,8 +761,8 @@ def test_root_that_lacks_capabilities_drops_the_remaining_capabilities(agents):
     prefix = ("setpriv", "--bounding-set", "-setpcap")
     agent = agents.start(make_legion(first, (second,)), prefix=prefix)
     agents.wait(lambda: "setup" in agent.occurred())
-    (told,) = (text for text in agent.log_lines() if text.startswith("agent sandbox: "))
-    assert "cannot clear the capability bounding set" in told
+    (warning,) = (text for text in agent.log_lines() if text.startswith("agent sandbox: "))
+    assert "cannot clear the capability bounding set" in warning
     assert agent.status("Uid").split() == [str(UID)] * 4
     assert int(agent.status("CapPrm"), 16) == int(agent.status("CapEff"), 16) == 0
     assert agent.status("Seccomp") == "2"

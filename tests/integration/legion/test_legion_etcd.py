@@ -72,8 +72,8 @@ def lease_expiry(contender):
 
 def test_lord_runs_hooks_and_reports_its_token_and_status(arena):
     first = arena.enter(node="first", valor=2, scroll="of the first")
-    told = first.wait("Told")["text"]
-    assert told.startswith("using etcd at http://127.0.0.1:")
+    message = first.wait("Told")["text"]
+    assert message.startswith("using etcd at http://127.0.0.1:")
     for event in ("setup", "join", "lord"):
         first.wait("Occurred", event=event)
     lease = first.wait("Lease")

@@ -128,8 +128,8 @@ def test_name_prefixes_are_added_on_request(masters, out, tmp_path):
     assert [line[9:] for line in lines if line[:8] == b"worker |"] == [
         b"%d" % n for n in range(1, 9)
     ]
-    told = next(at for at, line in enumerate(lines) if b"exited with 3" in line)
-    assert lines.index(b"web    | end") < told
+    report_index = next(at for at, line in enumerate(lines) if b"exited with 3" in line)
+    assert lines.index(b"web    | end") < report_index
 
 
 def test_partial_line_does_not_block_prefixed_output(masters, tmp_path):

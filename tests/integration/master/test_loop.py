@@ -114,8 +114,8 @@ def pipe():
 def test_callback_error_is_logged_and_loop_continues(pipe, monkeypatch):
     """The descriptor is suspended, because it stays readable and would cause a busy loop."""
     monkeypatch.setattr(loops, "SUSPEND_TIME", 50_000_000)
-    told, calls = [], []
-    loop = EventLoop(told.append)
+    errors, calls = [], []
+    loop = EventLoop(errors.append)
 
     def fail():
         calls.append(loop.now())
@@ -130,9 +130,9 @@ def test_callback_error_is_logged_and_loop_continues(pipe, monkeypatch):
         assert "b" in calls
         first, last = [each for each in calls if each != "b"][-2:]
         assert last - first >= 50_000_000
-        assert 1 <= len(told) <= 2, "the same is not told again and again"
-        assert "fail, continuing" in told[0]
-        assert "RuntimeError: out of luck (" in told[0]
+        assert 1 <= len(errors) <= 2, "the same is not told again and again"
+        assert "fail, continuing" in errors[0]
+        assert "RuntimeError: out of luck (" in errors[0]
         loop.unwatch(pipe)  # while the descriptor is suspended
     finally:
         loop.close()
@@ -183,14 +183,14 @@ class FullEpoll:
 
 def test_descriptor_is_registered_later_if_epoll_is_full(pipe, monkeypatch):
     monkeypatch.setattr(loops, "SUSPEND_TIME", 20_000_000)
-    told, calls = [], []
-    loop = EventLoop(told.append)
+    errors, calls = [], []
+    loop = EventLoop(errors.append)
     loop._epoll = FullEpoll(loop._epoll, [loops.ENOMEM, loops.ENOSPC])
     try:
         loop.watch(pipe, READ, lambda: calls.append("read"))
         while not calls:
             loop.run_once(lambda: None)
-        assert len(told) == 1
+        assert len(errors) == 1
     finally:
         loop.close()
     assert select.select([pipe], [], [], 0)[0] == [pipe]

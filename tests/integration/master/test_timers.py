@@ -78,8 +78,8 @@ def test_overlap_allows_concurrent_runs(masters):
     with socket.socket(socket.AF_UNIX) as stats:
         stats.connect(f"{masters.directory}/m")
         stats.sendall(b"GET / HTTP/1.0\r\n\r\n")
-        told = b"".join(iter(lambda: stats.recv(1 << 16), b""))
-    failures = re.findall(rb'lowsuper_daemon_failures_total{daemon="beat.*"} (\d+)', told)
+        metrics = b"".join(iter(lambda: stats.recv(1 << 16), b""))
+    failures = re.findall(rb'lowsuper_daemon_failures_total{daemon="beat.*"} (\d+)', metrics)
     assert sum(map(int, failures)) >= 2
     with Client(socket_of(masters)) as client:
         client.done("stop", "beat")

@@ -682,9 +682,9 @@ def test_exit_status_of_a_non_child_is_reported_when_its_parent_has_reaped_it():
         assert exit_status(stranger.pidfd) is None
         # Omit EPOLLIN, which would stay set, so that only the reaping is reported.
         assert not poll_fd(stranger.pidfd, 0, timeout_ms=50)
-        told = may_report_status(stranger.pidfd)
+        may_report = may_report_status(stranger.pidfd)
         stranger.reap()
-        if told:
+        if may_report:
             wait_for(stranger.pidfd, 0)
             assert exit_status(stranger.pidfd) in (SIGTERM, None)  # Linux 6.15
         else:

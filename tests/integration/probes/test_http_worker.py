@@ -91,11 +91,11 @@ def test_rate_limit_is_recognized(probes):
 
 
 def test_damaged_responses_do_not_crash_the_worker(probes):
-    dice = random.Random(1)
+    rng = random.Random(1)
     for _ in range(200):
         data = bytearray(HINTS + OK)
-        start = dice.randrange(len(data))
-        data[start : start + 1] = dice.randbytes(1) * dice.choice((1, 200, 60_000))
+        start = rng.randrange(len(data))
+        data[start : start + 1] = rng.randbytes(1) * rng.choice((1, 200, 60_000))
         assert probes.respond(data[: len(data) // 2], data) != "unknown"
 
 

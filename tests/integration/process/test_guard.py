@@ -390,12 +390,12 @@ def test_guard_that_waits_for_a_deadline_does_not_keep_the_next_master_waiting(
 
 def leave_guard(helper: str, instance: Path, kill_fd: int, **options) -> int:
     """Return a pidfd of the guard of a master that was killed."""
-    told, tell = os.pipe()
-    master = start_guarding_master(helper, instance, kill_fd, tell, **options)
-    os.close(tell)
-    wait_for(told)
-    guard = os.pidfd_open(int(os.read(told, 20)))
-    os.close(told)
+    read_fd, write_fd = os.pipe()
+    master = start_guarding_master(helper, instance, kill_fd, write_fd, **options)
+    os.close(write_fd)
+    wait_for(read_fd)
+    guard = os.pidfd_open(int(os.read(read_fd, 20)))
+    os.close(read_fd)
     os.kill(master, SIGKILL)
     os.waitpid(master, 0)
     return guard
@@ -405,7 +405,7 @@ def start_guarding_master(
     helper: str,
     instance: Path,
     kill_fd: int,
-    tell: int,
+    write_fd: int,
     *,
     survives: bool = True,
     deadline: int = 0,
@@ -428,7 +428,7 @@ def start_guarding_master(
         guard = start_guard(spawner, directory, parent, instance.name)
         assert guard.wait_ready()
         guard.add(7, kill_fd, survives=survives, deadline=deadline, published=noted)
-        os.write(tell, str(guard.pid).encode())
+        os.write(write_fd, str(guard.pid).encode())
         signal.pause()
     finally:
         os._exit(1)

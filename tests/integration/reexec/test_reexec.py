@@ -47,8 +47,8 @@ def test_reexec_runs_the_installed_version(masters, program):
     with Client(socket_of(masters)) as client:
         before = client.daemon("steady")
         program(BEGIN + "lowsuper.__version__ = '99.1'\n" + RUN)
-        told = client.done("reexec")["instance"]
-        assert (told["version"], told["pid"]) == ("99.1", master.pid)
+        instance = client.done("reexec")["instance"]
+        assert (instance["version"], instance["pid"]) == ("99.1", master.pid)
         after = client.daemon("steady")
         assert [after[key] for key in KEPT] == [before[key] for key in KEPT]
     master.wait_line("now running lowsuper 99.1 .previously")
@@ -263,8 +263,8 @@ def test_shutdown_takes_precedence_over_reexec(masters, program):
         assert master.wait() == 0
         for each in (first, second):
             with contextlib.suppress(ConnectionResetError):  # the request may not have been read
-                told = each.next()
-                assert told is None or "stop" in told["message"]
+                response = each.next()
+                assert response is None or "stop" in response["message"]
     masters.wait_orphans()
 
 

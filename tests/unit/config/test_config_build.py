@@ -141,8 +141,8 @@ def test_invalid_boolean_is_true_as_in_uwsgi():
     spec = load_lines(*lines, "logto = /log", "logfile-chown = www-data  # the owner")
     assert (spec.die_on_term, spec.vacuum) == (False, True)
     assert [hook.origin.key for hook in spec.hooks] == ["logfile-chown"]
-    told = [each.origin.line for each in spec.notices if "treated as true" in each.reason]
-    assert told == [5, 2, 4, 7]
+    noticed = [each.origin.line for each in spec.notices if "treated as true" in each.reason]
+    assert noticed == [5, 2, 4, 7]
 
 
 def test_empty_option_is_ignored():

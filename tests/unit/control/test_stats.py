@@ -108,9 +108,9 @@ def test_mode_without_statistics_does_nothing():
 def test_page_is_json_regardless_of_the_names(minified):
     page = JsonPage(minified=minified)
     names = ['"daemons":[]', "tab\tü\udcff", "\\"]
-    told = json.loads(render(page, *map(view, names)))
-    assert [daemon["name"] for daemon in told["daemons"]] == names
-    assert told["daemons"][0]["cmd"] == f'run "{names[0]}"'
+    document = json.loads(render(page, *map(view, names)))
+    assert [daemon["name"] for daemon in document["daemons"]] == names
+    assert document["daemons"][0]["cmd"] == f'run "{names[0]}"'
     assert json.loads(render(page))["daemons"] == []
 
 
@@ -129,10 +129,10 @@ def test_cached_parts_are_rebuilt_after_a_change(make):
 def test_restart_is_counted_after_it_has_happened():
     history = DaemonHistory()
     history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
-    told = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), history)))
-    assert told["daemons"][0]["respawns"] == 0
-    told = json.loads(render(JsonPage(minified=True), view("web", Up(2, 5, 2, 78), history)))
-    assert told["daemons"][0]["respawns"] == 1
+    document = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), history)))
+    assert document["daemons"][0]["respawns"] == 0
+    document = json.loads(render(JsonPage(minified=True), view("web", Up(2, 5, 2, 78), history)))
+    assert document["daemons"][0]["respawns"] == 1
 
 
 def test_metrics():
@@ -154,17 +154,21 @@ def test_legion_uses_the_uwsgi_format():
         messages.NodeInfo("b", 4, "uuid-b", lord=True, seen=5 * 10**9, scroll="of b"),
     )
     seen = messages.LegionStatus("l", "follower", "uuid-b", 2, 2, 0, nodes)
-    told = describe_legion(legion, seen, 6 * 10**9, 100 * 10**9)
-    assert told["members"] == [
+    described = describe_legion(legion, seen, 6 * 10**9, 100 * 10**9)
+    assert described["members"] == [
         {"name": "b", "uuid": "uuid-b", "valor": 4, "last_seen": 99, "scroll": "of b"}
     ]
-    assert (told["i_am_the_lord"], told["lord_valor"], told["lord_uuid"]) == (0, 4, "uuid-b")
+    assert (described["i_am_the_lord"], described["lord_valor"], described["lord_uuid"]) == (
+        0,
+        4,
+        "uuid-b",
+    )
     before = describe_legion(legion, None, 0, 0)
     assert (before["uuid"], before["members"], before["votes"]) == ("", [], 0)
-    instance = INSTANCE.replace(legions=(told,))
+    instance = INSTANCE.replace(legions=(described,))
     page = JsonPage(minified=True)
     page.add(view())
-    assert json.loads(page.finish(instance))["legions"] == [told]
+    assert json.loads(page.finish(instance))["legions"] == [described]
     text = MetricsPage().finish(instance).decode()
     assert 'lowsuper_legion_lord{legion="l"} 0\n' in text
     assert 'lowsuper_legion_votes{legion="l"} 2\n' in text

@@ -1213,13 +1213,13 @@ def test_failed_pidfile_write_is_logged_once_and_retried():
 @pytest.mark.parametrize("notified", [False, True])
 def test_stop_leaves_the_daemon_running_and_at_most_notifies_it(event, why, signal, notified):
     play = up(NOTIFIED if notified else SPEC)(event)
-    told = signal if notified else None
-    tell = () if told is None else (SendSignal(RUN, told),)
+    sent = signal if notified else None
+    tell = () if sent is None else (SendSignal(RUN, sent),)
     assert (play.kind, play.state.run) == (Down, RUN)
     assert bool(play.state.notified_until) == (notified and why == "reload")
     assert play.done == (
         *tell,
-        Log(DaemonLeftRunning("db", 77, why, told)),
+        Log(DaemonLeftRunning("db", 77, why, sent)),
         CancelTimer(),
         ReleaseDaemon(RUN),
         DaemonDown("db"),

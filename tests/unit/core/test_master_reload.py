@@ -474,12 +474,12 @@ def test_stop_also_stops_the_old_instance():
     play.step(RESTART)
     set_aside(play)
     play.daemons["web"] = Starting(3, 0, 1, first_attempt=True)
-    told = {
+    stopped = {
         each.name
         for each in play.step(ControlCommand("stop", ("web",)))
         if isinstance(each, Dispatch)
     }
-    assert told == {"web", "web~2"}
+    assert stopped == {"web", "web~2"}
 
 
 def test_ordered_reload_stops_all_before_starting_any():

@@ -177,10 +177,10 @@ def test_daemon_gets_its_own_filter_or_the_jail_filter(master, daemon, expected)
 def test_wrong_name_is_reported_with_file_and_line(line):
     files = {"/calls": "read\nwriet\n-ptrase\nopen close\n@usual\n"}
     found = problems_of(f"[uwsgi]\n{line}\nattach-daemon = x\n", files)
-    told = [
+    results = [
         (each.origin.file, each.origin.line, each.origin.key) for each in found if each.is_error
     ]
-    assert told == [
+    assert results == [
         ("/calls", 2, "wriet"),
         ("/calls", 3, "-ptrase"),
         ("/calls", 4, "open close"),

@@ -13,8 +13,8 @@ def view(note="an election is going on", *, lord="", state="follower"):
 
 def test_reason_is_reported_after_a_delay_and_then_each_minute():
     absence = NoLordWarning(18 * SECOND, "no quorum", 0)
-    told = [now for now in range(200) if absence.check(view(), now * SECOND)]
-    assert told == [18, 78, 138, 198]
+    warned_at = [now for now in range(200) if absence.check(view(), now * SECOND)]
+    assert warned_at == [18, 78, 138, 198]
     assert absence.check(view(), 258 * SECOND).endswith("for 18 s: an election is going on")
 
 
