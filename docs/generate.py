@@ -156,7 +156,13 @@ def strip_markup(text: str) -> str:
 def format_help(entry: Entry) -> Iterator[str]:
     """Yield the lines that `lowsuper help` prints for an entry of paragraphs and bullet items."""
     yield from wrap(strip_markup(entry.heading), HELP_WIDTH, "", "")
-    for paragraph in map(strip_markup, re.split(r"\n\n|\n(?= +- )", entry.body)):
+    first, *others = map(strip_markup, re.split(r"\n\n|\n(?= +- )", entry.body))
+    # What happens without the setting is part of the first answer, so it precedes the details.
+    defaults = [each for each in others if "Default:" in each and "Default: none" not in each]
+    for paragraph in (first, *defaults):
+        yield from wrap(paragraph, HELP_WIDTH)
+    yield ""
+    for paragraph in (each for each in others if each not in defaults):
         hanging = "  " if paragraph.startswith("- ") else ""
         yield from (*wrap(paragraph, HELP_WIDTH, rest=INDENT + hanging), "")
     yield f"{INDENT}See {entry.page}(5)."

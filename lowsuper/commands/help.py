@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 _MAX_SUGGESTIONS = 12
+_SOCKET_OPTIONS = ("socket", "http-socket")
 _IGNORED_REASONS = {
     options.IGNORED_APPLICATION: "application server option, ignored by lowsuper",
     options.IGNORED_LOG: "ignored; output goes to logto or to the daemon's log",
@@ -72,12 +73,13 @@ def describe(word: str) -> Iterator[str]:
     name = options.normalize(word)
     entries = [entry for entry in load_entries() if name in map(options.normalize, entry.names)]
     yield from ("\n".join(entry.lines) + "\n" for entry in entries)
-    if not options.find_row(word) and not options.find_reader_option(word):
-        yield from _describe_uwsgi_option(word)
     if word in SUBCOMMANDS:
         yield format_help(word).removesuffix(SEE_ALSO).rstrip() + "\n"
     elif word in LOCAL_SUBCOMMANDS:
-        yield f"lowsuper {word}: {LOCAL_SUBCOMMANDS[word]}; see lowsuper --help\n"
+        summary = f"lowsuper {word}: {LOCAL_SUBCOMMANDS[word]}"
+        yield f"{summary}\n    For its arguments, run lowsuper {word} --help.\n"
+    if not options.find_row(word) and not options.find_reader_option(word):
+        yield from _describe_uwsgi_option(word)
 
 
 def _describe_uwsgi_option(word: str) -> Iterator[str]:
@@ -85,7 +87,10 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
     if (refusal := options.explain_unsupported(word)) is not None:
         yield f"{word} (uWSGI option)\n    {'; '.join(filter(None, refusal))}\n"
     elif category := options.ignored_category(word):
-        yield f"{word} (uWSGI option)\n    Ignored: {_IGNORED_REASONS[category]}.\n"
+        text = f"{word} (uWSGI option)\n    Ignored: {_IGNORED_REASONS[category]}.\n"
+        if word in _SOCKET_OPTIONS:
+            text += "    To pass a socket to a daemon, see lowsuper help listen.\n"
+        yield text
 
 
 def _suggest(word: str) -> str:

@@ -71,6 +71,20 @@ def test_help_prints_type_default_and_page(capfd):
     assert "lowsuper-daemon(5)" in text
 
 
+@pytest.mark.parametrize(
+    ("word", "answer"),
+    [
+        ("stop_signal", "Default: TERM"),
+        ("restart", "Default: always"),
+        ("stop", "usage: lowsuper stop"),
+        ("check", "lowsuper check --help"),
+        ("socket", "help listen"),
+    ],
+)
+def test_first_paragraph_has_the_everyday_answer(word, answer):
+    assert answer in next(entry.describe(word)).partition("\n\n")[0]
+
+
 def test_help_prints_both_the_key_and_the_option_of_a_name():
     assert len(list(entry.describe("pidfile"))) == 2
 
@@ -92,6 +106,7 @@ def test_help_has_no_markup_and_fits_a_terminal():
         ("graceful", "stop_timeout"),
         ("socket activation", "listen"),
         ("failover", "legion"),
+        ("rollback", "auto_revert"),
     ],
 )
 def test_unknown_topic_gets_suggestions(capfd, word, near):
