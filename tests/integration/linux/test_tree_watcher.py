@@ -6,6 +6,7 @@ import errno
 import gc
 import os
 import shutil
+import stat
 import time
 from pathlib import Path
 
@@ -213,3 +214,16 @@ def test_large_tree_is_handled_in_short_steps(project):
     shutil.rmtree(project.directory / "src")
     assert project.settle()
     assert project.longest < SECOND // 50
+
+
+def test_spare_name_of_a_socket_is_ignored_unlike_a_file_of_such_a_name(project):
+    os.mknod(project.directory / "src/web.sock", stat.S_IFSOCK)
+    project.watch("src")
+    project.settle()
+    spare = project.directory / "src/.web.sock.lowsuper"
+    os.link(project.directory / "src/web.sock", spare)
+    assert project.settle() == set()
+    spare.unlink()
+    assert project.settle() == set()
+    project.write("src/.env.lowsuper")
+    assert project.settle() == {"src/.env.lowsuper"}

@@ -29,7 +29,6 @@ def is_selected(path: str, pattern: str, *ignored: str) -> bool:
         ("src/**/*.py", "src/a.py src/b/c/a.py", "a.py src/a.txt src/node_modules/a.py"),
         ("src/*", "src/a", "src/b/a src/.a.swp src/a~ src/4913 src/#a#"),
         ("src/", "src src/a src/b/.env", "src2 src/.git/HEAD src/b/__pycache__/a.pyc"),
-        ("run/", "run/web.sock run/a.lowsuper run/.lowsuper.ini", "run/.web.sock.lowsuper"),
         ("*/templates", "a/templates/b/c", "templates/c a/b/templates/c"),
         ("v[0-9]/?.c", "v1/a.c", "vx/a.c v1/ab.c"),
         ("**/node_modules/x/**", "a/node_modules/x/b", "node_modules/y node_modules/x/.git/a"),
