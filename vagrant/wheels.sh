@@ -51,6 +51,11 @@ finish_wheel() {
     inform "${1##*/} depends on a shared library other than $libc"
     exit 1
   fi
+  # Without the shared library, the linker silently takes the static one, with its own errno and heap.
+  if ! grep -q 'Shared library: \[libc\.so' "$work/dynamic"; then
+    inform "${1##*/} contains a copy of $libc"
+    exit 1
+  fi
   "$python" -m wheel tags --remove --platform-tag "${tag}_$machine" "$1"
   mv "${1%/*}"/*.whl "$target/"
 }
@@ -134,9 +139,9 @@ unpack_arm_musl() (
   suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
   fetch_from_debian "$suite" arm64 download musl musl-dev || exit
   for package in ./*.deb; do dpkg-deb -x "$package" . || exit; done
-  # If this link were left dangling, the linker would put the static library into the extensions.
   libraries=usr/lib/aarch64-linux-musl
-  [ ! -L $libraries/libc.so ] || ln -sf "$(find "$PWD" -type f -name libc.so)" $libraries/libc.so
+  # Debian 12 has the shared library in /lib, where the specs file does not look.
+  [ -e $libraries/libc.so ] || cp lib/aarch64-linux-musl/libc.so $libraries || exit
   sed "s|/usr/[a-z]*/aarch64-linux-musl|$PWD&|g" $libraries/musl-gcc.specs >specs
 )
 
