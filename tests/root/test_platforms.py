@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import sys
 import textwrap
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -192,10 +191,8 @@ def test_scenario_on_linux_5_10(tmp_path, monkeypatch):
 
 
 def test_unit_tests_on_musl(musl):
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = project["optional-dependencies"]
-    requirements = [each for each in extras["test"] if not each.startswith("lowsuper")]
-    requirements += extras["legion"] + extras["yaml"]
+    # Some of the other packages in the extra "test" have no wheels.
+    tools = "pytest pytest-xdist hypothesis mypy docutils cryptography etcd3gw PyYAML"
     (packages,) = musl.glob("usr/local/lib/python3.*/site-packages")
     # The interpreter has no module ssl, so the host's pip downloads the packages.
     options = [
@@ -204,13 +201,13 @@ def test_unit_tests_on_musl(musl):
         f"--python-version={packages.parent.name.removeprefix('python')}",
         f"--constraint={ROOT}/tests/constraints.txt",
     ]
-    subprocess.run([sys.executable, "-m", "pip", "download", *options, *requirements], check=True)
+    subprocess.run([sys.executable, "-m", "pip", "download", *options, *tools.split()], check=True)
     copy = '. "$0/vagrant/provision/checkout.sh"; copy_checkout "$0" "$1"'
     subprocess.run(["sh", "-euc", copy, ROOT, musl / "src"], check=True)
     script = f"""
     cd /src
     pip install --quiet --no-index --find-links /wheels --constraint tests/constraints.txt \
-      --no-compile 'lowsuper[test]'
+      --no-compile {tools}
     cp /{packages.relative_to(musl)}/lowsuper/lowsuper-* lowsuper
     cp /{packages.relative_to(musl)}/lowsuper/*.so lowsuper
     python3 -m pytest --quiet --numprocesses auto tests/unit
