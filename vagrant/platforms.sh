@@ -70,7 +70,9 @@ make_musl() {
     printf '%s\n' root:x:0: nogroup:x:65534: >etc/group
     echo '127.0.0.1 localhost' >etc/hosts
   )
-  cp -L /lib/ld-musl-x86_64.so.1 "$1/lib"
+  # Debian 12's musl lacks DT_RELR, and crashes in the wheel of cryptography.
+  unpack trixie musl musl
+  cp -L musl/usr/lib/ld-musl-x86_64.so.1 "$1/lib"
   cp busybox/bin/busybox "$1/bin"
   chroot "$1" /bin/busybox --install -s
 }

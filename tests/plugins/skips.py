@@ -38,9 +38,17 @@ ALLOWED = [
 ]
 """Regular expressions that match the start of a reason."""
 
+
+def is_debian() -> bool:
+    try:
+        return platform.freedesktop_os_release()["ID"] == "debian"
+    except OSError:  # a root with only BusyBox has no os-release
+        return False
+
+
 if platform.machine() != "x86_64":
     ALLOWED.append(r"needs: .*x86[-_]64")
-if platform.freedesktop_os_release()["ID"] != "debian":
+if not is_debian():
     ALLOWED.append(r"needs: no kernel in ")  # the virtual machines use Debian's kernel packages
 if sys.version_info[:2] != (3, 11):
     ALLOWED.append(r"needs: Python 3\.11, that of Debian 12")  # to build the wheels of a guest
