@@ -36,7 +36,7 @@ build_libraries() {
   cp zlib/zlib.h zlib/zconf.h include
 }
 
-# build_python ROOT. It has no module ssl.
+# build_python ROOT. It has neither the module ssl nor lzma.
 build_python() {
   fetch_from_debian trixie amd64 source --download-only python3.13 zlib
   build_libraries
@@ -64,7 +64,7 @@ make_musl() {
   unpack bookworm busybox busybox-static
   (
     cd "$1"
-    mkdir -p bin dev etc lib proc root run sbin sys usr/bin usr/sbin var/log
+    mkdir -p bin dev etc home lib proc root run sbin sys usr/bin usr/sbin var/log
     mkdir -m 1777 tmp var/tmp
     printf '%s\n' root:x:0:0::/root:/bin/sh nobody:x:65534:65534::/:/bin/false >etc/passwd
     printf '%s\n' root:x:0: nogroup:x:65534: >etc/group

@@ -210,6 +210,9 @@ def test_unit_tests_on_musl(musl):
       --no-compile {tools}
     cp /{packages.relative_to(musl)}/lowsuper/lowsuper-* lowsuper
     cp /{packages.relative_to(musl)}/lowsuper/*.so lowsuper
-    python3 -m pytest --quiet --numprocesses auto tests/unit
+    # These two import the appliance builder, which needs the module lzma.
+    python3 -m pytest --quiet --numprocesses auto tests/unit \
+      --ignore tests/unit/project/test_appliance_modules.py \
+      --ignore tests/unit/project/test_manual.py
     """
     run_in_root(musl, script)
