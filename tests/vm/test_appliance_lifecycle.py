@@ -80,6 +80,9 @@ def read_addition(capsys):
         "on-failure = tool",
         f"{APP}pre_start = +-/usr/bin/tool",
         f"{APP}pre_start = test -s /data/key || tool >/data/key",
+        f"{APP}pre_start = if true; then MODE=1 exec tool; fi",
+        f"{APP}pre_start = cd / && sh -ec 'tool -x'",
+        f"{APP}pre_start = echo `tool` >/data/key",
         f"{APP}chdir = /usr\npre_start = bin/tool",
         f"{APP}root = /srv/app\npre_start = +tool",
         f"{APP}envfile = /data/env\nenv = PATH=/usr/bin\npre_start = tool",
@@ -102,6 +105,14 @@ def test_program_is_added(build, capsys, text):
 def test_program_in_another_root_or_behind_a_wrapper_is_left_alone(build, capsys, text):
     build.archive.file("usr/bin/timeout", b"", 0o755)
     assert not build.complete(text)
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command", ["cd / && echo starting the tool", "if command -v tool; then tool; else :; fi"]
+)
+def test_argument_and_optional_program_are_not_added(build, capsys, command):
+    assert not build.complete(f"{APP}pre_start = {command}")
     assert not capsys.readouterr().err
 
 

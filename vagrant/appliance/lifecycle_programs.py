@@ -131,7 +131,9 @@ class LifecyclePrograms:
             with self._programs.atomically():
                 self._programs.add_dependencies(path)
             return path
-        # Most other words are arguments, and BusyBox's shell finds its applets without PATH.
+        if not is_certain and word not in command.shell_programs:
+            return None  # an argument, which may be a program's name by coincidence
+        # The word may be built into the shell, which also finds BusyBox's applets without PATH.
         if not is_certain and (self._programs.is_applet(word) or not self._is_available(word)):
             return None
         with self._programs.atomically():
