@@ -220,6 +220,7 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
     }.get(key.names[0] if key.names[0].startswith(("rlimit_", "cgroup_")) else key.field, "1")
     for name in key.names:
         more = ",ready=pidfile" if name == "start_timeout" else ""
+        more = ",ready=tcp:80" if name == "ready_every" else more
         more = ",log=/var/log/x" if name.startswith("log_") else more
         more = ",health=tcp:80" if name.startswith("health_") else more
         more = f"pidfile=/p{more}"
