@@ -1,4 +1,4 @@
-"""Report the daemons that a stop or restart takes down because they require the named ones.
+"""Report the daemons that a stop, start or restart affects because they require the named ones.
 
 The report goes to standard error, and never affects the exit status.
 """
@@ -18,6 +18,8 @@ from lowsuper.commands.subcommands import print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from lowsuper.client import Client, Daemon
     from lowsuper.commands.subcommands import Invocation
 
@@ -43,6 +45,14 @@ class Dependents:
             return
         found = find_dependents(daemons.values(), named)
         self._before = {n: x for n, x in daemons.items() if n in found and (x.pid or x.is_active)}
+
+    def list_stopping(self) -> list[Daemon]:
+        """Return the dependents that are still stopping, for which the named daemons must wait."""
+        if self._before:
+            with suppress(ClientError), self._master.open_another() as master:
+                daemons = master.status().values()
+                return [x for x in daemons if x.name in self._before and x.state == "stopping"]
+        return []
 
     def report_stopped(self) -> None:
         """Name the dependents that the request has taken down."""
@@ -89,3 +99,13 @@ class Dependents:
     def _query(self) -> list[Daemon]:
         daemons = self._master.status()
         return [daemons[name] for name in self._stopped if name in daemons]
+
+
+def report_starting(master: Client, names: Collection[str]) -> None:
+    """Show the dependents that are only now coming up, although the named daemons are ready."""
+    with suppress(ClientError):
+        daemons = master.status().values()
+        found = find_dependents(daemons, names)
+        for each in daemons:
+            if each.name in found and is_coming_up(each):
+                print_error(format_daemon(each))

@@ -7,7 +7,7 @@ from threading import Timer
 import pytest
 
 from lowsuper.commands.dependents import RETURN_TIMEOUT
-from tests.support.masters import Master, quote
+from tests.support.masters import Master, kill_all, quote
 from tests.support.shell import Shell
 
 STACK = """
@@ -61,6 +61,24 @@ def test_restart_waits_for_the_dependents_only_on_a_terminal(masters):
         assert shell.pipe("is-ready", "web").returncode != 0
     finally:
         opener.cancel()
+
+
+@pytest.mark.slow
+def test_terminal_shows_the_dependents_that_are_stopping_or_starting(masters):
+    command = "trap '' TERM; echo deaf; exec sleep 1000"
+    web = f"command = {command}\nrequires = db\nready = exec:false\nstop_timeout = 1h"
+    master = masters.begin(f"[daemon:db]\ncommand = sleep 1000\n[daemon:web]\n{web}\n")
+    pid = master.wait_started("web")
+    master.wait_output("deaf")
+    shell = Shell(masters.directory / ".run")
+    with shell.terminal("stop", "db") as terminal:
+        terminal.wait_text(r"for web \(stopping")
+        kill_all([pid])
+        assert terminal.wait()[0] == 0
+    with shell.terminal("start", "db") as terminal:
+        terminal.wait_text("web: ")
+        assert terminal.wait()[0] == 0
+    assert "web" not in shell.pipe("start", "db").stderr
 
 
 @pytest.mark.slow_matrix
