@@ -83,6 +83,9 @@ def read_addition(capsys):
         f"{APP}pre_start = if true; then MODE=1 exec tool; fi",
         f"{APP}pre_start = cd / && sh -ec 'tool -x'",
         f"{APP}pre_start = echo `tool` >/data/key",
+        f'{APP}pre_start = LC_ALL="C" tool 2>&1 || exit 1',
+        f'{APP}pre_start = cd / && test -n "$(tool -x)"',
+        f"{APP}pre_start = case $MODE in *) tool;; esac",
         f"{APP}chdir = /usr\npre_start = bin/tool",
         f"{APP}root = /srv/app\npre_start = +tool",
         f"{APP}envfile = /data/env\nenv = PATH=/usr/bin\npre_start = tool",
@@ -109,11 +112,26 @@ def test_program_in_another_root_or_behind_a_wrapper_is_left_alone(build, capsys
 
 
 @pytest.mark.parametrize(
-    "command", ["cd / && echo starting the tool", "if command -v tool; then tool; else :; fi"]
+    "command", ["cd / && echo starting the tool", 'ps | grep -E "a|tool"', "echo '(tool)' >log"]
 )
-def test_argument_and_optional_program_are_not_added(build, capsys, command):
+def test_argument_is_not_added(build, capsys, command):
+    build.archive.file("usr/bin/echo", b"", 0o755)
     assert not build.complete(f"{APP}pre_start = {command}")
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        'if command -v "tool"; then tool; fi',
+        "[ -x /usr/bin/tool ] && /usr/bin/tool",
+        "if tool; then a; else b; fi",
+        "tool -x || fallback",
+    ],
+)
+def test_program_that_would_change_the_branch_gets_a_warning(build, capsys, command):
+    assert not build.complete(f"{APP}pre_start = {command}")
+    assert read_addition(capsys).endswith(":/usr/bin/tool")
 
 
 @pytest.mark.parametrize(

@@ -13,13 +13,15 @@ from types import SimpleNamespace
 
 from image import BuildError, MissingError, is_below, report
 from import_checks import check_modules, check_script
+from requirements import locate
+from shell_programs import find_programs
 
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from image import Archive
     from programs import Programs
@@ -95,9 +97,11 @@ class LifecyclePrograms:
     def _complete(self, command: Command) -> Iterator[str]:
         """Add the programs of a command; yield its problems."""
         scripts = [script for each in command.python for script in each["scripts"]]
+        called = find_programs(command.shell_text).items()
+        optional = {locate(word, command.directory): is_optional for word, is_optional in called}
         for word in dict.fromkeys(filter(None, (command.program, *command.words))):
             try:
-                path = self._add_program(command, word)
+                path = self._add_program(command, word, optional)
             except ERRORS as error:
                 yield self._add_advice(str(error), command, word)
                 continue
@@ -115,8 +119,10 @@ class LifecyclePrograms:
         except ERRORS as error:
             yield str(error)
 
-    def _add_program(self, command: Command, word: str) -> str | None:
+    def _add_program(self, command: Command, word: str, optional: Mapping[str, bool]) -> str | None:
         """Return the path of a word's program in the image, adding it if that is safe.
+
+        `optional` is the result of `find_programs` for a shell command.
 
         Raises:
             BuildError: the program is or may be missing. The image is unchanged.
@@ -131,11 +137,13 @@ class LifecyclePrograms:
             with self._programs.atomically():
                 self._programs.add_dependencies(path)
             return path
-        if not is_certain and word not in command.shell_programs:
+        if not is_certain and word not in optional:
             return None  # an argument, which may be a program's name by coincidence
         # The word may be built into the shell, which also finds BusyBox's applets without PATH.
         if not is_certain and (self._programs.is_applet(word) or not self._is_available(word)):
             return None
+        if not is_certain and optional[word]:
+            raise BuildError(f"program {word} not added, because the command may do without it")
         with self._programs.atomically():
             before = set(self._archive.entries)
             if not self._programs.add_program(word, search_path):
