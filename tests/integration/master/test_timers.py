@@ -68,7 +68,7 @@ def test_job_whose_dependency_is_stopped_raises_one_alert_per_outage(masters):
 def test_overlap_allows_concurrent_runs(masters):
     text = f"[uwsgi]\nmetrics = {masters.directory}/m\n{BEAT}sleep 1000\noverlap = true\n"
     text += "start_timeout = 3500ms\n"
-    master = masters.start(text)
+    master = masters.begin(text)
     first, second = master.wait_started("beat"), master.wait_started("beat")
     os.kill(second, 0)
     os.kill(first, signal.SIGUSR1)  # fails the run, which has been renamed by now

@@ -76,7 +76,7 @@ def test_leftover_process_is_not_mistaken_for_the_daemon(masters, domain_type, w
     wait_gone(first)
     assert all(map(is_alive, left))
     master = start(masters, way, children, domain_type)
-    master.wait_started("web")
+    wait_until(lambda: master.has_event("DaemonStarted", name="web"))  # before or after "ready"
     assert not any(map(is_alive, left))
     assert master.has_line("web: .*stopping leftover processes")
 
