@@ -85,6 +85,7 @@ def read_addition(capsys):
         f"{APP}pre_start = echo `tool` >/data/key",
         f'{APP}pre_start = LC_ALL="C" tool 2>&1 || exit 1',
         f'{APP}pre_start = cd / && test -n "$(tool -x)"',
+        f"{APP}pre_start = cd /srv/tool && tool",
         f"{APP}pre_start = case $MODE in *) tool;; esac",
         f"{APP}chdir = /usr\npre_start = bin/tool",
         f"{APP}root = /srv/app\npre_start = +tool",
@@ -127,6 +128,10 @@ def test_argument_is_not_added(build, capsys, command):
         "[ -x /usr/bin/tool ] && /usr/bin/tool",
         "if tool; then a; else b; fi",
         "tool -x || fallback",
+        "cd / && sh -c tool || fallback",
+        "(cd / && tool && echo done) || fallback",
+        'V="$(tool)" || V=unknown',
+        "while [ -d . ] && tool; do sleep 1; done",
     ],
 )
 def test_program_that_would_change_the_branch_gets_a_warning(build, capsys, command):

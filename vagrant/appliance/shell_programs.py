@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from itertools import pairwise
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,32 +15,35 @@ _PREFIX = re.compile(r"if|then|elif|else|while|until|do|exec|env|[!{]|-.*|\w+=.*
 """Matches a word that can precede the program of a simple command."""
 _SEPARATOR = re.compile(r"[;&|()]+")
 _SUBSTITUTION = re.compile(r"\$\(([^()]*)\)|`([^`]*)`")
-_NO_FALLBACK = ("true", ":", "exit")
+_NO_FALLBACK = ("true", "false", ":", "exit")
 
 
 def find_programs(text: str) -> dict[str, bool]:
     """Return each word that begins a simple command, and whether the command can do without it.
 
     Adding an optional program to an image could make a working command take another branch.
-    `a && b || c; which d && d` gives a, c and which as required, and b and d as optional.
+    `a && b || c; which d && d` gives a, b and d as optional, and c and which as required.
     """
-    programs: dict[str, bool] = {}
-    arguments = set()
     commands = list(_split(text))
-    for index, (words, separator) in enumerate(commands):
-        call = _without_prefix(words)
-        if not call:
-            continue
-        following = commands[index + 1][0] if separator == "||" and commands[index + 1 :] else []
-        has_fallback = bool(following) and following[0] not in _NO_FALLBACK
-        is_condition = words[0] in ("if", "elif")
-        programs[call[0]] = programs.get(call[0], False) or has_fallback or is_condition
-        arguments.update(map(os.path.basename, call[1:]))
+    calls = [_without_prefix(words) for words, _ in commands]
     # A program that is also an argument may be the subject of a test, as in `command -v NAME`.
+    arguments = {word.rpartition("bin/")[2] for call in calls for word in call[1:]}
+    deciding = {call[0] for call in calls[: _find_last_branch(commands)] if call}
     return {
-        name: is_optional or os.path.basename(name) in arguments
-        for name, is_optional in programs.items()
+        call[0]: call[0] in deciding or os.path.basename(call[0]) in arguments
+        for call in calls
+        if call
     }
+
+
+def _find_last_branch(commands: list[tuple[list[str], str]]) -> int:
+    """Return the index of the last command that runs depending on earlier ones, or 0."""
+    last = 0
+    for index, ((_, separator), (words, _)) in enumerate(pairwise(commands), 1):
+        first = words[0] if words else "("
+        if first in ("then", "do") or ("||" in separator and first not in _NO_FALLBACK):
+            last = index
+    return last
 
 
 def _without_prefix(words: list[str]) -> list[str]:
@@ -63,8 +67,8 @@ def _split(text: str) -> Iterator[tuple[list[str], str]]:
         if not _SEPARATOR.fullmatch(token):
             words.append(token)
             continue
-        yield words, token
         call = _without_prefix(words)
         if call[2:] and os.path.basename(call[0]) in ("sh", "bash") and call[1].endswith("c"):
             yield from _split(call[2])
+        yield words, token
         words = []
