@@ -107,5 +107,6 @@ def report_starting(master: Client, names: Collection[str]) -> None:
         daemons = master.status().values()
         found = find_dependents(daemons, names)
         for each in daemons:
-            if each.name in found and is_coming_up(each):
+            is_pending = is_coming_up(each) or each.state == "backoff"
+            if each.name in found and is_pending and each.next_run is None:  # a job is never ready
                 print_error(format_daemon(each))
