@@ -263,8 +263,8 @@ def test_reload_does_not_wait_for_a_daemon_that_is_never_ready():
     assert play.settle("b") == [AnnounceReady(), Log(ReloadCompleted(0))]
 
 
-@pytest.mark.parametrize("mends", [True, False])
-def test_apply_does_not_wait_for_a_daemon_that_is_never_ready(mends):
+@pytest.mark.parametrize("is_repaired", [True, False])
+def test_apply_does_not_wait_for_a_daemon_that_is_never_ready(is_repaired):
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.settle("a")
@@ -272,7 +272,7 @@ def test_apply_does_not_wait_for_a_daemon_that_is_never_ready(mends):
     play.daemons["b"] = UP.replace(ready=False, first_attempt=True)
     assert play.step(DaemonStateChanged()) == [LoadConfig(incremental=True)]
     assert play.step(ControlCommand("apply")) == [], "once is enough"
-    if not mends:
+    if not is_repaired:
         assert acts(play.step(applied((), (), ()))) == [LoadConfig(incremental=True)]
         return
     assert acts(play.step(applied((), (), ("b",)))) == [Dispatch("b", Terminate())], (
