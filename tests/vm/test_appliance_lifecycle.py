@@ -85,6 +85,8 @@ def read_addition(capsys):
         f"{APP}pre_start = echo `tool` >/data/key",
         f'{APP}pre_start = LC_ALL="C" tool 2>&1 || exit 1',
         f'{APP}pre_start = cd / && test -n "$(tool -x)"',
+        f"{APP}pre_start = cd /; tool; echo done",
+        f"{APP}pre_start = if true; then tool && echo done; fi",
         f"{APP}pre_start = cd /srv/tool && tool",
         f"{APP}pre_start = case $MODE in *) tool;; esac",
         f"{APP}chdir = /usr\npre_start = bin/tool",
@@ -132,11 +134,19 @@ def test_argument_is_not_added(build, capsys, command):
         "(cd / && tool && echo done) || fallback",
         'V="$(tool)" || V=unknown',
         "while [ -d . ] && tool; do sleep 1; done",
+        "tool && exit 0; fallback",
+        "V=`tool`; echo ${V:-unknown}",
     ],
 )
 def test_program_that_would_change_the_branch_gets_a_warning(build, capsys, command):
     assert not build.complete(f"{APP}pre_start = {command}")
     assert read_addition(capsys).endswith(":/usr/bin/tool")
+
+
+def test_optional_program_is_not_added_for_another_command(build, capsys):
+    other = "[daemon:b]\ncommand = b\npre_start = tool || fallback"
+    assert not build.complete(f"{APP}on_failure = tool\n{other}")
+    assert capsys.readouterr().err.count("--add ") == 2
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from image import Archive
     from programs import Programs
@@ -68,6 +68,8 @@ class LifecyclePrograms:
         for command in (*collect("lookups"), *collect("lifecycle")):
             self._reserve_names(command)
         for command in collect("lifecycle"):
+            self._reserve_optional_programs(command)
+        for command in collect("lifecycle"):
             for problem in self._complete(command):
                 self._warn(command, problem)
 
@@ -91,17 +93,24 @@ class LifecyclePrograms:
             elif not command.is_path_known:
                 self._reserved[name] = f"it could hide a program in the unknown PATH of {owner}"
 
+    def _reserve_optional_programs(self, command: Command) -> None:
+        """Note the programs that would change a command's branch, whichever command adds them."""
+        reason = f"a command of {command.daemon or 'the master'} may do without it"
+        for word, is_optional in find_programs(command.shell_text).items():
+            is_certain = locate(word, command.directory) == command.program
+            if is_optional and not is_certain and not self._programs.is_applet(word):
+                self._reserved[os.path.basename(word)] = reason
+
     def _is_mounted(self, command: Command, path: str) -> bool:
         return self._archive.leads_to_mount(path, command.mount_points)
 
     def _complete(self, command: Command) -> Iterator[str]:
         """Add the programs of a command; yield its problems."""
         scripts = [script for each in command.python for script in each["scripts"]]
-        called = find_programs(command.shell_text).items()
-        optional = {locate(word, command.directory): is_optional for word, is_optional in called}
+        called = {locate(word, command.directory) for word in find_programs(command.shell_text)}
         for word in dict.fromkeys(filter(None, (command.program, *command.words))):
             try:
-                path = self._add_program(command, word, optional)
+                path = self._add_program(command, word, called)
             except ERRORS as error:
                 yield self._add_advice(str(error), command, word)
                 continue
@@ -119,10 +128,10 @@ class LifecyclePrograms:
         except ERRORS as error:
             yield str(error)
 
-    def _add_program(self, command: Command, word: str, optional: Mapping[str, bool]) -> str | None:
+    def _add_program(self, command: Command, word: str, called: Container[str]) -> str | None:
         """Return the path of a word's program in the image, adding it if that is safe.
 
-        `optional` is the result of `find_programs` for a shell command.
+        `called` has the programs of a shell command.
 
         Raises:
             BuildError: the program is or may be missing. The image is unchanged.
@@ -137,13 +146,11 @@ class LifecyclePrograms:
             with self._programs.atomically():
                 self._programs.add_dependencies(path)
             return path
-        if not is_certain and word not in optional:
+        if not is_certain and word not in called:
             return None  # an argument, which may be a program's name by coincidence
         # The word may be built into the shell, which also finds BusyBox's applets without PATH.
         if not is_certain and (self._programs.is_applet(word) or not self._is_available(word)):
             return None
-        if not is_certain and optional[word]:
-            raise BuildError(f"program {word} not added, because the command may do without it")
         with self._programs.atomically():
             before = set(self._archive.entries)
             if not self._programs.add_program(word, search_path):

@@ -16,6 +16,7 @@ _PREFIX = re.compile(r"if|then|elif|else|while|until|do|exec|env|[!{]|-.*|\w+=.*
 _SEPARATOR = re.compile(r"[;&|()]+")
 _SUBSTITUTION = re.compile(r"\$\(([^()]*)\)|`([^`]*)`")
 _NO_FALLBACK = ("true", "false", ":", "exit")
+_CLOSERS = ("fi", "done", "esac", "}")
 
 
 def find_programs(text: str) -> dict[str, bool]:
@@ -39,10 +40,16 @@ def find_programs(text: str) -> dict[str, bool]:
 def _find_last_branch(commands: list[tuple[list[str], str]]) -> int:
     """Return the index of the last command that runs depending on earlier ones, or 0."""
     last = 0
+    after_and = 0
     for index, ((_, separator), (words, _)) in enumerate(pairwise(commands), 1):
         first = words[0] if words else "("
         if first in ("then", "do") or ("||" in separator and first not in _NO_FALLBACK):
             last = index
+        elif "&&" in separator:
+            after_and = index
+        elif ";" in separator and first not in _CLOSERS:
+            # The shell continues after a failed list, as in `a && exit; b`.
+            last = max(last, after_and)
     return last
 
 
@@ -52,14 +59,17 @@ def _without_prefix(words: list[str]) -> list[str]:
 
 
 def _split(text: str) -> Iterator[tuple[list[str], str]]:
-    """Yield the words of each simple command, with the operator that ends it."""
+    """Yield the words of each simple command, with the operator that ends it.
+
+    The last one gets `&&`, because an enclosing command depends on its result.
+    """
     for match in _SUBSTITUTION.finditer(text):  # they run even between double quotes
         yield from _split(match[1] or match[2] or "")
     lexer = shlex.shlex(_SUBSTITUTION.sub("_", text), posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     lexer.commenters = ""
     try:
-        tokens = [*lexer, ";"]
+        tokens = [*lexer, "&&"]
     except ValueError:  # quoting that only a shell understands
         return
     words: list[str] = []
