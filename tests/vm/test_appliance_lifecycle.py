@@ -82,9 +82,9 @@ def read_addition(capsys):
         f"{APP}pre_start = test -s /data/key || tool >/data/key",
         f"{APP}pre_start = if true; then MODE=1 exec tool; fi",
         f"{APP}pre_start = cd / && sh -ec 'tool -x'",
-        f"{APP}pre_start = echo `tool` >/data/key",
+        f"{APP}pre_start = cd / && bash -euo pipefail -c 'tool && echo done'",
         f'{APP}pre_start = LC_ALL="C" tool 2>&1 || exit 1',
-        f'{APP}pre_start = cd / && test -n "$(tool -x)"',
+        f"{APP}pre_start = test -d /srv/tool && chown tool /srv/tool && tool",
         f"{APP}pre_start = cd /; tool; echo done",
         f"{APP}pre_start = if true; then tool && echo done; fi",
         f"{APP}pre_start = cd /srv/tool && tool",
@@ -135,7 +135,9 @@ def test_argument_is_not_added(build, capsys, command):
         'V="$(tool)" || V=unknown',
         "while [ -d . ] && tool; do sleep 1; done",
         "tool && exit 0; fallback",
-        "V=`tool`; echo ${V:-unknown}",
+        "V=`tool` && echo ${V:-unknown}",
+        "tool; [ $? != 0 ] && fallback",
+        "! tool && fallback",
     ],
 )
 def test_program_that_would_change_the_branch_gets_a_warning(build, capsys, command):
@@ -143,9 +145,16 @@ def test_program_that_would_change_the_branch_gets_a_warning(build, capsys, comm
     assert read_addition(capsys).endswith(":/usr/bin/tool")
 
 
-def test_optional_program_is_not_added_for_another_command(build, capsys):
-    other = "[daemon:b]\ncommand = b\npre_start = tool || fallback"
+@pytest.mark.parametrize("command", ["tool || fallback", "which tool && T=tool; $T"])
+def test_optional_program_is_not_added_for_another_command(build, capsys, command):
+    other = f"[daemon:b]\ncommand = b\npre_start = {command}"
     assert not build.complete(f"{APP}on_failure = tool\n{other}")
+    assert "--add " in capsys.readouterr().err
+
+
+def test_program_is_not_added_without_the_one_that_guards_it(build, capsys):
+    build.install("/usr/bin/format", TOOL)
+    assert not build.complete(f"{APP}pre_start = tool || format")
     assert capsys.readouterr().err.count("--add ") == 2
 
 

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from image import BuildError, MissingError, is_below, report
 from import_checks import check_modules, check_script
 from requirements import locate
-from shell_programs import find_programs
+from shell_programs import find_optional_programs, find_programs
 
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -96,10 +96,25 @@ class LifecyclePrograms:
     def _reserve_optional_programs(self, command: Command) -> None:
         """Note the programs that would change a command's branch, whichever command adds them."""
         reason = f"a command of {command.daemon or 'the master'} may do without it"
-        for word, is_optional in find_programs(command.shell_text).items():
-            is_certain = locate(word, command.directory) == command.program
-            if is_optional and not is_certain and not self._programs.is_applet(word):
+        words = find_optional_programs(command.shell_text)
+        called = find_programs(command.shell_text)
+        if any(self._is_addable(command, word) for word in words & called):
+            words |= called  # without a, `a || b` would always run b
+        for word in words:
+            if not self._programs.is_applet(word):
                 self._reserved[os.path.basename(word)] = reason
+
+    def _is_addable(self, command: Command, word: str) -> bool:
+        """Return whether a word of a shell command is a program that only the target has."""
+        # The word may be built into the shell, which also finds BusyBox's applets without PATH.
+        word = locate(word, command.directory)
+        search_path = ":".join(command.search_path)
+        if self._programs.is_applet(word) or self._programs.find(word, search_path):
+            return False
+        try:
+            return self._target.find_program(word) is not None
+        except OSError:  # as for a word that is too long for a file name
+            return False
 
     def _is_mounted(self, command: Command, path: str) -> bool:
         return self._archive.leads_to_mount(path, command.mount_points)
@@ -148,8 +163,7 @@ class LifecyclePrograms:
             return path
         if not is_certain and word not in called:
             return None  # an argument, which may be a program's name by coincidence
-        # The word may be built into the shell, which also finds BusyBox's applets without PATH.
-        if not is_certain and (self._programs.is_applet(word) or not self._is_available(word)):
+        if not is_certain and not self._is_addable(command, word):
             return None
         with self._programs.atomically():
             before = set(self._archive.entries)
@@ -160,12 +174,6 @@ class LifecyclePrograms:
             if path is None and is_certain:
                 raise BuildError(f"program {word} not found in PATH")
         return path
-
-    def _is_available(self, word: str) -> bool:
-        try:
-            return self._target.find_program(word) is not None
-        except OSError:  # as for a word that is too long for a file name
-            return False
 
     def _refuse_to_hide(self, before: set[str]) -> None:
         """Raise BuildError if a program or interpreter that is not in `before` has a rival."""

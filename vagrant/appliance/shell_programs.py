@@ -15,35 +15,40 @@ _PREFIX = re.compile(r"if|then|elif|else|while|until|do|exec|env|[!{]|-.*|\w+=.*
 """Matches a word that can precede the program of a simple command."""
 _SEPARATOR = re.compile(r"[;&|()]+")
 _SUBSTITUTION = re.compile(r"\$\(([^()]*)\)|`([^`]*)`")
+_COMMAND_OPTION = re.compile(r"-[a-z]*c[a-z]*")
+_TESTS = {"[", "[[", "test", "case", "command", "hash", "type", "which"}
 _NO_FALLBACK = ("true", "false", ":", "exit")
 _CLOSERS = ("fi", "done", "esac", "}")
 
 
-def find_programs(text: str) -> dict[str, bool]:
-    """Return each word that begins a simple command, and whether the command can do without it.
+def find_programs(text: str) -> set[str]:
+    """Return each word that begins a simple command."""
+    return {call[0] for words, _ in _split(text) if (call := _without_prefix(words))}
 
-    Adding an optional program to an image could make a working command take another branch.
-    `a && b || c; which d && d` gives a, b and d as optional, and c and which as required.
+
+def find_optional_programs(text: str) -> set[str]:
+    """Return the programs whose addition could make a working command take another branch.
+
+    These precede its last branch, or are the subject of a test.
+    In `a && b || c`, a and b are optional, and in `which d && e`, d is.
     """
     commands = list(_split(text))
     calls = [_without_prefix(words) for words, _ in commands]
-    # A program that is also an argument may be the subject of a test, as in `command -v NAME`.
-    arguments = {word.rpartition("bin/")[2] for call in calls for word in call[1:]}
     deciding = {call[0] for call in calls[: _find_last_branch(commands)] if call}
-    return {
-        call[0]: call[0] in deciding or os.path.basename(call[0]) in arguments
-        for call in calls
-        if call
-    }
+    tested = {word for call in calls if call and call[0] in _TESTS for word in call[1:]}
+    # Any other path is that of data, such as a directory with its program's name.
+    return deciding | {word for word in tested if "/" not in word.rpartition("bin/")[2]}
 
 
 def _find_last_branch(commands: list[tuple[list[str], str]]) -> int:
     """Return the index of the last command that runs depending on earlier ones, or 0."""
     last = 0
     after_and = 0
-    for index, ((_, separator), (words, _)) in enumerate(pairwise(commands), 1):
+    for index, ((previous, separator), (words, _)) in enumerate(pairwise(commands), 1):
         first = words[0] if words else "("
-        if first in ("then", "do") or ("||" in separator and first not in _NO_FALLBACK):
+        is_fallback = "||" in separator and first not in _NO_FALLBACK
+        follows_test = "!" in previous or _TESTS.intersection(previous[:1])
+        if first in ("then", "do") or is_fallback or follows_test or separator == "`":
             last = index
         elif "&&" in separator:
             after_and = index
@@ -58,27 +63,26 @@ def _without_prefix(words: list[str]) -> list[str]:
     return words[next(starts, len(words)) :]
 
 
-def _split(text: str) -> Iterator[tuple[list[str], str]]:
-    """Yield the words of each simple command, with the operator that ends it.
-
-    The last one gets `&&`, because an enclosing command depends on its result.
-    """
+def _split(text: str, end: str = ";") -> Iterator[tuple[list[str], str]]:
+    """Yield the words of each simple command with its operator, which for the last is `end`."""
     for match in _SUBSTITUTION.finditer(text):  # they run even between double quotes
-        yield from _split(match[1] or match[2] or "")
+        yield from _split(match[1] or match[2] or "", "`")
     lexer = shlex.shlex(_SUBSTITUTION.sub("_", text), posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     lexer.commenters = ""
     try:
-        tokens = [*lexer, "&&"]
+        tokens = [*lexer, end]
     except ValueError:  # quoting that only a shell understands
         return
     words: list[str] = []
     for token in tokens:
-        if not _SEPARATOR.fullmatch(token):
+        if token != end and not _SEPARATOR.fullmatch(token):
             words.append(token)
             continue
         call = _without_prefix(words)
-        if call[2:] and os.path.basename(call[0]) in ("sh", "bash") and call[1].endswith("c"):
-            yield from _split(call[2])
+        if call and os.path.basename(call[0]) in ("sh", "bash"):
+            for option, script in pairwise(call):
+                if _COMMAND_OPTION.fullmatch(option):
+                    yield from _split(script, "|")  # no branch lies between it and its shell
         yield words, token
         words = []
