@@ -152,10 +152,14 @@ def test_optional_program_is_not_added_for_another_command(build, capsys, comman
     assert "--add " in capsys.readouterr().err
 
 
-def test_program_is_not_added_without_the_one_that_guards_it(build, capsys):
-    build.install("/usr/bin/format", TOOL)
-    assert not build.complete(f"{APP}pre_start = tool || format")
-    assert capsys.readouterr().err.count("--add ") == 2
+@pytest.mark.parametrize(
+    "commands", [["tool || pack | store"], ["pack | store", "tool | pack", "tool || fallback"]]
+)
+def test_command_gets_all_of_its_programs_or_none(build, capsys, commands):
+    build.install("/usr/bin/pack", TOOL)
+    build.install("/usr/bin/store", TOOL)
+    assert not build.complete(APP + "".join(f"pre_start = {each}\n" for each in commands))
+    assert ":/usr/bin/store" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

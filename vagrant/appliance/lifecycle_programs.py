@@ -69,6 +69,7 @@ class LifecyclePrograms:
             self._reserve_names(command)
         for command in collect("lifecycle"):
             self._reserve_optional_programs(command)
+        self._reserve_incomplete_commands(collect("lifecycle"))
         for command in collect("lifecycle"):
             for problem in self._complete(command):
                 self._warn(command, problem)
@@ -96,13 +97,27 @@ class LifecyclePrograms:
     def _reserve_optional_programs(self, command: Command) -> None:
         """Note the programs that would change a command's branch, whichever command adds them."""
         reason = f"a command of {command.daemon or 'the master'} may do without it"
-        words = find_optional_programs(command.shell_text)
-        called = find_programs(command.shell_text)
-        if any(self._is_addable(command, word) for word in words & called):
-            words |= called  # without a, `a || b` would always run b
-        for word in words:
+        for word in find_optional_programs(command.shell_text):
             if not self._programs.is_applet(word):
                 self._reserved[os.path.basename(word)] = reason
+
+    def _reserve_incomplete_commands(self, commands: Sequence[Command]) -> None:
+        """Give a command all of its programs or none, because b can do harm in `a | b` alone."""
+        groups = [
+            {
+                os.path.basename(word)
+                for word in find_programs(command.shell_text)
+                if self._is_addable(command, word)
+            }
+            for command in commands
+        ]
+        pending = sorted(self._reserved)
+        while pending:
+            missing = pending.pop()
+            others = {name for group in groups if missing in group for name in group}
+            for name in sorted(others - self._reserved.keys()):
+                self._reserved[name] = f"a command would run it without {missing}"
+                pending.append(name)
 
     def _is_addable(self, command: Command, word: str) -> bool:
         """Return whether a word of a shell command is a program that only the target has."""
