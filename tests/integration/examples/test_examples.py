@@ -132,18 +132,31 @@ async def app(scope, receive, send):
 """
 
 
-def test_uvicorn_serves_on_the_inherited_socket(open_masters):
-    directory, port = open_masters.directory, free_port()
-    (directory / "app.py").write_text(ASGI)
+def start_uvicorn(masters, application, options=""):
+    """Return the ready master of the example, and its URL."""
+    directory, port = masters.directory, free_port()
+    (directory / "app.py").write_text(application)
     text = read_example(
         "uvicorn",
         app=str(directory),
         address_of_tool=f"127.0.0.1:{port}",
-        uvicorn=f"= {find_own('uvicorn')}",
+        uvicorn=f"= {find_own('uvicorn')} {options}",
         user=OWN_USER,
     )
-    master = open_masters.start(text)
-    assert get(f"http://127.0.0.1:{port}/") == str(master.pid_of("api"))
+    return masters.start(text), f"http://127.0.0.1:{port}/"
+
+
+def test_uvicorn_serves_on_the_inherited_socket(open_masters):
+    master, url = start_uvicorn(open_masters, ASGI)
+    assert get(url) == str(master.pid_of("api"))
+    assert master.stop() == 0
+
+
+@pytest.mark.slow
+def test_uvicorn_is_ready_only_when_a_worker_has_imported_the_application(open_masters):
+    slow_import = "import time; time.sleep(1); open('imported', 'w').close()"
+    master, _ = start_uvicorn(open_masters, ASGI + slow_import, "--workers 2")
+    assert (open_masters.directory / "imported").exists()
     assert master.stop() == 0
 
 
