@@ -121,6 +121,6 @@ def results(images, tmp_path_factory):
     directory = tmp_path_factory.mktemp("vm")
     guest = Guest(images, directory, script, *files, files=files, append="cgroup_no_v1=all")
     try:
-        return guest.finish()
+        return guest.finish(timeout=900)  # all scenarios, beside the other tests
     finally:
         guest.close()
