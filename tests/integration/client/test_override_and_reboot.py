@@ -225,6 +225,24 @@ def test_override_waits_for_the_retry_of_a_dependent_on_exit():
         assert list_ready(master) == everything
 
 
+def test_override_waits_for_a_dependent_whose_start_is_still_queued(monkeypatch):
+    monkeypatch.setattr("lowsuper.client.dependents.QUEUE_TIMEOUT", DEADLINE)
+    with lowsuper.launch(f"{STACK}[daemon:proxy]\npre_start = sleep 0.3\n") as master:
+        status = master.status
+        run = status()["proxy"].run
+
+        def status_of_a_busy_master(*names):
+            daemons = status(*names)
+            if (proxy := daemons.get("proxy")) and proxy.state == "starting":
+                vars(proxy).update(state="stopped", run=run)
+            return daemons
+
+        monkeypatch.setattr(master, "status", status_of_a_busy_master)
+        with master.override("db", env="MODE=b"):
+            monkeypatch.undo()
+            assert "proxy" in list_ready(master)
+
+
 def test_path_objects_are_values(tmp_path):
     program = tmp_path / "my program"
     program.write_text("#!/bin/sh\nexec sleep 1000\n")
