@@ -243,6 +243,17 @@ def test_override_waits_for_a_dependent_whose_start_is_still_queued(monkeypatch)
             assert "proxy" in list_ready(master)
 
 
+@pytest.mark.slow
+def test_override_gives_up_on_a_dependent_whose_start_was_cancelled(monkeypatch):
+    with lowsuper.launch(STACK, timeout=2 * DEADLINE) as master:
+        # A start that another client cancels in time leaves the same status as no start.
+        monkeypatch.setattr(master, "start", lambda *_, **__: None)
+        deadline = time.monotonic() + DEADLINE
+        with master.override("db", env="MODE=b"):
+            assert time.monotonic() < deadline
+            assert master.status()["proxy"].state == "stopped"
+
+
 def test_path_objects_are_values(tmp_path):
     program = tmp_path / "my program"
     program.write_text("#!/bin/sh\nexec sleep 1000\n")
