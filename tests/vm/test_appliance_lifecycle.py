@@ -89,6 +89,8 @@ def read_addition(capsys):
         f"{APP}pre_start = if true; then tool && echo done; fi",
         f"{APP}pre_start = cd /srv/tool && tool",
         f"{APP}pre_start = case $MODE in *) tool;; esac",
+        f"{APP}pre_start = cd / && echo text | tool -x | logger",
+        f"{APP}pre_start = (cd /) && (tool)",
         f"{APP}chdir = /usr\npre_start = bin/tool",
         f"{APP}root = /srv/app\npre_start = +tool",
         f"{APP}envfile = /data/env\nenv = PATH=/usr/bin\npre_start = tool",
@@ -153,7 +155,16 @@ def test_optional_program_is_not_added_for_another_command(build, capsys, comman
 
 
 @pytest.mark.parametrize(
-    "commands", [["tool || pack | store"], ["pack | store", "tool | pack", "tool || fallback"]]
+    "commands",
+    [
+        ["tool || pack; store"],
+        ["pack; store", "tool; pack", "tool || fallback"],
+        ["tool pack | store"],
+        ["absent | store"],
+        ["timeout 9 tool 2>&1 | cat | store"],
+        ["(cd / && absent) | (store)"],
+        ["pack; store", "./absent | sh -c pack"],
+    ],
 )
 def test_command_gets_all_of_its_programs_or_none(build, capsys, commands):
     build.install("/usr/bin/pack", TOOL)

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from image import BuildError, MissingError, is_below, report
 from import_checks import check_modules, check_script
 from requirements import locate
-from shell_programs import find_optional_programs, find_programs
+from shell_programs import find_optional_programs, find_pipe_readers, find_programs
 
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -69,6 +69,7 @@ class LifecyclePrograms:
             self._reserve_names(command)
         for command in collect("lifecycle"):
             self._reserve_optional_programs(command)
+            self._reserve_readers(command)
         self._reserve_incomplete_commands(collect("lifecycle"))
         for command in collect("lifecycle"):
             for problem in self._complete(command):
@@ -99,6 +100,16 @@ class LifecyclePrograms:
         reason = f"a command of {command.daemon or 'the master'} may do without it"
         for word in find_optional_programs(command.shell_text):
             if not self._programs.is_applet(word):
+                self._reserved[os.path.basename(word)] = reason
+
+    def _reserve_readers(self, command: Command) -> None:
+        """Note the programs that could replace good data with the nothing that they read.
+
+        No text tells whether a writer has all that it runs, as in `nice dump | store`.
+        """
+        reason = "it reads a pipe; first add what writes to it, even behind a wrapper or script"
+        for word in find_pipe_readers(command.shell_text):
+            if self._is_addable(command, word):
                 self._reserved[os.path.basename(word)] = reason
 
     def _reserve_incomplete_commands(self, commands: Sequence[Command]) -> None:

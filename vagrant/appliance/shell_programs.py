@@ -14,9 +14,11 @@ if TYPE_CHECKING:
 _PREFIX = re.compile(r"if|then|elif|else|while|until|do|exec|env|[!{]|-.*|\w+=.*", re.DOTALL)
 """Matches a word that can precede the program of a simple command."""
 _SEPARATOR = re.compile(r"[;&|()]+")
+_PIPE = re.compile(r"\)*\|&?\(*")
 _SUBSTITUTION = re.compile(r"\$\(([^()]*)\)|`([^`]*)`")
 _COMMAND_OPTION = re.compile(r"-[a-z]*c[a-z]*")
 _TESTS = {"[", "[[", "test", "case", "command", "hash", "type", "which"}
+_PLAIN_WRITERS = {"cat", "echo", "printf"}  # every image has them, and they run no other program
 _NO_FALLBACK = ("true", "false", ":", "exit")
 _CLOSERS = ("fi", "done", "esac", "}")
 
@@ -24,6 +26,20 @@ _CLOSERS = ("fi", "done", "esac", "}")
 def find_programs(text: str) -> set[str]:
     """Return each word that begins a simple command."""
     return {call[0] for words, _ in _split(text) if (call := _without_prefix(words))}
+
+
+def find_pipe_readers(text: str) -> Iterator[str]:
+    """Yield the programs whose input is empty if another program is missing."""
+    writers: set[str] = set()
+    for words, separator in _split(text):
+        if not words and separator == "(":
+            continue
+        call = _without_prefix(words)
+        if call and writers - _PLAIN_WRITERS:
+            yield call[0]
+        writers.add(call[0] if call else ")")
+        if not _PIPE.fullmatch(separator):
+            writers.clear()
 
 
 def find_optional_programs(text: str) -> set[str]:
@@ -83,6 +99,6 @@ def _split(text: str, end: str = ";") -> Iterator[tuple[list[str], str]]:
         if call and os.path.basename(call[0]) in ("sh", "bash"):
             for option, script in pairwise(call):
                 if _COMMAND_OPTION.fullmatch(option):
-                    yield from _split(script, "|")  # no branch lies between it and its shell
+                    yield from _split(script, "&")  # no branch lies between it and its shell
         yield words, token
         words = []
