@@ -119,8 +119,11 @@ def results(images, tmp_path_factory):
     files = {f"/scenarios/{name}": HERE / "scenarios" / name for name in SHARED_SCENARIOS}
     script = "import runpy, sys\nfor path in sys.argv[1:]: runpy.run_path(path)\n"
     directory = tmp_path_factory.mktemp("vm")
-    guest = Guest(images, directory, script, *files, files=files, append="cgroup_no_v1=all")
+    deadline = 900  # all scenarios, beside the other tests
+    guest = Guest(
+        images, directory, script, *files, files=files, append="cgroup_no_v1=all", deadline=deadline
+    )
     try:
-        return guest.finish(timeout=900)  # all scenarios, beside the other tests
+        return guest.finish()
     finally:
         guest.close()

@@ -330,16 +330,15 @@ class Guest(Qemu):
             if not self._read(ends):
                 raise AssertionError(f"the guest has ended without {key}:\n{self.text}")
 
-    def finish(self, timeout: float = 300.0) -> dict:
+    def finish(self) -> dict:
         """Wait for poweroff and return all results merged into one dictionary.
 
         Raises:
             AssertionError: The script failed or the guest timed out.
         """
-        ends = time.monotonic() + timeout
-        while self._read(ends):
+        while self._read(self._ends):
             pass
-        self._process.wait(max(0.1, ends - time.monotonic()))
+        self._process.wait(max(0.1, self._ends - time.monotonic()))
         found = {key: value for result in self.results for key, value in result.items()}
         assert found.get("exit") == 0, f"the script ended with {found.get('exit')}:\n{self.text}"
         return found
