@@ -103,7 +103,7 @@ class LifecyclePrograms:
                 self._reserved[os.path.basename(word)] = reason
 
     def _reserve_readers(self, command: Command) -> None:
-        """Note the programs that could replace good data with the nothing that they read.
+        """Note the programs that could overwrite good data if their input is empty.
 
         No text tells whether a writer has all that it runs, as in `nice dump | store`.
         """

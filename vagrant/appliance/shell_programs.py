@@ -37,7 +37,7 @@ def find_pipe_readers(text: str) -> Iterator[str]:
         call = _without_prefix(words)
         if call and writers - _PLAIN_WRITERS:
             yield call[0]
-        writers.add(call[0] if call else ")")
+        writers.add(call[0] if call else ")")  # a subshell may run anything
         if not _PIPE.fullmatch(separator):
             writers.clear()
 
