@@ -131,6 +131,23 @@ def test_missing_file_is_a_problem_until_its_advice_is_followed(masters, path, s
     assert master.stop() == 0
 
 
+def test_status_of_a_daemon_examines_only_its_own_file(masters, path):
+    other = f"[daemon:other]\ncommand = sleep 1000\nlisten = {path}.other\n"
+    master = masters.start(f"{WEB}replicas = 2\nstop_signal = KILL\n{other}")
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        path.unlink()
+        assert client.done("status", "other")["problems"] == []
+        before = client.done("status", "other")["monotonic"]
+        (problem,) = client.done("status", "web-1")["problems"]
+        assert problem["since"] >= before
+        assert problem["text"].endswith("restart web-1 web-2")
+        client.done("status", "other")
+        again, _ = client.done("status")["problems"]
+        assert again["since"] == problem["since"]
+    assert master.stop() == 0
+
+
 def has_only_new_runs(client, old):
     """Return whether all processes are ready, and none of them is in `old`."""
     daemons = client.done("status")["daemons"]
