@@ -140,6 +140,13 @@ def test_only_503_is_excused_and_only_for_30_seconds_of_a_drain(
     assert f", {seconds}s unhealthy web, stop web, recover web" in log
 
 
+def test_hanging_release_is_reverted_while_the_old_process_still_drains(responses):
+    responses["v2"] = HANG
+    operator = boot("stop_timeout=150 --stop=120")
+    assert operator.play("apply web: v2 (25s)").endswith("start web:v1")
+    assert isinstance(operator.master.supervisor.states["web~1"], Stopping)
+
+
 def test_503_fails_the_first_replica_at_once_despite_the_drain_of_an_earlier_release(responses):
     operator = boot("replicas=2 stop_timeout=150 --stop=120")
     operator.play("apply web: v2 (15s)")

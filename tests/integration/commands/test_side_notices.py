@@ -111,3 +111,17 @@ def test_quiet_logs_do_not_mention_older_output(shell, tmp_path):
         assert "older output" in shell.pipe("logs", "web", "-n", "5").stderr
         done = shell.pipe("logs", "web", "-n", "5", "-q")
     assert (done.stdout, done.stderr) == ("last\n", "")
+
+
+@pytest.mark.slow
+def test_quiet_commands_do_not_repeat_warnings_about_defaults(masters, shell):
+    (masters.directory / "own").write_text("DB=live\n")
+    keys = "min_uptime = 0\nenvfile = own\nenv = DB=$(DB:-test)\nenv = DIR=$(DIR:-~/cache)\n"
+    path = str(masters.write(HEAD + WEB + keys))
+    checked = shell.pipe("check", "--strict", path)
+    assert (checked.returncode, (checked.stdout + checked.stderr).count("warning:")) == (0, 2)
+    results = [shell.pipe("run", "-q", path, "--", "true")]
+    masters.launch(path).wait_ready()
+    for command in ("start --all", "apply", "restart web", "reload"):
+        results += [shell.pipe(*command.split(), "-q")]
+    assert {(each.returncode, each.stdout, each.stderr) for each in results} == {(0, "", "")}

@@ -10,6 +10,7 @@ import textwrap
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.report.log_events import DaemonDied
 from tests.sim.scenario import Operator
 from tests.support.guides import DOCS
 from tests.support.masters import need
@@ -29,13 +30,12 @@ def record(steps):
     operator.play("boot web: (0s)")
     began = operator.host.time
     series = {}
-    failures = 0
     for second in range(DURATION):
         for step in (*steps.get(second, ()), "wait (1s)"):
             operator.play(step)
-            failures += sum(text == "died web" for _, text in operator.seen)
         if second % INTERVAL:
             continue
+        failures = sum(bool(each.status) for each in operator.master.logged(DaemonDied))
         samples = {'lowsuper_daemon_failures_total{daemon="web"}': failures}
         is_ready = operator.play("status web") == "web running"
         samples['lowsuper_daemon_ready{daemon="web"}'] = int(is_ready)
@@ -96,3 +96,14 @@ def test_slow_loop_pages_later(tmp_path, uptime):
 def test_single_crash_and_deployments_do_not_page(tmp_path):
     steps = {100 + 60 * number: [f"apply web: v{number} (0s)"] for number in range(4)}
     check_alerts(tmp_path, steps | {ONSET: ["crash web (0s)"]}, {DURATION: []})
+
+
+def test_endless_successful_exits_page_later(tmp_path):
+    steps = {ONSET: ["install web --exit=0.1", "exit web (0s)"]}
+    check_alerts(tmp_path, steps, {ONSET + 420: ["LowsuperRestarting"]})
+
+
+@pytest.mark.parametrize(("uptime", "seconds"), [(1, 180), (40, DURATION)])
+def test_worker_that_exits_by_design_does_not_page(tmp_path, uptime, seconds):
+    steps = {ONSET: [f"install web --exit={uptime}", "exit web (0s)"]}
+    check_alerts(tmp_path, steps | {ONSET + seconds: ["install web"]}, {DURATION: []})

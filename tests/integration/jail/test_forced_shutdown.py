@@ -27,6 +27,14 @@ ready = exec:test -e worker.up
 stop_timeout = 600
 requires = db
 """
+# It delays the stop of the others until the test lets it exit.
+GATE = """\
+[daemon:gate]
+command = trap '' TERM; touch gate.up; until test -e leave; do sleep 0.02; done
+ready = exec:test -e gate.up
+stop_timeout = 600
+requires = worker
+"""
 DEAF = 'trap "touch $1.stopping" TERM; touch $1.up; while :; do sleep 1000 & wait; done'
 
 
@@ -54,6 +62,25 @@ def test_shutdown_with_kill_spares_nothing(masters, path):
     with Client(socket_of(masters)) as client:
         client.done("shutdown", kill=True)
     master.wait_event("DaemonKilled", name="db")
+    assert master.wait() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["timeout", "request"])
+def test_waiting_client_learns_of_a_kill_that_it_did_not_request(masters, path, cause):
+    masters.write((STACK.replace("600", "100ms") if cause == "timeout" else STACK) + GATE)
+    master = masters.launch(str(path)).wait_ready()
+    with Client(socket_of(masters)) as client:
+        client.send(b'{"do":"shutdown","wait":true}\n')
+        while not client.next()["waiting"]:
+            pass  # the request has yet to reach the jailed master
+        (masters.directory / "leave").touch()
+        if cause == "request":
+            wait_file(masters.directory / "worker.stopping")
+            with Client(socket_of(masters)) as other:
+                other.done("shutdown", kill=True)
+        responses = list(iter(client.next, None))
+    assert any("worker" in each.get("killed", ()) for each in responses), responses
     assert master.wait() == 0
 
 

@@ -131,6 +131,34 @@ def test_missing_file_is_a_problem_until_its_advice_is_followed(masters, path, s
     assert master.stop() == 0
 
 
+def test_socket_that_a_server_binds_itself_is_no_problem(masters, path):
+    master = masters.start(f"{WEB}stop_signal = KILL\n")
+    with Client(socket_of(masters)) as client, socket.socket(socket.AF_UNIX) as own:
+        client.wait("ready", "web")
+        path.unlink()
+        assert client.done("status")["problems"]
+        own.bind(str(path))
+        assert client.done("status")["problems"] == []
+    assert master.stop() == 0
+
+
+@pytest.mark.slow
+def test_file_that_an_idle_server_removes_is_no_problem(masters, path):
+    accept = f"{sys.executable} -c 'import socket; socket.socket(fileno=3).accept()'"
+    (masters.directory / "server.sh").write_text(accept + SERVER)
+    for step in ("remove", "leave"):
+        (masters.directory / step).touch()
+    master = masters.start(f"{WEB}start = on-demand\nidle_stop = 1s\n")
+    connect(path)
+    master.wait_event("DaemonStopped", name="web")
+    wait_file(masters.directory / "removed")
+    wait_file(path)
+    with Client(socket_of(masters)) as client:
+        assert client.done("status")["problems"] == []
+    assert master.stop() == 0
+    assert os.listdir(path.parent) == []
+
+
 def test_status_of_a_daemon_examines_only_its_own_file(masters, path):
     other = f"[daemon:other]\ncommand = sleep 1000\nlisten = {path}.other\n"
     master = masters.start(f"{WEB}replicas = 2\nstop_signal = KILL\n{other}")

@@ -293,6 +293,12 @@ def test_firewall_is_read_again_for_the_family_of_a_new_port(site):
         (f"iptables-nft -A INPUT -i lo -j ACCEPT; iptables-nft -A OUTPUT {MARKED}", True),
         (f"ip6tables-nft -A INPUT -i lo -j ACCEPT; iptables-nft -A INPUT {MARKED}", False),
         (f"iptables-nft -A OUTPUT {MARKED}", False),
+        pytest.param(
+            f"iptables-nft -N own; iptables-nft -A own {MARKED}; iptables-nft -A INPUT -j own; "
+            "ip6tables-nft -A INPUT -i lo -j ACCEPT",
+            False,
+            id="separate-chain",
+        ),
     ],
 )
 def test_rule_that_names_the_mark_is_recognized(site, script, is_overlooked):

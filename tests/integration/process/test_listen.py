@@ -292,6 +292,13 @@ def test_per_daemon_environment(masters):
     assert environ_of(master, "bare").keys() == {"PATH", "X"}
 
 
+def test_envfile_overrides_the_environment_of_the_master(masters):
+    (masters.directory / "web.env").write_text("A=file\n")
+    text = "[daemon:web]\ncommand = sleep 1000\nenvfile = {T}/web.env\n"
+    environ = environ_of(masters.start(text, env={"A": "shell", "B": "shell"}))
+    assert (environ["A"], environ["B"]) == ("file", "shell")
+
+
 def test_envfile_is_read_at_each_start_and_never_logged(masters):
     file = masters.directory / "web.env"
     file.write_text("A=one\n")

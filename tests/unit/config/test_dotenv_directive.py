@@ -66,6 +66,12 @@ def test_name_stays_a_placeholder_in_edition_1():
     assert (spec.daemons[0].command.text, spec.dotenv, spec.notices) == ("web .env", (), ())
 
 
+def test_placeholder_may_have_the_name_of_the_directive():
+    text = "[lowsuper]\nedition = 2\nset-placeholder = dotenv=.env\n"
+    spec = load_text(f"{text}[daemon:web]\ncommand = web %(dotenv)", {DOTENV: "A=1"})
+    assert (spec.daemons[0].command.text, spec.dotenv, spec.notices) == ("web .env", (), ())
+
+
 def test_later_file_wins_but_include_env_adds_no_name():
     files = {DOTENV: "A=1\nB=1", f"{CWD}/local": "B=2\nC=2", f"{CWD}/private": "C=3\nD=3"}
     spec = load_text(f"{HEAD}dotenv = local\ninclude-env = private\n{WEB}", files)

@@ -146,6 +146,14 @@ def test_metrics():
     assert escape_label('a"\\\n') == 'a\\"\\\\\\n'
 
 
+def test_restarted_daemon_has_the_series_that_alert_rules_use():
+    history = DaemonHistory()
+    history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
+    lines = render(MetricsPage(), view("web", Up(2, 10**9, 2, 78), history)).splitlines()
+    assert 'lowsuper_daemon_ready{daemon="web"} 1' in lines
+    assert 'lowsuper_daemon_failures_total{daemon="web"} 1' in lines
+
+
 def test_legion_uses_the_uwsgi_format():
     lines = ["legion = l 10.0.0.1:1 3 aes-256-gcm:0123456789abcdef", "legion-node = l 10.0.0.2:1"]
     (legion,) = load_lines(*lines, "legion-quorum = l 2").legions
