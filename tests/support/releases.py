@@ -36,6 +36,7 @@ RELEASES = {
     "1.0.0": "61bbb510",
     "1.1.0": "d54c4468",
     "1.2.0": "e07dbf8f",
+    "1.3.0": "db0e73d5",
 }
 """The commit of each supported release, oldest first."""
 
