@@ -71,11 +71,13 @@ class Chroot:
             BuildError: it failed for another reason.
         """
         self._archive.extract(self._tree)
-        command = (
+        command: tuple[str | Path, ...] = (
             *("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"),
             # `lowsuper check` reports a machine's problems as errors only under lowsuper-init.
-            *(PACKAGE / "lowsuper-init", "--", "sh", "-euc", ENTER, "sh", self._tree),
-            *(*self._files, "--", *self._emulator, "/usr/bin/python3", "-BIS", "-", *arguments),
+            PACKAGE / "lowsuper-init",
+            *("--", "sh", "-euc", ENTER, "sh", str(self._tree)),
+            *self._files,
+            *("--", *self._emulator, "/usr/bin/python3", "-BIS", "-", *arguments),
         )
         result = subprocess.run(
             command,
