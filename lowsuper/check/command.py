@@ -67,7 +67,7 @@ def main(args: Sequence[str]) -> int:
     except LowsuperError as error:
         stdio.write(f"{USAGE}\nlowsuper: {error}\n", 2)
         return EXIT_FAILED
-    spec, problems = read_and_check(config_args, runs_commands="exec" in options)
+    spec, problems = read_and_check(config_args, runs_commands="exec" in options, is_check=True)
     if "json" in options:
         text = format_json(problems, spec) + "\n"
     else:
@@ -92,9 +92,12 @@ def _count(number: int, noun: str) -> str:
 
 
 def read_and_check(
-    args: Sequence[str], *, runs_commands: bool
+    args: Sequence[str], *, runs_commands: bool, is_check: bool = False
 ) -> tuple[MasterSpec | None, Sequence[ConfigProblem]]:
-    """Load and validate a configuration; return the possibly partial spec and all problems."""
+    """Load and validate a configuration; return the possibly partial spec and all problems.
+
+    `is_check` adds the warnings that only `lowsuper check` shows, because their cause may be meant.
+    """
     inputs: list[InputFile] = []
     try:
         spec: MasterSpec | None = load_config(
@@ -120,6 +123,10 @@ def read_and_check(
         spec = resolve_releases(spec, current_directory())
     found += exposure.check_inputs(spec, inputs) + exposure.check_daemons(spec, spec.daemons)
     found += exposure.check_files(spec) + _check_host(spec)
+    if is_check and (inputs or spec.files[1:]):
+        from lowsuper.check.shared_inputs import find_shared_inputs
+
+        found += find_shared_inputs(spec, inputs)
     invalid = {problem.origin for problem in problems if problem.is_error}
     problems += [each for each in deduplicate(found, spec.daemons) if each.origin not in invalid]
     if not spec.daemons and spec.machine is None:

@@ -1,4 +1,4 @@
-"""Root refuses a file of `dotenv` that is less protected than its configuration."""
+"""Who may control the files that root reads for its configuration, above all that of `dotenv`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import pwd
 
 import pytest
 
+from lowsuper.check.command import read_and_check
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.linux import proc
-from tests.support.masters import needs_root
+from lowsuper.linux import pathpolicy, proc
+from lowsuper.linux.files import closing_fd
+from lowsuper.linux.safepath import list_log_writers
+from tests.support.masters import need, needs_root
 
 pytestmark = needs_root
 
@@ -105,3 +108,147 @@ def test_other_master_is_guarded_only_if_it_has_capabilities(tmp_path, monkeypat
     monkeypatch.setattr(os, "geteuid", lambda: NOBODY.pw_uid)
     monkeypatch.setattr(proc, "read_capabilities", lambda: {"CapEff": capabilities})
     assert bool(find_refusal(tmp_path)) == bool(capabilities)
+
+
+# A deploying user owns the configuration, and the daemon's user can modify the directory "shared".
+
+WEB = f"[daemon:web]\ncommand = true\nuid = {NOBODY.pw_uid}\ngid = {NOBODY.pw_gid}\n"
+READERS = {
+    "dotenv": ("dotenv = -{shared}/A", "A=1"),
+    "include-env": ("include-env = {shared}/A", "A=1"),
+    "include": ("include = {shared}/A", "[lowsuper]\nenv = A=1"),
+    "substitution": ("env = A=@({shared}/A)", "1"),
+    "for-readline": ("for-readline = {shared}/A\nenv = %(_)\nendfor =", "A=1"),
+    "envdir": ("envdir = {shared}", "1"),
+    "early-envdir": ("early-envdir = {shared}", "1"),
+}
+
+
+@pytest.fixture
+def shared(tmp_path):
+    directory = tmp_path / "shared"
+    directory.mkdir()
+    os.chown(directory, OTHER, OTHER + 1)
+    directory.chmod(0o2775)
+    return directory
+
+
+def deploy(foreign, lines):
+    create(foreign / "a.ini", f"[lowsuper]\nedition = 2\n{lines}\n{WEB}", OTHER, OTHER)
+    return [f"{foreign}/a.ini"]
+
+
+def write_log(path, text, uid=NOBODY.pw_uid):
+    """Create a file as the master does for the output of a daemon of this user."""
+    with open(pathpolicy.open_log(str(path), "log", uid), "w") as log:
+        log.write(text)
+        need(list_log_writers(log.fileno()), "extended attributes")
+
+
+def list_warnings(arguments, directory, *, is_check=True):
+    spec, problems = read_and_check(arguments, runs_commands=False, is_check=is_check)
+    assert spec is not None
+    found = [each for each in problems if f"{directory}," in each.reason]
+    assert not any(each.is_error for each in found)
+    return found
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_renamed_log_is_no_input(foreign, shared, reader):
+    line, text = READERS[reader]
+    arguments = deploy(foreign, line.format(shared=shared))
+    create(shared / "A", text)
+    load_config(arguments, {})
+    write_log(shared / ".log", text)
+    (shared / ".log").replace(shared / "A")
+    spec, problems = read_and_check(arguments, runs_commands=False)
+    (problem,) = [each for each in problems if "a log" in each.reason]
+    assert problem.is_error == (reader != "for-readline")  # it takes an unreadable file as empty
+    assert spec is None or "1" not in [each.value for each in (*spec.env, *spec.dotenv)]
+
+
+def test_log_is_an_input_if_no_daemon_can_have_renamed_it(foreign, shared):
+    write_log(foreign / "A", "A=1")
+    write_log(shared / "B", "B=2", OTHER)
+    spec = load_config(deploy(foreign, f"dotenv = A\ndotenv = {shared}/B"), {})
+    assert [each.value for each in spec.dotenv] == ["1", "2"]
+
+
+@pytest.mark.parametrize("mode", [0o2775, 0o1777])
+@pytest.mark.parametrize("owner", [0, OTHER, NOBODY.pw_uid])
+@pytest.mark.parametrize("name", [".env", "directory/secrets"])
+def test_link_in_shared_directory_needs_a_trusted_owner(foreign, shared, mode, owner, name):
+    create(foreign / "secrets", "A=1", mode=0o600)
+    (shared / ".env").symlink_to(foreign / "secrets")
+    (shared / "directory").symlink_to(foreign)
+    for link in shared.iterdir():
+        os.lchown(link, owner, 0)
+    shared.chmod(mode)
+    refusal = find_refusal(foreign, f"{shared}/{name}", (OTHER, OTHER))
+    assert bool(refusal) == (owner == NOBODY.pw_uid)
+
+
+def test_link_that_its_owner_cannot_have_made_is_accepted(foreign):
+    create(foreign / "secrets", "A=1")
+    (foreign / ".env").symlink_to("secrets")
+    os.lchown(foreign / ".env", NOBODY.pw_uid, 0)  # as from an archive
+    assert find_refusal(foreign) == ""
+
+
+def test_pipe_of_the_caller_is_accepted(foreign):
+    reader, writer = os.pipe()
+    os.write(writer, b"A=1\n")
+    os.close(writer)
+    with closing_fd(reader):
+        assert find_refusal(foreign, f"/dev/fd/{reader}") == ""
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_only_check_warns_about_the_directory(foreign, shared, reader):
+    line, text = READERS[reader]
+    arguments = deploy(foreign, line.format(shared=shared))
+    create(shared / "A", text, OTHER, OTHER + 1, 0o640)
+    assert load_config(arguments, {}).notices == ()
+    assert list_warnings(arguments, shared, is_check=False) == []
+    assert len(list_warnings(arguments, shared)) == 1
+    shared.chmod(0o755)
+    assert list_warnings(arguments, shared) == []
+
+
+@pytest.mark.parametrize(
+    ("access", "exists", "is_exposed"),
+    [
+        ((OTHER, OTHER + 1, 0o775), False, True),
+        ((NOBODY.pw_uid, 0, 0o755), True, True),
+        ((OTHER, 0, 0o775), True, False),
+        ((0, 0, 0o1777), True, False),
+        ((0, 0, 0o1777), False, True),
+    ],
+)
+def test_warning_depends_on_who_can_put_a_file_there(foreign, shared, access, exists, is_exposed):
+    if exists:
+        create(shared / ".env", "A=1", OTHER, OTHER)
+    os.chown(shared, *access[:2])
+    shared.chmod(access[2])
+    assert bool(list_warnings(deploy(foreign, f"dotenv = -{shared}/.env"), shared)) == is_exposed
+
+
+def test_team_that_can_replace_the_configuration_causes_no_warning(foreign, shared):
+    create(shared / ".env", "A=1", OTHER, OTHER)
+    os.chown(foreign, OTHER, OTHER + 1)
+    foreign.chmod(0o2775)
+    assert list_warnings(deploy(foreign, f"dotenv = {shared}/.env"), shared) == []
+
+
+def test_value_for_an_unprivileged_daemon_causes_no_warning(foreign, shared):
+    create(shared / "token", "1")
+    arguments = deploy(foreign, f"[daemon:web]\nenv = A=@({shared}/token)")
+    assert list_warnings(arguments, shared) == []
+
+
+@pytest.mark.parametrize("owner", [OTHER, NOBODY.pw_uid])
+def test_included_file_may_belong_to_a_user_without_a_daemon(tmp_path, foreign, owner):
+    create(foreign / "b.ini", "[lowsuper]\nenv = A=1", owner)
+    os.chown(foreign, owner, 0)
+    create(tmp_path / "a.ini", f"[lowsuper]\nedition = 2\ninclude = foreign/b.ini\n{WEB}")
+    assert bool(list_warnings([f"{tmp_path}/a.ini"], foreign)) == (owner != OTHER)
