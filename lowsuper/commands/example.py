@@ -14,7 +14,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_SUFFIX = ".ini"
+_SUFFIX = ".ini"  # a file that a configuration needs keeps its suffix in its name
+_COMMENTS = {_SUFFIX: "; ", ".cjs": "// "}
 _HELP = """\
 usage: lowsuper example [NAME]
 
@@ -34,10 +35,9 @@ def main(args: Sequence[str]) -> int:
         screen.write(_HELP, 2)
         return USAGE
     directory = os.path.join(lowsuper.__path__[0], "examples")
-    names = sorted(
-        file.removesuffix(_SUFFIX) for file in os.listdir(directory) if file.endswith(_SUFFIX)
-    )
-    texts = {name: _read(os.path.join(directory, name + _SUFFIX)) for name in names}
+    files = {file.removesuffix(_SUFFIX): file for file in os.listdir(directory)}
+    names = sorted(name for name, file in files.items() if file.endswith(tuple(_COMMENTS)))
+    texts = {name: _read(os.path.join(directory, files[name])) for name in names}
     if not args:
         width = max(map(len, names))
         lines = (f"{name.ljust(width)}  {_summarize(text)}\n" for name, text in texts.items())
@@ -62,7 +62,7 @@ def _summarize(text: str) -> str:
     """Return the first sentence of the file's leading comment."""
     lines: list[str] = []
     for line in text.splitlines():
-        if not line.startswith("; "):
+        if not line.startswith(tuple(_COMMENTS.values())):
             break
-        lines.append(line[2:])
+        lines.append(line.partition(" ")[2])
     return f"{' '.join(lines)} ".partition(". ")[0].partition(": ")[0]

@@ -11,7 +11,7 @@ import pytest
 from lowsuper.check.command import main
 from tests.support.masters import ROOT, needs_root
 
-EXAMPLES = sorted((ROOT / "lowsuper" / "examples").iterdir())
+EXAMPLES = sorted((ROOT / "lowsuper" / "examples").glob("*.ini"))
 LACKS = (
     "program .* not found",
     "(file|directory) .* does not exist",

@@ -124,10 +124,12 @@ def test_setting_of_another_supervisor_gets_its_hint_and_the_related_settings(ca
 def test_examples_are_listed_and_printed(capfd):
     _, names, _ = run_cli(capfd, "example")
     directory = ROOT / "lowsuper" / "examples"
-    files = sorted(file.stem for file in directory.glob("*.ini"))
+    files = sorted(file.name.removesuffix(".ini") for file in directory.iterdir())
     assert [line.split()[0] for line in names.splitlines()] == files
     assert all(len(line.split()) > 3 for line in names.splitlines()), "each says what it is"
     assert run_cli(capfd, "example", "celery")[1] == (directory / "celery.ini").read_text()
+    preload = "node-preload.cjs"
+    assert run_cli(capfd, "example", preload)[1] == (directory / preload).read_text()
     assert run_cli(capfd, "example", "celary")[::2] == (
         1,
         "lowsuper: example: unknown example celary; did you mean celery?\n",
