@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.control import reload
+from lowsuper.core import generations
 from lowsuper.core.master import rejected, requests, rollout, survivors, trials
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.reload import changes
-from lowsuper.core.supervisor import Supervisor
 from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, REJECTION, RESULT
 from tests.sim.exploration.search import Bound, Counterexample, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS
@@ -101,7 +101,7 @@ FAULTS = {  # a decision and its faulty replacement; the property, the system an
         (AVAILABILITY, "shared-probe", "v2: restart web"),
     ),
     "skipped replicas get the refused release": (
-        (Supervisor, "_move", lambda self, name: self.table.move(name)),
+        (generations, "move", lambda table, _master, name: table.move(name)),
         (AVAILABILITY, "stack", "v2: apply", "restart db"),
     ),
     "a rollback restarts untouched replicas": (

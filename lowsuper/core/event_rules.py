@@ -1,0 +1,150 @@
+"""The rules by which the dispatcher creates, changes or drops an event.
+
+Each needs something that the event's recipient cannot see: other daemons, the deployment, the
+current configuration, or an exception. All are pure.
+"""
+
+from __future__ import annotations
+
+from errno import EINVAL
+
+from lowsuper.core.daemon import Up
+from lowsuper.core.daemon.transitions import is_recycled
+from lowsuper.core.events import (
+    LAME_DUCK,
+    UNAVAILABLE,
+    CommandsFinished,
+    ConfigRejected,
+    Exited,
+    FindRunning,
+    HealthCheckResult,
+    HookFinished,
+    LoadConfig,
+    LookupFailed,
+    PidfileWriteFailed,
+    Reload,
+    RunCommands,
+    RunFailed,
+    RunHook,
+    Spawn,
+    SpawnFailed,
+    Stop,
+    Terminate,
+    WriteDaemonPidfile,
+)
+from lowsuper.core.master import trials
+from lowsuper.core.master.conditions import is_accompanied
+from lowsuper.core.master.states import STOP, STOPPING
+from lowsuper.core.spec.model import master_of
+from lowsuper.core.spec.replicas import is_surplus
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon_table import DaemonTable
+    from lowsuper.core.events import DaemonAction, DaemonEvent, MasterAction, MasterEvent
+    from lowsuper.core.master import MasterState
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def review_health_result(
+    spec: MasterSpec,
+    table: DaemonTable,
+    master: MasterState,
+    name: str,
+    event: HealthCheckResult,
+    *,
+    now: Ns,
+) -> tuple[MasterState, HealthCheckResult | None]:
+    """Return the master's state and the result that the daemon gets, or None to drop it.
+
+    A result says nothing about the daemon if another process may have answered the probe, or if it
+    failed only at a rate limit that a series of probes has used up.
+    """
+    if is_accompanied(name, master.deployment, table.specs, table.states):
+        return master, None
+    state = table.states[name]
+    if type(state) is not Up or state.run != event.run:
+        return master, event
+    is_503 = event.cause == UNAVAILABLE and name in master.deployment.on_trial
+    if is_503 and trials.may_reach_lame_duck(spec, master, name, now):
+        return master, event.replace(cause=LAME_DUCK)
+    # A series, which a trial requests, can trigger HTTP status 429 now or shortly afterwards.
+    if state.series or now < master.excuse_429_until:
+        return trials.review_probe(spec, master, name, state.series, event, now=now)
+    return master, event
+
+
+def adapt_smart_stop(
+    spec: MasterSpec, table: DaemonTable, master: MasterState, name: str, event: DaemonEvent
+) -> DaemonEvent:
+    """Do not leave a smart daemon running if nothing can adopt it.
+
+    Stop and Reload normally leave such a daemon running. Terminate and `pidfile_changed` end it.
+    Any other event is returned unchanged.
+    """
+    pidfile = table.specs[name].pidfile
+    configured = table.configured.get(name)
+    # `smart_fate` is STOP if smart daemons must end too, as when the master's exit would kill them.
+    is_last = master.phase == STOPPING and master.smart_fate == STOP
+    if is_last and pidfile is not None and isinstance(event, Stop):
+        return Terminate()
+    if configured is None:  # a removed daemon or an old instance
+        return event if pidfile is None else _adapt_removed_stop(table, name, event)
+    is_smart = pidfile is not None or configured.pidfile is not None
+    if not (is_smart and isinstance(event, Reload)):
+        return event
+    # A relative pidfile names another file once the master's directory changes.
+    inherited = master_of(table.specs[name], spec)
+    is_relative = bool(pidfile and not pidfile.startswith("/"))
+    moved = is_relative and inherited.chdir != spec.chdir
+    joins = configured.legion is not None  # only the lord would look for the process again
+    return Reload(pidfile_changed=moved or joins or configured.pidfile != pidfile)
+
+
+def _adapt_removed_stop(table: DaemonTable, name: str, event: DaemonEvent) -> DaemonEvent:
+    """End a removed smart daemon if it is a surplus replica. Any other keeps running."""
+    if not is_surplus(table.specs[name], table.configured):
+        return event
+    if isinstance(event, Reload):
+        return Reload(pidfile_changed=True)
+    if isinstance(event, Stop):
+        return Terminate()
+    return event
+
+
+def classify_failed_run(spec: DaemonSpec, event: DaemonEvent) -> RunFailed:
+    """Return what a deployment needs to know about the event that has ended a run."""
+    is_routine = type(event) is Exited and is_recycled(spec, event.status)
+    is_unhealthy = type(event) is HealthCheckResult
+    return RunFailed(spec.name, is_routine, is_unhealthy)
+
+
+def daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent | None:
+    """Return the event that reports a failed daemon action, or None if none is needed."""
+    match action:
+        case Spawn(run=run):
+            if isinstance(error, OSError) and error.errno:
+                return SpawnFailed(run, "start", error.errno, "", cloned=False)
+            # An internal error has no errno, so EINVAL stands in and the advice names the cause.
+            advice = f"{type(error).__name__}: {error}"
+            return SpawnFailed(run, "start", EINVAL, "", cloned=False, advice=advice)
+        case RunCommands(run=run, key=key):
+            return CommandsFinished(run, key, str(error))
+        case FindRunning(run=run):
+            return LookupFailed(run, str(error))
+        case WriteDaemonPidfile(run=run):
+            return PidfileWriteFailed(run, str(error))
+        case _:
+            return None
+
+
+def master_failure_event(action: MasterAction, error: Exception) -> MasterEvent | None:
+    """Return the event that reports a failed master action, or None if none is needed."""
+    match action:
+        case RunHook():
+            return HookFinished(-1, str(error))
+        case LoadConfig():
+            return ConfigRejected()
+        case _:
+            return None

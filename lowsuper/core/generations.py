@@ -1,0 +1,128 @@
+"""The rules that select the generation of the configuration that each daemon runs with.
+
+A daemon keeps the specification that it was started with until it is *moved* to the current
+configuration. A deployment *pins* a daemon to prevent that. `DaemonTable` holds the specifications,
+and the functions here decide from the master's state when they change.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon import AwaitingPidfile, Down, Starting, Stopping, Up
+from lowsuper.core.events import (
+    ConfigApplied,
+    ProcessFound,
+    Reload,
+    Start,
+    StopIfRunning,
+    TimerExpired,
+)
+from lowsuper.core.master.conditions import is_inactive
+from lowsuper.core.master.pending import find_previous
+from lowsuper.core.spec.index import index_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from lowsuper.core.daemon import State
+    from lowsuper.core.daemon_table import DaemonTable
+    from lowsuper.core.events import DaemonEvent, MasterEvent
+    from lowsuper.core.master import MasterState
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def move(table: DaemonTable, master: MasterState, name: str) -> None:
+    """Select the generation of the configuration that a daemon's next run uses.
+
+    That is the current one, unless the daemon is pinned or no longer configured. The daemon's
+    name and state do not change.
+    """
+    if name not in table.configured and name in table.specs:
+        table.revert(table.specs[name])  # a removed dependency comes back
+    elif name not in master.deployment.pinned:
+        table.move(name)
+    elif previous := find_previous(master, name):
+        table.revert(previous)  # a failed deployment has sent it back
+
+
+def move_for_event(table: DaemonTable, master: MasterState, name: str, event: DaemonEvent) -> None:
+    """Select the generation with which a daemon handles an event that the master sends it."""
+    # A process that is still to be found was launched with the old specification, and the new one
+    # may name another pidfile. A later Start moves the daemon.
+    if isinstance(event, Start) or (
+        isinstance(event, StopIfRunning) and not _awaits_lookup(table, master, name)
+    ):
+        move(table, master, name)
+
+
+def select_configured(table: DaemonTable, master: MasterState, event: MasterEvent) -> Iterator[str]:
+    """Yield the daemons that may take a new configuration; in a reload, only those left alone."""
+    is_applied = isinstance(event, ConfigApplied)
+    names = (n for n in table.configured if is_applied or _outlasts_reload(table, master, n))
+    return (n for n in names if not _awaits_lookup(table, master, n))
+
+
+def select_unpinned(table: DaemonTable, before: MasterState, after: MasterState) -> Iterator[str]:
+    """Yield the daemons that may take the current configuration because a step unpinned them."""
+    unpinned = before.deployment.pinned - after.deployment.pinned
+    return (n for n in unpinned if not _awaits_lookup(table, after, n))
+
+
+def _outlasts_reload(table: DaemonTable, master: MasterState, name: str) -> bool:
+    """Return whether a reload leaves a daemon alone. Others stop with their old settings."""
+    return name in master.reload.survivors or is_inactive(table.states[name])
+
+
+def _awaits_lookup(table: DaemonTable, master: MasterState, name: str) -> bool:
+    """Return whether a smart daemon's specification is needed to find and stop its process.
+
+    Such a daemon is Down, but its process may still run, and the master is about to stop it.
+    Only the old specification is sure to name the pidfile of that process.
+    """
+    order = master.order
+    if name not in order.outdated and name not in order.stopping:
+        return False
+    is_down = type(table.states.get(name)) is Down
+    return is_down and table.specs[name].pidfile is not None
+
+
+def track_launch(
+    table: DaemonTable, spec: DaemonSpec, before: State, event: DaemonEvent, after: State
+) -> None:
+    """Keep track of the configuration that a smart daemon's process has after a transition.
+
+    A smart daemon that is adopted takes the current configuration, although its process was
+    launched with another. `spec.original` keeps that difference for as long as the process lives.
+    """
+    if type(after) is Down:
+        if type(event) is Reload and type(before) in (Up, AwaitingPidfile):
+            table.keep_launch(spec.name)  # the process was left running
+    elif spec.original is not None and type(after) in (Stopping, Starting):
+        table.forget_launch(spec.name)  # that process is being stopped or replaced
+    elif type(event) is ProcessFound and type(before) is not Up:
+        table.mark_changed(spec.name, event.changed)  # the process was just adopted
+
+
+def record_pruned_releases(
+    spec: MasterSpec,
+    table: DaemonTable,
+    master: MasterState,
+    event: MasterEvent,
+    is_missing: Callable[[str], bool],
+) -> MasterState:
+    """Tell the master which pinned daemons could not start again in their old `release`."""
+    if not _may_restart_for_files(master, event):
+        return master
+    pinned = index_of(spec).select(master.deployment.pinned)
+    kept = (find_previous(master, x.name) or table.specs[x.name] for x in pinned)
+    directories = {each.name: each.chdir for each in kept if each.release and each.chdir}
+    gone = set(filter(is_missing, {*directories.values()}))
+    pruned = tuple((name, path) for name, path in directories.items() if path in gone)
+    return master.replace(files=master.files.replace(pruned=pruned))
+
+
+def _may_restart_for_files(master: MasterState, event: MasterEvent) -> bool:
+    """Return whether an event can lead to a restart that `touch` or `watch` has asked for."""
+    files = master.files
+    may_have_settled = type(event) is TimerExpired and (files.touched or files.sources)
+    return bool(may_have_settled or files.refused)

@@ -1,0 +1,45 @@
+"""The master's record of the oneshots whose latest attempt has failed, `failed_oneshots`."""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.master.conditions import judge_attempt, shows_failed_attempt
+from lowsuper.core.master.pending import find_owner
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from lowsuper.core.daemon import State
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.master.states import Daemons, MasterState
+    from lowsuper.core.spec.model import DaemonSpec
+
+
+def record_attempt(
+    state: MasterState, oneshot: DaemonSpec, before: State, event: DaemonEvent, after: State
+) -> MasterState:
+    """Record the result of a oneshot's attempt, if a transition has decided it."""
+    is_success = judge_attempt(oneshot, before, event, after)
+    if is_success is None:
+        return state
+    name = find_owner(state, oneshot.name) or oneshot.name  # the runs of a job can overlap
+    return mark(state, name, has_failed=not is_success)
+
+
+def mark_evident_failures(
+    state: MasterState, specs: Mapping[str, DaemonSpec], daemons: Daemons
+) -> MasterState:
+    """Add the failures that the daemons' states prove, because 1.0.0 did not save the record."""
+    for name, spec in specs.items():
+        if spec.kind == ONESHOT and shows_failed_attempt(daemons[name]):
+            state = mark(state, name, has_failed=True)
+    return state
+
+
+def mark(state: MasterState, name: str, *, has_failed: bool) -> MasterState:
+    """Record whether the latest attempt of a oneshot has failed."""
+    failed = state.failed_oneshots
+    if has_failed == (name in failed):
+        return state
+    return state.replace(failed_oneshots=failed | {name} if has_failed else failed - {name})
