@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.config.instance.publish import parse_port
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import (
     Boot,
@@ -81,6 +82,12 @@ def test_jail_without_links_creates_no_network():
     play = Play(SPEC.replace(jail=JailSpec("/x", net=True)))
     play.do(Boot())
     assert play.do(JailEntered()) == [StartJailedMaster()]
+
+
+def test_jail_with_only_published_ports_creates_a_network():
+    play = Play(SPEC.replace(jail=JailSpec("/x", net=True, published=(parse_port("8080:80"),))))
+    play.do(Boot())
+    assert play.do(JailEntered()) == [CreateNetwork()]
 
 
 def test_failed_network_is_fatal_at_the_start():

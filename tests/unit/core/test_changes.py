@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.reload.changes import compare, reject_emptied_files
 from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.values import EnvChange
 from tests.support.config_world import CWD, MAIN, FakeEnvironment
 
 BEFORE = {
@@ -14,6 +17,10 @@ BEFORE = {
     f"{CWD}/more.ini": "[uwsgi]\nattach-daemon = two\n",
     f"{CWD}/spare.ini": "\n",
 }
+
+
+def load(text):
+    return FakeEnvironment({MAIN: text}).load("main.ini")
 
 
 def again(**texts):
@@ -105,3 +112,51 @@ def test_new_jail_restarts_every_daemon_and_a_moved_hook_is_no_change(line, fiel
     before, after = (FakeEnvironment({MAIN: text.format(x)}).load("main.ini") for x in ("", line))
     diff = compare(before, {"a": before.daemons[0]}, after)
     assert (diff.master, diff.restarted) == (fields, restarted)
+
+
+@pytest.mark.parametrize(
+    ("jail", "image", "is_compared"),
+    [
+        (JailSpec("/x", image="a:1"), None, False),
+        (JailSpec("/x", image="a:1", image_env=(EnvChange("PATH", "/bin"),)), None, True),
+        (JailSpec("/x"), "b:1", True),
+        (None, "b:1", True),
+    ],
+)
+def test_only_the_uncached_image_of_a_jail_hides_the_keys_of_other_daemons(
+    jail, image, is_compared
+):
+    spec = load("[daemon:a]\ncommand = a\n[daemon:b]\ncommand = b\n")
+    a, b = spec.daemons[0], spec.daemons[1].replace(image=image)
+    before, after = (spec.replace(jail=jail, daemons=(x, b)) for x in (a, a.replace(user="app")))
+    diff = compare(before, {"a": a, "b": b}, after)
+    assert diff.changed == ((("a", ("user",)),) if is_compared else ())
+
+
+def test_old_run_of_a_job_is_no_change_once_the_job_has_its_new_command():
+    before, after = (load(f"[daemon:a]\ncommand = {x}\nevery = 1h\n") for x in ("old", "new"))
+    table = DaemonTable(before)
+    table.split("a", "a~1")
+    table.install(after)
+    table.move("a")
+    assert compare(after, table.specs, after).changed == ()
+
+
+def test_old_instance_with_outdated_inherited_settings_needs_a_restart():
+    before = load("[daemon:a]\ncommand = a\noverlap = true\n")
+    after = before.replace(chdir="/new")
+    table = DaemonTable(before)
+    table.split("a", "a~1")
+    table.install(after)
+    table.move("a")
+    assert compare(after, table.specs, after).restarted == ("a",)
+
+
+def test_adopted_daemon_with_outdated_inherited_settings_needs_a_restart():
+    before = load("[daemon:a]\ncommand = a\npidfile = /a.pid\n")
+    after = before.replace(chdir="/new")
+    table = DaemonTable(before)
+    table.install(after)
+    table.keep_launch("a")
+    table.move("a")
+    assert compare(after, table.specs, after).restarted == ("a",)

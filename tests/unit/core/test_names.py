@@ -83,6 +83,12 @@ def test_relative_pidfile_is_the_same_in_another_directory():
     assert names(before, read("/old/b.pid:p", chdir="/new")) == ["p-2"]
 
 
+@pytest.mark.parametrize(("old", "new"), [("/run/a.pid", "a.pid"), ("a.pid", "/run/a.pid")])
+def test_pidfile_is_the_same_whether_its_path_is_relative_or_absolute(old, new):
+    before, after = (read(f"{path}:p", chdir="/run") for path in (old, new))
+    assert names(before, after) == ["p"]
+
+
 def test_dependency_references_follow_a_kept_name():
     before = read("p 1", "p 2")
     after = read("p 2", named("web", "w", requires=("p",), wants=("p",), after=("p", "web")))

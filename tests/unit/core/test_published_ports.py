@@ -9,6 +9,7 @@ from lowsuper.config.instance.publish import parse_port
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import RELOADING, RUNNING, MasterState
 from lowsuper.core.master.published_ports import assign_ports, is_connected, list_publishers
+from lowsuper.core.spec.model import connector_name
 from lowsuper.jail import resolver
 from tests.support.config_world import load_text
 
@@ -78,6 +79,13 @@ def test_port_is_not_forwarded_while_either_version_gives_it_to_pasta(connector,
     running = load_text(WEB.replace("8080:80", connector)).daemons[0]
     publisher = load_text(WEB.replace("8080:80", member)).daemons[-1]
     assert [each.port for each in assign_ports([publisher], running)] == ports
+
+
+def test_connector_forwards_only_the_ports_of_its_own_network():
+    spec = load_text(f"{WEB}[daemon:blog]\ncommand = blog\nnetwork = blog\npublish = 8081:81\n")
+    started = {each.name: each for each in spec.daemons}
+    owners = assign_ports([started["blog"], started["web"]], started[connector_name("shop")])
+    assert [each.name for each in owners.values()] == ["web"]
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,8 @@ from lowsuper.core.daemon import Up
 from lowsuper.core.master import MasterState
 from lowsuper.core.master.plan import make_plan
 from lowsuper.core.reload.changes import compare
-from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.reload.succession import find_port_waits, find_successors
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec, connector_name
 from lowsuper.core.spec.values import (
     BindMount,
     Command,
@@ -17,6 +18,7 @@ from lowsuper.core.spec.values import (
     ListenSocket,
     ProbeSpec,
 )
+from tests.support.config_world import load_text
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 PORT = (ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)
@@ -204,3 +206,37 @@ def test_daemon_that_can_run_beside_its_successor_is_kept(before, after, kept):
 def test_removed_dependency_stops_first_only_on_declared_evidence(old, new, is_ordered):
     before, after = ([x, *replicas("w", 2, requires=(x.name,))] for x in (old, new))
     assert waits(before, after, "a", "b") == is_ordered
+
+
+@pytest.mark.parametrize(
+    ("old", "new_listen", "has_successors"),
+    [
+        (daemon("w", overlap=True), (), True),
+        (daemon("w~1"), (), True),  # an old instance already runs beside another process
+        (daemon("w", listen=PORT), PORT, True),
+        (daemon("w", listen=PORT), (), False),  # the replicas may bind the address themselves
+        (daemon("w"), PORT, False),
+    ],
+)
+def test_single_daemon_has_successors_only_if_it_can_share_its_address(
+    old, new_listen, has_successors
+):
+    after = MasterSpec("m", daemons=tuple(replicas("w", 2, listen=new_listen)))
+    found = find_successors({old.name: old}, after, [old.name])
+    assert found == ({old.name: ("w-1", "w-2")} if has_successors else {})
+
+
+@pytest.mark.parametrize(
+    ("keys", "waiting"),
+    [("", {"new"}), ("type = oneshot", set()), ("network = other", set())],
+)
+def test_only_a_service_on_the_host_may_take_a_published_port_without_declaring_it(keys, waiting):
+    texts = (
+        "[daemon:old]\ncommand = old\nnetwork = shop\npublish = 8080:80\n",
+        f"[daemon:new]\ncommand = new\n{keys}\n",
+    )
+    started, configured = ({x.name: x for x in load_text(text).daemons} for text in texts)
+    found = find_port_waits(started, configured)
+    assert {
+        name for x in found if connector_name("shop") in x.exits for name in x.starts
+    } == waiting

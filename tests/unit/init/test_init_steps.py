@@ -285,6 +285,12 @@ def test_machine_daemons_are_omitted_outside_boot():
     assert "lowsuper boot" in spec.notices[-1].reason
 
 
+def test_own_dhcp_daemon_is_kept_outside_boot():
+    text = "[machine]\nlink = eth0,dhcp\n[daemon:dhcp-eth0]\ncommand = dhclient\n"
+    (own,) = model.without_machine_section(read(text)).daemons
+    assert own.command.text == "dhclient"
+
+
 def test_clock_comes_before_the_seed_whose_time_it_may_need():
     steps = plan_machine(MachineSpec(random_seed="/data/seed"), SystemState())
     assert [step.action for step in steps[-2:]] == [
