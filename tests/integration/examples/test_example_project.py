@@ -128,6 +128,10 @@ DJANGO_PROJECT = {
         [daemon:db]
         type = oneshot
         command = mkdir %(run-dir)/db
+        [daemon:worker]
+        command = sleep 1000
+        pre_start = test -s %(run-dir)/db/file
+        start = manual
         """,
     "shop/settings.py": """\
         import os
@@ -144,6 +148,9 @@ DJANGO_PROJECT = {
 
         def test_file(db, services):
             assert connection.settings_dict["NAME"].startswith(services.directory)
+
+        def test_worker(worker, services):
+            assert services.status()["worker"].pid
         """,
 }
 
@@ -155,7 +162,8 @@ def test_django_recipe_in_the_guide_uses_the_private_database(tmp_path, monkeypa
     monkeypatch.setenv("DATABASE", str(tmp_path / "development"))
     guide = (ROOT / "docs" / "integration-tests.rst").read_text()
     (block,) = re.findall(r"code-block:: ini\n\n((?:    .*\n)+)", guide)
+    conftest = re.search(r"code-block:: python\n\n((?:\n*    .*\n)+)", guide)[1]
     (tmp_path / "shop").mkdir()
-    for name, text in {**DJANGO_PROJECT, "pytest.ini": block}.items():
+    for name, text in {**DJANGO_PROJECT, "pytest.ini": block, "conftest.py": conftest}.items():
         (tmp_path / name).write_text(textwrap.dedent(text))
-    assert "2 passed" in run_pytest(tmp_path, "-p", "pytest_django.plugin", *options)
+    assert "3 passed" in run_pytest(tmp_path, "-p", "pytest_django.plugin", *options)
