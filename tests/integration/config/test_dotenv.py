@@ -126,3 +126,25 @@ def test_check_warns_that_a_zone_in_the_file_does_not_move_a_schedule(tmp_path, 
     (tmp_path / "a.ini").write_text(f"{HEAD}[daemon:job]\ncommand = true\nat = 0 4 * * *\n")
     _, (warning,) = read_and_check([f"{tmp_path}/a.ini"], runs_commands=False)
     assert warning.advice.endswith("timezone = $(TZ)")
+
+
+@needs_root
+@pytest.mark.slow
+def test_file_that_is_created_later_counts_as_an_edit(host):
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}dotenv = -.env.local\n{WEB}")
+    host.output(f"{START} && lowsuper wait -q web && echo '# later' >.env.local")
+    assert ".env.local" not in host.output("lowsuper restart web 2>&1")
+    host.output("""echo 'KEY="open' >.env.local""")
+    assert ".env.local" in host.output("lowsuper restart web 2>&1")
+    assert host.output("lowsuper restart -q web 2>&1") == ""
+    assert read_key(host, "web") == f"{SECRET}1"
+    host.output("! lowsuper apply -q && ! lowsuper is-healthy")
+    host.output(": >.env.local && lowsuper is-healthy")
+
+
+@needs_root
+def test_command_of_run_gets_a_value_that_the_locale_lacks(host):
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}{WEB}")
+    (host.directory / ".env").write_text("KEY=5€\n")
+    locale = "LC_ALL=C PYTHONUTF8=0 PYTHONCOERCECLOCALE=0"
+    assert host.output(f"{locale} lowsuper run -q lowsuper.ini -- printenv KEY") == "5€\n"
