@@ -104,6 +104,7 @@ def read_and_check(
             args,
             os.environ,
             runs_commands=runs_commands,
+            is_check=is_check,
             inputs=inputs,
             # A lambda, so that the module is loaded only if it is needed.
             read_variables=lambda request, environ: variables.preview_files(request, environ),  # noqa: PLW0108

@@ -94,9 +94,9 @@ class FakeEnvironment:
         given = (*parse_environment(self.environ), *parse_arguments(arguments))
         return self.drive(ConfigReader(self.environ).read(given))
 
-    def load(self, *arguments):
+    def load(self, *arguments, is_check=False):
         """Return the MasterSpec of a command line; raises ConfigError."""
-        return self.drive(load(arguments, self.environ))
+        return self.drive(load(arguments, self.environ, is_check=is_check))
 
 
 def read(text, files=None, **world):

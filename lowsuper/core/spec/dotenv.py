@@ -43,6 +43,9 @@ class Definition(Record):
     line: int  # on which it starts
     references: tuple[str, ...] = ()  # the variables that its value uses
     has_unset: bool = False  # one of them has become empty because it is not set
+    # Where Compose's syntax differs from that of most dotenv libraries:
+    kept: str = ""  # what the value includes although they remove it
+    has_halved_dollars: bool = False
 
 
 def parse_dotenv(
@@ -116,10 +119,21 @@ def _evaluate(
     else:
         return None
     value = expand(template, variables)
+    kept = "" if entry["quote"] else _find_kept(entry, template)
     if "$" not in template:
-        return Definition(name, value, line)
+        return Definition(name, value, line, kept=kept)
     has_unset = variables is not None and bool(list_unset(template, variables))
-    return Definition(name, value, line, tuple(list_variables(template)), has_unset)
+    is_halved = "$$" in (quoted if entry["quote"] else template).replace("\\$", " ")
+    references = tuple(list_variables(template))
+    return Definition(name, value, line, references, has_unset, kept, is_halved)
+
+
+def _find_kept(entry: re.Match[str], value: str) -> str:
+    """Return the part of an unquoted value that most dotenv libraries would remove, or ""."""
+    follows_blank = entry.string[entry.start("plain") - 1] in " \t"
+    if "\t#" in value or (follows_blank and value.startswith("#")):
+        return "the comment"
+    return "the backticks" if value.startswith("`") and value[1:].endswith("`") else ""
 
 
 def _unescape(text: str) -> str:

@@ -8,12 +8,14 @@ import pytest
 
 import lowsuper
 from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.config.read.requests import ReadFile, RequestFailure
 from lowsuper.control.describe_changes import describe_changes
+from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.fingerprints import find_ignored
 from lowsuper.process.plan import Environment, with_dotenv
-from tests.support.config_world import CWD, load_text, problems_of
+from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
 
 DOTENV = f"{CWD}/.env"
 HEAD = "[lowsuper]\nedition = 2\ndotenv = -.env\n"
@@ -136,3 +138,15 @@ def test_development_example_retries_its_migration_soon_but_not_on_a_save():
     assert {name for name, each in daemons.items() if each.dotenv} == {"migrate", "web", "worker"}
     assert daemons["migrate"].watch == ()
     assert max(daemons["migrate"].backoff) <= 5 * SECOND
+
+
+def test_unreadable_file_gets_advice_that_root_accepts_at_the_next_start():
+    class Denying(FakeEnvironment):
+        def answer(self, request):
+            if isinstance(request, ReadFile) and request.path == DOTENV:
+                return RequestFailure("Permission denied", is_denied=True)
+            return super().answer(request)
+
+    with pytest.raises(ConfigError) as raised:
+        Denying({MAIN: HEAD + WEB}).load("main.ini")
+    assert "chgrp" in raised.value.problems[0].advice

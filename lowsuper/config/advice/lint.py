@@ -1,0 +1,118 @@
+"""The warnings that only `lowsuper check` shows.
+
+Each concerns a configuration that may be just as its author meant it. A master would repeat the
+warning at every start, and so send mail from cron.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from lowsuper.config.read.blocks import is_block_line
+from lowsuper.config.read.requests import CheckPath, FileContents, ReadFile, ResolvePath, join_path
+from lowsuper.core.spec.dotenv import DotenvError, read_definitions
+from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from lowsuper.config.read.ini import ParsedFile
+    from lowsuper.config.read.option import RawConfig
+    from lowsuper.config.read.requests import RequestGenerator
+    from lowsuper.core.spec.model import MasterSpec
+
+_MAX_NAMES = 3
+
+
+def add_warnings(
+    spec: MasterSpec, config: RawConfig, environ: Mapping[str, str]
+) -> RequestGenerator[MasterSpec]:
+    """Return a specification with these warnings among its notices."""
+    warnings = [*_find_repeated_probes(spec, config.parsed), *_find_halved_dollars(config)]
+    for path in spec.dotenv_files:
+        warnings += yield from _find_hidden_values(spec, path, environ)
+    return spec.replace(notices=(*spec.notices, *warnings))
+
+
+def _find_repeated_probes(
+    spec: MasterSpec, files: Mapping[str, ParsedFile]
+) -> Iterator[ConfigProblem]:
+    """Report each probe that replaces another one in the same run of lines."""
+    advice = "only the last probe runs; to test both, write exec:COMMAND && COMMAND"
+    runs: dict[str, dict[int, int]] = {}
+    reported = set()  # replicas and shared sections have the same lines
+    for daemon in spec.daemons:
+        for key in ("ready", "health"):
+            lines = [each for each in daemon.origin.settings if each.key == key]
+            for index, new in enumerate(lines[1:]):
+                old = lines[index]
+                is_later_line = old.file == new.file and old.line < new.line and new.file in files
+                if not is_later_line or old.value == new.value or (new.file, new.line) in reported:
+                    continue
+                if new.file not in runs:
+                    runs[new.file] = _number_runs(files[new.file])
+                if runs[new.file].get(old.line) == runs[new.file].get(new.line):
+                    reported.add((new.file, new.line))
+                    reason = f"replaces the {key} probe of line {old.line}"
+                    name = replica_set_of(daemon) or daemon.name
+                    yield ConfigProblem(new, reason, name, advice, is_error=False)
+
+
+def _number_runs(file: ParsedFile) -> dict[int, int]:
+    """Map each line to the last header or block directive before it."""
+    borders = {number for number, _ in file.headers}
+    borders.update(each.number for each in file.lines if is_block_line(each.key))
+    runs = {}
+    start = 0
+    for number in sorted(borders | {each.number for each in file.lines}):
+        start = number if number in borders else start
+        runs[number] = start
+    return runs
+
+
+def _find_halved_dollars(config: RawConfig) -> Iterator[ConfigProblem]:
+    reason = "two dollar signs become one, as in Compose but not in most dotenv libraries"
+    advice = "write the intended value in single quotes"
+    for origin in config.included.halved:
+        yield ConfigProblem(origin, reason, advice=advice, is_error=False)
+
+
+def _find_hidden_values(
+    spec: MasterSpec, file: str, environ: Mapping[str, str]
+) -> RequestGenerator[list[ConfigProblem]]:
+    """Report the values in FILE.local that lose to those of a `dotenv` file.
+
+    An application's own dotenv library keeps every variable that is already set.
+    """
+    path = f"{file}.local"
+    # Frameworks do not read the local file in tests either.
+    is_for_tests = any(f"{file}.{suffix}" in spec.dotenv_files for suffix in ("test", "testing"))
+    if is_for_tests or not (yield CheckPath(path, "file")) or (yield from _is_read(spec, path)):
+        return []
+    source = yield ReadFile(path, is_trusted=True)
+    local = {}
+    if isinstance(source, FileContents):
+        with suppress(DotenvError):  # its syntax is the application's
+            for each in read_definitions(source.text, path, environ, spec.dotenv):
+                local[each.name] = each.value
+    chosen = {each.name for each in spec.env} | {each.partition("=")[0] for each in spec.exports}
+    inherited = {each.name: each.value for each in spec.dotenv if each.name not in chosen}
+    names = [name for name, value in local.items() if inherited.get(name, value) != value]
+    if not names:
+        return []
+    listed = ", ".join(names[:_MAX_NAMES]) + (" and others" if names[_MAX_NAMES:] else "")
+    reason = f"a program that loads this file itself keeps {listed} from dotenv instead"
+    advice = "add a later dotenv line for this file, or use include-env, which passes nothing on"
+    return [ConfigProblem(ConfigOrigin(path, 0, "", ""), reason, advice=advice, is_error=False)]
+
+
+def _is_read(spec: MasterSpec, path: str) -> RequestGenerator[bool]:
+    """Return whether a file is part of the configuration, or some daemon's `envfile`."""
+    envfiles = {each.removeprefix("-") for daemon in spec.daemons for each in daemon.envfile}
+    target = yield ResolvePath(path)
+    for each in {*spec.files, *envfiles}:
+        if (yield ResolvePath(join_path(spec.chdir or "", each))) == target:
+            return True
+    return False
