@@ -26,8 +26,8 @@ test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
 test_supervisors='uwsgi-core systemd tini dumb-init podman runc'
 test_packages="$basic_test_packages $test_tools $test_daemons $test_supervisors dropbear-bin"
-# Only the tests marked slow use virtual machines and other architectures.
-slow_test_packages="$vm_packages $cross_packages qemu-utils qemu-user"
+# Only the tests marked slow use virtual machines, other architectures, PHP and Ansible.
+slow_test_packages="$vm_packages $cross_packages qemu-utils qemu-user php-fpm ansible-core"
 
 services='memcached redis-server nginx postgresql etcd docker-registry haproxy nghttpx'
 policy=/usr/sbin/policy-rc.d
@@ -130,6 +130,7 @@ install_packages() {
 # Install $missing. An interruption would leave dpkg in need of repair, and services enabled.
 install_downloaded() (
   trap '' HUP INT TERM
+  present=$(list_php_services)
   # shellcheck disable=SC2086
   run_step 'installing them (Ctrl-C takes effect afterwards)' \
     "try \"apt-get install $missing\" manually" \
@@ -146,7 +147,23 @@ install_downloaded() (
   case " $missing" in
   *' podman '*) rm -f /etc/systemd/system/*.wants/podman* ;; # it has no init script
   esac
+  for path in $(list_php_services); do
+    case $present in *"$path"*) continue ;; esac
+    case $path in
+    *.timer) rm "$path" ;;
+    *)
+      run_step "disabling the service ${path##*/}" \
+        "try \"update-rc.d ${path##*/} disable\" manually" update-rc.d "${path##*/}" disable
+      ;;
+    esac
+  done
 )
+
+# These belong to dependencies of php-fpm, which may have been installed before. The name of the
+# service contains the version of PHP.
+list_php_services() {
+  ls -d /etc/init.d/php*-fpm /etc/systemd/system/*.wants/phpsessionclean.timer 2>/dev/null || :
+}
 
 # Remove the temporary settings that install_packages created.
 remove_install_policy() {
