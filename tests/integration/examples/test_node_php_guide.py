@@ -1,0 +1,152 @@
+"""The guide for Node and PHP works as shown, with real Node, php-fpm and nginx."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.support.guides import DOCS, Shell, Step, add_health_checks, parse_guide
+from tests.support.masters import need, needs_root
+
+pytestmark = [needs_root, pytest.mark.slow]
+
+GUIDE = (DOCS / "node-php.rst").read_text(encoding="utf-8")
+NODE_PART, PHP_PART = GUIDE.split("\nphp-fpm behind nginx\n")
+API = "curl -s http://127.0.0.1:3000/"
+SHOP = "curl -s http://127.0.0.1:8080/"
+
+SERVER = """require("http").createServer((request, response) => {
+  response.statusCode = STATUS;
+  response.end("api VERSION\\n");
+}).listen(process.env.PORT);
+"""
+INDEX = """<?php
+if (isset($_GET["hold"])) {
+    touch("/srv/state/request");
+    while (!file_exists("/srv/state/continue")) usleep(20000);
+}
+http_response_code(STATUS);
+echo "shop VERSION\\n";
+"""
+# Like Laravel's, the worker finishes its job after SIGTERM. Its queue is always full.
+ARTISAN = """<?php
+function record($text) { file_put_contents("/srv/state/events", "$text VERSION\\n", FILE_APPEND); }
+if ($argv[1] == "schedule:run") exit(record("scheduled"));
+pcntl_async_signals(true);
+pcntl_signal(SIGTERM, fn () => record("signaled"));
+if (@unlink("/srv/state/job")) {
+    record("began");
+    while (!file_exists("/srv/state/continue")) usleep(20000);
+    record("finished");
+}
+record("batch");
+exit(count(file("/srv/state/events")) % 2 ? 0 : 12);
+"""
+FILES = {"api": {"server.js": SERVER}, "shop": {"public/index.php": INDEX, "artisan": ARTISAN}}
+
+
+@pytest.fixture
+def srv(tmp_path):
+    """The applications that the guide assumes. Version 3 of each responds with errors."""
+    srv = tmp_path / "srv"
+    for name, files in FILES.items():
+        for version, status in (("v1", "200"), ("v2", "200"), ("v3", "500")):
+            for file, text in files.items():
+                path = srv / name / "releases" / version / file
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_text(text.replace("VERSION", version).replace("STATUS", status))
+        (srv / name / "current").symlink_to("releases/v1")
+    (srv / "state").mkdir()
+    (srv / "state").chmod(0o777)
+    return srv
+
+
+@pytest.fixture
+def shell(tmp_path, srv):
+    with Shell(tmp_path) as shell:
+        shell.check(Step(f"chmod -R a+rX srv && mount --bind {shlex.quote(str(srv))} /srv"))
+        yield shell
+
+
+def follow_node_part(shell):
+    need(shell.run("command -v node")[0] == 0, "node")
+    for step in add_health_checks([*parse_guide(NODE_PART)], "curl"):
+        shell.check(step)
+
+
+def follow_php_part(shell):
+    installed = sorted(Path("/usr/sbin").glob("php-fpm*"))
+    need(installed, "php-fpm")
+    need(Path("/usr/sbin/nginx").exists(), "nginx")
+    shell.check(Step("mount -t tmpfs tmpfs /var/lib/nginx"))
+    text = re.sub(r"/usr/sbin/php-fpm\S+", str(installed[-1]), PHP_PART)
+    for step in add_health_checks([*parse_guide(text)], "curl|sh deploy.sh"):
+        shell.check(step)
+
+
+def wait_event(shell, text, count=1):
+    shell.check(Step(f"test $(grep -c '{text}' /srv/state/events) -ge {count}", retry=True))
+
+
+def test_pm2_tables(shell, srv):
+    follow_node_part(shell)
+    table = NODE_PART.partition("pm2 setting")[2].partition("pm2 command")[0]
+    settings, job = (re.findall(r"``(\w+ = .*?)``", x) for x in table.split("cron_restart"))
+    settings.remove("restart = never")  # it would make two others ineffective
+    (srv / "api/.env.production").write_text("TOKEN=secret\n")
+    (srv / "api/src/tmp").mkdir(parents=True)
+    with (srv / "api/lowsuper.ini").open("a") as file:
+        print(*settings, "[daemon:nightly]", *job, sep="\n", file=file)
+    shell.check(Step("lowsuper check --strict", "... no errors, no warnings"))
+    shell.check(Step("lowsuper apply --quiet && lowsuper start nightly --quiet"))
+    shell.check(Step("lowsuper exec api-2 -- printenv NODE_APP_INSTANCE TOKEN", "1 secret"))
+    commands = re.findall(r"``(lowsuper .*?)``", NODE_PART.partition("pm2 command")[2])
+    start, shutdown, *others = commands
+    for command in (*others, API, shutdown, start, "lowsuper wait api", API):
+        shell.check(Step(command, "..."))
+
+
+def test_smoke_test_for_node(shell, srv):
+    follow_node_part(shell)
+    for step in parse_guide(PHP_PART):
+        if step.command.endswith((">smoke.ini", ">deploy.sh")):
+            shell.check(step)
+    lines = re.search(r"For Node, write ``(.*?)`` and\s``(.*?)``", PHP_PART).groups()
+    smoke = srv / "api/smoke.ini"
+    smoke.write_text(re.sub("command = php .*", "\n".join(lines), smoke.read_text()))
+    shell.check(Step(f"sh deploy.sh v2 && {API}", "api v2"))
+    shell.check(Step("! sh deploy.sh v3", "...HTTP status 500..."))
+    (srv / "api/releases/v3/server.js").write_text("require('missing-module')")
+    shell.check(Step("! sh deploy.sh v3", "...missing-module..."))
+    shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v2"))
+
+
+def test_php_site(shell, srv):
+    follow_php_part(shell)
+    wait_event(shell, "batch v2", 3)
+    shell.check(Step("lowsuper is-healthy && lowsuper start scheduler --quiet", "healthy"))
+    wait_event(shell, "scheduled v2")
+
+    # A release whose pages work but whose worker fails is undone.
+    (srv / "shop/releases/v1/artisan").write_text("<?php exit(1);")
+    shell.check(Step(f"! sh deploy.sh v1 && {SHOP}", "...queue... shop v2"))
+
+    # A reload and a stop let a request finish, and the stop also a job.
+    hold = f"rm -f /srv/state/{{request,continue}}; {SHOP}?hold >response & client=$!"
+    release = "touch /srv/state/continue; wait $client; cat response"
+    shell.check(Step(hold))
+    shell.check(Step("test -e /srv/state/request", retry=True))
+    shell.check(Step("lowsuper reload --quiet php nginx"))
+    shell.check(Step("grep -q 'Reloading in progress' master.log", retry=True))
+    shell.check(Step(f"{release}; {SHOP}", "shop v2 shop v2"))
+    shell.check(Step(f"{hold}; touch /srv/state/job"))
+    shell.check(Step("test -e /srv/state/request", retry=True))
+    wait_event(shell, "began")
+    shell.check(Step("lowsuper stop --quiet --no-block php queue"))
+    shell.check(Step("grep -q 'Finishing' master.log", retry=True))
+    wait_event(shell, "signaled")
+    shell.check(Step(release, "shop v2"))
+    wait_event(shell, "finished")
