@@ -24,10 +24,10 @@ ONSET = 405  # of each fault, after the daemon has served
 BROKEN = ["install web --crash=0.1", "crash web (0s)"]
 
 
-def record(steps):
+def record(steps, keys=""):
     """Return the series of a simulated daemon, given the steps of a scenario by their second."""
     operator = Operator()
-    operator.play("boot web: (0s)")
+    operator.play(f"boot web: {keys} (0s)")
     began = operator.host.time
     series = {}
     for second in range(DURATION):
@@ -53,12 +53,8 @@ def record(steps):
     ]
 
 
-def check_alerts(directory, steps, expected):
+def check_alerts(directory, steps, expected, keys=""):
     """Check which alerts have fired by each of some times."""
-    need(PROMTOOL.exists(), "promtool")
-    guide = (DOCS / "monitoring.rst").read_text(encoding="utf-8")
-    [rules] = re.findall(r"    groups:\n(?:    .*\n)+", guide)
-    (directory / "rules.yml").write_text(textwrap.dedent(rules))
     checks = [
         {
             "expr": 'group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))',
@@ -67,8 +63,16 @@ def check_alerts(directory, steps, expected):
         }
         for second, names in expected.items()
     ]
+    run_promtool(directory, record(steps, keys), checks)
+
+
+def run_promtool(directory, series, checks):
+    need(PROMTOOL.exists(), "promtool")
+    guide = (DOCS / "monitoring.rst").read_text(encoding="utf-8")
+    [rules] = re.findall(r"    groups:\n(?:    .*\n)+", guide)
+    (directory / "rules.yml").write_text(textwrap.dedent(rules))
     interval = f"{INTERVAL}s"
-    test = {"interval": interval, "input_series": record(steps), "promql_expr_test": checks}
+    test = {"interval": interval, "input_series": series, "promql_expr_test": checks}
     suite = {"rule_files": ["rules.yml"], "evaluation_interval": interval, "tests": [test]}
     (directory / "test.yml").write_text(json.dumps(suite))
     command = PROMTOOL, "test", "rules", "test.yml"
@@ -80,6 +84,22 @@ def check_alerts(directory, steps, expected):
 def test_outage_pages_within_100_seconds(tmp_path, uptime):
     steps = {ONSET: [f"install web --crash={uptime}", "crash web (0s)"]}
     check_alerts(tmp_path, steps, {ONSET + 45: [], ONSET + 100: ["LowsuperOutage"]})
+
+
+@pytest.mark.parametrize("uptime", [22, 25])
+def test_outage_pages_once_and_resolves_after_the_repair(tmp_path, uptime):
+    steps = {100: [f"install web --crash={uptime}", "crash web (0s)"], 1200: ["install web"]}
+    firing = 'group(ALERTS{alertname="LowsuperOutage", alertstate="firing"}) or vector(0)'
+    expected = {
+        (firing, 1200): 1,
+        (f"changes(({firing})[1h:{INTERVAL}s])", 1200): 1,
+        (firing, 1400): 0,
+    }
+    checks = [
+        {"expr": expr, "eval_time": f"{at}s", "exp_samples": [{"labels": "{}", "value": value}]}
+        for (expr, at), value in expected.items()
+    ]
+    run_promtool(tmp_path, record(steps), checks)
 
 
 @pytest.mark.parametrize("onset", [100, 180, ONSET])
@@ -101,6 +121,13 @@ def test_single_crash_and_deployments_do_not_page(tmp_path):
 def test_endless_successful_exits_page_later(tmp_path):
     steps = {ONSET: ["install web --exit=0.1", "exit web (0s)"]}
     check_alerts(tmp_path, steps, {ONSET + 420: ["LowsuperRestarting"]})
+
+
+def test_ready_exposes_a_server_that_exits_successfully(tmp_path):
+    steps = {ONSET: ["install web --ready=never --exit=10", "exit web (0s)"]}
+    check_alerts(tmp_path, steps, {DURATION: []})
+    expected = {ONSET + 180: ["LowsuperProblem"]}
+    check_alerts(tmp_path, steps, expected, "ready=notify")
 
 
 @pytest.mark.parametrize(("uptime", "seconds"), [(1, 180), (40, DURATION)])
