@@ -96,10 +96,10 @@ def _report_failed_start(answer: Mapping[str, Any]) -> None:
     print_last_lines(answer["lines"])
 
 
-def print_last_lines(lines: list[str]) -> None:
+def print_last_lines(lines: list[str], heading: str = "last output") -> None:
     """Print the end of a daemon's output after an error."""
     if lines:
-        print_error("last output:")
+        print_error(f"{heading}:")
         write("".join(f"  {escape_line(line)}\n" for line in lines), fd=2)
 
 

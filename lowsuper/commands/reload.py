@@ -191,8 +191,9 @@ def _warn_of_rate_limits(call: Invocation, master: Client, response: ApplyRespon
 def _report_failure(call: Invocation, master: Client, error: ClientError, changes: Changes) -> int:
     """Print the output of the run that has failed, and what the deployment has left behind."""
     failure = failure_of(error)
-    if not failure.get("failed_earlier"):  # old output would look like that of a new run
-        print_last_lines(failure.get("lines", []))
+    # Without this heading, old output would look like that of a new run.
+    heading = "output of the earlier run" if failure.get("failed_earlier") else "last output"
+    print_last_lines(failure.get("lines", []), heading)
     if outlook := failure.get("outlook"):
         print_error(outlook)
     result = "apply timed out; the deployment continues"

@@ -39,6 +39,7 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.Reload: (CheckingPidfile, *_ACTIVE, Backoff, Finished),
     events.Kill: (Starting, SpawnAborted, Up, Stopping, Backoff, Finished),
     events.Restart: (*_ACTIVE, Backoff),
+    events.SkipDelay: (Backoff,),
     events.DependenciesReady: (Backoff,),
     events.Terminate: (CheckingPidfile, *_ACTIVE, Backoff, Finished),
     events.StopIfRunning: (Down, Finished),

@@ -66,6 +66,7 @@ from lowsuper.core.events import (
     Restart,
     SendSignal,
     SetTimer,
+    SkipDelay,
     SpawnFailed,
     Start,
     Stop,
@@ -398,6 +399,8 @@ def _step_backoff(spec: DaemonSpec, state: Backoff, event: DaemonEvent, now: Ns)
         case DependenciesReady() if state.awaits_dependencies:
             return launch(spec, state, now)
         case TimerExpired() if now >= state.until and not state.awaits_dependencies:
+            return start_run(spec, state, now)
+        case SkipDelay() if not state.awaits_dependencies:
             return start_run(spec, state, now)
         case Start() | Restart():
             return start_afresh(spec, state, now)

@@ -83,5 +83,13 @@ def restart_delay(spec: DaemonSpec, spawns: int, age: Ns, restarts: int = 0) -> 
     return _double(initial_delay, spec.max_throttle or max_delay, earlier - 1) if earlier else 0
 
 
+def max_restart_delay(spec: DaemonSpec) -> Ns:
+    """Return the length to which a daemon's restart delay can grow."""
+    if spec.backoff is not None:
+        return spec.backoff[1]
+    default = EXPONENTIAL_DELAYS[1] if spec.exponential_backoff else DEFAULT_MAX_DELAY
+    return spec.max_throttle or default
+
+
 def _double(initial_delay: Ns, max_delay: Ns, times: int) -> Ns:
     return Ns(min(initial_delay << min(max(times, 0), MAX_DOUBLINGS), max_delay))

@@ -101,7 +101,9 @@ def test_second_apply_does_not_show_the_failure_of_a_oneshot_as_new(masters):
     assert (code, "lock timeout" in output, "start migrate" in output) == (1, True, False)
     (masters.directory / "locked").unlink()
     code, output = apply(masters, text(2))
-    assert (code, "lock timeout" in output, "start migrate" in output) == (1, False, True)
+    assert code == 1
+    assert "start migrate" in output
+    assert "earlier run:\n  lock timeout" in output
     assert run(masters, "start", "migrate")[0] == 0
     assert apply(masters, text(2))[0] == 0
 

@@ -59,6 +59,7 @@ EVENTS = (
     events.Stop(),
     events.Reload(),
     events.Kill(),
+    events.SkipDelay(),
     events.DependenciesReady(),
     events.Restart(),
     events.Terminate(),

@@ -1,0 +1,46 @@
+"""The failed oneshots that `apply` tries again without waiting for their restart delay.
+
+The operator may have repaired the cause, and the deployment would otherwise fail with the old
+error. The run counts as an automatic restart, so repeating `apply` cannot defeat `max_restarts`.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Backoff
+from lowsuper.core.master.conditions import awaits_dependencies
+from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.spec.backoff import max_restart_delay
+from lowsuper.core.spec.index import index_of
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.master.states import Daemons, MasterState, Names
+    from lowsuper.core.spec.model import MasterSpec
+
+MAX_SKIPPED_DELAY = 30 * SECOND  # a delay that can grow further may respect a rate limit
+
+
+def find_retries(
+    spec: MasterSpec, state: MasterState, names: Iterable[str], daemons: Daemons
+) -> Names:
+    """Return the oneshots with a short delay among these daemons and what holds them back."""
+    index = index_of(spec)
+    if index.oneshots.isdisjoint(state.failed_oneshots):
+        return ()
+    nodes = Availability(spec, state, daemons)
+    todo = [*names]
+    seen = set[str]()
+    for name in todo:  # grows; the failure behind an available dependency holds nothing back
+        required = index.cohort_of[name].requires if name in index.cohort_of else ()
+        missing = [node for node in required if node not in seen and not nodes.is_available(node)]
+        seen.update(required)
+        todo += index.expand(missing)
+    return tuple(
+        each.name
+        for each in index.select(index.oneshots.intersection(todo))
+        if isinstance(current := daemons.get(each.name), Backoff)
+        if not awaits_dependencies(current) and max_restart_delay(each) <= MAX_SKIPPED_DELAY
+    )
