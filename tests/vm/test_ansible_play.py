@@ -1,0 +1,91 @@
+"""Run the play of docs/server.rst with ansible-core, in a container with systemd."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import textwrap
+
+import pytest
+from container import Container
+from image import MissingError
+
+from tests.support.guides import DOCS
+from tests.support.masters import need
+
+pytestmark = pytest.mark.slow
+
+GUIDE = (DOCS / "server.rst").read_text(encoding="utf-8")
+CONFIG = "/etc/lowsuper/shop.ini"
+# Pipelining saves several processes for each task.
+ANSIBLE = (
+    "cd /root; HOME=/root LC_ALL=C.UTF-8 ANSIBLE_PIPELINING=1 ANSIBLE_GATHERING=explicit "
+    "ansible-playbook -i localhost, -c local -e ansible_python_interpreter=/usr/bin/python3"
+)
+APPLY = "Apply the configuration"
+RESTART = "Restart the daemon that reads the secrets"
+TEMPLATE = "Install the configuration"
+
+
+def read_block(language):
+    """Return the guide's first code block in a language."""
+    return textwrap.dedent(re.search(rf"code-block:: {language}\n\n((?:\n*    .*\n)+)", GUIDE)[1])
+
+
+@pytest.fixture
+def host():
+    need(shutil.which("ansible-playbook", path="/usr/bin"), "ansible-core")
+    try:
+        container = Container()
+    except MissingError as missing:
+        pytest.skip(f"needs: {missing}")
+    with contextlib.closing(container):
+        container.run("ip link set lo up; rm -r /etc/lowsuper")
+        container.write("/root/play.yml", read_block("yaml"))
+        yield container
+
+
+def play(host, template, token, options=""):
+    """Run the play; return the tasks that have changed something, and those that have failed."""
+    host.write("/root/shop.ini.j2", template)
+    output = host.run(f"{ANSIBLE} -e token={token} {options} play.yml", check=False, timeout=300)
+    print(output)  # noqa: T201
+    assert "PLAY RECAP" in output
+    assert "conditional check" not in output, "an error in the play hides that of the command"
+    results = re.findall(
+        r"^TASK \[(.*)\] \*+\n(?:.*\n)*?(ok|changed|fatal|skipping):", output, re.MULTILINE
+    )
+    return tuple([task for task, x in results if x == wanted] for wanted in ("changed", "fatal"))
+
+
+def read_token(host):
+    (worker,) = json.loads(host.run("lowsuper -n shop status --json worker"))["daemons"]
+    return host.run(f"grep -z ^TOKEN= /proc/{worker['pid']}/environ").strip("\0")
+
+
+def test_play(host):
+    # The guide's file, with a worker that fails if its secret is wrong.
+    good = read_block("ini").replace(
+        "= redis-cli -p 6400 sub", "= test $TOKEN != bad && exec redis-cli -p 6400 sub"
+    )
+    good += "envfile = /etc/lowsuper/shop.env\nmin_uptime = 1s\n"
+
+    assert play(host, good, "one")[1] == []
+    assert play(host, good, "one") == ([], [])
+    assert play(host, good + "nice = 1\n", "two", "--check")[1] == []
+
+    # The run ends between the new secret and the restart, which the next run makes up for.
+    assert play(host, good + "replicas = many\n", "two")[1] == [TEMPLATE]
+    assert host.run(f"cat {CONFIG}") == good
+    assert read_token(host) == "TOKEN=one"
+    good += "stop_timeout = 9s\n"  # restarts nothing, but is a change
+    assert play(host, good, "two") == ([TEMPLATE, APPLY, RESTART], [])
+    assert read_token(host) == "TOKEN=two"
+
+    assert play(host, good.replace("!= bad", "= bad"), "two")[1] == [APPLY]
+    assert play(host, good, "bad")[1] == [RESTART]
+    assert play(host, good, "bad")[1] == ["Require health"]
+    assert play(host, good, "three")[1] == []
+    assert read_token(host) == "TOKEN=three"
