@@ -36,7 +36,7 @@ struct row {
 static struct table open_table(int root_fd, const char *path)
 {
 	const int flags = O_RDONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC;
-	const struct sys_open_how how = { .flags = flags, .resolve = RESOLVE_IN_ROOT_ };
+	const struct sys_open_how how = { .flags = (uint64_t)flags, .resolve = RESOLVE_IN_ROOT_ };
 	struct table table = { .end = '\n' };
 	struct stat status;
 

@@ -28,6 +28,7 @@
 #include "common/settings.h"
 #include "common/setuser.h"
 #include "common/syscalls.h"
+#include "common/timespec.h"
 #include "extension/calls.h"
 #include "protocol/plan.h"
 
@@ -148,7 +149,8 @@ int lowsuper_exit_info(int pidfd, struct lowsuper_exit_info *info)
 	_Static_assert(sizeof raw == 64, "PIDFD_INFO_SIZE_VER0");
 
 	memset(info, 0, sizeof *info);
-	if (ioctl(pidfd, _IOWR(0xff, 11, raw), &raw))
+	/* The request does not fit into the int that musl's ioctl() takes. */
+	if (syscall(SYS_ioctl, pidfd, _IOWR(0xff, 11, raw), &raw))
 		return -errno;
 	if (raw.mask & 1u << 2)
 		info->cgroup_id = raw.cgroup_id;
@@ -265,9 +267,7 @@ int lowsuper_timerfd(int clock_id)
  */
 int lowsuper_timerfd_settime(int fd, int64_t at_ns, int wall)
 {
-	const struct itimerspec spec = {
-		.it_value = { .tv_sec = at_ns / 1000000000, .tv_nsec = at_ns % 1000000000 },
-	};
+	const struct itimerspec spec = { .it_value = to_timespec(at_ns) };
 
 	return result_of(timerfd_settime(
 		fd, TFD_TIMER_ABSTIME | (wall ? TFD_TIMER_CANCEL_ON_SET : 0), &spec, NULL));
@@ -409,7 +409,8 @@ int lowsuper_pivot_root(const char *new_root, const char *put_old)
 int lowsuper_mount(const char *source, const char *target, const char *type, uint64_t flags,
 		   const char *data)
 {
-	return result_of(mount(source, target, *type ? type : NULL, flags, *data ? data : NULL));
+	return result_of(mount(source, target, *type ? type : NULL, (unsigned long)flags,
+			       *data ? data : NULL));
 }
 
 /* See umount2(2). */

@@ -7,6 +7,7 @@
 #include <errno.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/param.h>
 #include <sys/prctl.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -14,6 +15,7 @@
 
 #include "common/subtree.h"
 #include "common/syscalls.h"
+#include "common/timespec.h"
 #include "init/init.h"
 
 #define KILL_WAIT_MS 3000		/* survivors of SIGKILL are stuck in the kernel */
@@ -177,7 +179,7 @@ static void supervise(struct container_state *state, int64_t until_ms)
 	for (;;) {
 		const int has_children = reap(state);
 		const int64_t left_ms = until_ms - now_ms();
-		const struct timespec left = { left_ms / 1000, left_ms % 1000 * 1000000 };
+		const struct timespec left = to_timespec(MIN(left_ms, INT32_MAX) * 1000000);
 
 		if (until_ms ? !has_children || left_ms <= 0 : !state->command)
 			return;

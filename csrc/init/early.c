@@ -107,7 +107,7 @@ static void apply_mount(const char *type, uint64_t flags)
 
 	syscall(SYS_mkdirat, AT_FDCWD, target, 0755);
 	if (!is_mounted(target))
-		mount(source, target, type, flags, next_string(target));
+		mount(source, target, type, (unsigned long)flags, next_string(target));
 }
 
 void prepare_dev(void)

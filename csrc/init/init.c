@@ -596,7 +596,7 @@ static int lock_memory(void)
 {
 	const uintptr_t used = (uintptr_t)__builtin_frame_address(0) - STACK_BYTES;
 
-	munmap((void *)((used & -(uintptr_t)4096) - STACK_UNMAP), STACK_UNMAP);
+	munmap((void *)((used & -(uintptr_t)getpagesize()) - STACK_UNMAP), STACK_UNMAP);
 	return mlockall(MCL_CURRENT);
 }
 

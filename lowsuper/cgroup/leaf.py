@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
 
 
-PAGE = 4096  # the most that one read of a cgroup file returns
+PAGE = 4096  # the smallest buffer that the kernel uses for a cgroup file
 MAX_LINE_LENGTH = 256  # in multi-line cgroup files
 MAX_DEPTH = 16  # nesting limit for cgroups that a daemon creates
 

@@ -15,7 +15,6 @@
 #include "helper/output/writer.h"
 
 #define PEEK_SIZE (1 << 17)
-#define UNUSABLE_BYTES 4096	/* the first page of a full pipe can be almost empty */
 
 static char *buffer;
 static int copy_fds[2], copy_capacity, null_fd, budget;
@@ -94,7 +93,8 @@ ssize_t fifo_peek(struct fifo *fifo, const char **bytes, int may_hold)
 		fifo_resize(fifo, MIN(4 * capacity, FIFO_SIZE_MAX), capacity);
 	if (whole)
 		return (ssize_t)whole;
-	if (size <= 0 || !may_hold || size > MIN(fifo->capacity, copy_capacity) - UNUSABLE_BYTES)
+	/* The first page of a full pipe can be almost empty. */
+	if (size <= 0 || !may_hold || size > MIN(fifo->capacity, copy_capacity) - getpagesize())
 		return size;
 	fifo->held_until = held_until && capacity == fifo->capacity ? held_until : boot_ns() + HOLD_NS;
 	return -1;

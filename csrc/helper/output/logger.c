@@ -26,6 +26,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "common/timespec.h"
 #include "helper/helper.h"
 #include "helper/output/stamp.h"
 #include "helper/output/stream.h"
@@ -38,7 +39,7 @@
 #define STREAMS_MAX 4096
 #define FDS_PER_STREAM 3
 #define OTHER_FDS 16
-#define PIPE_SIZE_MIN (1 << 14)
+#define PIPE_PAGES_MIN 4		/* a pipe of one page cannot hold back a partial line */
 #define EVENTS 64
 #define GATHER_US 2000
 #define FLUSH_PASSES 8			/* enough to empty the largest FIFO */
@@ -87,7 +88,7 @@ static void detach(const struct logger *logger, struct stream *stream)
 	if (stream->next_fd >= 0)
 		close(stream->next_fd);
 	if (stream->ring)
-		munmap(stream->ring, LOWSUPER_RING_HEAD + stream->config.ring_bytes);
+		munmap(stream->ring, LOWSUPER_RING_HEAD + (size_t)stream->config.ring_bytes);
 	stream->dir_fd = stream->next_fd = -1;
 	stream->ring = NULL;
 }
@@ -157,8 +158,7 @@ static void update_timer(struct logger *logger)
 	if (first == logger->armed)
 		return;
 	logger->armed = first;
-	spec.it_value.tv_sec = first / 1000000000;
-	spec.it_value.tv_nsec = first % 1000000000;
+	spec.it_value = to_timespec(first);
 	timerfd_settime(logger->timer_fd, TFD_TIMER_ABSTIME | TFD_TIMER_CANCEL_ON_SET, &spec, NULL);
 }
 
@@ -226,11 +226,11 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 	if (logger->is_detached)
 		continue_on_input(fds[0]);
 	if (!message->value)
-		fifo_resize(&stream->fifo, FIFO_SIZE_MAX / 4, PIPE_SIZE_MIN);
+		fifo_resize(&stream->fifo, FIFO_SIZE_MAX / 4, PIPE_PAGES_MIN * getpagesize());
 	else if (!fstat(fds[0], &status))
 		stream_set_mid_line(stream, !!(status.st_mode & S_ISVTX));
 	if (message->ring_bytes) {
-		void *mapping = mmap(NULL, LOWSUPER_RING_HEAD + message->ring_bytes,
+		void *mapping = mmap(NULL, LOWSUPER_RING_HEAD + (size_t)message->ring_bytes,
 				     PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
 
 		close(fds[1]);

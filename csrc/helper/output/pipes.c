@@ -1,12 +1,13 @@
 /* The share of the user's pipe buffer quota that the logger or the tee may use. */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <sys/param.h>
 #include <unistd.h>
 
 #include "helper/helper.h"
 
 #define PIPE_PAGES 16384		/* the kernel's default per-user quota */
-#define PAGE 4096
+#define BUDGET_MAX (1 << 29)		/* leaves room for sums in an int */
 
 int pipe_budget(void)
 {
@@ -21,5 +22,5 @@ int pipe_budget(void)
 		pages = pages * 10 + digits[i] - '0';
 	if (pages <= 0 || pages > PIPE_PAGES * 16)
 		pages = PIPE_PAGES; /* 0: there is no limit */
-	return (int)(pages * PAGE / 2);
+	return (int)MIN(pages * getpagesize() / 2, BUDGET_MAX);
 }

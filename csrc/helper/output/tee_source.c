@@ -4,7 +4,6 @@
 #include <fcntl.h>
 #include <string.h>
 #include <sys/epoll.h>
-#include <sys/mman.h>
 #include <unistd.h>
 
 #include "helper/output/tee_lines.h"
@@ -27,6 +26,14 @@ static void pause_stream(struct source *source, int stream)
 	epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, source->fds[stream], NULL);
 }
 
+/* Slots share pages that are larger than 4 KiB, so MADV_REMOVE would fail or erase a neighbor. */
+static void clear_slot(int slot)
+{
+	if (fallocate(self.memory_fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE,
+		      (off_t)((uint64_t)slot * SLOT_SIZE), (off_t)SLOT_SIZE))
+		memset(ring_at(slot), 0, LOWSUPER_RING_HEAD); /* the ring then counts as empty */
+}
+
 void free_if_done(int slot)
 {
 	struct source *source = &self.sources[slot];
@@ -40,7 +47,7 @@ void free_if_done(int slot)
 			self.outputs[i].partial_slot = -1;
 	}
 	if (self.control_fd >= 0) /* otherwise the slot is never reused */
-		madvise(source->ring, SLOT_SIZE, MADV_REMOVE);
+		clear_slot(slot);
 	source->is_used = self.is_muted[slot] = 0;
 	self.used--;
 	notify_master(LOWSUPER_TEE_FREE, slot, 0);
