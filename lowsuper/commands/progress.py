@@ -76,7 +76,7 @@ class ProgressLine:
         is_new = text != self._last_text and not (self._last_text and text.endswith(" more"))
         if self.is_terminal:
             line = f"waiting {now - self._started_at:.0f} s for {text}"
-            width = max(20, screen.width(2) - 1)
+            width = max(20, screen.size(2).columns - 1)
             line = line if len(line) <= width else f"{line[: width - 1]}~"
             screen.write(f"\r\x1b[K{line}", 2)
         elif is_new or now - self._last_printed_at >= REPEAT_INTERVAL:

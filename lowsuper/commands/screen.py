@@ -57,21 +57,30 @@ def wants_color(when: str, environ: Mapping[str, str] = os.environ) -> bool:
 
 
 def width(fd: int = 1) -> int:
-    """Return the terminal width in columns, or 0 if the descriptor is not a terminal."""
+    """Return the terminal width in columns, or 0 for a serial console or another kind of file."""
     try:
         return os.get_terminal_size(fd).columns
     except OSError:
         return 0
 
 
+def size(fd: int = 1) -> os.terminal_size:
+    """Return the size to draw for. A serial console reports none, and is taken as 80 x 24."""
+    try:
+        columns, lines = os.get_terminal_size(fd)
+    except OSError:  # the terminal has hung up
+        columns = lines = 0
+    return os.terminal_size((columns or 80, lines or 24))
+
+
 def fold(line: str, start: int, columns: int = 80) -> str:
     """Wrap the part of a line that begins at column `start`, with a hanging indent."""
-    size = max(1, columns - start)
+    room = max(1, columns - start)
     folded = line[:start]
     text = line[start:]
-    while len(text) > size:
-        end = text.rfind(" ", 0, size + 1)
-        end = size if end <= 0 else end
+    while len(text) > room:
+        end = text.rfind(" ", 0, room + 1)
+        end = room if end <= 0 else end
         folded += f"{text[:end]}\n{' ' * start}"
         text = text[end:].lstrip()
     return folded + text
