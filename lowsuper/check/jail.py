@@ -50,6 +50,11 @@ def check_jail(
     return problems if inner is None else problems + find_problems(inner)
 
 
+def find_inner_conditions(spec: MasterSpec, directory: str) -> StartConditions | None:
+    """Return the conditions of the jailed master, or None if its files are unknown."""
+    return _look_inside(spec, _look_outside(spec, FileTree(), directory))[0]
+
+
 def judge_replacement(
     before: MasterSpec,
     after: MasterSpec,

@@ -422,6 +422,12 @@ def create_wait_hook(subject: str, timeout: int, origin: ConfigOrigin) -> Hook:
     return Hook("as-root", _wait_for(subject, origin.value, timeout), origin)
 
 
+def waits_for_mountpoint(hook: Hook) -> bool:
+    """Return whether a hook is that of `wait-for-mountpoint`, in any spelling."""
+    script = _WAIT_SCRIPT % _TESTS["mountpoint"]
+    return isinstance(hook.action, Exec) and script in hook.action.command.argv
+
+
 def create_log_hook(phase: str, program: str, value: str, origin: ConfigOrigin) -> Hook:
     """Create a hook that runs chmod or chown on the log file.
 

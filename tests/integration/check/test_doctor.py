@@ -419,6 +419,21 @@ def test_file_that_needs_a_missing_feature_fails(tmp_path):
     assert doctor(file, prefix=refusing(EPERM, UNSHARE))[0] == 0
 
 
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    ("is_installed", "is_jailed"), [(False, False), (True, False), (False, True), (True, True)]
+)
+def test_wait_for_mountpoint_needs_its_program(tmp_path, is_installed, is_jailed):
+    need(os.geteuid() == 0 or not is_jailed, "root")
+    root = make_root(tmp_path / "root")
+    if is_installed:
+        (root / "bin/mountpoint").symlink_to("busybox")
+    place = f"--namespace={root}" if is_jailed else f"--env=PATH={root}/bin"
+    code, rows = doctor(place, "--wait-for-mountpoint=/proc", "--attach-daemon=true")
+    row = rows["program mountpoint"]
+    assert (code, row["needed"], row["state"] == "ok") == (not is_installed, True, is_installed)
+
+
 def test_invalid_file_is_reported_as_check_does(tmp_path):
     file = tmp_path / "test.ini"
     file.write_text("[uwsgi]\nattach-daemon2 = cmd=true,stop_timout=5s\n")
