@@ -132,6 +132,7 @@ reset_environment() {
   done
   export HOME="$home" TERM=dumb LANG=C.UTF-8
   export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+  export TEST_WERROR=1 # unlike the host's, this compiler's warnings are known
   export PIP_CERT="${PIP_CERT:-/etc/ssl/certs/ca-certificates.crt}"
 }
 

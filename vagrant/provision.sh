@@ -13,6 +13,7 @@
 #   quick [ARGUMENT...]  Run ruff, mypy and the tests in tests/unit, sim and property. These need
 #                        only the build tools, also if they are named as arguments of "test".
 #   setup                Install everything that "run" and "test" need, and run nothing.
+#   platforms            Like "setup", with the compilers and the emulator for test_platforms.py.
 #   install              Install into /opt/lowsuper, with /usr/local/bin/lowsuper,
 #                        /sbin/lowsuper-init, the manual pages and the unit lowsuper@.service.
 #                        Root's running masters are upgraded. The checkout is not needed afterwards.
@@ -44,6 +45,8 @@
 #   TEST_CONSTRAINTS     The versions of the Python packages for tests on this host. Default:
 #                        tests/constraints.txt. /dev/null allows the newest.
 #   TEST_SKIP_LINTERS    If not empty, "test" on this host leaves out ruff, mypy and shellcheck.
+#   TEST_WERROR          If not empty, a warning of the compiler fails the build for the tests. CI
+#                        and the temporary Debian root set it.
 
 # shellcheck disable=SC2034,SC2154
 set -eu
@@ -73,7 +76,7 @@ clean_up() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
-run | test | unit | quick | setup | install | box) ;;
+run | test | unit | quick | setup | platforms | install | box) ;;
 uninstall) [ $# -eq 0 ] || die 'uninstall takes no arguments' ;;
 examples)
   # shellcheck disable=SC2086
@@ -143,6 +146,7 @@ quick)
   run_quick_tests -m 'not slow' "$@"
   ;;
 setup) set_up_tests ;;
+platforms) set_up_platform_tests ;;
 install) install_lowsuper ;;
 uninstall) uninstall_lowsuper ;;
 examples)

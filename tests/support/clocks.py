@@ -12,6 +12,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.masters import find_program
+from tests.support.spawning import WERROR
 from tests.support.virtual_network import NodeNamespace
 
 SOURCE = Path(__file__).with_name("dayclock.c")
@@ -33,7 +34,7 @@ class ClockedNamespace(NodeNamespace):
         """
         self._directory = directory
         library = str(directory / Path(LIBRARY).name)
-        flags = ("-shared", "-fPIC", "-Wall", "-Werror", f'-DAHEAD="{AHEAD}"', "-o", library)
+        flags = ("-shared", "-fPIC", "-Wall", *WERROR, f'-DAHEAD="{AHEAD}"', "-o", library)
         subprocess.run([find_program("cc"), *flags, str(SOURCE)], check=True)
         (directory / "ld.so.preload").write_text(f"{LIBRARY}\n")
         ahead = directory / Path(AHEAD).name

@@ -24,6 +24,7 @@ DEADLINE_MS = 20_000
 
 SOURCES = Path(__file__).parents[2] / "csrc"
 WARNINGS = ("-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Wvla", "-Wmissing-prototypes")
+WERROR = ("-Werror",) if os.environ.get("TEST_WERROR") else ()  # see provision.sh
 NULL = FdSource(0, path=b"/dev/null")
 ALL_SIGNALS = 2**64 - 1
 
@@ -207,9 +208,9 @@ def find_object(directory: Path, source: Path) -> Path:
 
 
 def compile_objects(directory: Path) -> None:
-    """Compile every C file for glibc. A warning is an error."""
+    """Compile every C file for glibc."""
     compiler = shutil.which("cc") or "gcc"
-    flags = ("-std=gnu11", "-D_FILE_OFFSET_BITS=64", "-Os", *WARNINGS, "-Werror")
+    flags = ("-std=gnu11", "-D_FILE_OFFSET_BITS=64", "-Os", *WARNINGS, *WERROR)
     includes = (f"-I{SOURCES}", "-isystem", sysconfig.get_path("include"))
     for source in SOURCES.rglob("*.c"):
         target = find_object(directory, source)

@@ -53,13 +53,15 @@ digest_inputs() {
 }
 
 # install_editable run|test: install the checkout into $venv unless it is up to date there.
-# The dependencies of "test" include those of "run".
+# The dependencies of "test" include those of "run", and a strict build serves as any other.
 install_editable() {
+  kind=$1
+  [ "$1" = run ] || [ -z "${TEST_WERROR:-}" ] || kind=strict
   stamp=$venv/lowsuper-stamp
   digest=$(digest_inputs)
   if [ -e "$stamp" ] && [ -e "$root/lowsuper/lowsuper-init" ]; then
-    case $1,$(cat "$stamp") in
-    "$1,$1 $digest" | "run,test $digest") return ;;
+    case $kind,$(cat "$stamp") in
+    "$kind,$kind $digest" | "run,test $digest" | *",strict $digest") return ;;
     esac
   fi
   for directory in "$root/lowsuper" "$venv"; do
@@ -67,20 +69,20 @@ install_editable() {
       die "cannot write to $directory; run this as its owner, or in a clone of your own"
   done
   # A test run installs its own packages, in the background.
-  [ "$1" = test ] || require_build_tools
+  if [ "$1" = test ]; then check_build_tools ''; else require_build_tools; fi
   create_venv "$venv"
   rm -f "$stamp"
   if [ "$1" = test ]; then
     requirement="${root}[test]"
-    warnings_are_errors=ON
     installer=pip_install_pinned
   else
     requirement="${root}[legion,timers]"
-    warnings_are_errors=OFF
     installer=pip_install
   fi
+  warnings_are_errors=OFF
+  [ "$kind" != strict ] || warnings_are_errors=ON
   run_step "installing lowsuper into $venv" "$pip_advice" \
     "$installer" "$venv" "--config-settings=cmake.define.LOWSUPER_WERROR=$warnings_are_errors" \
     --compile --editable "$requirement"
-  printf '%s %s\n' "$1" "$digest" >"$stamp"
+  printf '%s %s\n' "$kind" "$digest" >"$stamp"
 }

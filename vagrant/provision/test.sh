@@ -9,6 +9,10 @@ quick_tiers='tests/unit tests/sim tests/property' # these only compute
 slow_tiers='tests/integration tests/root tests/vm'
 guest_test=tests/vm/test_server_guide.py
 
+runs_slow_tests() {
+  [ -z "$marks" ]
+}
+
 # Say what this run leaves out, before anything is installed. Exit unless skips are allowed.
 announce_omissions() {
   omissions=$(list_omissions)
@@ -70,13 +74,13 @@ in_background() {
 
 # shellcheck disable=SC2046,SC2086
 install_test_programs() {
-  [ -z "$marks" ] || slow_test_packages=
+  runs_slow_tests || slow_test_packages=
   install_packages $example_packages $test_packages $slow_test_packages
   [ "${LOWSUPER_TIER:-}" != vm ] || install_packages $(list_arm_packages armhf)
-  [ -n "$marks" ] || unpack_kernel "$venv/vm" $vm_kernels
+  if runs_slow_tests; then unpack_kernel "$venv/vm" $vm_kernels; fi
   unpack_sshd
   unpack_rsyslog
-  [ -n "$marks" ] || unpack_prometheus
+  if runs_slow_tests; then unpack_prometheus; fi
 }
 
 # Elsewhere, fail without a message, because the run goes on.
@@ -107,7 +111,7 @@ install_test_environment() {
 
 # Download what the appliance builder would otherwise download during a test.
 unpack_appliance_packages() {
-  [ -z "$marks" ] && [ -e "$venv/vm" ] || return 0
+  runs_slow_tests && [ -e "$venv/vm" ] || return 0
   architecture=amd64
   [ "${LOWSUPER_TIER:-}" != vm ] || architecture=arm64
   "$venv/bin/python" "$root/vagrant/appliance/target.py" "$architecture" ||
@@ -120,6 +124,13 @@ set_up_tests() {
   install_test_environment
   install_test_programs
   unpack_appliance_packages
+}
+
+# gcc-multilib would also compile for i386, but conflicts with every cross compiler.
+# shellcheck disable=SC2046
+set_up_platform_tests() {
+  set_up_tests
+  install_packages $(list_arm_packages armhf) gcc-i686-linux-gnu libc6-dev-i386-cross
 }
 
 set_up_quick_tests() {
@@ -237,7 +248,7 @@ check_python() {
   inform 'running ruff and mypy'
   "$venv/bin/python" -m ruff check . || die 'ruff found problems'
   "$venv/bin/python" -m ruff format --check . || die 'run "ruff format ."'
-  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py || die 'mypy found type errors'
+  "$venv/bin/python" -m mypy || die 'mypy found type errors'
 }
 
 # Only a restricted host can lack shellcheck.
@@ -279,7 +290,7 @@ set_up_and_lint() {
 # An emulated Debian would miss its deadlines among the many workers of the slow tiers, so this test
 # runs beside the quick ones. It is marked slow.
 run_guest_test() {
-  [ -z "$marks" ] && [ -n "$slow_tiers" ] || return 0
+  runs_slow_tests && [ -n "$slow_tiers" ] || return 0
   run_pytest --quiet -rfE --skip-list="$skipped" "$guest_test"
 }
 

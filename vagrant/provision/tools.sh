@@ -3,6 +3,7 @@
 
 venv_package=
 os_release=/etc/os-release
+system_compiler=/usr/bin/cc
 
 # identify_python PYTHON: print the version and the resolved path of an interpreter.
 identify_python() {
@@ -96,10 +97,14 @@ can_link() {
     "$@" ${CPPFLAGS:-} ${CFLAGS:-} ${LDFLAGS:-} -x c -o /dev/null - 2>/dev/null
 }
 
+print_compiler() {
+  printf '%s\n' "${CC:-$(command -v cc || echo gcc)}"
+}
+
 # Print the first thing that the installation of lowsuper lacks.
 # shellcheck disable=SC2086
 find_missing_tool() {
-  compiler=${CC:-$(command -v cc || echo gcc)}
+  compiler=$(print_compiler)
   if [ -n "$wheels" ]; then
     is_complete_python "$python" || echo "the module ensurepip of $python"
   elif ! can_link stdio.h $compiler; then
@@ -145,10 +150,23 @@ print_install_command() {
   for line; do printf '\n  %s%s' "$line" "$extra"; done
 }
 
+# reject_foreign_compiler MISSING: exit if only this compiler lacks something. One with its own
+# sysroot, such as conda's, does not see the system's packages, so installing them would not help.
+reject_foreign_compiler() {
+  compiler=$(print_compiler)
+  path=$(command -v "${compiler%% *}") || return 0
+  [ "$(readlink -f "$path")" != "$(readlink -f "$system_compiler")" ] || return 0
+  if [ -z "$(CC=$system_compiler && find_missing_tool)" ]; then
+    die "the compiler $path cannot find $1; run this again with CC=$system_compiler"
+  fi
+  inform "the compiler is $path; if it ignores the system's packages, set CC=$system_compiler"
+}
+
 # check_build_tools PROGRAM: exit if a build tool or the program is missing. PROGRAM may be empty;
 # otherwise it is also the name of its package.
 check_build_tools() {
   missing=$(find_missing_tool)
+  [ -z "$missing" ] || reject_foreign_compiler "$missing"
   extra=
   [ -z "$1" ] || command -v "$1" >/dev/null || extra=$1
   [ -z "$missing$extra" ] ||

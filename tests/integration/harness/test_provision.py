@@ -71,6 +71,30 @@ def test_missing_build_tools_are_named_in_one_command(provision, tmp_path, manag
     assert {"gcc", package} <= set(command)
 
 
+@pytest.mark.parametrize("has_packages", [True, False])
+def test_compiler_with_its_own_sysroot_is_named(provision, tmp_path, has_packages):
+    lacks_libcap = "! grep -q capability"
+    write_script(tmp_path / "bin/cc", lacks_libcap)
+    write_script(tmp_path / "system-cc", "" if has_packages else lacks_libcap)
+    result = provision("system_compiler=./system-cc; require_python; require_build_tools")
+    assert result.returncode == 1
+    assert {f"{tmp_path}/bin/cc", "CC=./system-cc"} <= set(result.stderr.replace(";", "").split())
+    assert ("libcap-dev" in result.stderr) != has_packages
+
+
+def test_warnings_are_errors_only_on_request(provision, tmp_path):
+    write_script(tmp_path / "lowsuper/lowsuper-init", "")
+    result = provision(f"""
+        for name in check_build_tools create_venv digest_inputs; do eval "$name() {{ :; }}"; done
+        run_step() {{ echo "$*" | grep -o 'WERROR=[A-Z]*'; }}
+        PATH={os.defpath} root=. venv=.
+        install_editable test
+        (TEST_WERROR=1; install_editable test; install_editable test)
+        install_editable test; install_editable run
+    """)
+    assert result.stdout.split() == ["WERROR=OFF", "WERROR=ON"], result.stderr
+
+
 @pytest.mark.parametrize(
     ("name", "like", "version", "repository"),
     [
