@@ -293,7 +293,7 @@ def test_logs_follow_until_the_end(fake, shell):
     assert done.returncode == 124
     with shell.terminal("logs", "-f", "web") as session:
         text = session.wait_text("d\n")
-    assert text.startswith("a\\x1b[2J\nb\nc\nd\n")
+    assert text.startswith("a\nb\nc\nd\n")
 
 
 def test_events_are_one_object_a_line(fake, shell):

@@ -51,6 +51,11 @@ def test_progress_bar_shows_its_last_state(stamp, back):
     assert excerpt([stamp + bar, "done\r"]) == [f"{stamp}row 999", "done"]
 
 
+@pytest.mark.parametrize("codes", ["\x1b[K", "\x1b[0K", "\x1b[2K\x1b[?25h", "\x1b[0m"])
+def test_erased_line_shows_its_last_text(codes):
+    assert excerpt([f"first\rlast\x1b[1G{codes}"]) == ["last"]
+
+
 @pytest.mark.parametrize("char", ["x", "€", "\udcff"])
 def test_excerpt_is_bounded_in_bytes(char):
     shown = excerpt([*[char * 400] * 30, "ERROR", f"begin{char * 10**6}end"])
