@@ -1,4 +1,4 @@
-// The file that lets an unchanged Node.js server use lowsuper's sockets. See "lowsuper example pm2".
+// A file that lets an unchanged Node.js server use lowsuper's sockets. See "lowsuper example pm2".
 //
 //   node --require ./node-preload.cjs server.js
 //
@@ -9,7 +9,7 @@
 //   DRAIN_SECONDS (an environment variable; default: 5).
 //
 // Limits:
-// - An application that uses the cluster module loses its open requests at a stop. Let it run as one
+// - An application that uses the cluster module loses its open requests at a stop. Run it as one
 //   process, and set "replicas" instead.
 // - An application that first tests whether its port is free uses up the socket, and then finds the
 //   port taken. Turn that test off.

@@ -84,8 +84,18 @@ prepare_node() {
 const http = require("http");
 const server = http.createServer((request, response) => response.end("Node answers\n"));
 server.listen({ fd: 3 }, () => console.log("listening"));
-process.on("SIGTERM", () => server.close(() => process.exit()));
+process.on("SIGTERM", () => {
+  server.prependListener("request", (_, response) => response.setHeader("Connection", "close"));
+  require("net").Server.prototype.close.call(server, () => process.exit());
+  setTimeout(() => server.closeIdleConnections(), 5000);
+});
 JAVASCRIPT
+}
+
+# pm2: the same server, and the file that the example preloads.
+prepare_pm2() {
+  prepare_node
+  [ -e /srv/site/node-preload.cjs ] || cp "$examples/node-preload.cjs" /srv/site/
 }
 
 # Sidekiq: an application without Rails. Queue a job with:
@@ -193,6 +203,7 @@ for name; do
   cron) prepare_cron ;;
   gunicorn) prepare_gunicorn ;;
   node) prepare_node ;;
+  pm2) prepare_pm2 ;;
   sidekiq) prepare_sidekiq ;;
   esac
 done
