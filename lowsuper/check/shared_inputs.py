@@ -6,13 +6,14 @@ appear only at the next boot.
 
 from __future__ import annotations
 
+import grp
 import os
 from contextlib import suppress
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux import replacers, writers
+from lowsuper.linux import passwd, replacers, writers
 from lowsuper.process.envfile import has_privileged_command
 from lowsuper.process.user import resolve_uid
 
@@ -23,12 +24,8 @@ if TYPE_CHECKING:
     from lowsuper.config.read.requests import InputFile
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-_ADVICE = (
-    "move the file to a directory that only the owner of the configuration can modify, or give it "
-    "to a daemon with envfile or credential"
-)
+_ADVICE = "move it to a directory that only the owner of the configuration can modify"
 _NEW_FILE = "any new file"  # of a directory whose listing is an input
-_GROUP_NAMES = {replacers.EVERYONE: "any user", replacers.ACL: "a user in its ACL"}
 
 
 def find_shared_inputs(spec: MasterSpec, inputs: Iterable[InputFile]) -> list[ConfigProblem]:
@@ -71,10 +68,20 @@ def _name_stranger(lookup: replacers.Lookup, trusted: writers.Writers) -> str:
         return ""
     if users := [uid for uid in lookup.users if not trusted.has_user(uid)]:
         return f"uid {min(users)}"
-    # Root's group normally has no other member.
-    if lookup.group is None or lookup.group == 0 or trusted.has_group(lookup.group):
-        return ""
-    return _GROUP_NAMES.get(lookup.group, f"any member of gid {lookup.group}")
+    groups = [x for x in lookup.groups if not (trusted.has_group(x) or _is_private(x, trusted))]
+    if replacers.EVERYONE in groups:
+        return "any user"
+    return f"any member of gid {min(groups)}" if groups else ""
+
+
+def _is_private(gid: int, trusted: writers.Writers) -> bool:
+    """Return whether a group belongs to one trusted user, such as root, and has no other member."""
+    with suppress(KeyError):
+        group = grp.getgrgid(gid)
+        user = passwd.find_user(group.gr_name)
+        is_own = user is not None and user.pw_gid == gid and user.pw_uid in trusted.users
+        return is_own and {*group.gr_mem} <= {group.gr_name}
+    return False
 
 
 def _find_uid(daemon: DaemonSpec) -> int:

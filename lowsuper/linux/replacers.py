@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
 from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.record import Record
@@ -18,9 +19,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-# These stand in for a group.
-EVERYONE = -1
-ACL = -2
+EVERYONE = -1  # in place of a group
+# See acl(5) and linux/posix_acl_xattr.h.
+_ACL_HEADER_SIZE = 4
+_ACL_USER = 2
+_ACL_OWNING_GROUP = 4
+_ACL_GROUP = 8
 
 
 class Lookup(Record):
@@ -28,7 +32,7 @@ class Lookup(Record):
 
     directory: str
     users: frozenset[int]
-    group: int | None
+    groups: frozenset[int]
     link_creator: int | None = None  # the owner of a symbolic link, if that user can have made it
     is_read_only: bool = False  # at least through this mount
 
@@ -78,16 +82,16 @@ def _open_entry(dir_fd: int, name: str) -> int:
 
 def _describe(dir_fd: int, entry: os.stat_result | None, trusted: Collection[int]) -> Lookup:
     directory = os.fstat(dir_fd)
-    users = {directory.st_uid}
-    group = _find_group(dir_fd, directory, trusted)
+    users, groups = _list_writers(dir_fd, directory, trusted)
     creator = None
     if entry is not None:
-        if stat.S_ISLNK(entry.st_mode) and (group is not None or entry.st_uid in users):
+        if stat.S_ISLNK(entry.st_mode) and (groups or entry.st_uid in users):
             creator = entry.st_uid
-        if group is not None and directory.st_mode & stat.S_ISVTX:
-            users.add(entry.st_uid)
-            group = None
-    return Lookup(describe_fd(dir_fd), frozenset(users), group, creator, _is_read_only(dir_fd))
+        if directory.st_mode & stat.S_ISVTX and (groups or len(users) > 1):
+            users = {directory.st_uid, entry.st_uid}
+            groups = set()
+    path = describe_fd(dir_fd)
+    return Lookup(path, frozenset(users), frozenset(groups), creator, _is_read_only(dir_fd))
 
 
 def _is_read_only(fd: int) -> bool:
@@ -96,13 +100,23 @@ def _is_read_only(fd: int) -> bool:
     return False
 
 
-def _find_group(fd: int, status: os.stat_result, trusted: Collection[int]) -> int | None:
-    """Return the group that can write to a directory besides its owner, if there is one."""
+def _list_writers(
+    fd: int, status: os.stat_result, trusted: Collection[int]
+) -> tuple[set[int], set[int]]:
+    """Return the users and the groups that can write to a directory."""
+    users = {status.st_uid}
     if not all(has_other_writers(fd, status, uid) for uid in (0, *trusted)):
-        return None
+        return users, set()
     if status.st_mode & stat.S_IWOTH:
-        return EVERYONE
-    with suppress(OSError):
-        os.getxattr(f"/proc/self/fd/{fd}", "system.posix_acl_access")
-        return ACL  # the group's bits are then its mask; see acl(5)
-    return status.st_gid
+        return users, {EVERYONE}
+    try:
+        acl = os.getxattr(f"/proc/self/fd/{fd}", "system.posix_acl_access")
+    except OSError:
+        return users, {status.st_gid}
+    groups = set()
+    for tag, permissions, number in struct.iter_unpack("<HHI", acl[_ACL_HEADER_SIZE:]):
+        if permissions & os.W_OK and tag == _ACL_USER:
+            users.add(number)
+        elif permissions & os.W_OK and tag in (_ACL_GROUP, _ACL_OWNING_GROUP):
+            groups.add(number if tag == _ACL_GROUP else status.st_gid)
+    return users, groups

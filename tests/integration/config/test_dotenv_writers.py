@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import struct
 
 import pytest
 
@@ -193,6 +194,38 @@ def test_link_that_its_owner_cannot_have_made_is_accepted(foreign):
     (foreign / ".env").symlink_to("secrets")
     os.lchown(foreign / ".env", NOBODY.pw_uid, 0)  # as from an archive
     assert find_refusal(foreign) == ""
+
+
+def allow(directory, uid, permissions):
+    """Do what `setfacl -m u:UID:PERMISSIONS,g::r-x,m::rwx` does."""
+    entries = ((1, 7, 0), (2, permissions, uid), (4, 5, 0), (16, 7, 0), (32, 5, 0))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *each) for each in entries)
+    os.setxattr(directory, "system.posix_acl_access", acl)
+
+
+@pytest.mark.parametrize("has_access", [True, False], ids=["acl", "withdrawn"])
+def test_second_deploying_user_may_switch_the_release(foreign, has_access):
+    (foreign / "release").mkdir()
+    create(foreign / "release/.env", "A=1", OTHER, OTHER)
+    os.chown(foreign / "release", OTHER, OTHER)
+    (foreign / "current").symlink_to("release")
+    os.lchown(foreign / "current", NOBODY.pw_uid, 0)
+    if has_access:
+        allow(foreign, NOBODY.pw_uid, 7)
+    else:
+        foreign.chmod(0o775)
+    assert find_refusal(foreign / "current", access=(OTHER, OTHER)) == ""
+
+
+@pytest.mark.parametrize("permissions", [5, 7])
+def test_acl_counts_only_if_it_allows_writing(foreign, shared, permissions):
+    create(foreign / "secrets", "A=1")
+    (shared / ".env").symlink_to(foreign / "secrets")
+    allow(shared, NOBODY.pw_uid, permissions)
+    arguments = deploy(foreign, f"dotenv = {shared}/.env")
+    assert bool(list_warnings(arguments, shared)) == (permissions == 7)
+    os.lchown(shared / ".env", NOBODY.pw_uid, 0)
+    assert bool(find_refusal(foreign, f"{shared}/.env", (OTHER, OTHER))) == (permissions == 7)
 
 
 def test_pipe_of_the_caller_is_accepted(foreign):
