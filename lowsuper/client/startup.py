@@ -489,6 +489,8 @@ def _start_error(
     outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
     lines = reasons.lines if reasons.failed_step in (None, "pre_start") else []  # else nothing ran
     answer = {**vars(dependent or daemon), "outlook": outlook, "lines": lines}
+    if lines and reasons.advice:
+        suffix += f"; {reasons.advice}"
     answer |= {"failed": daemon.name, "failed_step": reasons.failed_step}
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
 

@@ -256,6 +256,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         ("restarts", str(reasons.restarts)),
         ("last exit", last),
         ("failure", reasons.failure or ""),
+        ("advice", reasons.advice or ""),
         ("watch", loop if has_watch_loop(reasons, now) else ""),
         ("next try", next_try),
         ("decision", reasons.decision),

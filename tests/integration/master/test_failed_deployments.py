@@ -120,3 +120,18 @@ def test_stop_does_not_warn_if_the_old_process_has_the_settings_of_the_file(mast
     assert run(masters, "restart", "web")[0] == 1
     with connect(masters) as client:
         assert "warnings" not in client.request("stop", names=["web"])
+
+
+@pytest.mark.slow
+def test_program_that_binds_the_port_of_listen_gets_advice_until_it_is_repaired(masters):
+    port = free_port()
+    install(masters, f"echo 'address already in use :::{port}'; exit 1")
+    web = f"[daemon:web]\ncommand = sh app.sh\nready = log:listening\nbackoff = 1h\n{QUICK}"
+    masters.start(f"{EDITION}{web}listen = 127.0.0.1:{port}\nstart = manual\n")
+    for subcommand in ("start", "why"):
+        assert "example pm2" in run(masters, subcommand, "web")[1]
+    install(masters, "echo listening; exec sleep 1000")
+    assert run(masters, "start", "web")[0] == 0
+    assert "example pm2" not in run(masters, "why", "web")[1]
+    assert run(masters, "stop", "web")[0] == 0
+    assert "example pm2" not in run(masters, "why", "web")[1]

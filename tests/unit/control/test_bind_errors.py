@@ -1,0 +1,47 @@
+"""The advice for a program that binds the port of its own `listen` key."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.control.bind_errors import explain_own_bind
+from tests.support.config_world import load_text
+
+
+def advise(port, *lines):
+    spec = load_text(f"[lowsuper]\n[daemon:web]\ncommand = web\nlisten = 127.0.0.1:{port}\n")
+    return explain_own_bind(spec.daemons[0], lines)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "Error: listen EADDRINUSE: address already in use :::3000",
+        "Error: listen EADDRINUSE: address already in use 127.0.0.1:\x1b[33m3000\x1b[0m",
+        "2026/01/02 10:22:53 listen tcp :3000: bind: address already in use",
+        "error while attempting to bind on address ('127.0.0.1', 3000): address already in use",
+        'Address already in use - bind(2) for "0.0.0.0" port 3000 (Errno::EADDRINUSE)',
+        "bind() to 0.0.0.0:3000 failed (98: Address in use)",
+        "Port 3000 is already in use.",
+    ],
+)
+def test_only_an_error_that_names_the_port_gets_advice(line):
+    advice = advise(3000, line, "  code: 'EADDRINUSE',")
+    assert "example node" in advice
+    assert "example pm2" in advice
+    assert not advise(300, line)
+    assert not advise(30000, line)
+
+
+@pytest.mark.parametrize(
+    ("port", "lines"),
+    [
+        (98, ["OSError: [Errno 98] Address already in use"]),
+        (22, ["2026-01-02T10:22:53.000Z Address already in use"]),
+        (80, ["main.go:80: listen tcp :9464: bind: address already in use"]),
+        (80, ["listening on :80", "Address already in use"]),
+        (80, ["Port 80 is in use", "Port 9464 is in use"]),
+    ],
+)
+def test_other_numbers_and_errors_get_none(port, lines):
+    assert not advise(port, *lines)
