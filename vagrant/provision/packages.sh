@@ -58,7 +58,8 @@ list_example_packages() {
   nginx) echo nginx ;;
   gunicorn) echo gunicorn nginx ;;
   address) echo nginx iproute2 iputils-arping ;;
-  node) echo nodejs ;;
+  node | pm2) echo nodejs ;;
+  worker) inform 'the example worker needs PHP and a Laravel application in /srv/app/current' ;;
   mongodb) inform 'Debian does not package MongoDB: install mongod separately' ;;
   esac
 }
