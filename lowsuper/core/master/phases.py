@@ -326,14 +326,33 @@ def _on_request(
     match request:
         case ReloadRequest(reason=reason, forced=forced):
             return _reload(spec, state, reason, forced, daemons, now)
-        case ShutdownRequest(reason=reason, forced=True):
-            return force_shutdown(spec, state, reason, daemons, now)
-        case ShutdownRequest(reason=reason):
-            return shut_down(spec, state, reason, daemons, now)
+        case ShutdownRequest():
+            return _on_shutdown_request(spec, state, request, daemons, now)
         case RequestIgnored():
             return state, (Log(request),)
         case _:
             return state, (request,)
+
+
+def _on_shutdown_request(
+    spec: MasterSpec, state: MasterState, request: ShutdownRequest, daemons: Daemons, now: Ns
+) -> Result:
+    """Begin or escalate a shutdown.
+
+    A container's engine sends SIGTERM after its preStop hook, even if the hook has asked for a
+    shutdown. That is no second request, and the engine's SIGKILL limits the wait. Anywhere else,
+    a script may rely on one SIGTERM to end a shutdown that hangs.
+    """
+    if state.expects_term and request.is_sigterm:
+        cause = "the master is already shutting down; another signal kills the daemons"
+        return state.replace(expects_term=False), (Log(RequestIgnored(request.reason, cause)),)
+    if request.forced:
+        return force_shutdown(spec, state.replace(expects_term=False), request.reason, daemons, now)
+    # Before any request, only the entry point of a container knows that it must stop smart daemons.
+    ends_container = state.smart_fate == STOP and spec.jail is None
+    is_first_command = request.is_command and not state.stop_requested
+    state = state.replace(expects_term=ends_container and is_first_command)
+    return shut_down(spec, state, request.reason, daemons, now)
 
 
 def _on_control_command(
