@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.process.plan import UserIdentity
 
-_READ_ONLY_ADVICE = "set state-dir and runtime-dir to writable directories"
+_READ_ONLY_ADVICE = (
+    "mount a tmpfs there, or set state-dir and runtime-dir to writable directories; in a "
+    "container, use LOWSUPER_STATE_DIR and LOWSUPER_RUNTIME_DIR, which clients also read"
+)
 _PRIVATE_ADVICE = "use a directory that only root and the master's user can modify"
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
-from errno import EACCES, EAGAIN, EDQUOT, EIO, ENOSPC
+from errno import EACCES, EAGAIN, EDQUOT, EIO, ENOSPC, EROFS
 from time import monotonic, sleep
 from zlib import crc32
 
@@ -27,6 +27,7 @@ from lowsuper.control.discovery import (
     NO_SOCKET,
     PARENT_VARIABLE,
     POLL_INTERVAL,
+    RUNTIME_DIR_VARIABLE,
     escape,
     find_unresolved_path,
     is_last_resort,
@@ -307,9 +308,10 @@ class InstanceLock:
 
 def _already_running(subject: str, pid: int) -> AlreadyRunningError:
     holder = f"with pid {pid}" if pid else "in another pid namespace"
+    advice = "" if pid else f"; each container needs its own {RUNTIME_DIR_VARIABLE}"
     return AlreadyRunningError(
         f"{subject} is already in use by another master {holder}; stop that master first (see "
-        "lowsuper status), or choose a different name with instance = NAME",
+        f"lowsuper status), or choose a different name with instance = NAME{advice}",
         pid,
     )
 
@@ -374,12 +376,15 @@ def lock_instance(
         spec.name, file, has_explicit_name=has_explicit_name, unresolved_path=unresolved_path
     )
     problem = ""
+    mount_advice = ""
     for directory in list_directories(environ, spec.runtime_dir):
         try:
             lock.acquire(directory, lambda: list_searched(environ, spec.runtime_dir))
         except (OSError, safepath.UntrustedPathError) as error:
             text = error.strerror if isinstance(error, OSError) else str(error)
             problem = problem or f"{directory}: {text}"
+            if isinstance(error, OSError) and error.errno == EROFS:
+                mount_advice = f"mount a tmpfs on {os.path.dirname(directory)}, or "
             lock.close()
             lock.directory = ""
         except AlreadyRunningError:
@@ -387,7 +392,9 @@ def lock_instance(
             raise
         else:
             return lock
-    lock.problem = f"no control socket: {problem}; set runtime-dir to another directory"
+    # Unlike the option, the variable also reaches clients, such as a container's health check.
+    setting = "runtime-dir" if spec.runtime_dir else RUNTIME_DIR_VARIABLE
+    lock.problem = f"no control socket: {problem}; {mount_advice}set {setting} to another directory"
     return lock
 
 
