@@ -133,7 +133,9 @@ class HookRunner:
 
     def _on_command_result(self, name: str, result: CommandResult) -> None:
         if (failure := result.failure) is not None:
-            event = StartFailed(name, failure.step, failure.errno, failure.subject, None)
+            event = StartFailed(
+                name, failure.step, failure.errno, failure.subject, None, failure.advice
+            )
             self._context.log_event(event)
         if result.is_detached:
             self._log("left background processes running; they are not supervised")

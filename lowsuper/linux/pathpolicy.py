@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import EINVAL, ENOENT
+from stat import S_IFIFO, S_IFMT, S_IFSOCK
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import close_all, closing_fd
@@ -61,6 +62,7 @@ _LACKS = {
 }
 LEADS_OUT = "a link leads out of {path}, which root in a container can modify"
 LEADS_OUT_ADVICE = "remove the link, or specify its target"
+STREAM_ADVICE = "leads to a stream, not a file; use log = stdout or log_stderr = stderr"
 _SHARED = "in a directory that other users can modify"
 _REFUSALS = {
     lib.LOWSUPER_REFUSED_LINK: f"{{path}} is a symbolic link owned by {{user}}{_LINK_REMEDY}",
@@ -282,8 +284,20 @@ def change_directory(path: str, use: PathUse) -> None:
 
 def wrap(call: str, path: str, error: OSError) -> KernelError:
     """Return the error to report for a failed operation on `path`, keeping any explanation."""
+    if call == "log" and is_linked_to_stream(path, error.errno or 0):
+        return KernelError(call, 0, path, STREAM_ADVICE)
     advice = error.strerror if isinstance(error, PathRefusedError) else getattr(error, "advice", "")
     return KernelError(call, error.errno or 0, path, advice or "")
+
+
+def is_linked_to_stream(path: str, errno: int) -> bool:
+    """Return whether a log only seemed to be missing, because it leads to a nameless pipe.
+
+    Many images link their logs to /dev/stdout, which is a pipe or a socket in a container.
+    """
+    with suppress(OSError):
+        return errno == ENOENT and S_IFMT(os.stat(path).st_mode) in (S_IFIFO, S_IFSOCK)
+    return False
 
 
 def describe_refusal(record: bytes) -> str:

@@ -544,7 +544,10 @@ def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
     if source.path or source.fd == LOG_FD:
         path = source.path or plan.log
         assert path is not None
-        fd = pathpolicy.open_log(os.fsdecode(path), "log", uid)
+        try:
+            fd = pathpolicy.open_log(os.fsdecode(path), "log", uid)
+        except OSError as error:
+            raise pathpolicy.wrap("log", os.fsdecode(path), error) from None
         os.set_blocking(fd, False)
         return fd
     return _open_again(source.fd)
