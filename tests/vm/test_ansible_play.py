@@ -11,6 +11,7 @@ import textwrap
 import pytest
 from container import Container
 from image import MissingError
+from machine import on_demand
 
 from tests.support.guides import DOCS
 from tests.support.masters import need
@@ -32,6 +33,15 @@ TEMPLATE = "Install the configuration"
 def read_block(language):
     """Return the guide's first code block in a language."""
     return textwrap.dedent(re.search(rf"code-block:: {language}\n\n((?:\n*    .*\n)+)", GUIDE)[1])
+
+
+GOOD = (
+    read_block("ini").replace(
+        "= redis-cli -p 6400 sub", "= test $TOKEN != bad && exec redis-cli -p 6400 sub"
+    )
+    + "envfile = /etc/lowsuper/shop.env\nmin_uptime = 1s\n"
+)
+"""The guide's file, with a worker that fails if its secret is wrong."""
 
 
 @pytest.fixture
@@ -65,27 +75,27 @@ def read_token(host):
     return host.run(f"grep -z ^TOKEN= /proc/{worker['pid']}/environ").strip("\0")
 
 
-def test_play(host):
-    # The guide's file, with a worker that fails if its secret is wrong.
-    good = read_block("ini").replace(
-        "= redis-cli -p 6400 sub", "= test $TOKEN != bad && exec redis-cli -p 6400 sub"
-    )
-    good += "envfile = /etc/lowsuper/shop.env\nmin_uptime = 1s\n"
+def test_rerun_changes_nothing_and_hides_no_failure(host):
+    assert play(host, GOOD, "one")[1] == []
+    assert play(host, GOOD, "one") == ([], [])
+    assert play(host, GOOD, "bad")[1] == [RESTART]
+    assert play(host, GOOD, "bad")[1] == ["Require health"]
 
-    assert play(host, good, "one")[1] == []
-    assert play(host, good, "one") == ([], [])
-    assert play(host, good + "nice = 1\n", "two", "--check")[1] == []
+
+@on_demand  # each run takes about 10 seconds of CPU time
+def test_play_recovers_from_failures(host):
+    assert play(host, GOOD, "one")[1] == []
+    assert play(host, GOOD + "nice = 1\n", "two", "--check")[1] == []
 
     # The run ends between the new secret and the restart, which the next run makes up for.
-    assert play(host, good + "replicas = many\n", "two")[1] == [TEMPLATE]
-    assert host.run(f"cat {CONFIG}") == good
+    assert play(host, GOOD + "replicas = many\n", "two")[1] == [TEMPLATE]
+    assert host.run(f"cat {CONFIG}") == GOOD
     assert read_token(host) == "TOKEN=one"
-    good += "stop_timeout = 9s\n"  # restarts nothing, but is a change
-    assert play(host, good, "two") == ([TEMPLATE, APPLY, RESTART], [])
+    in_place = GOOD + "stop_timeout = 9s\n"  # restarts nothing, but is a change
+    assert play(host, in_place, "two") == ([TEMPLATE, APPLY, RESTART], [])
     assert read_token(host) == "TOKEN=two"
 
-    assert play(host, good.replace("!= bad", "= bad"), "two")[1] == [APPLY]
-    assert play(host, good, "bad")[1] == [RESTART]
-    assert play(host, good, "bad")[1] == ["Require health"]
-    assert play(host, good, "three")[1] == []
+    assert play(host, GOOD.replace("!= bad", "= bad"), "two")[1] == [APPLY]
+    assert play(host, GOOD, "bad")[1] == [RESTART]
+    assert play(host, GOOD, "three")[1] == []
     assert read_token(host) == "TOKEN=three"
