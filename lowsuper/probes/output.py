@@ -42,7 +42,8 @@ class LogProbes:
     def __init__(self, context: ProcessContext, find_output: FindOutput) -> None:
         self.find_output = find_output
         self.relays = OutputRelays(context.loop, context.spawner, context.log_line)
-        self.matchers = {each: LogMatcher(context.loop, opens_files=each) for each in (False, True)}
+        self.file_matcher = LogMatcher(context.loop, opens_files=True)
+        self.unprivileged_matcher = LogMatcher(context.loop, opens_files=False)
 
     def find_mark(self, spec: DaemonSpec) -> FileSignature:
         """Return the current end of a daemon's log, for the `mark` of a later probe."""
@@ -148,7 +149,7 @@ class OutputProbe:
         self._capture = capture
         self._mark = mark
         self._path = _path_of(spec) if capture is None else ""
-        self._matcher = shared.matchers[bool(self._path)]
+        self._matcher = shared.file_matcher if self._path else shared.unprivileged_matcher
         self._source: tuple[int, str, int, FileSignature] | None = None
         self._fd = -1
         self._job_id = 0
@@ -254,4 +255,6 @@ def find_end(spec: DaemonSpec, rings: RingBufferSource | None) -> FileSignature:
         return None
     with closing_fd(fd):
         end = os.fstat(fd).st_size if ring_offset < 0 else read_ring(fd, offset=ring_offset)[1]
+        # In the form of a file's signature: device, inode, size and time. Only a log that is opened
+        # by path can be replaced, so the size suffices. A plain tuple can pass through `marshal`.
         return 0, 0, end, 0

@@ -220,6 +220,8 @@ class ReexecCoordinator:
         tee = context.logs.tee
         on_started = context.on_started
         runs = self._runs.save_state()  # first, as it closes the descriptors of finished runs
+        # The keys are permanent, so some keep a term that the code no longer uses, such as "tongue"
+        # for the protocol version. `core.saved_state` explains them.
         state: SavedState = {
             "version": state_file.VERSION,
             "release": lowsuper.__version__,
