@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import CgroupSetting
+    from lowsuper.core.spec.values import CgroupSetting, DomainType
 
 
 def needed_controllers(spec: MasterSpec) -> set[str]:
@@ -88,7 +88,7 @@ class InnerCgroups(KillDomainManager):
         self._tree = CgroupTree("jail", mount_fd, os.open(".", READ_DIRECTORY, dir_fd=mount_fd))
         limits.enable(self._tree, set(read_at(mount_fd, "cgroup.controllers").decode().split()))
 
-    def choose_type(self, spec: DaemonSpec, master: MasterSpec) -> tuple[str, str]:
+    def choose_type(self, spec: DaemonSpec, master: MasterSpec) -> tuple[DomainType, str]:
         """Return a daemon's kill domain type and helper role, which limits do not affect."""
         del master
         return ("pidns", NSINIT if spec.ns_init else EXEC) if spec.ns_pid else ("shim", SHIM)

@@ -12,7 +12,12 @@ from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Literal
+
     from lowsuper.core.base.units import Ns
+    from lowsuper.legion.states import Role
+
+    ReportedRole = Role | Literal["waiting"]  # "waiting": not yet ready to lead
 
 PROTOCOL_VERSION = 1
 """Version of the agent protocol; increment it on any incompatible change.
@@ -87,7 +92,7 @@ class LegionStatus(Record):
     wire_name = "View"
 
     legion: str
-    state: str  # "follower", "lord", "resigning", "suspended" or "waiting"
+    state: ReportedRole
     lord: str  # uuid of the lord, or ""
     votes: int
     quorum: int  # as configured

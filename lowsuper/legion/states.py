@@ -5,11 +5,17 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import Ns
 
-FOLLOWER = "follower"
-LORD = "lord"
-RESIGNING = "resigning"
-SUSPENDED = "suspended"
-ENDED = "ended"
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Final, Literal
+
+    Role = Literal["follower", "lord", "resigning", "suspended", "ended"]
+
+FOLLOWER: Final = "follower"
+LORD: Final = "lord"
+RESIGNING: Final = "resigning"
+SUSPENDED: Final = "suspended"
+ENDED: Final = "ended"
 
 
 class LordSign(Record):

@@ -17,6 +17,10 @@ from lowsuper.core.spec.identity import (
 )
 from lowsuper.process.script import find_script
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Literal
+
 
 class DaemonRecord(Record):
     """A smart daemon's process and kill domain, stored for the next master."""
@@ -263,7 +267,7 @@ def _name_of(program: ExpectedProgram | None) -> str:
 class AdoptionDecision(Record):
     """The process chosen as the daemon, and any problem with its pidfile."""
 
-    which: str  # "named": the one in the pidfile; "recorded": the one in the record; "": none
+    which: Literal["named", "recorded", ""]  # the one in the pidfile, in the record, or none
     reason: str = ""  # why the process was accepted
     finding: str = ""  # the problem, as "the pidfile PATH ...", or ""
     noteworthy: bool = False  # the problem is not just a missing pidfile

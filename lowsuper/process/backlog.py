@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 
+from lowsuper.core.spec.values import CONNECTING_PROBES
 from lowsuper.linux import sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.primitives import _socket
@@ -18,9 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ProbeKind
     from lowsuper.linux.listener import Listener
 
-_CONNECTING_PROBES = ("tcp", "unix", "http", "exec")
+_MAY_CONNECT: tuple[ProbeKind, ...] = (*CONNECTING_PROBES, "exec")
 
 
 def open_sock_diag() -> closing[NetlinkClient]:
@@ -32,7 +34,7 @@ def open_sock_diag() -> closing[NetlinkClient]:
 def snapshot(spec: DaemonSpec, listeners: Iterable[Listener]) -> list[int]:
     """Return the waiting connections whose acceptance would count as progress."""
     # The connection of a probe can cause the next start, which is then probed again.
-    if not any(probe and probe.kind in _CONNECTING_PROBES for probe in (spec.ready, spec.health)):
+    if not any(probe and probe.kind in _MAY_CONNECT for probe in (spec.ready, spec.health)):
         with suppress(OSError):
             return _list_waiting(listeners)
     return []

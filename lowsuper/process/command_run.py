@@ -27,12 +27,13 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedRun
+    from lowsuper.core.spec.values import DomainType
     from lowsuper.process.context import ProcessContext
     from lowsuper.process.spawn import Spawner
 
 KILL_TIMEOUT: Ns = 5 * SECOND  # a process that survives SIGKILL this long is stuck in the kernel
 TIMER = "command"
-_DOMAIN_TYPES = {SHIM: "shim", NSINIT: "pidns"}
+_DOMAIN_TYPES: dict[str, DomainType] = {SHIM: "shim", NSINIT: "pidns"}
 
 
 class CommandPolicy(Record):

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.saved_state import SavedKillDomainManager
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import CgroupSetting
+    from lowsuper.core.spec.values import CgroupSetting, DomainType
     from lowsuper.process.context import ProcessContext
     from lowsuper.process.deadlines import FenceRegistry
 
@@ -277,7 +277,7 @@ class KillDomainManager:
                 "fork, which is slower"
             )
 
-    def choose_type(self, spec: DaemonSpec, master: MasterSpec) -> tuple[str, str]:
+    def choose_type(self, spec: DaemonSpec, master: MasterSpec) -> tuple[DomainType, str]:
         """Return a daemon's kill domain type and the helper role that implements it.
 
         Raises:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from lowsuper.cgroup.leaf import LeafCgroup
     from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.spec.values import CgroupSetting
+    from lowsuper.core.spec.values import CgroupSetting, DomainType
     from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.plan import SpawnPlan
     from lowsuper.process.spawn import ChildProcess, Spawner
@@ -31,7 +31,7 @@ class PreparedStart(Record):
 
     plan: SpawnPlan
     packed: tuple[bytes, ...]  # the serialized plan; see `spawn.pack_parts`
-    domain_type: str  # "pidns", "cgroup" or "shim"
+    domain_type: DomainType
     survives: bool  # the daemon outlives the master
     settings: tuple[CgroupSetting, ...]  # these require a cgroup with any domain type
 

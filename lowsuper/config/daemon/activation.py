@@ -13,6 +13,7 @@ from lowsuper.core.spec.model import (
     is_scheduled,
     min_uptime_of,
 )
+from lowsuper.core.spec.values import CONNECTING_PROBES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ def _check_overlap(daemon: DaemonSpec) -> Iterator[Finding]:
             "stops the old process once the new one has run for min_uptime, even if it is not ready"
         )
         yield daemon.name, "overlap", reason, "add ready = ...", False
-    elif daemon.listen and daemon.ready.kind in ("tcp", "unix", "http"):
+    elif daemon.listen and daemon.ready.kind in CONNECTING_PROBES:
         reason = (
             "a probe of a shared socket cannot tell the old process from the new one, so with "
             f"overlap only min_uptime ({format_duration(min_uptime_of(daemon))}) detects a "

@@ -25,6 +25,7 @@ from lowsuper.legion.states import (
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
+    from lowsuper.legion.states import Role
 
 RENEWAL_LANE, LEASE_LANE, KEY_LANE, WATCH_LANE = LANES = ("title", "life", "work", "watch")
 """Request lanes: lord key renewal, the etcd lease, other key operations, and the watch.
@@ -178,7 +179,7 @@ class Storage(Record):
 class NodeState(Record):
     """This node's state in the etcd election of one legion."""
 
-    state: str = FOLLOWER
+    state: Role = FOLLOWER
     serial: int = 0  # serial number of the last request
     server: int = 0  # index of the current server
     fails: int = 0  # consecutive failed requests

@@ -40,7 +40,7 @@ def build_status(config: ElectionConfig, node: NodeState, now: Ns) -> messages.L
         )
         for m in node.members
     )
-    state = node.state
+    state: messages.ReportedRole = node.state
     if state == FOLLOWER and not _has_contact(config, node, now):
         state = "waiting"
     until = node.until if node.state in (LORD, RESIGNING) else 0

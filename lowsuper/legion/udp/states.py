@@ -11,6 +11,10 @@ from lowsuper.core.base.units import Ns
 from lowsuper.legion.states import FOLLOWER, CommonAction, CommonEvent, LordSign
 from lowsuper.legion.udp.packet import NULL_UUID, Packet
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.legion.states import Role
+
 
 class ElectionConfig(Record):
     """Election settings and the identity of this node."""
@@ -73,7 +77,7 @@ class SentPacket(Record):
 class NodeState(Record):
     """This node's state in the UDP election of one legion."""
 
-    state: str = FOLLOWER
+    state: Role = FOLLOWER
     since: Ns = 0  # when it started listening
     members: tuple[Member, ...] = ()
     tombstones: tuple[Tombstone, ...] = ()

@@ -47,7 +47,7 @@ def build_status(config: ElectionConfig, node: NodeState, now: Ns) -> messages.L
         for m in node.members
         if m.is_confirmed
     )
-    state = node.state
+    state: messages.ReportedRole = node.state
     if node.is_preparing or (state == FOLLOWER and is_waiting(config, node, now)):
         state = "waiting"
     return messages.LegionStatus(
