@@ -29,7 +29,8 @@ def postprocess(page: str) -> str:
 
 
 def _format_table(table: re.Match[str]) -> str:
-    text = COLUMNS.sub(lambda found: "l " * found[1].count("|") + "lx.", table[0])
+    # All columns but the first share the remaining width. Otherwise a middle one would be narrow.
+    text = COLUMNS.sub(lambda found: "l" + " lx" * found[1].count("|") + ".", table[0])
     text = RULE.sub("T}", text)
     text = CENTER.sub("\n", text, count=1)
     text = text.replace(r"\-", r"\-\:")  # allow a line break after a hyphen
