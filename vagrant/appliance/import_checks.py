@@ -95,4 +95,8 @@ def _read_imports(archive: Archive, name: str, package: str) -> list[tuple[str, 
 
 
 def _describe_missing(module: str) -> str:
-    return f"module {module} not found; use --add PATH:{SITE}/{module}"
+    # A package from PyPI may read its metadata, which is not in its own directory.
+    return (
+        f"module {module} not found; run pip install --target deps PACKAGE and use "
+        f"--add deps:{SITE}, or for your own module, use --add PATH:{SITE}/{module}"
+    )

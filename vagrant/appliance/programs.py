@@ -124,6 +124,10 @@ class Programs:
             self.add_binary(*found)
         return found is not None
 
+    def list_sources(self) -> dict[str, Path]:
+        """Return the host's path of each copied file, by its name in the archive."""
+        return dict(self._sources)
+
     def is_applet(self, name: str) -> bool:
         """Return whether BusyBox has a command of this name."""
         return name in self._applets

@@ -51,9 +51,15 @@ def find_optional_programs(text: str) -> set[str]:
     commands = list(_split(text))
     calls = [_without_prefix(words) for words, _ in commands]
     deciding = {call[0] for call in calls[: _find_last_branch(commands)] if call}
-    tested = {word for call in calls if call and call[0] in _TESTS for word in call[1:]}
+    tested = find_tested_words(text)
     # Any other path is that of data, such as a directory with its program's name.
     return deciding | {word for word in tested if "/" not in word.rpartition("bin/")[2]}
+
+
+def find_tested_words(text: str) -> set[str]:
+    """Return the arguments of the commands that can test for a program."""
+    calls = (_without_prefix(words) for words, _ in _split(text))
+    return {word for call in calls if call and call[0] in _TESTS for word in call[1:]}
 
 
 def _find_last_branch(commands: list[tuple[list[str], str]]) -> int:
