@@ -29,6 +29,12 @@ def find_block(text):
     return block
 
 
+def without_usb(text):
+    """Adapt a recipe to the default kernel. A serial port that has no device is the adapter."""
+    text = re.sub(r"modules = xhci_pci .*\n", "", text)
+    return text.replace("ttyUSB[0-9]+", "ttyS1").replace("dd if=/dev/modem", "sleep 1000")
+
+
 @contextmanager
 def start_machine(directory, kernel, *qemu):
     """Yield a booting machine. Cut the power at the end."""

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from built_appliances import build, call
 from emulator import create_root_disks
-from guide_appliance import LEASED, find_block, power_on
+from guide_appliance import LEASED, find_block, power_on, without_usb
 from machine import on_demand
 
 from tests.support.polling import retry
@@ -20,11 +20,11 @@ LATER = 2_000_000_000  # a time that only the device knows
 
 def build_appliance(directory):
     sections = ("sensor", "mdev", "save-time", "reset")
-    main, *additions = (find_block(f"[daemon:{name}]") for name in sections)
+    main, *additions = (without_usb(find_block(f"[daemon:{name}]")) for name in sections)
     main = main.replace("requires = mount:/data", "requires = mount:/data reset")
     # This device has no time server, so it leaves out the section that requires one.
     additions = [each.partition("[daemon:save-new-time]")[0] for each in additions]
-    (directory / "rules").write_text(find_block("ttyUSB0").replace("ttyUSB0", "ttyS1"))
+    (directory / "rules").write_text(without_usb(find_block("ttyUSB")))
     (directory / "sensor.c").write_text(find_block("int main"))
     call("gcc", "-DVERSION=1", "-o", directory / "sensor", directory / "sensor.c")
     files = (f"--add={directory}/sensor:/usr/bin/sensor", f"--add={directory}/rules:/etc/mdev.conf")

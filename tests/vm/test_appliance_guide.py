@@ -8,7 +8,7 @@ import sys
 import textwrap
 
 from built_appliances import CONFIG, build, call, run
-from guide_appliance import find_block
+from guide_appliance import find_block, without_usb
 from machine import on_demand
 from target import ARCHITECTURES, Target
 
@@ -39,8 +39,9 @@ start = manual
 
 @on_demand
 def test_mdev_and_waiting_for_the_clock(images, tmp_path):
-    mdev, rules, clock = map(find_block, ("[daemon:mdev]", "ttyUSB0", "[daemon:set-clock]"))
-    (tmp_path / "rules").write_text(rules.replace("ttyUSB0", "ttyS1"))
+    recipes = map(find_block, ("[daemon:mdev]", "ttyUSB", "[daemon:set-clock]"))
+    mdev, rules, clock = map(without_usb, recipes)
+    (tmp_path / "rules").write_text(rules)
     clock, count = re.subn(r"pool \S+", "server 127.0.0.1", clock.replace("-t 60", "-t 15"))
     assert count == 2
     build(tmp_path, CONFIG + mdev + clock + NTP_SERVER, f"--add={tmp_path}/rules:/etc/mdev.conf")

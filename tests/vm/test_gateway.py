@@ -16,7 +16,15 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from built_appliances import FALLBACK, build, call
-from guide_appliance import GUIDE, LEASED, find_block, list_blocks, power_on, start_machine
+from guide_appliance import (
+    GUIDE,
+    LEASED,
+    find_block,
+    list_blocks,
+    power_on,
+    start_machine,
+    without_usb,
+)
 from machine import on_demand
 from target import HOST, Target
 
@@ -72,6 +80,7 @@ def join_recipes():
     fallback = Path(FALLBACK.partition("=")[2]).read_text()
     (getty,) = re.findall(r"\[daemon:console]\n(?:.+\n)+", fallback)
     config = "\n".join((*list_blocks("ini"), textwrap.dedent(jail), getty, APPLICATION))
+    config = without_usb(config)
     return re.sub(r"\[daemon:(sensor|app|upload)]\n", r"\g<0>requires = reset\n", config)
 
 
@@ -80,7 +89,8 @@ def build_gateway(directory, chronyc):
     write(directory / "sensor.c", find_block("int main"))
     call("gcc", "-DVERSION=1", "-o", directory / "sensor", directory / "sensor.c")
     write(directory / "hosts", find_block("localhost") + TIME_SERVER)
-    write(directory / "mdev.conf", find_block("ttyUSB0").replace("ttyUSB0", "ttyS1"))
+    write(directory / "mdev.conf", without_usb(find_block("ttyUSB")))
+    write(directory / "defaults.env", "STATION=north\n")
     (namespace,) = re.findall(r"``(namespace = .*?)``", GUIDE)
     write(directory / "jail.ini", f"[lowsuper]\n{namespace}\n{JAILED}")
     write(directory / "web/www/index.html", "jailed\n")
@@ -88,12 +98,11 @@ def build_gateway(directory, chronyc):
         (directory / "web" / name).mkdir()
     call("cp", "/bin/busybox", directory / "web/bin")
     write(directory / "app", "#!/bin/sh\necho app is running\nexec sleep 9999\n", 0o755)
-    write(directory / "gateway/__main__.py", PROGRAM)
+    write(directory / "deps/gateway/__main__.py", PROGRAM)
     recipes = GUIDE.partition("\nWhat the image contains\n")[0]
     additions = [*dict.fromkeys(re.findall(r"--add ([^\s`]+)", recipes))]
     additions += (
         "app:/usr/bin/app",
-        "gateway:/opt/lowsuper/gateway",
         f"{chronyc}:/usr/bin/chronyc",
     )
     options = [f"--add={directory / each}" for each in additions]
