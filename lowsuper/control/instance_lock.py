@@ -393,7 +393,8 @@ def lock_instance(
         else:
             return lock
     # Unlike the option, the variable also reaches clients, such as a container's health check.
-    setting = "runtime-dir" if spec.runtime_dir else RUNTIME_DIR_VARIABLE
+    uses_option = spec.runtime_dir not in (None, environ.get(RUNTIME_DIR_VARIABLE))
+    setting = "runtime-dir" if uses_option else RUNTIME_DIR_VARIABLE
     lock.problem = f"no control socket: {problem}; {mount_advice}set {setting} to another directory"
     return lock
 
