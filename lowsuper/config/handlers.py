@@ -149,7 +149,8 @@ def _add_cron(draft: SpecDraft, row: OptionDefinition, option: Option) -> None:
 def _add_hook(draft: SpecDraft, row: OptionDefinition, option: Option) -> None:
     hook: Hook = row.parse(option.value)
     origin = option.origin.replace(key=row.names[0])
-    draft.hooks.append((row.rank, hook.replace(phase=row.field, origin=origin)))
+    hook = hook.replace(phase=row.field)  # type: ignore[arg-type]  # checked in `options._hook`
+    draft.hooks.append((row.rank, hook.replace(origin=origin)))
 
 
 def _add_to_jail(draft: SpecDraft, row: OptionDefinition, option: Option) -> None:

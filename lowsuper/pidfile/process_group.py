@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.spec.identity import ProcessId
+    from lowsuper.core.spec.values import DomainType
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.signals import SignalRecipients
 
@@ -85,7 +86,7 @@ class GroupKillDomain:
         """Create an empty domain. `on_change` is called when it may have become empty again."""
         self._loop = loop
         self._on_change = on_change
-        self.domain_type = "process"
+        self.domain_type: DomainType = "process"
         self._watched: dict[int, tuple[ProcessId, Group]] = {}  # by pidfd; NO_GROUP: it is shared
         self._exited: list[int] = []  # pidfds that stay in the loop until the exit is reported
         self._seen: dict[ProcessId, Group] = {}  # descendants in shared groups

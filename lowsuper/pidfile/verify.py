@@ -21,6 +21,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Literal
 
+    from lowsuper.core.spec.values import DomainType
+
 
 class DaemonRecord(Record):
     """A smart daemon's process and kill domain, stored for the next master."""
@@ -30,7 +32,7 @@ class DaemonRecord(Record):
     main: ProcessId | None = None  # None: launched, but not in the pidfile yet
     exe: str = ""
     leaf: str = ""  # directory of its cgroup, or ""
-    keeper_kind: str = ""  # "pidns" or "shim" if the kill domain has a keeper process
+    keeper_kind: DomainType = ""  # "pidns" or "shim" if the kill domain has a keeper process
     keeper: ProcessId | None = None
     ready_file: tuple[int, ...] | None = None  # signature of the `ready = file:` before the launch
     stale_pid: int | None = None  # in the pidfile before the launch, or 0; None once `main` is set

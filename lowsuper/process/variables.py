@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from lowsuper.config.read.requests import ReadDaemonVariables, Response
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ExpandMode
     from lowsuper.process.plan import SpawnPlan
 
 _WHOLE_VARIABLE = re.compile(r"\$[A-Za-z_]\w*", re.ASCII)
@@ -142,7 +143,7 @@ def preview_files(request: ReadDaemonVariables, environ: Mapping[str, str]) -> R
     return (*names, *((each.name, each.value or "") for each in changes))
 
 
-def expand_arguments(mode: str, text: str, variables: Mapping[str, str]) -> list[str]:
+def expand_arguments(mode: ExpandMode, text: str, variables: Mapping[str, str]) -> list[str]:
     """Return the arguments of a command for an `expand_command` mode, or raise ValueError."""
     if mode == "line":
         words = shlex.split(expand(text, variables))
@@ -160,7 +161,7 @@ def expand_arguments(mode: str, text: str, variables: Mapping[str, str]) -> list
 
 
 def expand_command(
-    plan: SpawnPlan, mode: str, text: str, variables: Mapping[str, str]
+    plan: SpawnPlan, mode: ExpandMode, text: str, variables: Mapping[str, str]
 ) -> SpawnPlan:
     """Return a plan that runs the expanded command, or raise KernelError."""
     pairs = (os.fsdecode(each).partition("=") for each in plan.envp)

@@ -33,7 +33,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.spec.hook import HookAction
+    from lowsuper.core.spec.hook import HookAction, HookPhase
 
 # Values from linux/mount.h; see mount(2).
 MOUNT_FLAGS = {
@@ -428,7 +428,7 @@ def waits_for_mountpoint(hook: Hook) -> bool:
     return isinstance(hook.action, Exec) and script in hook.action.command.argv
 
 
-def create_log_hook(phase: str, program: str, value: str, origin: ConfigOrigin) -> Hook:
+def create_log_hook(phase: HookPhase, program: str, value: str, origin: ConfigOrigin) -> Hook:
     """Create a hook that runs chmod or chown on the log file.
 
     The file must be open as standard error before `phase`. It is addressed by descriptor because

@@ -20,7 +20,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.option import Option
-    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.hook import Hook, HookPhase
     from lowsuper.core.spec.model import MasterSpec
 
 _WAIT_TIMEOUT = 60
@@ -153,7 +153,7 @@ class UwsgiCompatOptions:
                 value = f"{spec.user or 0}:{spec.group or 0}"
             # A jail has no access to the log. Without a change of user, logto2 is open early too.
             keeps_user = spec.master_as_root or (spec.user, spec.group) == (None, None)
-            phase = "asap" if early or (spec.jail and keeps_user) else "as-user"
+            phase: HookPhase = "asap" if early or (spec.jail and keeps_user) else "as-user"
             hooks.append(create_log_hook(phase, program, value, option.origin))
         return hooks
 

@@ -19,6 +19,7 @@ from lowsuper.core.spec.model import is_scheduled
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
+    from lowsuper.core.report.log_events import LossCause
     from lowsuper.core.spec.model import MasterSpec
 
 TOLERATED_WAIT = Ns(3600 * SECOND)
@@ -38,7 +39,7 @@ def admit(spec: MasterSpec, state: MasterState, names: Names) -> tuple[Names, Ac
 
 
 def cut_off(
-    spec: MasterSpec, state: MasterState, legions: Names, daemons: Daemons, cause: str
+    spec: MasterSpec, state: MasterState, legions: Names, daemons: Daemons, cause: LossCause
 ) -> Result:
     """Report the unfinished runs in legions whose lead this node is giving up."""
     jobs = [each for each in spec.daemons if each.legion in legions and is_scheduled(each)]

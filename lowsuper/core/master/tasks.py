@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import MasterAction
     from lowsuper.core.master.hooks import HookStep
     from lowsuper.core.master.states import Actions, Daemons, NameSet, Result, Task
+    from lowsuper.core.report.log_events import LossCause
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
@@ -308,7 +309,7 @@ def _begin_shutdown(
     log_event = ShutdownStarted(reason, active - smart, smart)
     lost: Actions = ()
     if state.lord_of:
-        cause = "shutdown" if requested else "cut-off"
+        cause: LossCause = "shutdown" if requested else "cut-off"
         state, lost = legion.jobs.cut_off(spec, state, state.lord_of, daemons, cause)
     state, timer = stop_order.begin_smart_wait(spec, state.replace(since=now), now)
     state, stops = _stop_daemons(spec, state, surviving, daemons)

@@ -28,6 +28,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.values import DomainType
 
 MAX_RECENT_EVENTS = 10  # per daemon
 _FAULTS = (StartTimedOut, WatchdogExpired, HealthCheckFailed)
@@ -80,7 +81,7 @@ class DaemonHistory:
         self.exit: LastExit | None = None
         self.failure: Failure | None = None
         self.uid = self.gid = -1  # of the last main process; -1: unknown
-        self.domain_type = ""
+        self.domain_type: DomainType = ""
         self.pid = 0
         self.first_started_at = self.first_ready_at = (
             0  # 0: not yet; a completed oneshot counts as ready

@@ -11,7 +11,23 @@ from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Literal
+
     from lowsuper.core.spec.paths import PathUse
+
+    # Those of `HOOK_PHASES`; "legion" for a legion's hook; "" until the option's phase is known.
+    HookPhase = Literal[
+        "asap",
+        "pre-jail",
+        "post-jail",
+        "in-jail",
+        "as-root",
+        "as-user",
+        "as-user-atexit",
+        "touch",
+        "legion",
+        "",
+    ]
 
 MS_RDONLY = 0x1
 MS_REMOUNT = 0x20
@@ -192,7 +208,7 @@ class Hook(Record):
     wire_name = "Hook"
     wire_fields = (("action", "deed"),)
 
-    phase: str  # one of HOOK_PHASES
+    phase: HookPhase
     action: HookAction
     origin: ConfigOrigin  # its key and value identify the hook in the log
     private: bool = False  # keep the value out of the log

@@ -11,10 +11,26 @@ import pytest
 from tests.support.masters import ROOT
 
 FIELDS = (  # module, class, field and a valid value
+    ("core.events", "ExecOk", "domain_type", "cgroup"),
+    ("core.events", "ProcessFound", "domain_type", "process"),
+    ("core.events", "RunLost", "cause", "cut-off"),
+    ("core.master.states", "LostRun", "cause", "cut-off"),
+    ("core.report.history", "DaemonHistory", "domain_type", "shim"),
+    ("core.report.log_events", "DaemonAdopted", "domain_type", "process"),
+    ("core.report.log_events", "DaemonStarted", "domain_type", "pidns"),
+    ("core.report.log_events", "ScheduledRunLost", "cause", "uncertain"),
+    ("core.spec.hook", "Hook", "phase", "as-root"),
+    ("core.spec.model", "DaemonSpec", "expand_command", "systemd"),
+    ("core.spec.model", "DaemonSpec", "log_timestamps", "files"),
+    ("core.spec.model", "DaemonSpec", "stdin", "pipe"),
     ("core.spec.publish", "PublishedPort", "protocol", "udp"),
     ("core.spec.values", "ProbeSpec", "kind", "http"),
     ("legion.messages", "LegionStatus", "state", "waiting"),
+    ("pidfile.domain", "KeeperKillDomain", "domain_type", "shim"),
+    ("pidfile.smart_run", "AdoptedKillDomain", "domain_type", "cgroup"),
     ("pidfile.verify", "AdoptionDecision", "which", "recorded"),
+    ("pidfile.verify", "DaemonRecord", "keeper_kind", "pidns"),
+    ("process.daemon_run", "DaemonRun", "domain_type", "shim"),
     ("process.launch", "PreparedStart", "domain_type", "cgroup"),
 )
 
