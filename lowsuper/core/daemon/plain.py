@@ -13,6 +13,8 @@ In a state, `spawns` counts the starts since the last stable run, and `then` is 
 
 from __future__ import annotations
 
+from errno import EAGAIN, EMFILE, ENFILE, ENOMEM, ETXTBSY
+
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import running
@@ -93,11 +95,6 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
 
-EAGAIN = 11
-ENOMEM = 12
-ENFILE = 23
-EMFILE = 24
-ETXTBSY = 26
 _SHORTAGES = (EAGAIN, ENOMEM, ENFILE, EMFILE, ETXTBSY)
 
 DAEMONIZE_WINDOW = 5 * SECOND
