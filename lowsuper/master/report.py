@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from time import monotonic_ns
 
-from lowsuper.core.report.log_events import DaemonDied, DaemonKilled, ProcessOomKilled
+from lowsuper.core.report.log_events import DaemonDied, DaemonKilled, DaemonStuck, ProcessOomKilled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,6 +19,15 @@ if TYPE_CHECKING:
 
 MAX_LOSSES = 100
 MAX_PENDING_EVENTS = 1000  # events buffered before the histories are updated
+
+
+def _is_signal_denied(pid: int) -> bool:
+    """Return whether this process lacks the permission to signal another; see kill(2)."""
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 class EventReporter:
@@ -79,6 +89,8 @@ class EventReporter:
 
     def log_event(self, event: LogEvent) -> None:
         """Log an event, record it in its daemon's history and notify subscribers."""
+        if isinstance(event, DaemonStuck) and event.pid:
+            event = event.replace(denied=_is_signal_denied(event.pid))
         fields = {"event": event.wire_name}
         name: str | None = None
         if "name" in event.__match_args__:

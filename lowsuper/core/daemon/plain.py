@@ -238,7 +238,9 @@ def _step_spawn_aborted(
         case Stop() | Terminate() | Reload() | Kill() | Restart():
             # The helper is about to exit anyway, but a stop must not depend on that.
             failure = state.failure
-            log_event = StartFailed(spec.name, failure.step, failure.errno, failure.subject, None)
+            log_event = StartFailed(
+                spec.name, failure.step, failure.errno, failure.subject, None, failure.advice
+            )
             stopping, actions = kill_now(state, step_after_stop(event), now)
             return stopping.replace(main_exited=state.main_exited), (*actions, Log(log_event))
         case ResetFailures():
@@ -390,7 +392,7 @@ def _step_backoff(spec: DaemonSpec, state: Backoff, event: DaemonEvent, now: Ns)
         case SpawnFailed():
             # Race: the helper's exit arrived before its report, and has already set the delay.
             log_event = StartFailed(
-                spec.name, event.step, event.errno, event.subject, state.until - now
+                spec.name, event.step, event.errno, event.subject, state.until - now, event.advice
             )
             return state, (Log(log_event),)
         case DependenciesReady() if state.awaits_dependencies:

@@ -139,6 +139,16 @@ def test_stop_without_cap_kill_names_the_capability(masters):
     master.wait()
 
 
+@pytest.mark.slow
+def test_daemon_that_is_stuck_for_lack_of_cap_kill_is_not_blamed_on_a_disk(masters):
+    text = "[daemon:web]\ncommand = sleep 1000\nuid = nobody\nstop_timeout = 10ms\n"
+    master = masters.start(text, "--kill-domain", "shim", prefix=without("kill"))
+    signal_entry_point(master, signal.SIGTERM)
+    master.wait_line("web: .*despite SIGKILL.*CAP_KILL", timeout=60)
+    signal_entry_point(master, signal.SIGKILL)
+    master.wait()
+
+
 def test_read_only_runtime_directory_gets_advice_that_also_helps_clients(masters):
     script = f'mount -t tmpfs -o ro,mode=755 tmpfs /run; unset {RUNTIME}; exec "$@"'
     prefix = (*CONTAINER, "sh", "-ec", script, "sh")
