@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.requests import CheckPath, FileContents, ReadFile, ResolvePath, join_path
-from lowsuper.core.spec.dotenv import DotenvError, read_definitions
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
@@ -86,6 +85,8 @@ def _find_hidden_values(
 
     An application's own dotenv library keeps every variable that is already set.
     """
+    from lowsuper.core.spec.dotenv import DotenvError, read_definitions  # it imports `re`
+
     path = f"{file}.local"
     # Frameworks do not read the local file in tests either.
     is_for_tests = any(f"{file}.{suffix}" in spec.dotenv_files for suffix in ("test", "testing"))
