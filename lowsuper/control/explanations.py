@@ -11,6 +11,7 @@ from lowsuper.core.daemon import (
     Stopping,
 )
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
+from lowsuper.core.master.pending import find_retry_command
 from lowsuper.core.spec.model import is_alias
 
 TYPE_CHECKING = False
@@ -120,10 +121,7 @@ def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | 
     deployment = master.deployment
     old = [alias for owner, alias in deployment.old_instances if owner == name]
     serves = f"; the previous process runs as {', '.join(old)}" if old else ""
-    is_applied = name in deployment.pinned or not deployment.pinned.isdisjoint(old)
-    command = "apply" if is_applied or (deployment.pinned and not old) else "restart"
-    command += " --rolling" if command == "restart" and not old else ""
-    advice = f"; fix or revert the release, then run lowsuper {command}"
+    advice = f"; fix or revert the release, then run lowsuper {find_retry_command(master, name)}"
     if stage == "failed" and old and name in deployment.on_trial:
         advice = "; a retry that succeeds will replace it"
     if any(each.name == name and each.is_outage for each in deployment.inquiries):

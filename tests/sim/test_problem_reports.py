@@ -17,7 +17,8 @@ from tests.sim.scenario import Operator, read_scenarios
 
 TEXT = Path(__file__).with_name("problem_reports.txt").read_text(encoding="utf-8")
 POINTERS = (
-    r"<.*?>|lowsuper (?:example )?[\w-]+|start_timeout|previous settings|exec-as-root"
+    r"<.*?>|lowsuper (?:example )?[\w-]+(?: --rolling \w+)?|start_timeout"
+    r"|previous settings|exec-as-root"
     r"|(?<=waiting for )(?!the|its)\w+|(?<=blocked by )\w+|also restarts [\w, -]+"
 )
 
