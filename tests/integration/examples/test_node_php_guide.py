@@ -134,6 +134,11 @@ def test_php_site(shell, srv):
     (srv / "shop/releases/v1/artisan").write_text("<?php exit(1);")
     shell.check(Step(f"! sh deploy.sh v1 && {SHOP}", "...queue... shop v2"))
 
+    # A reload refuses a file with an error.
+    for name, file in (("php", "fpm.conf"), ("nginx", "nginx.conf")):
+        reload = f"cp {file} good && echo 'typo = 1' >>{file} && ! lowsuper reload {name}"
+        shell.check(Step(f"{reload} && mv good {file} && {SHOP}", "... shop v2"))
+
     # A reload and a stop let a request finish, and the stop also a job.
     hold = f"rm -f /srv/state/{{request,continue}}; {SHOP}?hold >response & client=$!"
     release = "touch /srv/state/continue; wait $client; cat response"
