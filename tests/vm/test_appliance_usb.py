@@ -196,7 +196,7 @@ def test_devices_at_boot_serial_number_settings_and_flask(tmp_path):
 
     with power_on(tmp_path, *drive, "-device", "usb-storage,drive=stick") as device:
         device.wait("lowsuper status export | grep done")
-        check_export(stick, "starting", has_partition=True)
+        check_export(stick, "sensor version 1", has_partition=True)
 
         with device.plug_adapter("own", ADAPTER) as own, device.plug_adapter("other", "B1"):
             device.wait("stat -c %U /dev/ttyUSB1 | grep nobody")
