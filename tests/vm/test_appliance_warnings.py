@@ -106,6 +106,14 @@ def test_no_warning_without_an_env_file(read_warnings):
     assert not read_warnings()
 
 
+def test_no_warning_for_a_configuration_from_a_pipe(read_warnings):
+    reader, writer = os.pipe()
+    os.close(writer)
+    with open(reader):
+        IncludedFiles(Archive(), Path(f"/dev/fd/{reader}"), CONFIG).add()
+    assert not read_warnings()
+
+
 @pytest.mark.parametrize("key", ["dotenv", "include-env"])
 @pytest.mark.parametrize(
     "create",

@@ -121,6 +121,7 @@ def _trace_reads(source: Path) -> tuple[set[Path], dict[Path, str]]:
         path = opened.get(problem.origin.file)
         if path and path not in config.files:
             failures[Path(path)] = f"line {problem.origin.line}: {problem.reason}"
+    failures.pop(Path(os.path.abspath(source)), None)  # the builder has read it, even from a pipe
     env_files.update(opened[path] for path in config.included.exclusive.values())  # `include-env`
     return {*map(Path, env_files)}, failures
 
