@@ -11,7 +11,7 @@ import pytest
 
 from lowsuper.linux import native
 from tests.support import jails
-from tests.support.guides import Shell
+from tests.support.guides import IsolatedShell
 from tests.support.leftovers import Snapshot
 from tests.support.legions import Legion
 from tests.support.masters import Masters
@@ -98,5 +98,5 @@ def run_masters(directory):
 @pytest.fixture
 def bash(tmp_path):
     """Yield a shell in its own pid, network and mount namespaces. It needs root."""
-    with Shell(tmp_path) as found:
+    with IsolatedShell(tmp_path) as found:
         yield found

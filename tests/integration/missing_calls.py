@@ -105,7 +105,7 @@ class Scenario:
 
     def ask_doctor(self) -> int:
         """Return the exit status of `doctor FILE` on the same host."""
-        environment = os.environ | {RUNTIME: f"{self.masters.directory}/.run"}
+        environment = os.environ | {RUNTIME: str(self.masters.runtime)}
         return _run([*self._prefix, *PROGRAM, "doctor", str(self.file)], environment)
 
 

@@ -86,7 +86,8 @@ def test_without_auto_revert_the_deployment_fails_and_the_daemon_is_retried(resp
     responses["v2"] = HANG
     operator = boot("auto_revert=false")
     log = operator.play("apply web: v2 (12s)")
-    assert (log.count("start web:v2"), "web:v1" in log) == (2, False)
+    assert log.count("start web:v2") == 2
+    assert "web:v1" not in log
     assert "(failed)" in operator.play("status")
 
 

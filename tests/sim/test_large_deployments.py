@@ -66,4 +66,5 @@ def test_restart_between_two_batches_begins_the_trial_again():
 def test_master_sleeps_while_many_trials_hang():
     hangs = {f"d{n}": [Behaviour(), Behaviour(exec_after=None)] for n in range(40)}
     world = deploy(40, **hangs).run(SECOND)
-    assert (len(trials.find_names(world.supervisor.master)), "" in world.timers) == (40, False)
+    assert len(trials.find_names(world.supervisor.master)) == 40
+    assert "" not in world.timers

@@ -57,7 +57,8 @@ def test_changed_file_restarts_the_daemon_once_the_oneshot_succeeds(keys, path, 
     keys = f"migrate: restart=never; {keys}".rstrip("; ")
     operator = play(*FAIL, f"touch {path}", step, "install migrate", keys=keys)
     before, _, after = operator.play("start migrate").partition("done migrate")
-    assert ("web" in before, after.count("start web")) == (False, 1)
+    assert "web" not in before
+    assert after.count("start web") == 1
     assert "web" not in operator.play("start migrate")
 
 
@@ -184,7 +185,8 @@ def test_daemon_may_restart_in_its_old_release(keys, step):
     assert refuses(operator, "rolling-restart web")
     assert not refuses(operator, "restart web")
     log = operator.play(step)
-    assert ("start web:v1" in log, "migrate" in log) == (True, False)
+    assert "start web:v1" in log
+    assert "migrate" not in log
     assert ("start proxy" in log) == ("proxy" in keys)
 
 

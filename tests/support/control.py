@@ -15,7 +15,7 @@ from tests.support.schema import validate
 
 def socket_of(masters, name: str = "test") -> str:
     """Return the control socket path of a master started by `Masters`."""
-    return str(Path(masters.directory) / ".run" / f"{name}.sock")
+    return str(masters.runtime / f"{name}.sock")
 
 
 def wait_listening(path: str | Path) -> str:

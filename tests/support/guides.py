@@ -103,7 +103,7 @@ def add_health_checks(steps: list[Step], pattern: str, check: Step = HEALTHY) ->
     return checked
 
 
-class Shell:
+class IsolatedShell:
     """A shell in private namespaces. Leaving the context terminates all of its processes."""
 
     def __init__(self, directory: Path, env: Mapping[str, str] | None = None) -> None:
@@ -172,3 +172,8 @@ class Shell:
         assert steps, f"{name} contains no commands"
         for step in add_health_checks(steps, healthy_after) if healthy_after else steps:
             self.check(step, timeout)
+
+
+# The stage "guides" of a release runs the previous release's tests with this module. Delete this
+# name once that release is later than 1.3.0.
+Shell = IsolatedShell

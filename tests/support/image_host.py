@@ -12,7 +12,7 @@ import pytest
 from lowsuper.image.cache import ImageCache
 from lowsuper.image.directories import make_directories
 from lowsuper.image.settings import read_settings
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.images import build_image, read_archive, require
 
 CACHE = "/run/images"
@@ -25,7 +25,7 @@ SERVICE = "cat /version /dirty >>/out/runs; echo dirty >/dirty; exec sleep 1000"
 in_both_layouts = pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 
 
-class Host(Shell):
+class Host(IsolatedShell):
     def __init__(self, directory: Path):
         super().__init__(directory, {"LOWSUPER_IMAGE_DIR": CACHE, "SECRET": "host"})
         self.directory = directory

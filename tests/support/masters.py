@@ -15,7 +15,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 import uuid
@@ -28,15 +27,11 @@ import pytest
 from lowsuper.linux import native
 from tests.support.events import PREFIX, Event
 from tests.support.polling import DEADLINE, attempts, wait_until
+from tests.support.shell import PROGRAM, Shell
 
 ROOT = Path(__file__).resolve().parents[2]
 SUPPORT = ROOT / "tests" / "support"
 DAEMONS = ROOT / "tests" / "daemons"
-PROGRAM = (sys.executable, "--", str(Path(sys.executable).with_name("lowsuper")))
-"""The installed command, which starts and exits faster than `python -m lowsuper`.
-
-A test can replace its three words in a shell prefix, with `shift 3`.
-"""
 
 MARK = "TEST_MASTER_MARK"
 RUNTIME = "LOWSUPER_RUNTIME_DIR"
@@ -347,6 +342,7 @@ class Masters:
 
     def __init__(self, directory: Path):
         self.directory = directory
+        self.runtime = directory / ".run"  # the runtime directory of these masters
         self._masters: list[Master] = []
         self._before = set(children_of(os.getpid()))
         self._instances: set[Path] = set()
@@ -391,8 +387,15 @@ class Masters:
         """Start a master with these arguments without waiting for readiness."""
         keywords.setdefault("cwd", self.directory)
         env = keywords.get("env") or {}
-        keywords["env"] = {RUNTIME: f"{self.directory}/.run", **env}
+        keywords["env"] = {RUNTIME: str(self.runtime), **env}
         return self.adopt(Master(*arguments, **keywords))
+
+    def run(self, *arguments: str | Path, **env: str) -> subprocess.CompletedProcess:
+        """Run a lowsuper command that finds these masters, and capture its output.
+
+        For a terminal, use `Shell(masters.runtime)`. For a prefix or input, start `PROGRAM`.
+        """
+        return Shell(self.runtime).pipe(*arguments, **env)
 
     def adopt(self, master: Master) -> Master:
         """Register a master started by the test for cleanup."""

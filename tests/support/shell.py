@@ -10,11 +10,16 @@ import re
 import select
 import struct
 import subprocess
+import sys
 import termios
 import time
 from pathlib import Path
 
-from tests.support.masters import PROGRAM
+PROGRAM = (sys.executable, "--", str(Path(sys.executable).with_name("lowsuper")))
+"""The installed command, which starts and exits faster than `python -m lowsuper`.
+
+A test can replace its three words in a shell prefix, with `shift 3`.
+"""
 
 DEADLINE = 20.0
 
@@ -27,7 +32,7 @@ class Shell:
         for name in ("NO_COLOR", "LOWSUPER_SOCKET", "LOWSUPER_INSTANCE"):
             self.env.pop(name, None)
 
-    def pipe(self, *args: str, **env: str) -> subprocess.CompletedProcess:
+    def pipe(self, *args: str | Path, **env: str) -> subprocess.CompletedProcess:
         """Run a command with its output captured through pipes."""
         return subprocess.run(
             [*PROGRAM, *args],

@@ -6,14 +6,13 @@ import select
 import shutil
 import socket
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from lowsuper.client import Client
 from lowsuper.linux import mount
 from tests.support.control import wait_listening
-from tests.support.masters import DEADLINE, children_of, name_of, need
+from tests.support.masters import DEADLINE, PROGRAM, children_of, name_of, need
 from tests.support.networks import Host
 from tests.support.polling import retry
 
@@ -115,7 +114,7 @@ class Stack(Site):
         return self.stack.enter_context(Client(wait_listening(self.directory / "control")))
 
     def run(self, *arguments, timeout=DEADLINE):
-        command = [*self.prefix, sys.executable, "-m", "lowsuper", *map(str, arguments)]
+        command = [*self.prefix, *PROGRAM, *map(str, arguments)]
         return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=True)
 
     def get(self, port):

@@ -112,7 +112,8 @@ def test_only_a_signed_and_healthy_release_is_kept(kernels, device):
 
     before = device.run("fw_printenv; sha256sum </dev/nvme0n1p2").stdout
     refused = device.install("stranger/5.raucb")
-    assert (refused.returncode, "signature" in refused.stdout + refused.stderr) == (1, True)
+    assert refused.returncode == 1
+    assert "signature" in refused.stdout + refused.stderr
     assert device.run("fw_printenv; sha256sum </dev/nvme0n1p2").stdout == before
 
     for bundle, slots in (("2.raucb", "B"), ("3.raucb", "AB"), ("4.raucb", "AAAB")):

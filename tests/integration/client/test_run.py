@@ -50,7 +50,7 @@ def run(masters, tmp_path):
     def act(text, *words, options=(), **keywords):
         path = masters.write(text)
         mark = f"{tmp_path.name}-{time.monotonic_ns()}"
-        env = {RUNTIME: f"{tmp_path}/.run", **os.environ, MARK: mark, **keywords.pop("env", {})}
+        env = {RUNTIME: str(masters.runtime), **os.environ, MARK: mark, **keywords.pop("env", {})}
         result = subprocess.run(
             [*keywords.pop("prefix", ()), *RUN, str(path), *options, "--", *map(str, words)],
             capture_output=True,
@@ -186,7 +186,8 @@ def test_pytest_finds_the_daemons_ready(run, tmp_path):
     assert run(READY, *words).returncode == 0
     (tmp_path / "there").unlink()
     result = run(READY, *words, env={"FAIL": "1"})
-    assert (result.returncode, "1 failed, 1 passed" in result.stdout) == (1, True)
+    assert result.returncode == 1, result.stdout
+    assert "1 failed, 1 passed" in result.stdout
 
 
 def test_leftover_processes_are_terminated(run):
@@ -570,7 +571,7 @@ def test_pid_1_handles_two_interrupts(begin):
 @pytest.fixture
 def terminal(masters, tmp_path):
     found = Terminal()
-    found.type(f"export {RUNTIME}={tmp_path}/.run\n")
+    found.type(f"export {RUNTIME}={masters.runtime}\n")
     found.expect("OUTER\\$ ")
     yield found
     with contextlib.suppress(OSError):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import lowsuper
-from tests.support.masters import DEADLINE, RUNTIME
+from tests.support.masters import DEADLINE, PROGRAM, RUNTIME
 
 PORTS = """
 [lowsuper]
@@ -43,7 +43,7 @@ def begin(tmp_path):
     def act(text, *command):
         path.write_text(text)
         return subprocess.Popen(
-            [sys.executable, "-m", "lowsuper", "run", str(path), "--", *command],
+            [*PROGRAM, "run", str(path), "--", *command],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

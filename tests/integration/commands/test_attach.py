@@ -11,7 +11,7 @@ import pytest
 
 from lowsuper.client import Client, ClientError, WaitTimeoutError
 from tests.support import control
-from tests.support.masters import DEADLINE, find_program, is_alive
+from tests.support.masters import DEADLINE, Master, find_program, is_alive
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
@@ -27,7 +27,7 @@ def connect(masters) -> Client:
 
 
 def attach(masters, data: bytes) -> subprocess.CompletedProcess:
-    command = [sys.executable, "-m", "lowsuper", "attach", "app", "-n", control.socket_of(masters)]
+    command = [*Master.program, "attach", "app", "-n", control.socket_of(masters)]
     return subprocess.run(command, input=data, capture_output=True, timeout=DEADLINE, check=False)
 
 
@@ -36,7 +36,7 @@ def attach(masters, data: bytes) -> subprocess.CompletedProcess:
 def test_debugger_session(masters, keys):
     (masters.directory / "app.py").write_text(PROGRAM)
     master = masters.start(daemon(f"{sys.executable} app.py", keys))
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     with shell.terminal("attach", "app") as terminal:
         terminal.wait_text(r"\(Pdb\) $")
         os.write(terminal.fd, b"p answer * 7\n")
@@ -87,7 +87,7 @@ def test_terminal_shows_output_that_is_split_between_writes(masters):
     script = r"printf 'one\303'; read x; printf '\251two\033[3'; read x; printf '1mend\r\n'; read x"
     (masters.directory / "app.sh").write_text(script)
     masters.start(daemon("sh app.sh"))
-    with Shell(masters.directory / ".run").terminal("attach", "app") as terminal:
+    with Shell(masters.runtime).terminal("attach", "app") as terminal:
         for text in ("one", "\xe9two", r"end(\x1b\[m)?\r?\n"):
             terminal.wait_text(text)
             os.write(terminal.fd, b"\n")
@@ -114,7 +114,7 @@ def test_ruby_debugger_reads_piped_input_although_it_writes_to_a_terminal(master
     (masters.directory / "app.rb").write_text(script)
     keys = f"env = TERM=xterm\nenv = HOME={masters.directory}"
     path = masters.write(daemon(f"{ruby} {masters.directory}/app.rb", keys))
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     with shell.terminal(str(path)) as terminal:
         terminal.wait_text("terminal: true")
         with connect(masters) as client:

@@ -14,7 +14,7 @@ QUIET = "[daemon:a]\ncommand = echo running; exec sleep 1000\n[daemon:b]\ncomman
 @pytest.fixture
 def env(masters):
     masters.start(QUIET).wait_output("running")
-    return Shell(masters.directory / ".run").env
+    return Shell(masters.runtime).env
 
 
 @pytest.mark.parametrize("arguments", ["logs -f a", "logs -f", "status --watch"])

@@ -12,14 +12,14 @@ import pytest
 
 from lowsuper.commands.completion import SHELLS, list_options
 from lowsuper.core.verbs import SUBCOMMANDS
-from tests.support.masters import DEADLINE, RUNTIME
+from tests.support.masters import DEADLINE, PROGRAM, RUNTIME
 
 TEXT = "".join(
     f"attach-daemon2 = name={name},cmd=sleep 1000\n" for name in ("web", "web:2", "worker", "db")
 )
 
 
-class Shell:
+class CompletingShell:
     """A shell that has the completion, and a `lowsuper` in its PATH."""
 
     def __init__(self, masters, directory):
@@ -30,7 +30,7 @@ class Shell:
         program.chmod(0o755)
         self._env = {
             **os.environ,
-            RUNTIME: f"{masters.directory}/.run",
+            RUNTIME: str(masters.runtime),
             "PATH": f"{program.parent}:{os.environ['PATH']}",
             "HOME": str(directory),
         }
@@ -65,7 +65,7 @@ class Shell:
 @pytest.fixture
 def shell(masters, tmp_path):
     masters.start(TEXT)
-    return Shell(masters, tmp_path)
+    return CompletingShell(masters, tmp_path)
 
 
 def need_shell(name: str) -> None:
@@ -126,7 +126,7 @@ zpty -d z
 
 @pytest.mark.parametrize("name", SHELLS)
 def test_script_has_every_subcommand_and_option(masters, tmp_path, name):
-    text = Shell(masters, tmp_path).run("lowsuper", "completion", name).stdout
+    text = CompletingShell(masters, tmp_path).run("lowsuper", "completion", name).stdout
     for verb in SUBCOMMANDS:
         assert verb in text
         for each in list_options(verb):
@@ -140,7 +140,7 @@ def test_script_has_every_subcommand_and_option(masters, tmp_path, name):
 
 def test_other_shell_is_refused():
     done = subprocess.run(
-        [sys.executable, "-m", "lowsuper", "completion", "tcsh"],
+        [*PROGRAM, "completion", "tcsh"],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (2, "")

@@ -27,7 +27,7 @@ signal.pause()
 def test_present_user_is_shown(masters, options):
     (masters.directory / "drop.py").write_text(DROPPER)
     master = masters.begin(f"{options}[daemon:a]\ncommand = {PYTHON} -S {{T}}/drop.py\n")
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     master.wait_output("^privileged")
     (before,) = json.loads(shell.pipe("wait", "--json", "a").stdout)["daemons"]
     os.kill(before["pid"], signal.SIGUSR1)  # no event tells the master of the change

@@ -30,7 +30,7 @@ wants = db
 
 def test_stop_and_restart_name_the_dependents_on_standard_error(masters):
     masters.start(STACK)
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("restart", "web-1").stderr.count("proxy") == 0  # a replica remains
     for words in (("stop", "--no-block"), ("stop",), ("restart",)):
         shell.pipe("start", "--all")
@@ -47,7 +47,7 @@ def test_restart_waits_for_the_dependents_only_on_a_terminal(masters):
     web = "command = sleep 1000\nrequires = db\nready = exec:rm {T}/gate"
     master = masters.begin(f"[daemon:db]\ncommand = sleep 1000\n[daemon:web]\n{web}\n")
     master.wait_started("web")
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     with shell.terminal("restart", "db") as terminal:
         terminal.wait_text("dependents")
         (masters.directory / "gate").touch()
@@ -70,7 +70,7 @@ def test_terminal_shows_the_dependents_that_are_stopping_or_starting(masters):
     master = masters.begin(f"[daemon:db]\ncommand = sleep 1000\n[daemon:web]\n{web}\n")
     pid = master.wait_started("web")
     master.wait_output("deaf")
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     with shell.terminal("stop", "db") as terminal:
         terminal.wait_text(r"for web \(stopping")
         kill_all([pid])
@@ -92,4 +92,4 @@ def test_job_survives_its_own_request_to_stop_a_dependency(masters, kind, script
     master.wait_event("DaemonCompleted", name="job")
     assert len(master.find_events("DaemonStarted", name="job")) == 1
     assert len(master.find_events("DaemonStarted", name="db")) == 2
-    assert Shell(masters.directory / ".run").pipe("wait", "proxy").returncode == 0
+    assert masters.run("wait", "proxy").returncode == 0

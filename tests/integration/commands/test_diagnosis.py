@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 from lowsuper.client import Client, Reasons
 from lowsuper.commands import plot, show, table
 from tests.support.control import socket_of
-from tests.support.masters import wait_text
+from tests.support.masters import PROGRAM, wait_text
 from tests.support.polling import wait_until
 
 
@@ -50,7 +49,7 @@ def test_standard_error_of_a_group(masters):
     for number in (1, 2):
         wait_text(base / f"{number}.err", "oops")
     for name in ("w", "w-?"):
-        command = [sys.executable, "-m", "lowsuper", "logs", "--stderr", name]
+        command = [*PROGRAM, "logs", "--stderr", name]
         output = subprocess.check_output([*command, "--instance", socket_of(masters)], text=True)
         assert output.count("oops") == 2
     with Client(socket_of(masters)) as client:

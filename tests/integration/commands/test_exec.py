@@ -32,7 +32,7 @@ PRIVILEGES = ("Uid", "Gid", "Groups", "CapPrm", "CapBnd", "CapAmb", "NoNewPrivs"
 
 
 def environment(masters):
-    return {"PATH": os.environ["PATH"], RUNTIME: f"{masters.directory}/.run", "SECRET": "caller"}
+    return {"PATH": os.environ["PATH"], RUNTIME: str(masters.runtime), "SECRET": "caller"}
 
 
 def lowsuper(masters, *words, text=""):
@@ -158,7 +158,7 @@ def test_command_gets_a_terminal_of_its_own(masters, tmp_path, layout):
         keys = f"[uwsgi]\nnamespace = {root}\n"
     masters.start(DAEMON + keys)
     script = "busybox stat -Lc dev=%d:%i /proc/self/fd/0"
-    command = shlex.join(("env", f"{RUNTIME}={masters.directory}/.run", *PROGRAM, "exec", "web"))
+    command = shlex.join(("env", f"{RUNTIME}={masters.runtime}", *PROGRAM, "exec", "web"))
     with closing(Terminal()) as terminal:
         size = "unset LINES COLUMNS; busybox stty size"
         terminal.type(f"{script}; {command} -- sh -c '{script}; {size}; exec cat'\n")

@@ -16,8 +16,8 @@ min_uptime = 0
 
 @pytest.fixture
 def shell(masters, monkeypatch):
-    monkeypatch.setenv(RUNTIME, f"{masters.directory}/.run")
-    return Shell(masters.directory / ".run")
+    monkeypatch.setenv(RUNTIME, str(masters.runtime))
+    return Shell(masters.runtime)
 
 
 @pytest.mark.slow_matrix

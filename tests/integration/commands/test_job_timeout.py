@@ -18,7 +18,7 @@ every = 1h
 def test_apply_names_the_command_that_ends_the_run(masters):
     master = masters.begin(JOBS)
     master.wait_event("DaemonStarted", name="hung")
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("stop", "idle").returncode == 0
     file = Path(json.loads(shell.pipe("status", "--json").stdout)["instance"]["files"][0])
     file.write_text(file.read_text().replace("every", "start_timeout = 100ms\nevery"))

@@ -33,7 +33,7 @@ def test_one_client_follows_all_daemons(masters, log):
 def test_logs_names_the_file_that_may_have_older_output(masters):
     daemons = "[daemon:a]\ncommand = sleep 1000\n[daemon:b]\ncommand = sleep 1000\nlog = {T}/b\n"
     masters.begin("logto = {T}/master.log\n" + daemons)
-    shell, path = Shell(masters.directory / ".run"), f"{masters.directory}/master.log"
+    shell, path = Shell(masters.runtime), f"{masters.directory}/master.log"
     assert shell.pipe("wait", "a", "b").returncode == 0
     done = shell.pipe("logs", "a")
     assert (done.returncode, done.stdout) == (0, "")
@@ -45,7 +45,7 @@ def test_logs_names_the_file_that_may_have_older_output(masters):
 def test_why_shows_the_end_of_a_progress_bar_that_overflowed_the_buffer(masters):
     (masters.directory / "bar").write_text("".join(f"row {n}\r" for n in range(20000)) + "\nend\n")
     masters.begin("[daemon:a]\ncommand = cat {T}/bar; exec sleep 1000\n").wait_output("^end")
-    why = Shell(masters.directory / ".run").pipe("why", "--json", "a")
+    why = masters.run("why", "--json", "a")
     assert json.loads(why.stdout)["lines"] == ["row 19999", "end"]
 
 
@@ -53,7 +53,7 @@ def start_counting(masters, count, keys=""):
     """Start a master with a log file, and return a shell once its daemon has printed its lines."""
     daemon = f"[daemon:a]\ncommand = seq {count}; exec sleep 1000\n{keys}\n"
     masters.begin("edition = 2\nlogto = {T}/master.log\n" + daemon)
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("wait", "a").returncode == 0
     assert wait_until(lambda: shell.pipe("logs", "a").stdout.endswith(f" {count}\n"))
     return shell
@@ -88,7 +88,7 @@ def test_logs_offers_both_streams(masters, log):
     command = "echo normal; echo traceback >&2; exec sleep 1000"
     masters.start(f"[daemon:web]\ncommand = {command}\n{log}\nlog_stderr = {{T}}/err\n")
     wait_text(masters.directory / "err", "traceback")
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     with shell.terminal("logs", "-f", "--both", "web") as terminal:
         terminal.wait_text("(?s)normal.*traceback|traceback.*normal")
     plain = shell.pipe("logs", "web")

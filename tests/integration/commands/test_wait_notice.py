@@ -24,7 +24,7 @@ requires = db
 @pytest.mark.slow
 def test_stopped_daemons_are_named_once_and_the_wait_continues(masters):
     masters.start(CONFIG)
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("wait", "--all").returncode == 0
     assert shell.pipe("stop", "db").returncode == 0
     with ExitStack() as stack:

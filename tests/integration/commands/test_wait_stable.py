@@ -29,7 +29,7 @@ start = manual
 @pytest.fixture
 def shell(masters):
     masters.start(CONFIG)
-    return Shell(masters.directory / ".run")
+    return Shell(masters.runtime)
 
 
 def test_exit_status(shell):

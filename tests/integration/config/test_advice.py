@@ -183,7 +183,7 @@ def check(masters, monkeypatch):
     monkeypatch.setenv("PATH", f"{masters.directory}/bin", prepend=":")
     monkeypatch.setenv("OUT", f"{masters.directory}/out")
     monkeypatch.setenv("OUTER", "outer")
-    monkeypatch.setenv("LOWSUPER_RUNTIME_DIR", f"{masters.directory}/.run")
+    monkeypatch.setenv("LOWSUPER_RUNTIME_DIR", str(masters.runtime))
     monkeypatch.setenv("LOWSUPER_STATE_DIR", f"{masters.directory}/.state")
 
     def run(text):

@@ -14,7 +14,7 @@ import pytest
 
 from lowsuper.convert.command import convert, convert_with_losses
 from tests.support.effort import times
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.image_host import Host
 from tests.support.images import build_image, require
 from tests.support.masters import DAEMONS, DEADLINE, needs_root, wait_text
@@ -157,7 +157,7 @@ services:
     volumes: ["data:/in:ro", "./out:/out"]
     depends_on: {writer: {condition: service_completed_successfully}}
 """)
-    with Shell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/run/images"}) as shell:
+    with IsolatedShell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/run/images"}) as shell:
         shell.check(Step(f"lowsuper convert --images compose.yaml | {USE_ARCHIVE} >app.ini", "..."))
         shell.check(Step("lowsuper check app.ini && lowsuper app.ini --exit-when-done", "..."))
     assert (tmp_path / "out/copy").read_text() == "--mode=1,a,b\n"

@@ -98,7 +98,8 @@ def test_file_means_what_it_appears_to_mean(masters, name, text, line):
     (directory / "password").write_text("p$w\n")
     (directory / name).write_text(text)
     check = masters.launch("check", str(directory / name), cwd="/")
-    assert (check.wait(), "warning:" in check.text) == (0, False), check.text
+    assert check.wait() == 0, check.text
+    assert "warning:" not in check.text
     masters.launch("--umask=077", "--instance=test", str(directory / name), cwd="/")
     wait_file(directory / "logs")
     wait_text(directory / "logs/web.log", f"{STAMP}{re.escape(line)}$")
@@ -130,7 +131,8 @@ def test_restart_reports_a_release_that_crashes_at_once(masters):
     assert masters.launch("restart", "-n", "test", "worker").wait() == 0
     (masters.directory / "broken").touch()
     restart = masters.launch("restart", "-n", "test", "worker")
-    assert (restart.wait(), "bad release" in restart.text) == (1, True)
+    assert restart.wait() == 1, restart.text
+    assert "bad release" in restart.text
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.support.guides import DOCS, Shell, Step, parse_guide
+from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
 from tests.support.masters import needs_root
 
 pytestmark = [needs_root, pytest.mark.skipif(not shutil.which("uwsgi"), reason="needs: uwsgi")]
@@ -32,7 +32,7 @@ def shell(open_masters):
     directory = open_masters.directory / "site"
     directory.mkdir()
     shutil.chown(directory, "www-data")
-    with Shell(directory) as shell:
+    with IsolatedShell(directory) as shell:
         shell.check(Step(CLIENT))
         yield shell
 

@@ -70,7 +70,7 @@ def test_waiting_for_all_daemons_skips_those_that_cannot_start(masters):
 @pytest.mark.slow
 def test_daemon_stays_stopped_until_it_is_enabled(masters):
     master = masters.start(TWO)
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("disable", "a").returncode == 0
     expected = {"a": "stopped, disabled", "b": "running"}
     assert states(masters) == expected
@@ -348,7 +348,7 @@ def test_reload_is_refused_if_the_record_cannot_follow(masters):
 
 @pytest.mark.slow
 def test_masters_without_a_file_do_not_share_a_record(masters):
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     options = "--state-dir", str(masters.directory / "state"), "--attach-daemon"
     for command, is_disabled in (("sleep 1000", False), ("sleep 999", False), ("sleep 1000", True)):
         master = masters.launch(*options, command).wait_ready()

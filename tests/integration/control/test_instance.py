@@ -21,7 +21,7 @@ from lowsuper.control import instance_lock as instance
 from lowsuper.linux import native, unix
 from tests.support.control import Client, socket_of
 from tests.support.events import FILE_RECREATED, Event
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.hostile_clients import mount
 from tests.support.masters import DEADLINE, NOBODY, needs_root, wait_gone
 from tests.support.polling import wait_until
@@ -30,7 +30,7 @@ SLEEP = "attach-daemon2 = name=web,cmd=sleep 1000\n"
 
 
 def runtime(masters) -> Path:
-    return Path(masters.directory) / ".run"
+    return masters.runtime
 
 
 def find(masters) -> dict[str, discovery.RunningMaster]:
@@ -285,7 +285,7 @@ def test_user_without_a_home_gets_a_directory_in_tmp_unless_another_user_has_it(
     script = """mount -t tmpfs tmpfs /tmp && mkdir -p $PWD && mount -c --bind . $PWD; cd /tmp
         user="setpriv --reuid=54321 --regid=54321 --clear-groups env -i HOME=/ $(type -p lowsuper)"
         $user --kill-domain shim --attach-daemon '/bin/sleep 1000' >log 2>&1 &"""
-    with Shell(tmp_path, {}) as shell:
+    with IsolatedShell(tmp_path, {}) as shell:
         shell.run(script)
         shell.check(Step("$user list && stat -c %a lowsuper-54321", "sleep 700", retry=True))
         shell.check(
@@ -329,7 +329,7 @@ TWO_USERS = """mount -t tmpfs tmpfs /tmp && mkdir -p $PWD && mount -c --bind . $
 
 @needs_root
 def test_users_who_share_xdg_runtime_dir_reach_only_their_own_master(tmp_path):
-    with Shell(tmp_path, {}) as shell:
+    with IsolatedShell(tmp_path, {}) as shell:
         shell.run(TWO_USERS)
         shell.check(Step("as 54321 $l -n web list", "first", retry=True))
         shell.run("as 54322 $web 'name=second,cmd=/bin/sleep 1000' >second 2>&1 &")
@@ -339,7 +339,7 @@ def test_users_who_share_xdg_runtime_dir_reach_only_their_own_master(tmp_path):
 
 @needs_root
 def test_error_names_the_master_of_another_user_and_advises_no_start(tmp_path):
-    with Shell(tmp_path, {}) as shell:
+    with IsolatedShell(tmp_path, {}) as shell:
         shell.run(TWO_USERS)
         shell.check(Step("as 54321 $l list", "first", retry=True))
         status, text = shell.run("$l status")

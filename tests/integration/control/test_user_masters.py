@@ -24,7 +24,8 @@ def test_user_who_forgot_sudo_is_told_so(bash):
     start_master(bash, SLEEP)
     for target in ("", "-n app", "-n app.ini"):
         status, output = bash.run(f"{USER} lowsuper status {target}")
-        assert (status, "sudo" in output) == (4, True)
+        assert status == 4, output
+        assert "sudo" in output
 
 
 def test_reexec_of_all_masters_skips_one_of_root_that_denies_it(bash):

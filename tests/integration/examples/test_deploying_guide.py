@@ -8,7 +8,7 @@ from itertools import takewhile
 
 import pytest
 
-from tests.support.guides import DOCS, Shell, Step, parse_guide
+from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
 from tests.support.masters import need, needs_root
 
 pytestmark = needs_root
@@ -75,7 +75,7 @@ urlpatterns = [path("", lambda request: {response})]
 
 @pytest.fixture
 def shell(tmp_path):
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         for program in ("gunicorn", "uvicorn", "alembic", "curl"):
             need(shell.run(f"command -v {program}")[0] == 0, program)
         yield shell

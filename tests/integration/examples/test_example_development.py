@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.masters import find_program, needs_root
 
 LONG = "d" * 120  # more than the path of a Unix socket can have
@@ -34,7 +34,7 @@ def test_second_checkout_never_migrates_the_database_of_the_first(open_masters):
         Step("lowsuper wait -q migrate && cd ../one"),
         Step(COUNT, "0"),
     )
-    with Shell(open_masters.directory) as shell:
+    with IsolatedShell(open_masters.directory) as shell:
         for step in steps:
             shell.check(step)
 
@@ -51,7 +51,7 @@ def test_user_starts_with_an_empty_directory_or_after_an_interrupted_initdb(open
         Step("chown -R nobody ."),
         Step(f"{as_user} lowsuper run -q --only migrate -- true"),
     )
-    with Shell(open_masters.directory) as shell:
+    with IsolatedShell(open_masters.directory) as shell:
         for step in steps:
             shell.check(step)
 
@@ -76,6 +76,6 @@ def test_redis_templates_and_an_edit_of_the_variables(open_masters):
         Step("redis-cli -s .redis.sock get two", "2", retry=True),
         Step(f'test "$before" = "$({servers})"'),
     )
-    with Shell(open_masters.directory) as shell:
+    with IsolatedShell(open_masters.directory) as shell:
         for step in steps:
             shell.check(step)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.masters import ROOT, find_program, needs_root
 from tests.support.sshd import check_requirements
 
@@ -21,7 +21,7 @@ cat <(cd "$LOWSUPER" && exec python -m tests.support.sshd "$HOME") >config
 def test_guide(tmp_path):
     check_requirements()
     find_program("redis-server")
-    with Shell(tmp_path, {"LOWSUPER": str(ROOT)}) as shell:
+    with IsolatedShell(tmp_path, {"LOWSUPER": str(ROOT)}) as shell:
         shell.check(Step(SETUP))
         shell.run_guide("integration-tests.rst", timeout=120)
         shell.check(Step("lowsuper run -q services.ini -- lowsuper is-healthy", "...healthy..."))

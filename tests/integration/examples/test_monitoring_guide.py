@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.support.guides import DOCS, Shell, Step, parse_guide
+from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
 from tests.support.masters import need, needs_root
 from tests.support.prometheus import PROMTOOL
 
@@ -19,7 +19,7 @@ SCRAPE = "curl -s http://127.0.0.1:9180/metrics | grep ^lowsuper_problem"
 
 def test_monitoring_guide(tmp_path):
     need(PROMTOOL.exists(), "promtool")
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step(f"{MAIL} && PATH=~/bin:$PATH"))
         for step in parse_guide((DOCS / "monitoring.rst").read_text(encoding="utf-8")):
             if step.command.startswith("touch orders"):

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support import shell as commands
 from tests.support.events import Event
-from tests.support.guides import DOCS, Shell, Step, parse_guide
+from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
 from tests.support.masters import needs_root
 
 GUIDE = (DOCS / "monitoring.rst").read_text(encoding="utf-8")
@@ -49,7 +49,7 @@ def test_health_check_is_the_same_everywhere(path):
 @pytest.mark.slow
 def test_health_check_accepts_oneshots_and_jobs_but_no_crash_loop(masters):
     masters.start(CONTAINER)
-    shell = commands.Shell(masters.directory / ".run")
+    shell = commands.Shell(masters.runtime)
     assert shell.pipe(*read_health_check(GUIDE)).returncode == 0
     (masters.directory / "broken").touch()
     assert shell.pipe(*read_health_check(GUIDE)).returncode == 124
@@ -59,7 +59,7 @@ def test_health_check_accepts_oneshots_and_jobs_but_no_crash_loop(masters):
 @pytest.mark.slow
 def test_cron_line_reports_a_dead_master_beside_a_healthy_one(tmp_path):
     [line] = re.findall(r"\* cd /srv/app && (.*)", GUIDE)
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step(f"{MAIL} && PATH=~/bin:$PATH && {BLOG}"))
         for step in parse_guide(GUIDE):
             if step.command.startswith("lowsuper run"):
@@ -109,7 +109,7 @@ def test_health_check_must_name_the_daemons_while_a_manual_task_runs(masters):
     sleeper = "command = sleep 1000\n"
     backup = f"[daemon:backup]\n{sleeper}type = oneshot\nstart = manual\n"
     master = masters.start(f"[lowsuper]\nedition = 2\n[daemon:web]\n{sleeper}{backup}")
-    shell = commands.Shell(masters.directory / ".run")
+    shell = commands.Shell(masters.runtime)
     shell.pipe("start", "--no-block", "backup")
     master.wait_started("backup")
     check = read_health_check(GUIDE)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guides import DOCS, Shell, Step, add_health_checks, parse_guide
+from tests.support.guides import DOCS, IsolatedShell, Step, add_health_checks, parse_guide
 from tests.support.masters import need, needs_root
 
 pytestmark = [needs_root, pytest.mark.slow]
@@ -66,7 +66,7 @@ def srv(tmp_path):
 
 @pytest.fixture
 def shell(tmp_path, srv):
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step(f"chmod -R a+rX srv && mount --bind {shlex.quote(str(srv))} /srv"))
         yield shell
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.guides import Shell
+from tests.support.guides import IsolatedShell
 from tests.support.masters import need, needs_root
 
 
 @pytest.mark.slow
 @needs_root
 def test_tutorial(tmp_path):
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         for program in ("gunicorn", "redis-server", "curl"):
             need(shell.run(f"command -v {program}")[0] == 0, program)
         # The commands with || show a failure.

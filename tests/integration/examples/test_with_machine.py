@@ -214,7 +214,8 @@ def test_deleted_directory_is_removed_and_commands_cause_no_warning(machine, mas
     (local / "more").mkdir()
     (local / "more/1.ini").write_text("[daemon:b]\ncommand = sleep 1000\n")
     done = machine.run("true")
-    assert (done.returncode, "warning" in done.stderr) == (0, False), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert "warning" not in done.stderr
     assert (guest / "more/1.ini").exists()
     shutil.rmtree(local / "more")
     assert machine.run("true").returncode == 0
@@ -262,5 +263,6 @@ def test_crash_just_before_the_command_is_reported(machine, masters, monkeypatch
     monkeypatch.setenv("PATH", str(wrapper.parent), prepend=":")
     done = machine.run("true")
     assert (machine.directory / "killed").exists()
-    assert (done.returncode, "warning" in done.stderr) == (0, True), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert "warning" in done.stderr
     assert (machine.directory / "machine-logs/a.why").exists()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.guides import Shell
+from tests.support.guides import IsolatedShell
 from tests.support.masters import find_program, needs_root
 
 
@@ -12,5 +12,5 @@ from tests.support.masters import find_program, needs_root
 @needs_root
 def test_development_guide(open_masters):
     find_program("pg_isready")
-    with Shell(open_masters.directory) as shell:
+    with IsolatedShell(open_masters.directory) as shell:
         shell.run_guide("workstation.rst", healthy_after="lowsuper (wait|exec)")

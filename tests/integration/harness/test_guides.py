@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.guides import Shell, Step, parse_guide
+from tests.support.guides import IsolatedShell, Step, parse_guide
 from tests.support.masters import has_cgroups, need, needs_root
 
 GUIDE = """
@@ -31,7 +31,7 @@ GUIDE = """
 def test_steps_share_one_shell(tmp_path):
     steps = list(parse_guide(GUIDE))
     assert len(steps) == 3
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         for step in steps:
             shell.check(step)
 
@@ -40,7 +40,10 @@ def test_steps_share_one_shell(tmp_path):
 def test_two_shells_run_the_same_instance_at_once(tmp_path_factory):
     need(has_cgroups(), "cgroup v2 that can be written")
     text = "[uwsgi]\nkill-domain = cgroup\nattach-daemon = sleep 1000\n"
-    with Shell(tmp_path_factory.mktemp("a")) as a, Shell(tmp_path_factory.mktemp("b")) as b:
+    with (
+        IsolatedShell(tmp_path_factory.mktemp("a")) as a,
+        IsolatedShell(tmp_path_factory.mktemp("b")) as b,
+    ):
         for shell in (a, b):
             shell.run(f"echo '{text}' >/run/app.ini; lowsuper /run/app.ini &")
             shell.check(Step("lowsuper is-active sleep", "running", retry=True))
@@ -60,14 +63,14 @@ def test_two_shells_run_the_same_instance_at_once(tmp_path_factory):
     ids=lambda step: step.command,
 )
 def test_wrong_step_fails(tmp_path, step):
-    with Shell(tmp_path) as shell, pytest.raises(AssertionError):
+    with IsolatedShell(tmp_path) as shell, pytest.raises(AssertionError):
         shell.check(step, timeout=0.5)
 
 
 @needs_root
 def test_earlier_guide_may_differ_in_output_but_not_in_status(tmp_path, monkeypatch):
     monkeypatch.setenv("TEST_GUIDE_DIFFERENCES", f"{tmp_path}/differences")
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step("expr 40 + 2", "old"))
         with pytest.raises(AssertionError):
             shell.check(Step("false"))

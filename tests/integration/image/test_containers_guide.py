@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.images import build_image, require
 from tests.support.masters import ROOT, need, needs_root
 from tests.support.polling import retry
@@ -122,7 +122,7 @@ def shell(tmp_path):
     require("pasta")
     (tmp_path / "srv").mkdir()
     build_images(tmp_path / "srv")
-    with Shell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/srv/images"}) as shell:
+    with IsolatedShell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/srv/images"}) as shell:
         shell.check(Step("mount --bind srv /srv"))
         yield shell
 

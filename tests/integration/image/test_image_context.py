@@ -35,7 +35,7 @@ def run_client(masters, *words):
     return subprocess.check_output(
         [*PROGRAM, *words],
         stdin=subprocess.DEVNULL,
-        env={RUNTIME: f"{masters.directory}/.run"},
+        env={RUNTIME: str(masters.runtime)},
         timeout=DEADLINE,
     )
 
@@ -176,7 +176,7 @@ def test_command_of_a_stopped_container_keeps_its_files_across_a_run(masters, tm
         [*PROGRAM, "exec", "app", "sh", "-c", script],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env={RUNTIME: f"{masters.directory}/.run"},
+        env={RUNTIME: str(masters.runtime)},
     ) as command:
         assert command.stdout.readline() == b"up\n"
         for verb in ("start", "stop"):

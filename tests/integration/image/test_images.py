@@ -265,7 +265,9 @@ def test_new_image_is_named_by_its_digest_and_its_crash_is_reported(host, layout
         assert "use reload" in host.output("lowsuper apply", status=1)
         command = "reload"
     text = host.output(f"lowsuper {command}", status=1)
-    assert (digest[:19] in text, CACHE in text, "use apply" in text) == (True, False, False)
+    assert digest[:19] in text
+    assert CACHE not in text
+    assert "use apply" not in text
     host.stop()
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ from lowsuper.init.mount_points import describe_mount
 from lowsuper.linux import proc
 from tests.support.events import Event, exited
 from tests.support.machines import Machine
-from tests.support.masters import needs_root, wait_text
+from tests.support.masters import PROGRAM, needs_root, wait_text
 
 pytestmark = needs_root
 
@@ -135,7 +134,7 @@ def test_ping_is_answered_from_the_loop(start):
 
 def test_boot_without_lowsuper_init_changes_nothing():
     done = subprocess.run(
-        [sys.executable, "-m", "lowsuper", "boot"],
+        [*PROGRAM, "boot"],
         env={key: value for key, value in os.environ.items() if key != channel.VARIABLE},
         capture_output=True,
         text=True,

@@ -5,11 +5,10 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
-import sys
 
 import pytest
 
-from tests.support.masters import needs_root
+from tests.support.masters import PROGRAM, needs_root
 from tests.support.power import CONFIG, Appliance
 
 pytestmark = needs_root
@@ -53,8 +52,6 @@ def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance
 
 
 def test_subcommand_has_no_effect_under_another_init():
-    done = subprocess.run(
-        [sys.executable, "-m", "lowsuper", "poweroff"], capture_output=True, text=True, check=False
-    )
+    done = subprocess.run([*PROGRAM, "poweroff"], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert re.search(r"PID 1 is \S+, not lowsuper-init; use the system's poweroff", done.stderr)

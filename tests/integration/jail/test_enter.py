@@ -418,7 +418,7 @@ def test_pid_reused_during_inspection_is_refused():
 
 def test_master_is_found_by_file_and_by_name(masters, root, tmp_path):
     masters.start(jail(root, "instance = the-jail"))
-    env = {RUNTIME: f"{tmp_path}/.run", **os.environ}
+    env = {RUNTIME: str(masters.runtime), **os.environ}
     assert enter(tmp_path / "test.ini", "hostname", env=env).stdout == "testns\n"
     assert enter("test.ini", "hostname", cwd=tmp_path, env=env).stdout == "testns\n"
     assert enter("the-jail", "hostname", env=env).stdout == "testns\n"

@@ -16,7 +16,7 @@ import pytest
 from tests.support.effort import times
 from tests.support.events import JAIL_DIED
 from tests.support.jails import BUSYBOX, PatchedMaster, find_jail_init, make_root
-from tests.support.masters import DEADLINE, needs_root, send, wait_gone
+from tests.support.masters import DEADLINE, PROGRAM, needs_root, send, wait_gone
 from tests.support.networks import Host, links_of
 
 pytestmark = needs_root
@@ -445,7 +445,7 @@ def test_check_reports_missing_host_interfaces(hosts, root, tmp_path):
 
     def check(*lines):
         (tmp_path / "a.ini").write_text("[uwsgi]\n" + jail(root, *lines, DAEMON))
-        command = [*host.prefix, sys.executable, "-m", "lowsuper", "check", "a.ini"]
+        command = [*host.prefix, *PROGRAM, "check", "a.ini"]
         return subprocess.run(
             command, check=False, cwd=tmp_path, timeout=DEADLINE, stdout=subprocess.PIPE, text=True
         )

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
 
 import pytest
 
 from tests.support.jails import RECORD, PatchedMaster, make_root
-from tests.support.masters import PROGRAM, RUNTIME, needs_root
+from tests.support.masters import needs_root
 from tests.support.ports import free_port
 
 pytestmark = needs_root
@@ -32,15 +30,7 @@ def begin(masters, lines):
 
 def run_cli(masters, *words):
     """Run a subcommand and return its output."""
-    made = subprocess.run(
-        [*PROGRAM, *words],
-        check=False,
-        capture_output=True,
-        text=True,
-        timeout=20,
-        stdin=subprocess.DEVNULL,
-        env={**os.environ, RUNTIME: f"{masters.directory}/.run"},
-    )
+    made = masters.run(*words)
     return made.stdout + made.stderr
 
 

@@ -18,7 +18,7 @@ from lowsuper.jail import ids, users
 from lowsuper.linux import mount
 from tests.support.events import JAIL_RECREATING
 from tests.support.jails import find_jail_init, make_root, own_mounts
-from tests.support.masters import RUNTIME, children_of, needs_root, wait_gone
+from tests.support.masters import children_of, needs_root, wait_gone
 
 pytestmark = needs_root
 TOOLS = ("chown", "mkdir", "mknod", "mount", "stat", "umount")
@@ -65,13 +65,12 @@ def test_reload_does_not_leave_the_range_that_owns_a_mount(masters, root, tmp_pa
     first = find_jail_init(master)
     base, _ = read_ids(first)
     os.chown(data, base + 70, base + 70)
-    reload = [sys.executable, "-m", "lowsuper", "reload", "-n", tmp_path / "test.ini"]
-    env = {**os.environ, RUNTIME: f"{tmp_path}/.run"}
-    masters.write(jail(other, keep))
-    assert subprocess.run(reload, env=env, check=False).returncode != 0
+    path = masters.write(jail(other, keep))
+    assert masters.run("reload", "-n", path).returncode != 0
     assert find_jail_init(master) == first
     masters.write(jail(other, keep, users=base))
-    subprocess.run(reload, env=env, check=True)
+    reload = masters.run("reload", "-n", path)
+    assert reload.returncode == 0, reload.stderr
     assert read_ids(find_jail_init(master))[0] == base
 
 
@@ -89,11 +88,9 @@ def test_jail_root_is_unprivileged_on_the_host(masters, root):
     assert base >= ids.FIRST
     assert read_uids(first) == {base}
     assert master.has_line(rf"UIDs 0 to 65535 map to host UIDs {base} to {base + 65535}")
-    env = {**os.environ, RUNTIME: f"{masters.directory}/.run"}
-    tree = subprocess.run(
-        [*master.program, "tree"], check=True, capture_output=True, text=True, env=env
-    ).stdout
-    assert f"root user is uid {base}\n" in tree
+    tree = masters.run("tree")
+    assert tree.returncode == 0, tree.stderr
+    assert f"root user is uid {base}\n" in tree.stdout
     assert {uid for pid in children_of(first) for uid in read_uids(pid)} <= {base, base + 1234}
     daemons = [pid for shim in children_of(first) for pid in children_of(shim)]
     assert {uid for pid in daemons for uid in read_uids(pid)} == {base, base + 1234}
@@ -228,10 +225,7 @@ def test_listen_binds_a_low_port_of_the_host(masters, root):
     master.wait_ready()
     master.wait_output(r"00000000:0050 00000000:0000 0A ")
     masters.write(jail(root, f"attach-daemon2 = {daemon}", "attach-daemon2 = cmd=true,listen=:81"))
-    command = [*master.program, "apply"]
-    env = {**os.environ, RUNTIME: f"{masters.directory}/.run"}
-    done = subprocess.run(command, check=False, capture_output=True, text=True, env=env)
-    assert "the running jail was created without" in done.stderr
+    assert "the running jail was created without" in masters.run("apply").stderr
     assert master.stop() == 0
 
 

@@ -331,7 +331,7 @@ def test_agent_has_no_privileges(legion):
 
 
 def environment(legion):
-    return {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
+    return {**os.environ, RUNTIME: str(legion.masters.runtime)}
 
 
 def run_cli(legion, *words):

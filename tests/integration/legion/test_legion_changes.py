@@ -9,7 +9,6 @@ import os
 import re
 import socket
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -18,10 +17,9 @@ import pytest
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
 from tests.support.etcd import Certificates
-from tests.support.masters import needs_root, wait_gone, wait_text
+from tests.support.masters import PROGRAM, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.shell import Shell
 
 pytestmark = needs_root
 
@@ -114,7 +112,7 @@ def test_reload_counts_a_smart_daemon_as_restarted(masters, options):
     master = masters.start(options + smart)
     with connect(socket_of(masters)) as control:
         pid = wait_job(control)
-    result = Shell(masters.directory / ".run").pipe("reload", LOWSUPER_SOCKET=socket_of(masters))
+    result = masters.run("reload", LOWSUPER_SOCKET=socket_of(masters))
     assert result.stdout.startswith("restarting 1 daemon (")
     wait_gone(pid)
     assert master.stop() == 0
@@ -188,7 +186,7 @@ def test_invalid_etcd_tls_file_is_refused(masters, options):
         return masters.write(f"exec-as-user = true\n{etcd}{JOB}")
 
     def check(path):
-        command = [sys.executable, "-m", "lowsuper", "check", path]
+        command = [*PROGRAM, "check", path]
         return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode
 
     assert check(write(key=tls.named[1])) == os.EX_CONFIG

@@ -67,7 +67,7 @@ def wait_valor(legion, number, valor):
 
 
 def run_client(legion, *arguments, node="node1"):
-    environment = {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
+    environment = {**os.environ, RUNTIME: str(legion.masters.runtime)}
     command = [*PROGRAM, arguments[0], "-n", node, *arguments[1:]]
     return subprocess.Popen(
         command,
@@ -216,7 +216,8 @@ def test_one_way_partition_cancels_a_rolling_restart(either, direction):
     pairs = [(1, 2), (1, 3)]
     either.wire.cut(*(pair if direction == "out" else pair[::-1] for pair in pairs))
     output = client.communicate(timeout=TAKEOVER)[0]
-    assert (client.returncode, "lord of legion l" in output) == (1, True), output
+    assert client.returncode == 1, output
+    assert "lord of legion l" in output
     daemons = ask(either, 1, "status")["daemons"]
     assert {(each["rollout"], each["standby"]) for each in daemons} == {(None, "l")}
     wait_lord(either, 2)

@@ -40,7 +40,7 @@ def start(masters, tmp_path):
     """Start a master that records its lookups in the file `asked`."""
 
     def start(text):
-        environment = {RUNTIME: str(tmp_path / ".run"), "ASKED": str(tmp_path / "asked")}
+        environment = {RUNTIME: str(masters.runtime), "ASKED": str(tmp_path / "asked")}
         master = TracedMaster(str(masters.write(text)), cwd=tmp_path, env=environment)
         return masters.adopt(master).wait_ready()
 

@@ -78,7 +78,7 @@ def test_exit_waits_with_the_tee_of_an_earlier_release(
     earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
 
     def begin(text, **options):
-        env = {RUNTIME: f"{tmp_path}/.run"}
+        env = {RUNTIME: str(masters.runtime)}
         return masters.adopt(earlier(str(masters.write(text)), cwd=tmp_path, env=env, **options))
 
     command = "trap 'echo last; exit' TERM; sleep 1000 & wait"

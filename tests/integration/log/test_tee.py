@@ -35,7 +35,7 @@ WRITER = f"{sys.executable} {{D}}/write_lines.py"
 
 @pytest.fixture
 def shell(masters, monkeypatch):
-    directory = masters.directory / ".run"
+    directory = masters.runtime
     monkeypatch.setenv(RUNTIME, str(directory))
     return Shell(directory)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
@@ -21,7 +21,7 @@ IDS = "lowsuper exec web -- sh -c 'id -u; id -G' | xargs"
 
 @pytest.fixture
 def shell(tmp_path):
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step(SETUP))
         yield shell
 

@@ -19,8 +19,8 @@ from tests.support.tracing import suspended
 
 @pytest.fixture
 def shell(masters, monkeypatch):
-    monkeypatch.setenv(RUNTIME, f"{masters.directory}/.run")
-    return Shell(masters.directory / ".run")
+    monkeypatch.setenv(RUNTIME, str(masters.runtime))
+    return Shell(masters.runtime)
 
 
 TEXT = """

@@ -36,7 +36,7 @@ def test_checkout_reaches_the_only_master_which_runs_an_installed_copy(masters, 
     checkout.mkdir()
     shutil.copy(masters.directory / "shop.ini", checkout / "lowsuper.ini")
     monkeypatch.chdir(checkout)
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("restart", "web").returncode == 0
     assert master.wait_started("web") != before
     assert shell.pipe("is-healthy").returncode == 0

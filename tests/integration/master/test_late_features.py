@@ -54,7 +54,7 @@ def ask(masters, *words):
         capture_output=True,
         text=True,
         timeout=30,
-        env={**os.environ, RUNTIME: f"{masters.directory}/.run"},
+        env={**os.environ, RUNTIME: str(masters.runtime)},
     )
 
 

@@ -208,7 +208,7 @@ def test_master_loop_iterations_are_short(masters, tmp_path):
     class Watched(Master):
         program = (sys.executable, str(SUPPORT / "loop_timing.py"), str(report))
 
-    environ = {RUNTIME: str(tmp_path / ".run")}
+    environ = {RUNTIME: str(masters.runtime)}
     master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()
     master.signal(signal.SIGUSR1)  # logs the status of each daemon
     master.wait_line(f"d{count - 1}: up")  # or its imports and those for a client would add up

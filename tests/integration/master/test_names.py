@@ -14,8 +14,8 @@ from tests.support.shell import Shell
 
 @pytest.fixture
 def shell(masters, monkeypatch):
-    monkeypatch.setenv(RUNTIME, f"{masters.directory}/.run")
-    return Shell(masters.directory / ".run")
+    monkeypatch.setenv(RUNTIME, str(masters.runtime))
+    return Shell(masters.runtime)
 
 
 def smart(name: str) -> str:

@@ -38,7 +38,7 @@ def launch(masters, program, *arguments, **keywords):
 
 
 def ask(masters, *words):
-    env = {RUNTIME: f"{masters.directory}/.run"}
+    env = {RUNTIME: str(masters.runtime)}
     subprocess.run([*PROGRAM, *words], env=env, check=True, timeout=DEADLINE)
 
 

@@ -61,7 +61,7 @@ def ask(masters, *words, prefix=(), env=None):
     """Run a subcommand, and return its exit status and its output."""
     done = subprocess.run(
         [*prefix, *PROGRAM, *map(str, words)],
-        env=os.environ | {RUNTIME: f"{masters.directory}/.run"} | (env or {}),
+        env=os.environ | {RUNTIME: str(masters.runtime)} | (env or {}),
         capture_output=True,
         text=True,
         timeout=DEADLINE,
@@ -233,7 +233,7 @@ def test_daemon_below_a_keeper_uses_the_terminal_but_gets_no_signal_from_it(mast
     file = masters.write(f"{HEAD}kill-domain = shim\n{daemon}")
     terminal = Terminal()
     try:
-        terminal.type(f"{RUNTIME}={tmp_path}/.run {quote(*PROGRAM, file)}; echo status $?\n")
+        terminal.type(f"{RUNTIME}={masters.runtime} {quote(*PROGRAM, file)}; echo status $?\n")
         pid = int(terminal.expect(r"(?s)(?=.*reading).*started, pid (\d+)\D")[1])
         terminal.type("a line\n")
         terminal.expect("read a line")

@@ -48,7 +48,8 @@ def test_diff_shows_the_plan_that_apply_follows(masters):
         }
         assert "cron: stopped first" in run(masters, "diff")[1]
         code, output = run(masters, "apply")
-        assert (code, "4 changed" in output.splitlines()[-1]) == (0, True)
+        assert code == 0
+        assert "4 changed" in output.splitlines()[-1]
         kept = {name for name, pid in serving(client).items() if before.get(name) == pid}
         assert (kept, client.diff()["changed"]) == ({"db", "proxy"}, {})
 
@@ -90,12 +91,11 @@ def test_exchanged_dependency_makes_room_or_comes_back(masters):
         before = serving(client)
         masters.write(with_cache(masters, "valkey", "echo bad option; exit 3"))
         code, output = run(masters, "apply", "-q")
-        assert (code, "bad option" in output, "valkey" in output.splitlines()[-1]) == (
-            1,
-            True,
-            True,
-        )
-        assert ("stop redis" in output, "stop_first" in output) == (False, False)
+        assert code == 1, output
+        assert "bad option" in output
+        assert "valkey" in output.splitlines()[-1]
+        assert "stop redis" not in output
+        assert "stop_first" not in output
         after = serving(client)
         assert (after.keys(), after["web"]) == (before.keys(), before["web"])
         assert after["redis"] != before["redis"]
@@ -128,7 +128,8 @@ def test_stop_first_repairs_a_migration_that_needs_a_lock(masters):
         apply(client, masters, text(3, "stop_first = true"))
         assert not client.diff()["changed"]
         code, output = run(masters, "restart", "--rolling", "migrate", "web")
-        assert (code, "stop_first" in output) == (1, False)
+        assert code == 1, output
+        assert "stop_first" not in output
 
 
 @pytest.mark.slow_matrix
@@ -197,7 +198,9 @@ def test_probe_that_cannot_be_run_does_not_prevent_a_revert(masters):
         masters.write(text(2))
         assert "start_timeout: none -> " in run(masters, "diff")[1]
         code, output = run(masters, "apply", "-q")
-        assert (code, "start_timeout" in output, [*serving(client)]) == (1, True, ["web"])
+        assert code == 1, output
+        assert "start_timeout" in output
+        assert [*serving(client)] == ["web"]
 
 
 @pytest.mark.slow
@@ -211,7 +214,9 @@ def test_failure_names_an_indirect_dependency(masters):
     )
     for _ in range(2):
         code, output = run(masters, "apply", "-q")
-        assert (code, "bad option" in output, "pg" in output.splitlines()[-1]) == (1, True, True)
+        assert code == 1, output
+        assert "bad option" in output
+        assert "pg" in output.splitlines()[-1]
 
 
 @pytest.mark.slow
@@ -228,7 +233,8 @@ def test_output_stays_short_and_an_interrupt_leaves_the_deployment_running(maste
             output += process.stdout.readline() or pytest.fail(output)
         process.send_signal(signal.SIGINT)
         output += process.stdout.read()
-    assert (process.returncode, "continues" in output.splitlines()[-1]) == (130, True)
+    assert process.returncode == 130
+    assert "continues" in output.splitlines()[-1]
     assert len(output) < 2000
     with connect(masters) as client:
         assert client.status("gate")["gate"].state == "running"

@@ -31,7 +31,7 @@ class WatchedMaster:
         class Watched(Master):
             program = (sys.executable, cycles.__file__, str(self._report))
 
-        path, env = masters.write(self.text), {RUNTIME: f"{masters.directory}/.run"}
+        path, env = masters.write(self.text), {RUNTIME: str(masters.runtime)}
         self.master = masters.adopt(Watched(str(path), cwd=masters.directory, env=env))
         self.master.wait_any(Event("StartupCompleted"), "d: ")
         wait_listening(self.socket)

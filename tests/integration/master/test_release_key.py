@@ -86,7 +86,8 @@ def test_only_apply_follows_the_link(masters):
 )
 def test_conflicting_settings(masters, keys):
     check = masters.launch("check", str(masters.write(f"{EDITION}{WEB}{keys}\n")))
-    assert (check.wait(), "release=current: conflicts" in check.text) == (78, True)
+    assert check.wait() == 78, check.text
+    assert "release=current: conflicts" in check.text
 
 
 @needs_root
@@ -96,7 +97,8 @@ def test_users_link_to_a_directory_of_root_fails_only_its_daemon(open_masters):
     os.lchown(open_masters.directory / "current", 4321, 4321)
     open_masters.start(f"{EDITION}{WEB}restart = never\n[daemon:db]\n{SLEEP}")
     with connect(open_masters) as client:
-        assert ([*serving(client)], "uid 4321" in client.why("web").failure) == (["db"], True)
+        assert [*serving(client)] == ["db"]
+        assert "uid 4321" in client.why("web").failure
 
 
 @pytest.mark.slow
@@ -230,7 +232,8 @@ def test_restart_notes_a_changed_file_and_needs_no_waiting_client(masters):
         file = masters.write("[broken")
         assert run(masters, "restart", "-q", "web") == (0, "")
         code, output = run(masters, "restart", "web")
-        assert (code, str(file) in output) == (0, True)
+        assert code == 0, output
+        assert str(file) in output
         last = client.status("web")["web"].run
         with socket.socket(socket.AF_UNIX) as hasty:
             hasty.connect(str(socket_of(masters)))
@@ -247,7 +250,8 @@ def test_diff_shows_exactly_the_errors_of_apply(masters):
         assert (error.value.answer["problems"][:-1], run(masters, "diff")[0]) == (problems, 0)
         new = masters.directory / "new"
         masters.write(f"{EDITION}hook-as-user = mkdirs:{new}\n[daemon:web]\n{SLEEP}chdir = {new}\n")
-        assert ("problems" in client.diff(), new.exists()) == (False, False)
+        assert "problems" not in client.diff()
+        assert not new.exists()
 
 
 def test_plan_of_a_new_job_and_of_a_removed_smart_daemon(masters):
@@ -269,7 +273,8 @@ def test_rollback_whose_migration_refuses_the_new_schema(masters, keys):
         assert "rejected release" in run(masters, "apply", "-q")[1]
         switch(masters, "v1")
         code, output = run(masters, "apply", "-q")
-        assert (code, "rejected" in output) == (1, False)
+        assert code == 1, output
+        assert "rejected" not in output
         [pid] = serving(client).values()
         client.reexec()
         assert run(masters, "restart", "web")[0] == 1

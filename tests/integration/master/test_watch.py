@@ -137,7 +137,7 @@ def test_change_starts_a_failed_manual_daemon_but_not_an_unstarted_one(masters):
 def test_check_warns_about_lists_and_the_daemons_own_files(masters, keys, warns):
     edit(masters, "src/app")
     path = masters.write("[uwsgi]\nchdir = {T}\n" + daemon("app", keys))
-    result = Shell(masters.directory / ".run").pipe("check", str(path))
+    result = masters.run("check", str(path))
     assert ("warning: app: watch" in result.stdout + result.stderr) == warns
 
 
@@ -146,7 +146,7 @@ def test_daemon_that_writes_a_watched_file_is_reported(masters):
     command = "sleep 0.1; date >>src/state; exec sleep 1000"
     master = masters.start(SETTLE + daemon("app", "watch = src", command))
     master.wait_event("WatchLoopDetected", name="app")
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     for subcommand in ("why", "status"):
         assert f"loop: {masters.directory}/src/state" in shell.pipe(subcommand).stdout
 

@@ -153,7 +153,7 @@ def test_inactive_daemon_that_was_started_by_hand(scene, monkeypatch, state, ver
     scene.process.wait()
     scene.wait_state(state)
     scene.start_by_hand()
-    runtime = scene.masters.directory / ".run"
+    runtime = scene.masters.runtime
     monkeypatch.setenv(RUNTIME, str(runtime))
     done = Shell(runtime).pipe(verb, "d")
     assert done.returncode == 0, done.stderr

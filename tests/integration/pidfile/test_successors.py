@@ -311,7 +311,7 @@ def test_exec_reaches_a_successor_in_the_pid_namespace_of_a_jail_with_users(mast
         f"[uwsgi]\nnamespace = {root}\nnamespace-user = true\n[daemon:d]\nns_pid = true\n"
         f"pidfile = /tmp/pid\ncommand = sh -c '{serve}'\nreload_command = sh -c '{serve}' &\n"
     )
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     for words in (("wait", "d"), ("reload", "d")):
         assert shell.pipe(*words).returncode == 0
     master.wait_event("MainPidChanged")
@@ -331,7 +331,7 @@ def test_reload_fails_if_its_successor_is_killed(masters):
 def test_failed_reload_shows_the_output_of_its_command(masters):
     command = "reload_command = echo unknown directive >&2; exit 1"
     masters.start(f"[daemon:d]\ncommand = sleep 600\nlog = {{T}}/log\n{command}")
-    result = Shell(masters.directory / ".run").pipe("reload", "d")
+    result = masters.run("reload", "d")
     assert result.returncode == 1
     assert "unknown directive" in result.stderr
 

@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
+    PROGRAM,
     is_alive,
     needs_root,
     quote,
@@ -186,7 +187,7 @@ def test_waiting_daemons_share_a_matcher_that_may_be_signalled(masters, number):
 def test_relayed_daemon_still_writes_to_a_terminal(masters):
     command = quote("sh", "-c", "test -t 1 && echo up; exec sleep 1000")
     path = masters.write(f"[daemon:web]\ncommand = {command}\nready = log:^up$\n")
-    run = [sys.executable, "-m", "lowsuper", "run", path, "--timeout", "30", "--", "true"]
+    run = [*PROGRAM, "run", path, "--timeout", "30", "--", "true"]
     environment = {**os.environ, "LOWSUPER_RUNTIME_DIR": str(masters.directory / "runtime")}
     reader, writer = os.openpty()
     with open(reader, "rb", 0), open(writer, "wb") as terminal:

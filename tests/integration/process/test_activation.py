@@ -256,7 +256,7 @@ def test_trial_that_outlasts_idle_stop_has_a_verdict(masters, delay, keys, code)
         )
 
     masters.start(text(0, "1h"))
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     assert shell.pipe("start", "tool").returncode == 0
     masters.write(text(delay, "500ms"))
     result = shell.pipe("apply", "--timeout", "20")

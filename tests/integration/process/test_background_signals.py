@@ -53,9 +53,11 @@ def test_forked_program_has_no_pid_and_a_failed_reload_says_why(masters):
         status = client.daemon("d")
     assert (status["state"], status["pid"], status["uid"]) == ("running", None, os.geteuid())
     reload = masters.launch("reload", "-n", "test", "d")
-    assert (reload.wait(), "forked" in reload.text) == (1, True)
+    assert reload.wait() == 1, reload.text
+    assert "forked" in reload.text
     stop = masters.launch("stop", "-n", "test", "db")
-    assert (stop.wait(), "stopped too: d" in stop.text) == (0, True)
+    assert stop.wait() == 0, stop.text
+    assert "stopped too: d" in stop.text
 
 
 def test_pid_is_not_null_until_a_stop_is_over(masters):

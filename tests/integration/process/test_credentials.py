@@ -42,7 +42,7 @@ def test_only_the_daemon_can_read_its_credential(open_masters, key, domain_type)
     master = open_masters.start(text)
     for line in (rf"^\. 500 {NOBODY}$", rf"^key 400 {NOBODY}$", f"^{SECRET}$", f"^{NOBODY}$"):
         master.wait_output(line)
-    directory = open_masters.directory / ".run" / "credentials"
+    directory = open_masters.runtime / "credentials"
     assert list(directory.iterdir()) == []
     assert list_places() == before
     key.write_text("another\n")

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
 
-from tests.support.masters import DEADLINE, needs_root
+from tests.support.masters import DEADLINE, PROGRAM, needs_root
 
 pytestmark = needs_root
 
@@ -15,7 +14,7 @@ pytestmark = needs_root
 def run_oneshot(masters, options: str, keys: str, *wrapper: str) -> str:
     """Run a master with one daemon, and return all output."""
     file = masters.write(f"[lowsuper]\n{options}\n[daemon:d]\ntype = oneshot\n{keys}\n")
-    command = [*wrapper, sys.executable, "-m", "lowsuper", "run", str(file), "--", "true"]
+    command = [*wrapper, *PROGRAM, "run", str(file), "--", "true"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE, check=False)
     return result.stdout + result.stderr
 

@@ -9,7 +9,6 @@ import signal
 import socket
 import stat
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from tests.support.control import Client, socket_of
 from tests.support.masters import (
     DEADLINE,
     NOBODY,
+    PROGRAM,
     SUPPORT,
     is_alive,
     name_of,
@@ -361,7 +361,7 @@ def test_keys_of_a_line(masters):
 def check(masters, text: str) -> str:
     path = masters.write(text)
     done = subprocess.run(
-        [sys.executable, "-m", "lowsuper", "check", str(path)],
+        [*PROGRAM, "check", str(path)],
         capture_output=True,
         text=True,
         check=False,

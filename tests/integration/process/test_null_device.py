@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import stat
 import struct
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from lowsuper.linux.files import closing_fd
 from lowsuper.process.signals import list_descendants
 from lowsuper.process.spawn import Spawner
 from tests.support.jails import make_root, own_mounts
-from tests.support.masters import RUNTIME, name_of, needs_root, wait_text
+from tests.support.masters import PROGRAM, RUNTIME, name_of, needs_root, wait_text
 from tests.support.polling import wait_until
 from tests.support.spawning import SpawnedChild, make_plan
 
@@ -150,9 +149,7 @@ def kill_on(number: int) -> bytes:
 def test_daemon_starts_under_an_inherited_filter(masters, node, call, owner):
     path = masters.write(f"[daemon:app]\ncommand = {CHANGE}\nlog = null\ncontrol = true\n")
     environment = (os.fsencode(f"{RUNTIME}={path.parent}/run"),)
-    plan = make_plan(
-        sys.executable, "-m", "lowsuper", str(path), filter=kill_on(call), envp=environment
-    )
+    plan = make_plan(*PROGRAM, str(path), filter=kill_on(call), envp=environment)
     with closing(Spawner()) as spawner, SpawnedChild(spawner, plan) as master:
         assert master.wait() == 0
     assert node.stat().st_uid == owner

@@ -6,7 +6,6 @@ import os
 import shutil
 import struct
 import subprocess
-import sys
 from errno import EINVAL, ENOSYS, EPERM
 
 import pytest
@@ -14,7 +13,7 @@ import pytest
 from lowsuper.core.spec import syscalls
 from lowsuper.process.plan import FdSource
 from tests.support.jails import find_jail_init, make_root
-from tests.support.masters import children_of, needs_root, status_of, wait_cmdline
+from tests.support.masters import PROGRAM, children_of, needs_root, status_of, wait_cmdline
 from tests.support.spawning import NULL, make_plan, run_helper
 
 pytestmark = [
@@ -163,7 +162,7 @@ def test_check_names_the_line_of_a_wrong_name(tmp_path):
     (tmp_path / "calls").write_text("read\nopenatt\n")
     (tmp_path / "a.ini").write_text("[daemon:web]\ncommand = sleep 1\nseccomp = calls\n")
     done = subprocess.run(
-        [sys.executable, "-m", "lowsuper", "check", "a.ini"],
+        [*PROGRAM, "check", "a.ini"],
         cwd=tmp_path,
         capture_output=True,
         text=True,

@@ -18,7 +18,7 @@ def start_earlier(masters, tmp_path, tmp_path_factory):
         program = tmp_path / "installed"
         program.symlink_to(release.program)
         earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
-        environment = {RUNTIME: f"{tmp_path}/.run"}
+        environment = {RUNTIME: str(masters.runtime)}
         path = str(masters.write(text))
         return masters.adopt(earlier(path, cwd=tmp_path, env=environment)).wait_ready()
 

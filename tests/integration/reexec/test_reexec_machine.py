@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import sys
 
 import pytest
 
@@ -11,7 +10,7 @@ from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init import channel
 from tests.support.events import REEXECUTED
 from tests.support.machines import Machine
-from tests.support.masters import RUNTIME, needs_root
+from tests.support.masters import PROGRAM, RUNTIME, needs_root
 from tests.support.power import CONFIG, Appliance
 
 pytestmark = needs_root
@@ -49,7 +48,7 @@ def test_machine_master_reexecs_installed_version(machine, tmp_path):
     pids = {name: machine.pid_of(name) for name in NAMES}
     assert machine.receive(channel.ALIVE) == (0, 0)
     for number in (1, 2, 3):
-        machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")
+        machine.run("env", place, *PROGRAM, "reexec")
         machine.wait_line(REEXECUTED)
         machine.send(channel.PING, number)
         # Only the response is sent; no device and no second start is reported.

@@ -54,7 +54,7 @@ def start(request, masters, tmp_path, tmp_path_factory):
 
     def start(text):
         kind = type("InstalledMaster", (base,), {"program": (str(program),)})
-        environment = {RUNTIME: f"{tmp_path}/.run"}
+        environment = {RUNTIME: str(masters.runtime)}
         masters.adopt(kind(str(masters.write(text)), cwd=tmp_path, env=environment))
         client = connect(masters)
         install(tmp_path)

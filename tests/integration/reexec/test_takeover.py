@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.logs import find_logger, read_all, wait_logger
-from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone, wait_text
+from tests.support.masters import PROGRAM, RUNTIME, kill_all, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.releases import RELEASES, find_place, find_source, install_release
 from tests.support.smart_daemons import SOLE
@@ -59,7 +58,7 @@ def read_pids(masters, *program: object) -> dict[str, int]:
     """Return the pid of each daemon that runs, as `lowsuper status` of some release has it."""
     run = subprocess.run(
         [*map(str, program), "status"],
-        env=os.environ | {RUNTIME: f"{masters.directory}/.run"},
+        env=os.environ | {RUNTIME: str(masters.runtime)},
         capture_output=True,
         text=True,
         check=False,
@@ -89,11 +88,11 @@ def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_log
 
     masters.allow_survivors()
     path = masters.write(write_config(tmp_path))
-    environment = {RUNTIME: f"{tmp_path}/.run"}
+    environment = {RUNTIME: str(masters.runtime)}
     old = masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
     names = [*TICKERS, *SOLES, "plain"]
     before = {name: old.pid_of(name) for name in names}
-    assert read_pids(masters, sys.executable, "-m", "lowsuper") == before
+    assert read_pids(masters, *PROGRAM) == before
     logger = wait_logger(tmp_path)
     assert logger
     stored = {file for file in (tmp_path / "state").rglob("*") if file.suffix != ".new"}

@@ -150,7 +150,7 @@ def test_installation_does_not_break_running_masters(
 
     def start(release: Release, name: str) -> Master:
         path = masters.write(CONFIG, name)
-        environment = {RUNTIME: f"{tmp_path}/.run"}
+        environment = {RUNTIME: str(masters.runtime)}
         return masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
 
     busy, quiet = start(first, "test.ini"), start(second, "quiet.ini")
@@ -220,7 +220,7 @@ def test_uninstall_removes_only_an_unused_installation(masters, tmp_path, own_sy
     installed = list_files()
     assert [name for name in installed - before if not os.stat(name).st_mode & 0o004] == []
 
-    environment = {RUNTIME: f"{tmp_path}/.run"}
+    environment = {RUNTIME: str(masters.runtime)}
     master = Release(PREFIX).master(str(masters.write(CONFIG)), cwd=tmp_path, env=environment)
     masters.adopt(master).wait_ready()
     assert subprocess.run(uninstall, check=False).returncode == 1
@@ -238,7 +238,7 @@ def test_replaced_modules_do_not_break_a_running_master(masters, tmp_path, monke
     package = release.packages / "lowsuper"
     modules = [file.relative_to(package) for file in package.rglob("*.py")]
     path = masters.write(CONFIG)
-    environment = {RUNTIME: f"{tmp_path}/.run"}
+    environment = {RUNTIME: str(masters.runtime)}
     master = masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
     wait_text(tmp_path / "web.log", "hello")
 

@@ -266,7 +266,9 @@ def test_supervisord_in_the_background_is_noted(line, is_noted):
     source = f"[supervisord]\n{line}\n[program:a]\ncommand=a\nstartsecs=0\n"
     config = supervisord.parse(source, "/a.conf", lambda _: [])
     text, losses = write(config, "/a.conf", "supervisord")
-    assert ("; nodaemon: " in text, "; startsecs: " in text, losses) == (is_noted, True, [])
+    assert ("; nodaemon: " in text) == is_noted
+    assert "; startsecs: " in text
+    assert losses == []
 
 
 def test_dependencies_inside_a_profile_are_started():
