@@ -240,7 +240,8 @@ def test_bytecode_archive_of_the_host_is_left_out():
 def test_missing_fsck_fails_the_build():
     write("init.ini", "[machine]\nfsck = fsck -p /dev/vda\nmount = /dev/vda:/data:unusual\n")
     result = build("init.ini")
-    assert (result.returncode, "fsck.unusual" in result.stderr) == (78, True)
+    assert result.returncode == 78, result.stderr
+    assert "fsck.unusual" in result.stderr
 
 
 @pytest.mark.slow
@@ -290,7 +291,8 @@ def test_missing_login_and_log_directory_cause_warnings():
     result = build("--fallback=rescue.ini", "init.ini")
     assert result.returncode == 0, result.stderr
     log, login = (line for line in result.stderr.splitlines() if ".ini: warning" in line)
-    assert ("/data/missing" in log, "--password-hash" in login) == (True, True)
+    assert "/data/missing" in log
+    assert "--password-hash" in login
 
 
 @pytest.mark.parametrize(
@@ -316,7 +318,8 @@ def test_root_logs_in_only_with_the_password(password, typed, is_accepted):
 
 def test_plain_password_is_rejected_and_not_shown():
     result = build("--password-hash=secret")
-    assert (result.returncode, "secret" in result.stderr) == (2, False)
+    assert result.returncode == 2, result.stderr
+    assert "secret" not in result.stderr
 
 
 def test_script_rejects_another_python_for_arm_before_any_installation(tmp_path):
@@ -324,7 +327,8 @@ def test_script_rejects_another_python_for_arm_before_any_installation(tmp_path)
     command = ("sh", HERE.parent / "appliance.sh", "build", "--arch", "arm64")
     environ = os.environ | {"PYTHON": f"{tmp_path}/python", "LOWSUPER_VENV": f"{tmp_path}/venv"}
     result = subprocess.run(command, env=environ, check=False, capture_output=True, text=True)
-    assert (result.returncode, "PYTHON" in result.stderr) == (1, True)
+    assert result.returncode == 1, result.stderr
+    assert "PYTHON" in result.stderr
     assert os.listdir() == ["python"]
 
 

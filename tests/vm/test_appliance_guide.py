@@ -12,14 +12,14 @@ from guide_appliance import find_block, without_usb
 from machine import on_demand
 from target import ARCHITECTURES, Target
 
-from tests.support.guides import DOCS, Shell, Step
+from tests.support.guides import DOCS, IsolatedShell, Step
 
 GUIDE = DOCS / "appliance.rst"
 
 
 @on_demand
 def test_guide(images, tmp_path):
-    with Shell(tmp_path, {"LOWSUPER": str(DOCS.parent)}) as shell:
+    with IsolatedShell(tmp_path, {"LOWSUPER": str(DOCS.parent)}) as shell:
         # appliance.sh would first provision the host, which may require the network.
         # The delay after a failure keeps the retries from starving the guest.
         program = 'python "$LOWSUPER/vagrant/appliance/appliance.py"'

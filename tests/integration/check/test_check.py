@@ -295,12 +295,15 @@ def test_refused_link_in_a_watched_path_is_reported(check, tmp_path, key):
     (tmp_path / "link").symlink_to("private")
     os.lchown(tmp_path / "link", 4321, 4321)
     status, text = check(f"[lowsuper]\n{key}{tmp_path}/link/file\nattach-daemon = sleep 1\n")
-    assert (status, "symbolic link" in text) == (0, True)
+    assert status == 0, text
+    assert "symbolic link" in text
 
 
 def test_missing_program_does_not_reveal_the_daemons_path(check):
     status, output = check("[daemon:a]\ncommand = sleep 1\nenv = PATH=/hunter2\n")
-    assert (status, "not found" in output, "hunter2" in output) == (78, True, False)
+    assert status == 78, output
+    assert "not found" in output
+    assert "hunter2" not in output
 
 
 @pytest.mark.parametrize("edition", [1, 2])

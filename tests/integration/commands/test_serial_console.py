@@ -24,7 +24,7 @@ ready = file:{T}/a-file-that-never-appears-and-whose-name-is-too-long-for-a-line
 @pytest.fixture
 def shell(masters):
     masters.begin(CONFIG).wait_output("greeting")
-    return Shell(masters.directory / ".run")
+    return Shell(masters.runtime)
 
 
 def test_dashboard_takes_the_usual_size(shell):

@@ -31,7 +31,7 @@ from tests.support.shell import DEADLINE, PROGRAM, Shell
 
 @pytest.fixture
 def runtime(masters: Masters, monkeypatch):
-    directory = masters.directory / ".run"
+    directory = masters.runtime
     monkeypatch.setenv(RUNTIME, str(directory))
     return directory
 
@@ -84,7 +84,8 @@ def test_failed_start_shows_only_its_own_output(masters, shell, tmp_path):
     shell.pipe("start", "job")
     error = shell.pipe("start", "job").stderr
     first, second = (tmp_path / "job.log").read_text().splitlines()
-    assert (first in error, second in error) == (False, True)
+    assert first not in error
+    assert second in error
     assert "exited with 3\n" in error
 
 
@@ -462,7 +463,7 @@ def test_wait_may_start_before_master(masters, shell):
 
 @needs_root
 def test_unauthorized_user_gets_error(open_masters, monkeypatch):
-    monkeypatch.setenv(RUNTIME, str(open_masters.directory / ".run"))
+    monkeypatch.setenv(RUNTIME, str(open_masters.runtime))
     open_masters.start(daemons("name=web,cmd=sleep 1000"))
     # Import first, because the user may be unable to read root's installation.
     code = (

@@ -12,7 +12,7 @@ import pytest
 from lowsuper.check.command import main as check
 from tests.support.control import socket_of
 from tests.support.events import exited
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.images import build_image
 from tests.support.jails import own_mounts
 from tests.support.masters import find_program, needs_root, send
@@ -112,7 +112,7 @@ def test_only_apply_changes_the_release(masters, configure, tmp_path):
     (tmp_path / "current").symlink_to("2")
     send(worker, signal.SIGTERM)  # like "artisan queue:restart"
     master.wait_output("works in .*/1 ")
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step(f"lowsuper apply -q -n {socket_of(masters)}"))
     master.wait_output("works in .*/2 ")
 

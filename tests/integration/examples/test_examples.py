@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.guides import Shell, Step
+from tests.support.guides import IsolatedShell, Step
 from tests.support.masters import (
     DEADLINE,
     find_program,
@@ -162,7 +162,7 @@ def test_uvicorn_is_ready_only_when_a_worker_has_imported_the_application(open_m
 
 def test_attach_daemon2_restarts_on_touch_and_stops_its_smart_daemon(tmp_path):
     find_program("memcached")
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step("lowsuper example attach-daemon2 >daemons.ini"))
         shell.check(Step("lowsuper daemons.ini --daemonize2 log && lowsuper wait --all -q"))
         shell.check(Step("touch restart-cache"))
@@ -175,7 +175,7 @@ def test_attach_daemon2_restarts_on_touch_and_stops_its_smart_daemon(tmp_path):
 def test_quickstart_serves_on_its_ports(tmp_path):
     for program in ("memcached", "redis-server"):
         find_program(program)
-    with Shell(tmp_path) as shell:
+    with IsolatedShell(tmp_path) as shell:
         shell.check(Step("lowsuper example quickstart >lowsuper.ini"))
         shell.check(Step("lowsuper run -d master.log && lowsuper wait --all -q"))
         shell.check(Step("redis-cli -p 6380 ping && : </dev/tcp/127.0.0.1/11311", "PONG"))

@@ -19,7 +19,7 @@ def daemons(*names: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["madvise", "fallocate"])
 def test_new_daemon_does_not_inherit_the_output_of_a_removed_one(masters, call):
-    shell = Shell(masters.directory / ".run")
+    shell = Shell(masters.runtime)
     master = masters.start(daemons("kept", "old"), prefix=refusing(EINVAL, call))
     master.wait_output("from-old")
     for names in (["kept"], ["kept", "new"]):

@@ -74,7 +74,8 @@ def test_release_whose_probes_the_old_process_answers_is_reverted(masters, deplo
 @pytest.mark.timing
 def test_late_responses_in_a_series_are_single_failures(masters, deploy):
     code, output = deploy("slow", "--json")
-    assert (code, "warnings" in json.loads(output)) == (0, False)
+    assert code == 0
+    assert "warnings" not in json.loads(output)
     with connect(masters) as client:
         assert client.status()["web"].run == 2
 
@@ -98,7 +99,9 @@ def test_second_apply_does_not_show_the_failure_of_a_oneshot_as_new(masters):
         client.wait("web", "ready", timeout=DEADLINE)
     (masters.directory / "locked").touch()
     code, output = apply(masters, text(2))
-    assert (code, "lock timeout" in output, "start migrate" in output) == (1, True, False)
+    assert code == 1, output
+    assert "lock timeout" in output
+    assert "start migrate" not in output
     (masters.directory / "locked").unlink()
     code, output = apply(masters, text(2))
     assert code == 1
@@ -146,5 +149,6 @@ def test_apply_names_the_added_daemons_that_only_leaves_out(masters):
         client.wait("db", "ready", timeout=DEADLINE)
     text += f"[daemon:mail]\n{SLEEP}"
     code, output = apply(masters, text)
-    assert (code, "lowsuper start mail" in output) == (0, True)
+    assert code == 0, output
+    assert "lowsuper start mail" in output
     assert apply(masters, f"{text}[daemon:cron]\n{SLEEP}", "-q") == (0, "")

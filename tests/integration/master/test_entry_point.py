@@ -7,12 +7,12 @@ import re
 import shlex
 import signal
 import subprocess
-import sys
 
 import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
+    PROGRAM,
     ROOT,
     RUNTIME,
     children_of,
@@ -87,7 +87,7 @@ def test_hook_of_the_guide_stops_a_smart_daemon_where_the_master_is_not_first(ma
     master = masters.start(STACK.replace("[daemon:worker]", smart))
     (masters.directory / "leave").touch()
     (hook,) = re.findall(r"preStop.*\[lowsuper, (.*)]", GUIDE)
-    command = [sys.executable, "-m", "lowsuper", *hook.split(", "), "-n", socket_of(masters)]
+    command = [*PROGRAM, *hook.split(", "), "-n", socket_of(masters)]
     subprocess.run(command, check=True, capture_output=True)
     assert (masters.directory / "db.saved").exists()
     assert master.stop() == 0
