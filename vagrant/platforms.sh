@@ -1,10 +1,13 @@
 #!/bin/sh
 # Prepare the platforms of tests/root/test_platforms.py from Debian's packages. Run as root on
-# Debian for x86-64, after "provision.sh setup":
+# Debian for x86-64, after "provision.sh platforms":
 #
 #   sh vagrant/platforms.sh DIRECTORY
 #
 #   musl      A root with only musl, BusyBox, and a CPython in /usr/local that is built here.
+#   compiler  What that root needs to build lowsuper: Debian 13's GCC, with musl and libcap.
+#   headers   The headers of Python for armhf and i386.
+#   arm64     A root with Debian 13's Python and BusyBox, and its kernel with pages of 16 KiB.
 #   qemu      The static qemu-user of Debian 13.
 #   linux     The kernel of Debian 11, Linux 5.10, if the mirror still has it.
 #
@@ -24,9 +27,28 @@ unpack() {
   for package; do dpkg-deb -x "$package"_*.deb "$destination"; done
 }
 
-# Debian has no libraries for musl. zlib is compiled, and its static libffi needs nothing of glibc.
+# unpack_with_dependencies ARCHITECTURE DIRECTORY PACKAGE...: from Debian 13.
+unpack_with_dependencies() {
+  architecture=$1 destination=$2
+  shift 2
+  fetch_from_debian trixie "$architecture" install --download-only --no-install-recommends "$@"
+  for archive in "apt-trixie-$architecture"/archives/*.deb; do
+    dpkg-deb -x "$archive" "$destination"
+  done
+  rm -r "${destination:?}/usr/share"
+}
+
+# download_kernel SUITE ARCHITECTURE METAPACKAGE: the result is kernel.deb.
+download_kernel() {
+  fetch_from_debian "$1" "$2" download "$3"
+  kernel=$(dpkg-deb --field "$3"_*.deb Depends | cut -d' ' -f1)
+  fetch_from_debian "$1" "$2" download "$kernel"
+  mv "$kernel"_*.deb kernel.deb
+}
+
+# Debian has no libraries for musl, so compile them. Its static libffi needs nothing of glibc.
 build_libraries() {
-  mkdir include lib zlib
+  mkdir include lib xz zlib
   ln -s /usr/include/linux /usr/include/asm-generic /usr/include/x86_64-linux-gnu/asm include
   unpack bookworm ffi libffi-dev
   cp ffi/usr/include/*/*.h include
@@ -34,11 +56,17 @@ build_libraries() {
   tar -xf zlib_*.orig.tar.gz -C zlib --strip-components=1
   (cd zlib && musl-gcc -c -O1 -fPIC -DHAVE_UNISTD_H ./*.c && ar rc ../lib/libz.a ./*.o)
   cp zlib/zlib.h zlib/zconf.h include
+  tar -xf xz-utils_*.orig.tar.xz -C xz --strip-components=1
+  (
+    cd xz
+    ./configure --quiet --disable-shared --with-pic --prefix="${PWD%/*}" CC=musl-gcc CFLAGS=-O1
+    make --silent --directory src/liblzma install >/dev/null
+  )
 }
 
-# build_python ROOT. It has neither the module ssl nor lzma.
+# build_python ROOT. It lacks the module ssl.
 build_python() {
-  fetch_from_debian trixie amd64 source --download-only python3.13 zlib
+  fetch_from_debian trixie amd64 source --download-only python3.13 xz-utils zlib
   build_libraries
   # configure refuses a compiler that names glibc's triplet.
   cat >cc <<END
@@ -77,14 +105,46 @@ make_musl() {
   chroot "$1" /bin/busybox --install -s
 }
 
+# GCC itself runs on glibc, but the root gets none of glibc's headers or static libraries.
+make_compiler() {
+  unpack_with_dependencies amd64 "$1" gcc linux-libc-dev musl-tools
+  ln -s usr/lib64 "$1/lib64"
+  cat >"$1/usr/bin/cc" <<'END'
+#!/bin/sh
+exec musl-gcc "$@" -idirafter /usr/include -idirafter /usr/include/x86_64-linux-gnu
+END
+  rm "$1/usr/bin/cpp" # python-prctl looks for headers with it
+  printf '#!/bin/sh\nexec cc -E -\n' >"$1/usr/bin/cpp"
+  chmod 755 "$1/usr/bin/cc" "$1/usr/bin/cpp"
+  fetch_from_debian trixie amd64 source --download-only libcap2
+  mkdir libcap
+  tar -xf libcap2_*.orig.tar.xz -C libcap --strip-components=1
+  make --silent --directory libcap/libcap libcap.a BUILD_CC=gcc USE_GPERF=no \
+    CC='musl-gcc -idirafter /usr/include -idirafter /usr/include/x86_64-linux-gnu' >/dev/null
+  cp libcap/libcap/libcap.a "$1/usr/lib/x86_64-linux-musl"
+  cp libcap/libcap/include/sys/capability.h "$1/usr/include/x86_64-linux-musl/sys"
+}
+
+make_headers() {
+  for each in armhf i386; do fetch_from_debian bookworm "$each" download libpython3.11-dev; done
+  for archive in ./*.deb; do dpkg-deb -x "$archive" python; done
+  mv python/usr/include/* "$1"
+}
+
+make_arm64() {
+  unpack_with_dependencies arm64 "$1/root" busybox-static python3
+  download_kernel trixie arm64 linux-image-arm64-16k
+  dpkg-deb --fsys-tarfile kernel.deb | tar -xO --wildcards './boot/vmlinuz-*' >"$1/kernel"
+}
+
 make_qemu() {
   unpack trixie qemu qemu-user
   cp qemu/usr/bin/qemu-x86_64 "$1"
 }
 
 make_linux() {
-  fetch_from_debian bullseye amd64 download linux-image-cloud-amd64
-  unpack bullseye "$1" "$(dpkg-deb --field linux-image-cloud-amd64_*.deb Depends | cut -d' ' -f1)"
+  download_kernel bullseye amd64 linux-image-cloud-amd64
+  dpkg-deb -x kernel.deb "$1"
 }
 
 # prepare NAME: run make_NAME in a scratch directory, unless its result exists.
@@ -105,8 +165,7 @@ if [ $# -ne 1 ] || [ "${1#-}" != "$1" ]; then
 fi
 target=$(realpath -m "$1")
 umask 022
-prepare musl
-prepare qemu
+for name in musl compiler headers arm64 qemu; do prepare "$name"; done
 
 # A mirror drops a release some years after its end. As a condition, prepare would ignore "set -e".
 set +e

@@ -7,9 +7,10 @@
 #   guides      The previous release's guides and examples, with the new code.
 #   upgrades    Live upgrades from every release, and the random campaigns under load.
 #   packages    Debian packages for 12 and 13, and the wheels, which are kept in DIRECTORY/dist.
-#   platforms   musl with BusyBox, qemu-user and Linux 5.10, which are kept in DIRECTORY/platforms.
+#   platforms   musl with BusyBox, 32-bit compilers, 16K pages, qemu-user, Linux 5.10 and Docker,
+#               which are kept in DIRECTORY/platforms.
 #   machines    Virtual machines with Debian 12 and 13.
-#   appliance   The appliance on ARM, RAUC, a gateway, and ten power cuts.
+#   appliance   The appliance on ARM, RAUC, a gateway, USB devices, and ten power cuts.
 #   vagrant     The Vagrantfile and the project template, with real Vagrant.
 #
 # A stage writes DIRECTORY/STAGE.log, and then STAGE.passed with the commit. Default: the stages
@@ -21,7 +22,7 @@ root=$(cd "$(dirname "$0")/.." && pwd -P)
 stages='suite guides upgrades packages platforms machines appliance vagrant'
 python=${LOWSUPER_VENV:-$root/.venv}/bin/python
 appliance_tests='tests/vm/test_appliance_arm.py tests/vm/test_rauc.py tests/vm/test_gateway.py
-  tests/vm/test_power_cuts.py'
+  tests/vm/test_appliance_usb.py tests/vm/test_power_cuts.py'
 export PYTHON="${PYTHON:-/usr/bin/python3}"
 
 usage() {
@@ -62,10 +63,11 @@ print(list(RELEASES.values())[-1])')
 # The wheels are built again, because those of the stage "packages" may predate a fix.
 check_platforms() {
   export TEST_PLATFORMS="$results/platforms" TEST_WHEELS="$results/platforms/wheels"
-  sh vagrant/provision.sh setup
+  sh vagrant/provision.sh platforms
   sh vagrant/platforms.sh "$TEST_PLATFORMS"
-  sh vagrant/wheels.sh "$PYTHON" "$TEST_WHEELS" musl-x86_64
-  env -u LOWSUPER_VENV LOWSUPER_TIER=root "$python" -m pytest tests/root/test_platforms.py
+  sh vagrant/wheels.sh "$PYTHON" "$TEST_WHEELS" musl-x86_64 glibc-x86_64 glibc-aarch64
+  env -u LOWSUPER_VENV LOWSUPER_TIER=root "$python" -m pytest tests/root/test_platforms.py \
+    tests/root/test_docker.py
 }
 
 # With Linux 6.12, the stage "vagrant" runs test_service.py, and "suite" the tests without these

@@ -129,6 +129,26 @@ def supervise():
     lowsuper("shutdown")
 
 
+def replace_daemons():
+    """With pages of over 4 KiB, the stored output of several daemons shares a page."""
+
+    def configure(names):
+        sections = (f"[daemon:{x}]\ncommand = sh -c 'echo {x}; exec sleep 100003'\n" for x in names)
+        Path("lowsuper.ini").write_text("[lowsuper]\nedition = 2\n" + "".join(sections))
+
+    configure("abcd")
+    with Path("output").open("w") as output:
+        master = subprocess.Popen(["lowsuper", "run"], stdout=output, stderr=output)
+    for names in ("abcd", "bd", "bdef"):
+        if names != "abcd":
+            configure(names)
+            lowsuper("apply")
+        wait_until(lambda: set(Path("output").read_text().splitlines()) >= set(names))  # noqa: B023
+        assert [lowsuper("logs", name) for name in names] == [f"{name}\n" for name in names]
+    lowsuper("shutdown")
+    assert master.wait(PATIENCE) == 0
+
+
 def run_command():
     Path("lowsuper.ini").write_text(PLAIN)
     lowsuper("run", "--", "sh", "-c", "sleep 100002 & exit 7", status=7)
@@ -153,7 +173,7 @@ def main():
     Path("server.py").write_text(SERVER)
     before = list_processes().keys()
     try:
-        for part in (supervise, run_command, run_as_pid_1):
+        for part in (supervise, replace_daemons, run_command, run_as_pid_1):
             part()
             wait_until(lambda: list_processes().keys() <= before)
     finally:

@@ -1,4 +1,6 @@
-"""lowsuper works on musl with BusyBox, under qemu-user and on Linux 5.10; none is imitated.
+"""lowsuper works on musl with BusyBox, with 16K pages, under qemu-user and on Linux 5.10.
+
+None of these is imitated. It also compiles without warnings for musl and for 32-bit CPUs.
 
 TEST_PLATFORMS names the directory of vagrant/platforms.sh, and TEST_WHEELS that of the wheels.
 """
@@ -15,6 +17,8 @@ from pathlib import Path
 
 import pytest
 from guest import Guest, Images
+from packaging.requirements import Requirement
+from qemu import MINIMAL
 
 from tests.support.images import build_image, require
 from tests.support.masters import ROOT, need
@@ -58,6 +62,60 @@ sh -c '[ "$(readlink /proc/$$/exe)" = "$0" ]; exit' "$PWD/qemu"
 "$@"
 exit
 """
+
+# pip has written the host's interpreter into the command.
+ARM_INIT = """#!/bin/busybox sh
+set -e
+/bin/busybox mkdir -p /dev /proc /run /sys /tmp /usr/sbin
+/bin/busybox mount -t proc proc /proc
+/bin/busybox --install -s
+export PATH=/usr/sbin:/usr/bin
+site=/usr/lib/python3/dist-packages
+mount -t devtmpfs devtmpfs /dev
+mount -t sysfs sysfs /sys
+mount -t tmpfs tmpfs /run
+mount -t tmpfs tmpfs /tmp
+ip link set lo up
+printf '%s\\n' root:x:0:0::/:/bin/sh nobody:x:65534:65534::/:/bin/false >/etc/passwd
+printf '%s\\n' root:x:0: nogroup:x:65534: >/etc/group
+sed '1s|.*|#!/usr/bin/python3|' $site/bin/lowsuper >/usr/bin/lowsuper
+chmod 755 /usr/bin/lowsuper
+python3 /platform_scenario.py
+python3 -c 'import mmap; print("passed with pages of", mmap.PAGESIZE, "bytes")'
+exec $site/lowsuper/lowsuper-init
+"""
+ARM_CONFIG = """
+[lowsuper]
+edition = 2
+
+[daemon:report]
+command = sh -c 'grep VmStk /proc/1/status >/dev/console; poweroff -f'
+"""
+
+COMPILERS = {
+    "musl": ("musl-gcc", "-idirafter /usr/include -idirafter /usr/include/x86_64-linux-gnu"),
+    "armhf": ("arm-linux-gnueabihf-gcc", ""),
+    "armhf-time64": ("arm-linux-gnueabihf-gcc", "-D_FILE_OFFSET_BITS=64 -D_TIME_BITS=64"),
+    "i386": ("i686-linux-gnu-gcc", ""),
+}
+
+DISTANT_TIMER = """
+#include <sys/timerfd.h>
+#include "helper/helper.h"
+
+int main(void)
+{
+    const int fd = timerfd_create(CLOCK_BOOTTIME, 0);
+    struct itimerspec left;
+
+    return arm_timer(fd, ((1LL << 32) + 1) * 1000000000) || timerfd_gettime(fd, &left) ||
+           left.it_value.tv_sec < 1 << 30;
+}
+"""
+
+
+def run_pip(*arguments: str) -> None:
+    subprocess.run([sys.executable, "-m", "pip", "--quiet", *arguments], check=True)
 
 
 def run_in_root(root: Path, script: str) -> None:
@@ -190,29 +248,83 @@ def test_scenario_on_linux_5_10(tmp_path, monkeypatch):
         guest.close()
 
 
-def test_unit_tests_on_musl(musl):
-    # Some of the other packages in the extra "test" have no wheels.
-    tools = "pytest pytest-xdist hypothesis mypy docutils cryptography etcd3gw PyYAML"
-    (packages,) = musl.glob("usr/local/lib/python3.*/site-packages")
-    # The interpreter has no module ssl, so the host's pip downloads the packages.
+def test_scenario_with_16k_pages(tmp_path):
+    root = copy_root(PLATFORMS / "arm64/root", tmp_path / "root")
+    (packages,) = root.glob("usr/lib/python3.*")
     options = [
-        *("--quiet", "--only-binary=:all:", f"--dest={musl}/wheels"),
-        *("--platform=musllinux_1_2_x86_64", "--platform=musllinux_1_1_x86_64"),
-        f"--python-version={packages.parent.name.removeprefix('python')}",
-        f"--constraint={ROOT}/tests/constraints.txt",
+        *("--no-index", f"--find-links={os.environ['TEST_WHEELS']}", "--only-binary=:all:"),
+        *(f"--platform=manylinux_2_{minor}_aarch64" for minor in range(17, 37)),
+        f"--python-version={packages.name.removeprefix('python')}",
     ]
-    subprocess.run([sys.executable, "-m", "pip", "download", *options, *tools.split()], check=True)
-    copy = '. "$0/vagrant/provision/checkout.sh"; copy_checkout "$0" "$1"'
-    subprocess.run(["sh", "-euc", copy, ROOT, musl / "src"], check=True)
-    script = f"""
-    cd /src
-    pip install --quiet --no-index --find-links /wheels --constraint tests/constraints.txt \
-      --no-compile {tools}
-    cp /{packages.relative_to(musl)}/lowsuper/lowsuper-* lowsuper
-    cp /{packages.relative_to(musl)}/lowsuper/*.so lowsuper
-    # These two import the appliance builder, which needs the module lzma.
-    python3 -m pytest --quiet --numprocesses auto tests/unit \
-      --ignore tests/unit/project/test_appliance_modules.py \
-      --ignore tests/unit/project/test_manual.py
-    """
-    run_in_root(musl, script)
+    site = root / "usr/lib/python3/dist-packages"
+    run_pip("install", *options, "--no-compile", f"--target={site}", "lowsuper")
+    for name in ("bin", "lib", "sbin"):
+        (root / name).symlink_to(f"usr/{name}")
+    shutil.copy(SCENARIO, root)
+    (root / "init").write_text(ARM_INIT)
+    (root / "init").chmod(0o755)
+    (root / "etc/lowsuper").mkdir()
+    (root / "etc/lowsuper/init.ini").write_text(ARM_CONFIG)
+    archive = "find . | busybox cpio -o -H newc >../initrd"
+    subprocess.run(["sh", "-euc", archive], cwd=root, check=True)
+    command = [
+        *("setpriv", "--pdeathsig", "KILL", require("qemu-system-aarch64")),
+        *("-nodefaults", "-display", "none", "-no-reboot"),
+        *("-machine", "virt,accel=tcg", "-cpu", "cortex-a76", "-m", "1024"),  # a Raspberry Pi 5
+        *("-kernel", PLATFORMS / "arm64/kernel", "-initrd", "initrd", "-serial", "file:console"),
+        *("-append", f"console=ttyAMA0 quiet panic=-1 {MINIMAL}"),
+    ]
+    # Like the guests of qemu.py, it needs its own session, or it starves on a busy host.
+    subprocess.run(command, cwd=tmp_path, timeout=TIMEOUT, start_new_session=True, check=True)
+    console = (tmp_path / "console").read_text(errors="replace")
+    assert "passed with pages of 16384 bytes" in console, console
+    # lowsuper-init locks its stack, so it first unmaps most of the initial 128 KiB.
+    assert int(re.search(r"VmStk:\s*(\d+)", console)[1]) < 128, console
+
+
+@pytest.mark.parametrize("platform", COMPILERS)
+def test_build_has_no_warnings(tmp_path, platform):
+    compiler, flags = COMPILERS[platform]
+    options = [
+        *("-DCMAKE_SYSTEM_NAME=Linux", f"-DCMAKE_C_COMPILER={require(compiler)}"),
+        f"-DCMAKE_C_FLAGS={flags} -idirafter '{PLATFORMS}/headers'",
+        *(f"-DPython_EXECUTABLE={sys.executable}", "-DLOWSUPER_DOCS=OFF", "-DLOWSUPER_WERROR=ON"),
+        f"-DPython_INCLUDE_DIR={PLATFORMS}/headers/python3.11",
+    ]
+    subprocess.run(["cmake", "-S", ROOT / "csrc", "-B", tmp_path, *options], check=True)
+    subprocess.run(["cmake", "--build", tmp_path, "--parallel", str(os.cpu_count())], check=True)
+
+
+def test_timer_beyond_a_32_bit_time_does_not_expire(tmp_path):
+    compiler = require("i686-linux-gnu-gcc")
+    sources = ("-x", "c", "-", ROOT / "csrc/helper/process.c")
+    options = ("-static", "-ffunction-sections", "-Wl,--gc-sections", f"-I{ROOT}/csrc")
+    command = [compiler, *options, *sources, "-o", tmp_path / "timer"]
+    subprocess.run(command, input=DISTANT_TIMER, text=True, check=True)
+    subprocess.run([tmp_path / "timer"], check=True)
+
+
+def download_test_packages(directory: Path, version: str) -> None:
+    """Download what `provision.sh quick` installs on musl, whose interpreter has no module ssl."""
+    lines = (ROOT / "tests/constraints.txt").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    environment = {"python_version": version}
+    run_pip(
+        *("download", "--no-deps", f"--dest={directory}", f"--python-version={version}"),
+        *("--platform=musllinux_1_2_x86_64", "--platform=musllinux_1_1_x86_64"),
+        *(f"{x.name}{x.specifier}" for x in pins if not x.marker or x.marker.evaluate(environment)),
+        *("cmake", "ninja", "setuptools"),
+    )
+
+
+def test_quick_check_from_source_on_musl(tmp_path):
+    root = copy_root(PLATFORMS / "musl", tmp_path / "root")
+    # Some of the compiler's programs replace links to BusyBox.
+    copy = ["cp", "-a", "--remove-destination", f"{PLATFORMS}/compiler/.", root]
+    subprocess.run(copy, check=True)
+    (library,) = root.glob("usr/local/lib/python3.*")
+    download_test_packages(root / "wheels", library.name.removeprefix("python"))
+    script = '. "$0/vagrant/provision/checkout.sh"; copy_checkout "$0" "$1"'
+    subprocess.run(["sh", "-euc", script, ROOT, root / "src"], check=True)
+    settings = "PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels TEST_WERROR=1"
+    run_in_root(root, f"{settings} sh /src/vagrant/provision.sh quick")
