@@ -153,6 +153,7 @@ EVENTS = {
     "Reload, pidfile changed": Reload(pidfile_changed=True),
     "Kill": Kill(),
     "Restart": Restart(),
+    "SkipDelay": events.SkipDelay(),
     "DependenciesReady": DependenciesReady(),
     "Terminate": Terminate(),
     "StopIfRunning": StopIfRunning("no lord"),
@@ -359,6 +360,7 @@ TABLE = {
     "Backoff": {
         **dict.fromkeys((*STOPS, "Kill"), AT_ONCE),
         "Restart": ("CheckingPidfile", "CancelTimer FindRunning"),
+        "SkipDelay": ("CheckingPidfile", "CancelTimer FindRunning"),
         "ResetFailures": ("Backoff", ""),
         "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
         "TimerExpired": ("CheckingPidfile", "CancelTimer FindRunning"),
