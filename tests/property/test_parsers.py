@@ -8,6 +8,7 @@ Add any input that reveals a bug to the corpus.
 from __future__ import annotations
 
 import os
+import platform
 import random
 import signal
 import subprocess
@@ -216,7 +217,11 @@ def build_parsers(path: Path) -> None:
         SOURCES / "helper/start/plan.c",
         SOURCES / "init/arguments.c",
     ]
-    flags = ["-std=gnu11", "-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    flags = ["-std=gnu11", "-O1", "-g"]
+    if platform.libc_ver()[0] == "glibc":
+        flags += ["-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    else:  # GCC has no libraries of the sanitizers for musl, and a trap needs none
+        flags += ["-fsanitize=undefined", "-fsanitize-undefined-trap-on-error"]
     flags += ["-D_exit=leave", "-Dmmap=take_memory", f"-I{SOURCES}"]
     subprocess.run(["cc", *flags, "-o", path, *files], check=True, timeout=300)
 
