@@ -7,8 +7,8 @@
 #   guides      The previous release's guides and examples, with the new code.
 #   upgrades    Live upgrades from every release, and the random campaigns under load.
 #   packages    Debian packages for 12 and 13, and the wheels, which are kept in DIRECTORY/dist.
-#   platforms   musl with BusyBox, 32-bit compilers, 16K pages, qemu-user and Linux 5.10, which are
-#               kept in DIRECTORY/platforms.
+#   platforms   musl with BusyBox, 32-bit compilers, 16K pages, qemu-user, Linux 5.10 and Docker,
+#               which are kept in DIRECTORY/platforms.
 #   machines    Virtual machines with Debian 12 and 13.
 #   appliance   The appliance on ARM, RAUC, a gateway, USB devices, and ten power cuts.
 #   vagrant     The Vagrantfile and the project template, with real Vagrant.
@@ -65,8 +65,9 @@ check_platforms() {
   export TEST_PLATFORMS="$results/platforms" TEST_WHEELS="$results/platforms/wheels"
   sh vagrant/provision.sh platforms
   sh vagrant/platforms.sh "$TEST_PLATFORMS"
-  sh vagrant/wheels.sh "$PYTHON" "$TEST_WHEELS" musl-x86_64 glibc-aarch64
-  env -u LOWSUPER_VENV LOWSUPER_TIER=root "$python" -m pytest tests/root/test_platforms.py
+  sh vagrant/wheels.sh "$PYTHON" "$TEST_WHEELS" musl-x86_64 glibc-x86_64 glibc-aarch64
+  env -u LOWSUPER_VENV LOWSUPER_TIER=root "$python" -m pytest tests/root/test_platforms.py \
+    tests/root/test_docker.py
 }
 
 # With Linux 6.12, the stage "vagrant" runs test_service.py, and "suite" the tests without these
