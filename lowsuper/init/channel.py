@@ -103,6 +103,7 @@ class InitChannel:
     """The master's connection to lowsuper-init, used in place of a `FrontChannel`."""
 
     is_machine = True
+    is_quiet = False
     extra_files = ()
 
     def __init__(self, channel: _socket.socket) -> None:
