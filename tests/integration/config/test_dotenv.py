@@ -131,7 +131,8 @@ def test_check_warns_that_a_zone_in_the_file_does_not_move_a_schedule(tmp_path, 
 @needs_root
 @pytest.mark.slow
 def test_file_that_is_created_later_counts_as_an_edit(host):
-    (host.directory / "lowsuper.ini").write_text(f"{HEAD}dotenv = -.env.local\n{WEB}")
+    remote = "dotenv = -/proc/.env"  # like a file server, the master does not examine it
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}dotenv = -.env.local\n{remote}\n{WEB}")
     host.output(f"{START} && lowsuper wait -q web && echo '# later' >.env.local")
     assert ".env.local" not in host.output("lowsuper restart web 2>&1")
     host.output("""echo 'KEY="open' >.env.local""")
@@ -148,3 +149,12 @@ def test_command_of_run_gets_a_value_that_the_locale_lacks(host):
     (host.directory / ".env").write_text("KEY=5€\n")
     locale = "LC_ALL=C PYTHONUTF8=0 PYTHONCOERCECLOCALE=0"
     assert host.output(f"{locale} lowsuper run -q lowsuper.ini -- printenv KEY") == "5€\n"
+
+
+@needs_root
+def test_quiet_run_keeps_a_warning_in_its_log_file(host):
+    daemon = "[daemon:web]\ncommand = sleep 1000\n"
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}logto = master.log\n{daemon}")
+    (host.directory / ".env").write_text("KEY= # fill in\n")
+    assert host.output("lowsuper run -q lowsuper.ini -- true") == ""
+    assert ".env:1: warning" in (host.directory / "master.log").read_text()

@@ -196,6 +196,14 @@ def test_link_that_its_owner_cannot_have_made_is_accepted(foreign):
     assert find_refusal(foreign) == ""
 
 
+def test_link_of_a_former_member_of_the_team_is_accepted(foreign):
+    create(foreign / "secrets", "A=1")
+    (foreign / ".env").symlink_to("secrets")
+    os.lchown(foreign / ".env", OTHER + 1, 0)
+    foreign.chmod(0o2775)
+    assert find_refusal(foreign) == ""
+
+
 def allow(directory, uid, permissions):
     """Do what `setfacl -m u:UID:PERMISSIONS,g::r-x,m::rwx` does."""
     entries = ((1, 7, 0), (2, permissions, uid), (4, 5, 0), (16, 7, 0), (32, 5, 0))
