@@ -160,7 +160,8 @@ def test_replugged_adapter_and_sticks_in_turn(tmp_path):
         with device.plug_adapter("first", ADAPTER) as adapter:
             check_reading(device, adapter, "before-the-fault")
             # The daemon may close the port before the adapter returns, but this process does not.
-            device.run("setsid sleep 9999 </dev/modem >/dev/null 2>&1 &")
+            # It may first run after the login has ended, when a trace would cause SIGPIPE.
+            device.run("set +x; exec 3</dev/modem; setsid sleep 9999 >/dev/null 2>&1 &")
             device.unplug("first")
         with device.plug_adapter("second", ADAPTER) as adapter:
             device.wait("readlink /dev/modem | grep ttyUSB1")
