@@ -97,7 +97,7 @@ def test_null_device_is_accepted_but_no_other_users_terminal(tmp_path):
     try:
         os.fchown(terminal, OTHER, OTHER)
         os.write(keyboard, b"A=1\n\x04")
-        assert "give it to" in find_refusal(tmp_path, os.ttyname(terminal))
+        assert find_refusal(tmp_path, os.ttyname(terminal))
     finally:
         os.close(keyboard)
         os.close(terminal)

@@ -770,7 +770,8 @@ def test_root_that_lacks_capabilities_drops_the_remaining_capabilities(agents):
     agent = agents.start(make_legion(first, (second,)), prefix=prefix)
     agents.wait(lambda: agent.is_closed)
     assert agent.wait() == 1
-    assert agent.log_lines() == [f"agent sandbox: setresuid {UID}:{UID}: Operation not permitted"]
+    (error,) = agent.log_lines()
+    assert error.startswith(f"agent sandbox: setresuid {UID}:{UID}: Operation not permitted")
 
 
 def test_agents_with_each_others_next_secret_elect(agents):

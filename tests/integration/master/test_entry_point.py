@@ -105,7 +105,8 @@ def test_hook_of_the_guide_stops_a_smart_daemon_where_the_master_is_not_first(ma
     ],
 )
 def test_log_that_is_linked_to_standard_output_gets_advice(masters, keys):
-    (masters.directory / "link").symlink_to("/dev/stdout")
+    # This is the target of /dev/stdout, a link that is refused if anyone may write to /dev.
+    (masters.directory / "link").symlink_to("/proc/self/fd/1")
     master = masters.begin(f"[daemon:web]\ncommand = sleep 1000\n{keys}\n")
     line = master.wait_line("web: .*link.*")[0]
     assert "log = stdout" in line
