@@ -243,7 +243,7 @@ def test_scenario_on_linux_5_10(tmp_path, monkeypatch):
     script = "import os\nassert os.uname().release.startswith('5.10.')\n" + SCENARIO.read_text()
     guest = Guest(Images(tmp_path / "cache"), tmp_path, script, deadline=TIMEOUT)
     try:
-        guest.finish(TIMEOUT)
+        guest.finish()
     finally:
         guest.close()
 
