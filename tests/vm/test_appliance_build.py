@@ -146,6 +146,18 @@ def test_problems_of_lifecycle_commands_and_python_modules_are_single_warnings()
     assert re.search(r": warning: .* --add \S+:/opt/lowsuper/no_such_module$", module)
 
 
+@pytest.mark.slow
+def test_build_succeeds_with_the_warnings_about_programs_and_env_files():
+    daemon = "[daemon:a]\ncommand = sleep 9 && no-such-program\n"
+    write("device/init.ini", f"[lowsuper]\nedition = 2\ndotenv = -../.env\n{daemon}", 0o644)
+    write(".env", "A=1\n", 0o644)
+    write("tool", "#!/usr/bin/perl\nuse No::Such;\n")
+    result = build("--add=tool:/opt/tool", "device/init.ini")
+    assert result.returncode == 0, result.stderr
+    for part in (":/usr/bin/no-such-program", "No::Such", ".env:/etc/.env"):
+        assert re.search(f": warning: .*{part}", result.stderr), result.stderr
+
+
 def test_refusal_of_a_host_program_for_arm_gives_the_path_in_the_sysroot(tmp_path):
     target = Target.__new__(Target)  # without downloading the packages
     target.architecture = ARCHITECTURES["arm64"]

@@ -313,9 +313,11 @@ def test_log_directory_may_appear_during_the_check(tmp_path, monkeypatch, lines)
     assert (list(problems), (tmp_path / "logs").is_dir()) == ([], True)
 
 
-def test_log_that_is_a_directory_is_an_error(tmp_path):
+@pytest.mark.parametrize("log", ["logs/out", "link/logs/out"])
+def test_log_that_is_a_directory_or_below_a_dangling_link_is_an_error(tmp_path, log):
     (tmp_path / "logs/out").mkdir(parents=True)
-    text = "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = sleep 1000\nlog = logs/out\n"
+    (tmp_path / "link").symlink_to("missing/directory")
+    text = f"[lowsuper]\nedition = 2\n[daemon:web]\ncommand = sleep 1000\nlog = {log}\n"
     (tmp_path / "a.ini").write_text(text)
     _, problems = read_and_check([f"{tmp_path}/a.ini"], runs_commands=False)
     assert [(each.origin.key, each.is_error) for each in problems] == [("log", True)]

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
+
 import pytest
 
 import lowsuper
 from lowsuper.check.command import read_and_check
+from tests.support.deployments import run
 from tests.support.image_host import Host, in_both_layouts
 from tests.support.masters import needs_root
 
@@ -135,6 +139,8 @@ def test_file_that_is_created_later_counts_as_an_edit(host):
     (host.directory / "lowsuper.ini").write_text(f"{HEAD}dotenv = -.env.local\n{remote}\n{WEB}")
     host.output(f"{START} && lowsuper wait -q web && echo '# later' >.env.local")
     assert ".env.local" not in host.output("lowsuper restart web 2>&1")
+    host.output("rm .env.local && mkdir .env.local")  # like a virtual environment
+    assert ".env.local" not in host.output("lowsuper restart web 2>&1 && rmdir .env.local")
     host.output("""echo 'KEY="open' >.env.local""")
     assert ".env.local" in host.output("lowsuper restart web 2>&1")
     assert host.output("lowsuper restart -q web 2>&1") == ""
@@ -158,3 +164,64 @@ def test_quiet_run_keeps_a_warning_in_its_log_file(host):
     (host.directory / ".env").write_text("KEY= # fill in\n")
     assert host.output("lowsuper run -q lowsuper.ini -- true") == ""
     assert ".env:1: warning" in (host.directory / "master.log").read_text()
+
+
+@needs_root
+@pytest.mark.slow
+def test_only_check_warns_about_what_may_be_intended(host):
+    web = "[daemon:web]\ncommand = sleep 1000\nready = file:never\nready = exec:true\n"
+    (host.directory / "lowsuper.ini").write_text(HEAD + web)
+    host.output("echo 'HASH=$$2y$$10' >>.env; echo KEY=other | tee .env.local .env.test")
+    assert host.output("lowsuper check --strict").count("warning:") == 3
+    assert "warning" not in host.output("lowsuper run lowsuper.ini -- true")
+
+
+@needs_root
+@pytest.mark.slow
+def test_start_of_a_job_is_silent_about_an_edit(host):
+    """Otherwise cron would send mail at each run."""
+    job = "[daemon:job]\ntype = oneshot\nstart = manual\ncommand = sh -c 'echo $KEY >seen'\n"
+    (host.directory / "lowsuper.ini").write_text(HEAD + job)
+    host.output(f"{START} && echo KEY=edited >.env && echo 'umask = 077' >>lowsuper.ini")
+    assert host.output("lowsuper start job >/dev/null") == ""
+    assert host.output("cat seen") == f"{SECRET}1\n"
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setup", "option", "prefix"),
+    [
+        pytest.param("chgrp daemon .env; chmod 640 .env", "", "", id="group"),
+        pytest.param("chmod 600 .env", "exec-as-root = chown daemon .env", "", id="hook"),
+        pytest.param("chown daemon .env *.ini; chmod 664 .env *.ini", "", "", id="own project"),
+        pytest.param(
+            "chown daemon .env",
+            "",
+            "setpriv --reuid daemon --regid daemon --init-groups",
+            id="never root",
+        ),
+    ],
+)
+def test_master_with_uid_applies_a_file_that_it_can_read(open_masters, setup, option, prefix):
+    masters = open_masters
+    masters.directory.chmod(0o755)
+    (masters.directory / ".env").write_text("KEY=1\n")
+    web = "[daemon:web]\ncommand = sh -c 'echo key=$KEY; exec sleep 1000'\nmin_uptime = 100ms\n"
+    path = masters.write(f"{HEAD}uid = daemon\ngid = daemon\n{option}\n{web}")
+    subprocess.run(["sh", "-ec", f"chgrp daemon .env *.ini; {setup}"], cwd=path.parent, check=True)
+    masters.runtime.mkdir(exist_ok=True)
+    if prefix:
+        shutil.chown(masters.runtime, "daemon")
+    master = masters.launch(str(path), prefix=prefix.split()).wait_ready()
+    (masters.directory / ".env").write_text("KEY=2\n")
+    assert run(masters, "apply", "-q") == (0, "")
+    master.wait_output("key=2")
+
+
+@pytest.mark.slow
+def test_alert_of_the_master_gets_only_the_variables_that_are_passed(masters):
+    (masters.directory / ".env").write_text("URL=passed\nBROKEN=1\n")
+    alert = "env = URL=$(URL)\non-failure = echo alert [$URL$BROKEN]\n"
+    master = masters.begin(f"{HEAD}{alert}[daemon:web]\ncommand = false\nrestart = never\n")
+    assert master.wait_output(r"alert \[(\w*)]")[1] == "passed"

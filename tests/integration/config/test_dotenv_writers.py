@@ -91,16 +91,23 @@ def test_another_users_link_is_refused_even_to_roots_file(tmp_path, foreign):
     assert "replace" in find_refusal(tmp_path, "foreign/.env")
 
 
-def test_null_device_is_accepted_but_no_other_users_terminal(tmp_path):
+def test_null_device_is_accepted(tmp_path):
     assert find_refusal(tmp_path, "/dev/null") == ""
+
+
+@pytest.mark.parametrize(
+    ("owner", "reason"), [(OTHER, ""), (NOBODY.pw_uid, f"untrusted uid {NOBODY.pw_uid}")]
+)
+def test_terminal_needs_a_trusted_owner(foreign, owner, reason):
+    """Only a configuration in root's own directory would also require a protected /dev."""
     keyboard, terminal = os.openpty()
-    try:
-        os.fchown(terminal, OTHER, OTHER)
+    with closing_fd(keyboard), closing_fd(terminal):
+        os.fchown(terminal, owner, 0)
+        os.fchmod(terminal, 0o600)
         os.write(keyboard, b"A=1\n\x04")
-        assert find_refusal(tmp_path, os.ttyname(terminal))
-    finally:
-        os.close(keyboard)
-        os.close(terminal)
+        refusal = find_refusal(foreign, os.ttyname(terminal))
+    assert reason in refusal
+    assert bool(refusal) == bool(reason)
 
 
 @pytest.mark.parametrize("capabilities", [0, 1 << 7])
@@ -187,6 +194,32 @@ def test_link_in_shared_directory_needs_a_trusted_owner(foreign, shared, mode, o
     shared.chmod(mode)
     refusal = find_refusal(foreign, f"{shared}/{name}", (OTHER, OTHER))
     assert bool(refusal) == (owner == NOBODY.pw_uid)
+
+
+@pytest.mark.parametrize(
+    "access",
+    [
+        pytest.param((OTHER, OTHER, 0o755), id="private"),
+        pytest.param((OTHER, NOBODY.pw_gid, 0o2775), id="group of the application"),
+        pytest.param((NOBODY.pw_uid, NOBODY.pw_gid, 0o2775), id="created by a member"),
+        pytest.param((OTHER, 0, 0o775), id="group of root"),
+        pytest.param((0, OTHER, 0o775), id="created by root"),
+        pytest.param((0, 0, 0o1777), id="sticky"),
+        pytest.param((0, 0, 0o777), id="volume"),
+    ],
+)
+def test_release_may_link_to_a_file_in_any_shared_directory(foreign, shared, access):
+    release = foreign / "releases/1"
+    release.mkdir(parents=True)
+    (foreign / "current").symlink_to("releases/1")
+    (release / ".env").symlink_to("../../../shared/.env")
+    for path in foreign.rglob("*"):
+        os.lchown(path, OTHER, OTHER)
+    create(shared / ".env", "A=1", OTHER, OTHER, 0o600)
+    os.chown(shared, *access[:2])
+    shared.chmod(access[2])
+    spec = load_config(deploy(foreign / "current", "dotenv = .env"), {})
+    assert [each.value for each in spec.dotenv] == ["1"]
 
 
 def test_link_that_its_owner_cannot_have_made_is_accepted(foreign):

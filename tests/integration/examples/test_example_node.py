@@ -51,7 +51,8 @@ class Site:
         self.port = free_port()
 
     def begin(self, example, source, keys="", replicas=1):
-        (self.directory / PRELOAD.name).write_text(PRELOAD.read_text())
+        if example == "pm2":  # the example node must work without another file
+            (self.directory / PRELOAD.name).write_text(PRELOAD.read_text())
         (self.directory / "server.js").write_text(source.replace("PORT", str(self.port)))
         kind = "module" if source.startswith("import") else "commonjs"
         (self.directory / "package.json").write_text(f'{{"type": "{kind}"}}')
@@ -162,6 +163,17 @@ def test_endless_request_does_not_keep_the_signal_back(site, path, headers, seco
             connection.getresponse()
         else:
             wait_file(site.directory / "held")
+        site.request_stop()
+        wait_file(site.directory / "signaled")
+        (site.directory / "gate").touch()
+
+
+def test_example_node_leaves_the_signal_to_the_application(site):
+    source = COMMONJS + 'server.listen({ fd: 3 }, () => console.log("listening"));' + HANDLER
+    site.start("node", source, "env = DRAIN_SECONDS=1000\n")  # a preload would keep it back
+    with site.connect() as connection:
+        connection.request("GET", "/held")
+        wait_file(site.directory / "held")
         site.request_stop()
         wait_file(site.directory / "signaled")
         (site.directory / "gate").touch()

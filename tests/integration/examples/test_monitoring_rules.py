@@ -113,6 +113,11 @@ def test_slow_loop_pages_later(tmp_path, uptime):
     check_alerts(tmp_path, steps, {ONSET + 2 * uptime + 390: ["LowsuperRestarting"]})
 
 
+def test_poller_that_always_fails_pages_despite_its_long_pauses(tmp_path):
+    steps = {100: ["install web --crash=1", "crash web (0s)"]}
+    check_alerts(tmp_path, steps, {900: ["LowsuperProblem"]}, "backoff=5m..5m")
+
+
 def test_single_crash_and_deployments_do_not_page(tmp_path):
     steps = {100 + 60 * number: [f"apply web: v{number} (0s)"] for number in range(4)}
     check_alerts(tmp_path, steps | {ONSET: ["crash web (0s)"]}, {DURATION: []})

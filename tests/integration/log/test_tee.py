@@ -301,6 +301,20 @@ def test_daemon_with_a_prefix_cannot_clear_the_terminal(masters, shell, tmp_path
     assert text.count("web |") == (3 if has_prefix else 0)
 
 
+@pytest.mark.slow
+def test_progress_bar_with_a_prefix_is_redrawn_in_place(masters, shell, tmp_path):
+    bar = "".join(f"\r\x1b[2K\x1b[1G{step:079}" for step in range(3)) + "\x1b[2K\rdone\n"
+    (tmp_path / "text").write_bytes(bar.encode())
+    path = masters.write(
+        "log-prefix = true\nexit-when-done = true\n"
+        "attach-daemon2 = name=web,cmd=cat {T}/text,restart=never\n"
+    )
+    with shell.terminal(str(path), columns=80) as terminal:
+        _, text = terminal.wait()
+    assert bar.replace("\r", "") in text.replace("\r", "")
+    assert text.count("web |") == 1
+
+
 def test_names_are_colored_on_a_terminal(masters, shell, tmp_path):
     """Standard output is a terminal, and standard error is a file."""
     err = tmp_path / "err"

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 import signal
 import subprocess
+import time
 
 import pytest
 
@@ -72,6 +74,23 @@ def test_first_sigterm_after_a_prestop_hook_kills_nothing(masters, hook):
     assert (masters.directory / "db.saved").exists()
 
 
+@pytest.mark.slow
+def test_first_sigterm_after_a_prestop_hook_kills_nothing_under_run(masters):
+    script = "trap 'echo signaled; exit' TERM; echo socket=$LOWSUPER_SOCKET; sleep 1000 & wait"
+    path = str(masters.write(STACK))
+    master = masters.launch("run", path, "--", "sh", "-c", script, prefix=CONTAINER)
+    with Client(master.wait_output("socket=(/.*)")[1]) as client:
+        client.done("shutdown", wait=False)
+    master.wait_event("DaemonStopping", name="worker")
+    signal_entry_point(master, signal.SIGTERM)
+    master.wait_output("signaled")
+    time.sleep(0.5)  # in which the worker must not be killed
+    (masters.directory / "leave").touch()
+    master.wait()
+    assert not master.has_event("DaemonKilled")
+    assert (masters.directory / "db.saved").exists()
+
+
 @pytest.mark.parametrize("option", ["", "unshare = pid"], ids=["host", "jail"])
 def test_one_sigterm_forces_a_requested_shutdown_elsewhere(masters, option):
     master = masters.start(STACK.replace("[daemon:db]", f"{option}\n[daemon:db]"))
@@ -112,6 +131,17 @@ def test_log_that_is_linked_to_standard_output_gets_advice(masters, keys):
     assert "log = stdout" in line
     assert "No such file" not in line
     master.stop()
+
+
+@pytest.mark.slow
+def test_log_may_be_the_output_of_another_first_process(masters):
+    output = masters.directory / "output"
+    script = f'exec 3>&1 >>{output}; ("$@" >&3 3>&-); exit'
+    text = "[daemon:web]\ncommand = echo hello\nrestart = never\nlog = /proc/1/fd/1\n"
+    options = "--kill-domain", "shim", "--exit-when-done"
+    master = masters.begin(text, *options, prefix=(*CONTAINER, "sh", "-c", script, "sh"))
+    assert master.wait() == 0
+    assert output.read_text() == "hello\n"
 
 
 @pytest.mark.parametrize("missing", ["setuid", "setgid"])
@@ -167,3 +197,19 @@ def test_docker_build_commands_name_an_existing_file():
     assert len(commands) == 2
     for words in map(shlex.split, commands):
         assert (ROOT / words[words.index("-f") + 1]).is_file()
+
+
+@pytest.mark.slow
+def test_larger_image_passes_its_arguments_to_the_master(masters):
+    image = (ROOT / "vagrant/container/Containerfile").read_text()
+    (entry_point,) = re.findall(r"^ENTRYPOINT (.*)", image, re.MULTILINE)
+    assert json.loads(entry_point)[-2:] == ["lowsuper", "/etc/lowsuper/app.ini"]
+    more = masters.directory / "more.ini"
+    more.write_text("[uwsgi]\n[daemon:b]\ntype = oneshot\ncommand = echo from-b\n")
+    text = "kill-domain = shim\n[daemon:a]\ntype = oneshot\ncommand = echo from-a\n"
+    master = masters.launch(
+        str(masters.write(text)), str(more), "--exit-when-done", prefix=CONTAINER
+    )
+    for name in "ab":
+        master.wait_output(f"from-{name}")
+    assert master.wait() == 0

@@ -69,3 +69,15 @@ def test_run_that_ends_the_container_stops_smart_daemons_last(bash):
     bash.run(f"cd /run; cat >app.ini <<'END'\n{text}END")
     run = "unshare --pid --fork --mount-proc --kill-child lowsuper run app.ini -- true"
     bash.check(Step(f"{run} 2>log && cat stopped", "a db"))
+
+
+@pytest.mark.slow
+def test_master_that_has_entered_a_container_leaves_its_smart_daemons(bash):
+    """As after `kubectl exec`, its parent is outside the namespace, like that of PID 1."""
+    bash.run("cd /run; unshare --pid --fork --mount-proc sh -c 'touch up; exec sleep 1000' &")
+    bash.check(Step("test -e up", retry=True))
+    bash.run('inside="nsenter --pid=/proc/$!/ns/pid_for_children --mount=/proc/$!/ns/mnt --wd=."')
+    text = "[daemon:db]\ncommand = sleep 1000\npidfile = /run/db.pid\ndaemonize = true\n"
+    start_master(bash, f"kill-domain = shim\n{text}", "$inside")
+    bash.check(Step("$inside lowsuper shutdown -q && wait $!", "..."))
+    bash.check(Step("$inside sh -c 'grep -c State:.S /proc/$(cat db.pid)/status'", "1"))

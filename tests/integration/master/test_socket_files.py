@@ -131,6 +131,18 @@ def test_missing_file_is_a_problem_until_its_advice_is_followed(masters, path, s
     assert master.stop() == 0
 
 
+@pytest.mark.slow
+def test_overlapping_restart_ends_the_problem_before_its_trial_ends(masters, path):
+    masters.start(f"{WEB}overlap = true\nmin_uptime = 1h\n")
+    with Client(socket_of(masters)) as client:
+        path.unlink()
+        assert client.done("status")["problems"]
+        client.done("restart", "web")
+        wait_until(lambda: not client.done("status")["problems"], "the problem remains")
+        assert len(client.done("status")["daemons"]) == 2
+    connect(path)
+
+
 def test_socket_that_a_server_binds_itself_is_no_problem(masters, path):
     master = masters.start(f"{WEB}stop_signal = KILL\n")
     with Client(socket_of(masters)) as client, socket.socket(socket.AF_UNIX) as own:
