@@ -10,6 +10,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff
 from lowsuper.core.master.conditions import awaits_dependencies
 from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.reload.changes import START
 from lowsuper.core.spec.backoff import max_restart_delay
 from lowsuper.core.spec.index import index_of
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lowsuper.core.master.states import Daemons, MasterState, Names
+    from lowsuper.core.reload.changes import Replacement
     from lowsuper.core.spec.model import MasterSpec
 
 MAX_SKIPPED_DELAY = 30 * SECOND  # a delay that can grow further may respect a rate limit
@@ -44,3 +46,10 @@ def find_retries(
         if isinstance(current := daemons.get(each.name), Backoff)
         if not awaits_dependencies(current) and max_restart_delay(each) <= MAX_SKIPPED_DELAY
     )
+
+
+def list_planned(plan: Iterable[Replacement], daemons: Daemons) -> Names:
+    """Return the retries in a plan that has not begun. They replace nothing."""
+    # Any other daemon in its restart delay counts as active, so its method is not START.
+    starts = (each.name for each in plan if each.method == START)
+    return tuple(name for name in starts if isinstance(daemons.get(name), Backoff))

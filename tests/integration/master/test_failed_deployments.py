@@ -72,6 +72,22 @@ def test_apply_tries_a_repaired_migration(masters, before, after):
 
 
 @pytest.mark.slow
+def test_rollback_does_not_wait_for_the_retry_of_an_earlier_apply(masters):
+    install(masters, "true")
+    old = f"[daemon:migrate]\ntype = oneshot\nbackoff = 30s\ncommand = sh app.sh\n{WEB}"
+    start(masters, old)
+    install(masters, "exit 7")
+    assert run(masters, "restart", "migrate")[0] == 1
+    masters.write(f"{EDITION}{old}env = V=2\n")
+    assert run(masters, "apply")[0] == 1
+    install(masters, "touch tried; exit 7")
+    masters.write(EDITION + old)
+    assert run(masters, "apply", "-q") == (0, "")
+    assert run(masters, "apply", "-q") == (0, "")
+    assert not (masters.directory / "tried").exists()
+
+
+@pytest.mark.slow
 def test_apply_shows_the_earlier_error_during_a_long_delay(masters):
     fail_migration(masters, "1h", WEB, f"{WEB}env = V=2\n")
     install(masters, "true")
