@@ -47,9 +47,9 @@ class Route(Record):
 def trace(path: str, trusted: Collection[int] = ()) -> Route:
     """Resolve a path by descriptors. The private groups of `trusted` users count as nobody."""
     lookups = []
-    names = ["/", *absolute_path(path).split("/")]
     links = 0
     with ExitStack() as stack, suppress(OSError):
+        names = ["/", *absolute_path(path).split("/")]  # the working directory may be missing
         dir_fd = stack.enter_context(closing_fd(os.open("/", PATH_FLAGS)))
         while names and links <= MAX_LINKS:
             name = names.pop(0) or "."

@@ -171,7 +171,7 @@ def test_renamed_log_is_no_input(foreign, shared, reader):
     (shared / ".log").replace(shared / "A")
     spec, problems = read_and_check(arguments, runs_commands=False)
     (problem,) = [each for each in problems if "a log" in each.reason]
-    assert problem.is_error == (reader != "for-readline")  # it takes an unreadable file as empty
+    assert problem.is_error
     assert spec is None or "1" not in [each.value for each in (*spec.env, *spec.dotenv)]
 
 
@@ -180,6 +180,46 @@ def test_log_is_an_input_if_no_daemon_can_have_renamed_it(foreign, shared):
     write_log(shared / "B", "B=2", OTHER)
     spec = load_config(deploy(foreign, f"dotenv = A\ndotenv = {shared}/B"), {})
     assert [each.value for each in spec.dotenv] == ["1", "2"]
+
+
+def test_log_is_an_input_in_the_directory_of_the_team(foreign):
+    os.chown(foreign, OTHER, OTHER + 1)
+    foreign.chmod(0o2775)
+    write_log(foreign / "A", "A=1")
+    assert [each.value for each in load_config(deploy(foreign, "dotenv = A"), {}).dotenv] == ["1"]
+
+
+@pytest.mark.parametrize(
+    ("target", "mode", "is_accepted"),
+    [
+        ("../.env", 0o644, True),
+        ("../.env", 0o640, True),
+        ("../.env", 0o600, False),
+        ("../other", 0o644, False),
+        ("../closed/.env", 0o644, False),
+        ("/proc/self/root{}/.env", 0o644, False),
+    ],
+)
+def test_daemons_link_may_lead_to_a_readable_file_of_the_same_name(
+    foreign, target, mode, is_accepted
+):
+    (foreign / "closed").mkdir(0o700)
+    (foreign / "release").mkdir()
+    link = foreign / "release/.env"
+    link.symlink_to(target.format(foreign))
+    create(link, "A=1", OTHER, NOBODY.pw_gid, mode)
+    for path in (link, link.parent):  # chown -R
+        os.lchown(path, NOBODY.pw_uid, NOBODY.pw_gid)
+    assert (find_refusal(foreign, "release/.env", (OTHER, OTHER)) == "") == is_accepted
+
+
+def test_relative_input_is_checked_in_a_deleted_directory(tmp_path, monkeypatch):
+    text = "[uwsgi]\nfor-readline = list\nenv = A=%(_)\nendfor =\nattach-daemon = true\n"
+    create(tmp_path / "a.ini", text)
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    assert list_warnings([f"{tmp_path}/a.ini"], tmp_path) == []
 
 
 @pytest.mark.parametrize("mode", [0o2775, 0o1777])
