@@ -56,7 +56,8 @@ def _find_repeated_probes(
                     reported.add((new.file, new.line))
                     reason = f"replaces the {key} probe of line {old.line}"
                     name = replica_set_of(daemon) or daemon.name
-                    yield ConfigProblem(new, reason, name, advice, is_error=False)
+                    origin = new.replace(value="")  # it can include a secret from `dotenv`
+                    yield ConfigProblem(origin, reason, name, advice, is_error=False)
 
 
 def _number_runs(file: ParsedFile) -> dict[int, int]:
