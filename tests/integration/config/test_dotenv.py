@@ -9,6 +9,7 @@ import pytest
 
 import lowsuper
 from lowsuper.check.command import read_and_check
+from lowsuper.master.problems import list_created
 from tests.support.deployments import run
 from tests.support.image_host import Host, in_both_layouts
 from tests.support.masters import needs_root
@@ -164,6 +165,22 @@ def test_quiet_run_keeps_a_warning_in_its_log_file(host):
     (host.directory / ".env").write_text("KEY= # fill in\n")
     assert host.output("lowsuper run -q lowsuper.ini -- true") == ""
     assert ".env:1: warning" in (host.directory / "master.log").read_text()
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "unshare = ipc", "uid = nobody\nlogto2 = /run/out/log"])
+def test_quiet_run_prints_no_warning(host, options):
+    daemon = "[daemon:web]\ncommand = sleep 1000\n"
+    (host.directory / "lowsuper.ini").write_text(f"{HEAD}{options}\n{daemon}")
+    (host.directory / ".env").write_text("KEY= # fill in\n")
+    assert host.output("chmod 777 /run/out; lowsuper run -q lowsuper.ini -- true 2>&1") == ""
+    assert ".env:1: warning" in host.output("lowsuper run lowsuper.ini -- true 2>&1")
+
+
+def test_optional_file_on_a_server_is_not_examined(tmp_path):
+    remote = "/proc/version"  # like a file server, it is no local file system
+    assert list_created([remote, __file__, f"{tmp_path}/missing"]) == [__file__]
 
 
 @needs_root
