@@ -82,7 +82,7 @@ def _open_entry(dir_fd: int, name: str) -> int:
 
 def _describe(dir_fd: int, entry: os.stat_result | None, trusted: Collection[int]) -> Lookup:
     directory = os.fstat(dir_fd)
-    users, groups = _list_writers(dir_fd, directory, trusted)
+    users, groups = list_writers(dir_fd, directory, trusted)
     creator = None
     if entry is not None:
         if stat.S_ISLNK(entry.st_mode) and (groups or entry.st_uid in users):
@@ -100,10 +100,10 @@ def _is_read_only(fd: int) -> bool:
     return False
 
 
-def _list_writers(
+def list_writers(
     fd: int, status: os.stat_result, trusted: Collection[int]
 ) -> tuple[set[int], set[int]]:
-    """Return the users and the groups that can write to a directory."""
+    """Return the users and the groups that can write to a file or directory."""
     users = {status.st_uid}
     if not all(has_other_writers(fd, status, uid) for uid in (0, *trusted)):
         return users, set()

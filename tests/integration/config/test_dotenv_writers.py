@@ -309,6 +309,29 @@ def test_acl_counts_only_if_it_allows_writing(foreign, shared, permissions):
     assert bool(find_refusal(foreign, f"{shared}/.env", (OTHER, OTHER))) == (permissions == 7)
 
 
+@pytest.mark.parametrize("file", ["own", "log", "link", "colleague's", "same acl", "other acl"])
+def test_acl_of_the_configuration_does_not_trust_its_group(foreign, shared, file):
+    colleague = OTHER + 2
+    path = shared / ".env"
+    arguments = deploy(foreign, f"dotenv = {path}")
+    os.chown(arguments[0], OTHER, NOBODY.pw_gid)
+    allow(arguments[0], colleague, 6)  # the mode now shows write access for the group
+    os.chown(shared, OTHER, NOBODY.pw_gid)
+    if file == "log":
+        write_log(path, "A=1")
+    elif file == "link":
+        create(foreign / "secrets", "A=1", mode=0o600)
+        path.symlink_to(foreign / "secrets")
+        os.lchown(path, NOBODY.pw_uid, 0)
+    else:
+        owner = {"own": NOBODY.pw_uid, "colleague's": colleague}.get(file, OTHER)
+        create(path, "A=1", owner, NOBODY.pw_gid)
+    if file.endswith("acl"):
+        allow(path, colleague if file == "same acl" else NOBODY.pw_uid, 6)
+    spec, _ = read_and_check(arguments, runs_commands=False)
+    assert bool(spec and spec.dotenv) == (file in ("colleague's", "same acl"))
+
+
 def test_pipe_of_the_caller_is_accepted(foreign):
     reader, writer = os.pipe()
     os.write(writer, b"A=1\n")
