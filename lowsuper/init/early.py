@@ -49,6 +49,7 @@ class InitChannelStub:
     """Stand-in for `InitChannel` that makes the configuration load as it does at boot."""
 
     is_machine = True
+    is_quiet = False
     extra_files = ()
 
     def adapt(self, spec: MasterSpec) -> MasterSpec:

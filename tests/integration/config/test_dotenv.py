@@ -159,17 +159,10 @@ def test_command_of_run_gets_a_value_that_the_locale_lacks(host):
 
 
 @needs_root
-def test_quiet_run_keeps_a_warning_in_its_log_file(host):
-    daemon = "[daemon:web]\ncommand = sleep 1000\n"
-    (host.directory / "lowsuper.ini").write_text(f"{HEAD}logto = master.log\n{daemon}")
-    (host.directory / ".env").write_text("KEY= # fill in\n")
-    assert host.output("lowsuper run -q lowsuper.ini -- true") == ""
-    assert ".env:1: warning" in (host.directory / "master.log").read_text()
-
-
-@needs_root
-@pytest.mark.slow
-@pytest.mark.parametrize("options", ["", "unshare = ipc", "uid = nobody\nlogto2 = /run/out/log"])
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    "options", ["logto = /run/out/log", "unshare = ipc", "uid = nobody\nlogto2 = /run/out/log"]
+)
 def test_quiet_run_prints_no_warning(host, options):
     daemon = "[daemon:web]\ncommand = sleep 1000\n"
     (host.directory / "lowsuper.ini").write_text(f"{HEAD}{options}\n{daemon}")

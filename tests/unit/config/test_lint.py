@@ -14,7 +14,9 @@ DOTENV = f"{HEAD}dotenv = -.env\n"
 
 def load(text, files=None, command="check", environ=None):
     files = {MAIN: text} | {f"{CWD}/{name}": each for name, each in (files or {}).items()}
-    world = FakeEnvironment(files, environ, facts={"reload": "01"[command == "apply"]})
+    world = FakeEnvironment(
+        files, environ, facts=dict.fromkeys(("reload", "quiet"), "01"[command == "apply"])
+    )
     return world.load("main.ini", is_check=command == "check")
 
 
