@@ -26,8 +26,12 @@ test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'
 test_supervisors='uwsgi-core systemd tini dumb-init podman runc'
 test_packages="$basic_test_packages $test_tools $test_daemons $test_supervisors dropbear-bin"
-# Only the tests marked slow use virtual machines, other architectures, PHP and Ansible.
-slow_test_packages="$vm_packages $cross_packages qemu-utils qemu-user php-fpm ansible-core"
+# Unlike mariadb-server, these create no service or database. apt would remove MySQL for them.
+mariadb_packages='mariadb-server-core mariadb-client-core'
+[ ! -e /usr/bin/mysql ] || [ -e /usr/bin/mariadb ] || mariadb_packages=
+# Only the tests marked slow use virtual machines, other architectures, PHP, Ansible and MariaDB.
+slow_test_packages="$vm_packages $cross_packages qemu-utils qemu-user php-fpm ansible-core
+  $mariadb_packages"
 
 services='memcached redis-server nginx postgresql etcd docker-registry haproxy nghttpx'
 policy=/usr/sbin/policy-rc.d

@@ -88,17 +88,25 @@ install_test_programs_on_debian() {
   has_dpkg && install_test_programs
 }
 
-# Install the part of the extra "test" that needs no compiler.
+# install_extra NAME: install an extra's packages without lowsuper, and thus without a compiler.
 # shellcheck disable=SC2046
-install_test_tools() {
-  create_venv "$venv"
-  [ ! -e "$venv/lowsuper-stamp" ] || return 0
-  run_step "installing the test tools into $venv" "$pip_advice" \
+install_extra() {
+  run_step "installing the $1 tools into $venv" "$pip_advice" \
     pip_install_pinned "$venv" $("$python" -c '
 import sys, tomllib
-extra = tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["test"]
+extra = tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"][sys.argv[1]]
 print(*(each.replace(" ", "") for each in extra if not each.startswith("lowsuper")))
-' <"$root/pyproject.toml")
+' "$1" <"$root/pyproject.toml")
+}
+
+install_test_tools() {
+  create_venv "$venv"
+  [ -e "$venv/lowsuper-stamp" ] || install_extra test
+}
+
+# This ignores the stamp, which a run without the slow tests writes too.
+install_slow_test_tools() {
+  if runs_slow_tests; then install_extra slow-test; fi
 }
 
 install_test_environment() {
@@ -122,6 +130,7 @@ unpack_appliance_packages() {
 set_up_tests() {
   install_packages $build_packages $first_test_packages
   install_test_environment
+  install_slow_test_tools
   install_test_programs
   unpack_appliance_packages
 }
@@ -274,6 +283,7 @@ set_up_and_lint() {
   in_background install_test_programs_on_debian
   programs=$!
   install_test_environment
+  install_slow_test_tools
   unset PIP_COMPILE
   [ -n "${TEST_SKIP_LINTERS:-}" ] || check_python
   compile_tests $quick_tiers &

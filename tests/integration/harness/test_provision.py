@@ -135,7 +135,7 @@ def test_host_without_apt_is_not_told_that_it_needs_debian(provision):
         for name in create_log install_test_tools install_test_environment compile_tests; do
             eval "$name() { :; }"
         done
-        TEST_SKIP_LINTERS=1 scratch=scratch; set_up_and_lint; echo "[$slow_tiers]"
+        TEST_SKIP_LINTERS=1 scratch=scratch marks='not slow'; set_up_and_lint; echo "[$slow_tiers]"
     """)
     assert (result.returncode, result.stdout) == (0, "[]\n")
     assert "tests/integration" in result.stderr
@@ -246,7 +246,7 @@ def test_new_version_makes_an_editable_installation_outdated(provision, tmp_path
 def test_quick_tests_install_no_servers(provision, arguments, installs_servers):
     result = provision(f"""
         install_packages() {{ echo "$@"; }}
-        for name in require_build_tools install_test_environment unpack_kernel; do
+        for name in require_build_tools install_test_environment install_extra unpack_kernel; do
             eval "$name() {{ :; }}"
         done
         LOWSUPER_TIER=any venv=venv
@@ -254,6 +254,32 @@ def test_quick_tests_install_no_servers(provision, arguments, installs_servers):
     """)
     assert result.returncode == 0, result.stderr
     assert ("postgresql" in result.stdout.split()) == installs_servers
+
+
+@pytest.mark.parametrize(
+    ("commands", "is_slow"),
+    [
+        ("announce_omissions; set_up_and_lint", False),
+        ("set_up_quick_tests", False),
+        (": >lowsuper-stamp; LOWSUPER_TIER=root; announce_omissions; set_up_and_lint", True),
+        ("set_up_tests", True),
+    ],
+    ids=["default", "quick", "all-after-default", "setup"],
+)
+def test_only_slow_tests_get_their_packages(provision, commands, is_slow):
+    result = provision(f"""
+        install_packages() {{ echo "$@"; }}
+        run_step() {{ echo "$@"; }}
+        for name in list_omissions has_dpkg create_log create_venv require_build_tools \
+            install_test_environment unpack_kernel compile_tests; do
+            eval "$name() {{ :; }}"
+        done
+        LOWSUPER_TIER=any TEST_SKIP_LINTERS=1 venv=. python='{PYTHON}'
+        {commands}
+    """)
+    assert result.returncode == 0, result.stderr
+    for package in ("celery-redbeat", "php-fpm"):
+        assert (package in result.stdout.split()) == is_slow
 
 
 def test_release_check_repeats_only_the_stages_that_have_not_passed(tmp_path):
