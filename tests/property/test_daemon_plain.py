@@ -224,6 +224,7 @@ SPECS = st.builds(
     max_restarts=st.none() | st.just((1, 60 * SECOND)),
 )
 NOWS = st.integers(200 * SECOND, 400 * SECOND)
+UP = Up(run=1, since=0, spawns=1, pid=7)
 
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
@@ -253,7 +254,7 @@ def test_becoming_ready_starts_the_checks(spec, state, event, now):
 @settings(max_examples=times(200), deadline=None)
 def test_consecutive_failed_checks_stop_the_daemon(outcomes, fails):
     spec = SPEC.replace(health=ProbeSpec("tcp", "127.0.0.1:1"), health_fails=fails)
-    state, row = Up(1, 0, 1, 7), 0
+    state, row = UP, 0
     for is_well in outcomes:
         state, actions = step(spec, state, HealthCheckResult(1, "" if is_well else "x"), 9 * SECOND)
         row = 0 if is_well else row + 1
@@ -605,9 +606,7 @@ TestDaemonMachine = DaemonMachine.TestCase
 @settings(max_examples=times(50), deadline=None)
 def test_min_uptime_counts_from_readiness(spec, min_uptime, now):
     spec, deadline = spec.replace(min_uptime=min_uptime), now + min_uptime
-    state, actions = step(
-        spec, Up(1, 0, 1, 7, ready=False, first_attempt=True), events.Ready(1), now
-    )
+    state, actions = step(spec, UP.replace(ready=False, first_attempt=True), events.Ready(1), now)
     assert {SetTimer(1, deadline), StartOutcome(spec.name, True, True)} <= set(actions)
     assert step(spec, state, TimerExpired(1), deadline - 1) == (state, ())
     state, actions = step(spec, state, TimerExpired(1), deadline)

@@ -113,12 +113,12 @@ SPECS = st.builds(
     exit_on_reload=st.sampled_from([False, False, False, True]),
 )
 CLASSES = find_classes(resume.MODULES)
-UP = Up(1, 0, 1, 7)
-UNREADY = Up(1, 0, 1, 77, ready=False, first_attempt=True)
+UP = Up(run=1, since=0, spawns=1, pid=7)
+UNREADY = UP.replace(pid=77, ready=False, first_attempt=True)
+STARTING_RUN = Starting(run=1, since=0, spawns=1)
+STOPPING_RUN = Stopping(run=1, since=0, deadline=0, started_at=0, spawns=1, pid=7, then="down")
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
-STATES = st.sampled_from(
-    [Down(), Finished(1, "failed", 256), Starting(1, 0, 1), UP, Stopping(1, 0, 0, 0, 1, 7, "down")]
-)
+STATES = st.sampled_from([Down(), Finished(1, "failed", 256), STARTING_RUN, UP, STOPPING_RUN])
 TASKS = st.sampled_from(["pidfiles", "drop", "pidfiles2", "start", "drain", "started", "finish"])
 NAMED = st.lists(st.sampled_from(NAMES)).map(tuple)
 MASTERS = st.builds(
@@ -222,7 +222,7 @@ class MasterMachine(RuleBasedStateMachine):
                 assert name not in self.held, "started what somebody has stopped"
                 assert name not in self.find_barred(), "started without the lordship"
                 assert self.hook is None or self.hook.phase == "touch", "started before its hook"
-                self.daemons[name] = Starting(1, 0, 1, first_attempt=True)
+                self.daemons[name] = STARTING_RUN.replace(first_attempt=True)
                 self.first.add(name)
                 self.take_place(name)
             case Dispatch(name=name, event=Start()):
@@ -237,7 +237,7 @@ class MasterMachine(RuleBasedStateMachine):
                 assert isinstance(self.daemons[name], Down | Finished)
                 if self.leftover:
                     self.runs[name] = self.wanted[name]
-                    self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, "down")
+                    self.daemons[name] = STOPPING_RUN
                 else:
                     self.daemons[name] = Down(1)
                     self.left.append(name)
@@ -336,7 +336,7 @@ class MasterMachine(RuleBasedStateMachine):
         elif isinstance(state, Finished):
             self.daemons[name] = Down(1)
         elif not isinstance(state, Down):
-            self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, then)
+            self.daemons[name] = STOPPING_RUN.replace(then=then)
             # A daemon that is stopped before it is up counts as failed.
 
     @property
@@ -434,7 +434,7 @@ class MasterMachine(RuleBasedStateMachine):
             self.daemons[data.draw(st.sampled_from(sorted(coming)))] = UNREADY
 
     def come_up(self, name, *, ok=True):
-        self.daemons[name] = UP if ok else Backoff(1, 1, 9)
+        self.daemons[name] = UP if ok else Backoff(run=1, spawns=1, until=9)
         first = name in self.first
         self.first.discard(name)
         if ok or first:
@@ -453,7 +453,7 @@ class MasterMachine(RuleBasedStateMachine):
             self.send(StartOutcome(name, ok=False, first=True))
         if name in self.again:
             self.again.discard(name)
-            self.daemons[name] = Starting(2, 0, 1)
+            self.daemons[name] = STARTING_RUN.replace(run=2)
             self.take_place(name)
             return
         self.daemons[name] = Down(1)

@@ -12,8 +12,10 @@ PID = 77
 BORN = 100 * SECOND
 NOW = 104 * SECOND
 FREQ = 10 * SECOND
-LAUNCHING = AwaitingPidfile(RUN, BORN, BORN + FREQ, BORN, 1, PID)
-READY = Up(RUN, BORN, 1, PID)
+LAUNCHING = AwaitingPidfile(
+    RUN, since=BORN, deadline=BORN + FREQ, started_at=BORN, spawns=1, pid=PID
+)
+READY = Up(RUN, BORN, spawns=1, pid=PID)
 UNREADY = READY.replace(ready=False)
 
 

@@ -23,7 +23,8 @@ from lowsuper.core.spec.values import Command, ConfigOrigin
 from tests.support.actions import acts
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
-UP = Up(1, 0, 1, 77)
+UP = Up(run=1, since=0, spawns=1, pid=77)
+BACKOFF = Backoff(run=1, spawns=1, until=9)
 HUP, INT, QUIT, USR1, TERM = 1, 2, 3, 10, 15
 
 
@@ -49,7 +50,7 @@ def applied(added, removed, changed, waits=()):
 
 def going(then="down"):
     """A daemon that is stopping."""
-    return Stopping(1, 0, 0, 0, 1, 7, then)
+    return Stopping(run=1, since=0, deadline=0, started_at=0, spawns=1, pid=7, then=then)
 
 
 SMART = daemon("s", pidfile="/s")
@@ -76,7 +77,7 @@ class Play:
     def settle(self, *names, ok=True):
         done = []
         for name in names:
-            self.daemons[name] = UP if ok else Backoff(1, 1, 9)
+            self.daemons[name] = UP if ok else BACKOFF
             done += self.step(StartOutcome(name, ok, first=True))
         return done
 

@@ -248,7 +248,7 @@ def test_wait_misses_no_state_change(site, monkeypatch):
     states = site.stage.states
     up = states["web1"]
     for turns in range(12):
-        states["web1"] = Backoff(1, 1, 9)
+        states["web1"] = Backoff(run=1, spawns=1, until=9)
         with site.connect() as client:
             client.send(b'{"do":"wait","names":["*"],"for":"running"}\n')
             for _ in range(turns):

@@ -226,7 +226,7 @@ def test_starting_a_failed_daemon_clears_its_history():
     play.die(FAILED)
     assert isinstance(play.state, Finished)
     play.start()
-    assert play.state == Up(2, play.now, 1, 7)
+    assert play.state == Up(run=2, since=play.now, spawns=1, pid=7)
 
 
 @pytest.mark.parametrize("event", [Stop(), Terminate(), ResetFailures()])
@@ -290,7 +290,7 @@ def test_daemon_is_ready_on_notification_and_settles_once():
     assert play.state.detail == "nobody listens"
     play(Ready(1), after=SECOND)
     play(Ready(1))
-    assert play.state == Up(1, 100 * SECOND, 1, 7)
+    assert play.state == Up(run=1, since=100 * SECOND, spawns=1, pid=7)
     assert play.took(StartOutcome) == [StartOutcome("d", True, True)]
     assert play.logged(DaemonReady) == [DaemonReady("d", 7, SECOND)]
 

@@ -80,7 +80,7 @@ def test_hosts_key_takes_precedence_over_a_member():
 def plan(before, after):
     old, new = load_text(before), load_text(after)
     started = {each.name: each for each in old.daemons}
-    states = dict.fromkeys(started, Up(1, 0, 1, 7))
+    states = dict.fromkeys(started, Up(run=1, since=0, spawns=1, pid=7))
     return make_plan(compare(old, started, new), old, started, new, MasterState(), states, str)
 
 

@@ -26,6 +26,7 @@ from tests.support.config_world import errors_of, load_lines, warnings_of
 
 ORIGIN = ConfigOrigin("test.ini", 1, "attach-daemon", "web")
 INSTANCE = MasterSnapshot("a", 1, 2, 3, "/", ("/f.ini",), "running", 10**9, 2 * 10**9, 10**18)
+RESTARTED = Up(run=2, since=5, spawns=2, pid=78)
 
 
 def view(name="web", state=None, history=None):
@@ -117,28 +118,30 @@ def test_page_is_json_regardless_of_the_names(minified):
 @pytest.mark.parametrize("make", [lambda: JsonPage(minified=True), MetricsPage])
 def test_cached_parts_are_rebuilt_after_a_change(make):
     page, history = make(), DaemonHistory()
-    views = [view("a", Up(1, 5, 1, 77), history), view("b")]
+    views = [view("a", Up(run=1, since=5, spawns=1, pid=77), history), view("b")]
     first = render(page, *views)
     assert render(page, *views) == first == render(make(), *views)
     history.record(DaemonDied("a", 77, 3 << 8, 5, False, 7, False), 9)
     assert render(page, *views) == render(make(), *views) != first
-    views[0] = view("a", Up(2, 5, 2, 78), history)
+    views[0] = view("a", RESTARTED, history)
     assert render(page, *views) == render(make(), *views)
 
 
 def test_restart_is_counted_after_it_has_happened():
     history = DaemonHistory()
     history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
-    document = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), history)))
+    document = json.loads(
+        render(JsonPage(minified=True), view("web", Backoff(run=1, spawns=1, until=10), history))
+    )
     assert document["daemons"][0]["respawns"] == 0
-    document = json.loads(render(JsonPage(minified=True), view("web", Up(2, 5, 2, 78), history)))
+    document = json.loads(render(JsonPage(minified=True), view("web", RESTARTED, history)))
     assert document["daemons"][0]["respawns"] == 1
 
 
 def test_metrics():
     history = DaemonHistory()
     history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
-    text = render(MetricsPage(), view("web", Up(2, 10**9, 2, 78), history), view("b"))
+    text = render(MetricsPage(), view("web", RESTARTED.replace(since=10**9), history), view("b"))
     lines = text.splitlines()
     assert 'lowsuper_daemon_up{daemon="b"} 0' in lines
     assert 'lowsuper_daemon_last_exit_code{daemon="web"} 137' in lines
@@ -149,7 +152,7 @@ def test_metrics():
 def test_restarted_daemon_has_the_series_that_alert_rules_use():
     history = DaemonHistory()
     history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
-    lines = render(MetricsPage(), view("web", Up(2, 10**9, 2, 78), history)).splitlines()
+    lines = render(MetricsPage(), view("web", RESTARTED.replace(since=10**9), history)).splitlines()
     assert 'lowsuper_daemon_ready{daemon="web"} 1' in lines
     assert 'lowsuper_daemon_failures_total{daemon="web"} 1' in lines
 

@@ -67,7 +67,7 @@ def test_limits_match_the_manual():
 
 def list_delays(spec, runs):
     """Return the delay after each pair of uptime and exit code, until the daemon has failed."""
-    state, now, delays = Up(1, 0, 1, 100), 0, []
+    state, now, delays = Up(run=1, since=0, spawns=1, pid=100), 0, []
     for uptime, code in runs:
         now += uptime * SECOND
         state, _ = step(spec, state, Exited(state.run, code << 8, False), now)
@@ -123,7 +123,9 @@ def test_long_run_resets_the_delay_even_if_it_was_never_ready(keys):
 def test_only_exponential_backoff_starts_over_after_an_unhealthy_stable_run(key, delay):
     text = f"[daemon:a]\ncommand = a\nhealth = tcp:1\nhealth_fails = 1\nstop_timeout = 1\n{key}"
     (spec,), now = load_text(text).daemons, STABLE_UPTIME
-    state, _ = step(spec, Up(5, 0, 5, 100), HealthCheckResult(5, "refused"), now)
+    state, _ = step(
+        spec, Up(run=5, since=0, spawns=5, pid=100), HealthCheckResult(5, "refused"), now
+    )
     state, _ = step(spec, state, Exited(5, 15, False), now)
     assert (state.until - now if isinstance(state, Backoff) else 0) == delay * SECOND
 

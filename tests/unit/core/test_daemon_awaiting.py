@@ -92,13 +92,13 @@ def test_exit_with_an_unknown_status_after_the_reload_signal_is_due_to_it():
 
 def test_stale_pidfile_without_processes_does_not_delay_a_start():
     stale = NOT_FOUND.replace(has_processes=False, should_log=True, main_exited=True)
-    after, _ = step(smart(), CheckingPidfile(RUN, 0), stale, NOW)
+    after, _ = step(smart(), CheckingPidfile(RUN, spawns=0), stale, NOW)
     assert isinstance(after, Starting)
 
 
 def test_leftovers_are_not_awaited_to_write_a_pidfile_that_lowsuper_writes():
     event = NOT_FOUND.replace(main_exited=True)
-    after, _ = step(smart("daemonize = true"), CheckingPidfile(RUN, 0), event, NOW)
+    after, _ = step(smart("daemonize = true"), CheckingPidfile(RUN, spawns=0), event, NOW)
     assert isinstance(after, Stopping)
 
 

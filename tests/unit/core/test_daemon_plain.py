@@ -97,14 +97,16 @@ CONTROL = SPEC.replace(control=True)
 FAILURE = SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)
 NOT_CLONED = FAILURE.replace(step="clone", cloned=False)
 EXEC_OK = ExecOk(RUN, 77, 33, 33, "cgroup")
+UP = Up(RUN, BORN, spawns=1, pid=77)
+STOPPING = Stopping(RUN, since=BORN, deadline=NOW, started_at=BORN, spawns=1, pid=77, then=DOWN)
 
 STATES = {
     "Down": Down(RUN),
-    "Starting": Starting(RUN, BORN, 1, first_attempt=True),
-    "SpawnAborted": SpawnAborted(RUN, BORN, 1, FAILURE),
-    "Up": Up(RUN, BORN, 1, 77),
-    "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, DOWN),
-    "Backoff": Backoff(RUN, 2, NOW),
+    "Starting": Starting(RUN, BORN, spawns=1, first_attempt=True),
+    "SpawnAborted": SpawnAborted(RUN, BORN, spawns=1, failure=FAILURE),
+    "Up": UP,
+    "Stopping": STOPPING,
+    "Backoff": Backoff(RUN, spawns=2, until=NOW),
     "Finished": Finished(RUN, "failed", 256),
 }
 EVENTS = {
@@ -304,14 +306,14 @@ def test_states_lists_every_class_that_a_state_can_hold():
 
 def test_start_increments_the_run_id():
     after, actions = step(SPEC, Down(RUN), Start(), NOW)
-    assert after == Starting(RUN + 1, NOW, 1, first_attempt=True)
+    assert after == Starting(RUN + 1, NOW, spawns=1, first_attempt=True)
     assert actions == (Spawn(RUN + 1), SetTimer(RUN + 1, NOW + SLOW_SPAWN_TIMEOUT))
 
 
 @pytest.mark.parametrize("first", [True, False])
 def test_exec_ok_reports_pid_identity_and_first_attempt(first):
-    after, actions = step(SPEC, Starting(RUN, BORN, 4, first_attempt=first), EXEC_OK, NOW)
-    assert after == Up(RUN, BORN, 4, 77)
+    after, actions = step(SPEC, Starting(RUN, BORN, spawns=4, first_attempt=first), EXEC_OK, NOW)
+    assert after == UP.replace(spawns=4)
     assert notes(actions) == [DaemonStarted("web", 77, 33, 33, "cgroup")]
     assert only(actions, StartOutcome) == StartOutcome("web", ok=True, first=first)
 
@@ -329,18 +331,18 @@ def test_exec_ok_reports_pid_identity_and_first_attempt(first):
     ],
 )
 def test_later_attempt_reports_no_first_outcome(event):
-    _, actions = step(SPEC, Starting(RUN, BORN, 4), event, NOW)
+    _, actions = step(SPEC, Starting(RUN, BORN, spawns=4), event, NOW)
     assert not [action for action in actions if isinstance(action, StartOutcome)]
 
 
 def test_stalled_spawn_reports_the_first_attempt_once():
     after, actions = step(
         SPEC,
-        Starting(RUN, BORN, 1, first_attempt=True),
+        Starting(RUN, BORN, spawns=1, first_attempt=True),
         TimerExpired(RUN),
         BORN + SLOW_SPAWN_TIMEOUT,
     )
-    assert after == Starting(RUN, BORN, 1)
+    assert after == Starting(RUN, BORN, spawns=1)
     assert actions == (
         Log(SpawnStalled("web", SLOW_SPAWN_TIMEOUT)),
         StartOutcome("web", ok=False, first=True),
@@ -361,7 +363,9 @@ def test_stalled_spawn_reports_the_first_attempt_once():
 )
 def test_stop_before_exec_kills_immediately(state, event, then):
     after, actions = step(SPEC, STATES[state], event, NOW)
-    assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 0, then, killed=True)
+    assert after == STOPPING.replace(
+        since=NOW, deadline=NOW + KILL_TIMEOUT, pid=0, then=then, killed=True
+    )
     assert actions[:2] == (KillProcesses(RUN), SetTimer(RUN, NOW + KILL_TIMEOUT))
 
 
@@ -369,29 +373,29 @@ def test_stop_before_exec_kills_immediately(state, event, then):
 def test_failure_and_exit_give_the_same_delay_in_either_order(failed_first):
     exited = Exited(RUN, 127 << 8, has_processes=False)
     order = (FAILURE, exited) if failed_first else (exited, FAILURE)
-    state, now = Starting(RUN, NOW, 2), NOW
+    state, now = Starting(RUN, NOW, spawns=2), NOW
     said = []
     for event in order:
         state, actions = step(SPEC, state, event, now)
         said += notes(actions)
-    assert state == Backoff(RUN, 2, NOW + 2 * SECOND)
+    assert state == Backoff(RUN, spawns=2, until=NOW + 2 * SECOND)
     assert StartFailed("web", "chdir", 2, "/srv", 2 * SECOND) in said
 
 
 @pytest.mark.parametrize("ok_first", [True, False])
 def test_exec_ok_and_exit_give_the_same_delay_in_either_order(ok_first):
     exited = Exited(RUN, 0, has_processes=False)
-    state = Starting(RUN, NOW, 2)
+    state = Starting(RUN, NOW, spawns=2)
     for event in (EXEC_OK, exited) if ok_first else (exited, EXEC_OK):
         state, _ = step(SPEC, state, event, NOW)
-    assert state == Backoff(RUN, 2, NOW + 2 * SECOND, is_recycled=True)
+    assert state == Backoff(RUN, spawns=2, until=NOW + 2 * SECOND, is_recycled=True)
 
 
 def test_aborted_spawn_waits_for_remaining_processes():
     state, actions = step(SPEC, STATES["SpawnAborted"], Exited(RUN, 9, has_processes=True), NOW)
     assert actions == (KillProcesses(RUN),)
     state, actions = step(SPEC, state, KillDomainEmpty(RUN), BORN + SECOND)
-    assert state == Backoff(RUN, 1, BORN + 2 * SECOND)
+    assert state == Backoff(RUN, spawns=1, until=BORN + 2 * SECOND)
 
 
 def test_stop_of_an_aborted_spawn_does_not_wait_for_the_exited_helper():
@@ -415,7 +419,9 @@ def test_stop_of_an_aborted_spawn_does_not_wait_for_the_exited_helper():
 )
 def test_stop_uses_the_stop_signal_and_stop_timeout(event, signal, why, then):
     after, actions = step(SPEC, STATES["Up"], event, NOW)
-    assert after == Stopping(RUN, NOW, NOW + TIMEOUT, BORN, 0, 77, then, escalates=why == "reload")
+    assert after == STOPPING.replace(
+        since=NOW, deadline=NOW + TIMEOUT, spawns=0, then=then, escalates=why == "reload"
+    )
     assert actions == (
         SendSignal(RUN, signal, send_cont=True),
         SetTimer(RUN, NOW + TIMEOUT),
@@ -445,7 +451,7 @@ def test_reload_signal_defaults_to_the_stop_signal():
 
 def test_kill_skips_the_stop_timeout():
     after, actions = step(SPEC, STATES["Up"], Kill(), NOW)
-    assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 77, DOWN, killed=True)
+    assert after == STOPPING.replace(since=NOW, deadline=NOW + KILL_TIMEOUT, killed=True)
     assert actions[0] == KillProcesses(RUN)
     assert notes(actions) == [DaemonKilled("web", 77, 0)]
 
@@ -453,15 +459,15 @@ def test_kill_skips_the_stop_timeout():
 @pytest.mark.parametrize(
     ("age", "spawns", "expected"),
     [
-        (0, 1, Backoff(RUN, 1, NOW + SECOND)),
-        (0, 5, Backoff(RUN, 5, NOW + 5 * SECOND)),
-        (2 * SECOND, 5, Backoff(RUN, 5, NOW + 3 * SECOND)),
-        (3 * SECOND + 1, 5, Starting(RUN + 1, NOW, 6)),
-        (30 * SECOND, 5, Starting(RUN + 1, NOW, 1)),
+        (0, 1, Backoff(RUN, spawns=1, until=NOW + SECOND)),
+        (0, 5, Backoff(RUN, spawns=5, until=NOW + 5 * SECOND)),
+        (2 * SECOND, 5, Backoff(RUN, spawns=5, until=NOW + 3 * SECOND)),
+        (3 * SECOND + 1, 5, Starting(RUN + 1, NOW, spawns=6)),
+        (30 * SECOND, 5, Starting(RUN + 1, NOW, spawns=1)),
     ],
 )
 def test_exit_is_followed_by_the_restart_delay(age, spawns, expected):
-    state = Up(RUN, NOW - age, spawns, 77)
+    state = Up(RUN, NOW - age, spawns, pid=77)
     after, actions = step(SPEC, state, Exited(RUN, 9, has_processes=False), NOW)
     assert after == expected
     pause = expected.until - NOW if isinstance(expected, Backoff) else 0
@@ -487,8 +493,8 @@ def test_failed_start_gives_the_most_specific_advice():
 
 def test_leftovers_are_first_stopped_gracefully_after_an_exit():
     after, actions = step(SPEC, STATES["Up"], Exited(RUN, 9, has_processes=True), NOW)
-    assert after == Stopping(
-        RUN, NOW, NOW + TIMEOUT, BORN, 1, 77, CRASHED, main_exited=True, status=9
+    assert after == STOPPING.replace(
+        since=NOW, deadline=NOW + TIMEOUT, then=CRASHED, main_exited=True, status=9
     )
     assert only(actions, SendSignal) == SendSignal(RUN, 2)
     assert only(actions, SetTimer) == SetTimer(RUN, NOW + TIMEOUT)
@@ -509,13 +515,12 @@ def test_control_exit_is_reported_once_no_process_remains(left):
 # In the background.
 
 
-BACKGROUND = Up(RUN, BORN, 1, 77, background=True)
+BACKGROUND = UP.replace(background=True)
 
 
 def test_early_exit_0_with_remaining_processes_counts_as_daemonizing():
-    up = Up(RUN, BORN, 1, 77)
     age = DAEMONIZE_WINDOW - 1
-    after, actions = step(SPEC, up, Exited(RUN, 0, has_processes=True), BORN + age)
+    after, actions = step(SPEC, UP, Exited(RUN, 0, has_processes=True), BORN + age)
     assert after == BACKGROUND
     assert actions == (Log(DaemonInBackground("web", 77, age)),)
 
@@ -531,15 +536,15 @@ def test_early_exit_0_with_remaining_processes_counts_as_daemonizing():
     ],
 )
 def test_other_exits_end_the_run(spec, event, now):
-    _, actions = step(spec, Up(RUN, BORN, 1, 77), event, now)
+    _, actions = step(spec, UP, event, now)
     assert DaemonDied in [type(note) for note in notes(actions)]
 
 
 @pytest.mark.parametrize("first", [True, False])
 def test_daemonizing_before_exec_ok_is_ready_without_a_timer(first):
-    starting = Starting(RUN, BORN, 1, first_attempt=first)
+    starting = Starting(RUN, BORN, spawns=1, first_attempt=first)
     after, actions = step(SPEC, starting, Exited(RUN, 0, has_processes=True), BORN)
-    assert after == Up(RUN, BORN, 1, 0, background=True)
+    assert after == UP.replace(pid=0, background=True)
     assert actions[0] == CancelTimer()
     assert actions[-1] == StartOutcome("web", ok=True, first=first)
     assert step(SPEC, after, EXEC_OK, BORN)[0] == after
@@ -562,7 +567,7 @@ def test_stop_of_a_background_daemon_waits_for_its_processes(event, then):
 
 def test_background_daemon_restarts_when_its_domain_is_empty():
     after, actions = step(SPEC, BACKGROUND, KillDomainEmpty(RUN), NOW)
-    assert after == Starting(RUN + 1, NOW, 2)
+    assert after == Starting(RUN + 1, NOW, spawns=2)
     assert notes(actions) == [DaemonDied("web", 77, None, NOW - BORN, False, 0, False)]
 
 
@@ -582,7 +587,7 @@ def test_requested_stop_of_control_daemon_does_not_stop_the_master(event):
 
 
 def stopping(then, **changes):
-    return Stopping(RUN, BORN, NOW, BORN - SECOND, 2, 77, then).replace(**changes)
+    return STOPPING.replace(started_at=BORN - SECOND, spawns=2, then=then).replace(**changes)
 
 
 @pytest.mark.parametrize("then", [DOWN, RELOADED])
@@ -595,7 +600,7 @@ def test_completed_stop_is_down_without_a_timer(then):
 
 def test_requested_restart_is_immediate_and_resets_the_count():
     after, actions = step(SPEC, stopping(RESTART), Exited(RUN, 0, has_processes=False), NOW)
-    assert after == Starting(RUN + 1, NOW, 1)
+    assert after == Starting(RUN + 1, NOW, spawns=1)
     assert only(actions, Spawn) == Spawn(RUN + 1)
     assert only(actions, SetTimer).run == RUN + 1
 
@@ -603,8 +608,8 @@ def test_requested_restart_is_immediate_and_resets_the_count():
 @pytest.mark.parametrize(
     ("age", "expected"),
     [
-        (SECOND, Backoff(RUN, 2, NOW + SECOND)),
-        (4 * SECOND, Starting(RUN + 1, NOW, 3)),
+        (SECOND, Backoff(RUN, spawns=2, until=NOW + SECOND)),
+        (4 * SECOND, Starting(RUN + 1, NOW, spawns=3)),
     ],
 )
 @pytest.mark.parametrize("then", [CRASHED, UNREADY])
@@ -666,7 +671,7 @@ def test_timer_at_the_deadline_kills_the_domain():
     )
 
 
-@pytest.mark.parametrize("state", [stopping(DOWN), Backoff(RUN, 2, NOW)])
+@pytest.mark.parametrize("state", [stopping(DOWN), Backoff(RUN, spawns=2, until=NOW)])
 def test_timer_of_an_earlier_state_of_the_run_changes_nothing(state):
     assert step(SPEC, state, TimerExpired(RUN), NOW - 1) == (state, ())
 
@@ -707,18 +712,18 @@ def test_exec_ok_during_a_stop_records_the_pid():
 
 
 def test_expired_backoff_keeps_the_start_count():
-    after, _ = step(SPEC, Backoff(RUN, 4, NOW), TimerExpired(RUN), NOW)
-    assert after == Starting(RUN + 1, NOW, 5)
+    after, _ = step(SPEC, Backoff(RUN, spawns=4, until=NOW), TimerExpired(RUN), NOW)
+    assert after == Starting(RUN + 1, NOW, spawns=5)
 
 
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
 def test_manual_start_during_backoff_resets_the_count(event):
-    after, _ = step(SPEC, Backoff(RUN, 4, NOW), event, BORN)
-    assert after == Starting(RUN + 1, BORN, 1)
+    after, _ = step(SPEC, Backoff(RUN, spawns=4, until=NOW), event, BORN)
+    assert after == Starting(RUN + 1, BORN, spawns=1)
 
 
 def test_late_spawn_failure_is_logged_during_backoff():
-    _, actions = step(SPEC, Backoff(RUN, 4, NOW + SECOND), FAILURE, NOW)
+    _, actions = step(SPEC, Backoff(RUN, spawns=4, until=NOW + SECOND), FAILURE, NOW)
     assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", SECOND)]
 
 
@@ -730,30 +735,36 @@ def test_automatic_restart_waits_for_dependencies(needs):
     spec = SPEC.replace(**needs)
     first, actions = step(spec, Down(RUN), Start(), NOW)
     assert isinstance(first, Starting), "the master has seen to them"
-    up = Up(RUN, NOW - 60 * SECOND, 1, 77)
+    up = UP.replace(since=NOW - 60 * SECOND)
     waiting, actions = step(spec, up, Exited(RUN, 256, has_processes=False), NOW)
-    assert waiting == Backoff(RUN, 0, NOW, awaits_dependencies=True)
+    assert waiting == Backoff(RUN, spawns=0, until=NOW, awaits_dependencies=True)
     assert {type(action) for action in actions} == {CancelTimer, AwaitDependencies, Log}
     assert step(spec, waiting, TimerExpired(RUN), NOW) == (waiting, ()), "one that was set before"
     after, actions = step(spec, waiting, DependenciesReady(), NOW + 9 * SECOND)
-    assert after == Starting(RUN + 1, NOW + 9 * SECOND, 1)
+    assert after == Starting(RUN + 1, NOW + 9 * SECOND, spawns=1)
     assert actions[0] == Spawn(RUN + 1)
 
 
 def test_restart_delay_precedes_the_wait_for_dependencies():
     spec = SPEC.replace(requires=("db",), max_restarts=(3, 60 * SECOND))
     after, _ = step(
-        spec, Up(RUN, NOW - 1, 4, 77, restart_times=(NOW - 5,)), Exited(RUN, 256, False), NOW
+        spec,
+        Up(RUN, NOW - 1, spawns=4, pid=77, restart_times=(NOW - 5,)),
+        Exited(RUN, 256, False),
+        NOW,
     )
-    assert after == Backoff(RUN, 4, NOW + 4 * SECOND, (NOW - 5, NOW))
+    assert after == Backoff(RUN, spawns=4, until=NOW + 4 * SECOND, restart_times=(NOW - 5, NOW))
     assert step(spec, after, DependenciesReady(), NOW) == (after, ())
     later = after.until
     waiting, _ = step(spec, after, TimerExpired(RUN), later)
-    assert waiting == Backoff(RUN, 4, later, (NOW - 5, NOW), awaits_dependencies=True)
+    assert waiting == Backoff(
+        RUN, spawns=4, until=later, restart_times=(NOW - 5, NOW), awaits_dependencies=True
+    )
 
 
 @pytest.mark.parametrize("event", [Start(), Restart(), ResetFailures()])
 def test_request_for_a_waiting_daemon_resets_its_failures(event):
     spec = SPEC.replace(requires=("db",))
-    after, _ = step(spec, Backoff(RUN, 4, NOW, (1,), awaits_dependencies=True), event, NOW + 1)
+    waiting = Backoff(RUN, spawns=4, until=NOW, restart_times=(1,), awaits_dependencies=True)
+    after, _ = step(spec, waiting, event, NOW + 1)
     assert (after.spawns, after.restart_times, after.awaits_dependencies) == (0, (), True)

@@ -118,32 +118,35 @@ NOTIFIED = SPEC.replace(notify_pid=True)
 FINDING = "the pidfile /p is empty"
 WHY = "recorded by lowsuper"
 OTHER_BORN = 50 * SECOND
+UP = Up(RUN, BORN, spawns=1, pid=77)
+STOPPING = Stopping(RUN, since=BORN, deadline=NOW, started_at=BORN, spawns=1, pid=77, then=RESTART)
+AWAITING = AwaitingPidfile(RUN, since=BORN, deadline=NOW, started_at=BORN, spawns=1, pid=77)
 
 STATES = {
     "Down": Down(RUN),
-    "CheckingPidfile": CheckingPidfile(RUN, 1, first_attempt=True),
-    "CheckingPidfile, locked": CheckingPidfile(RUN, 1, locked=True),
-    "CheckingPidfile, to stop it": CheckingPidfile(RUN, 0, stop_reason="no lord"),
-    "Starting": Starting(RUN, BORN, 1, first_attempt=True),
-    "SpawnAborted": SpawnAborted(RUN, BORN, 1, SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)),
-    "AwaitingPidfile": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, first_attempt=True),
-    "AwaitingPidfile, command exited": AwaitingPidfile(
-        RUN, BORN, NOW, BORN, 1, 77, exited=True, status=0
+    "CheckingPidfile": CheckingPidfile(RUN, spawns=1, first_attempt=True),
+    "CheckingPidfile, locked": CheckingPidfile(RUN, spawns=1, locked=True),
+    "CheckingPidfile, to stop it": CheckingPidfile(RUN, spawns=0, stop_reason="no lord"),
+    "Starting": Starting(RUN, BORN, spawns=1, first_attempt=True),
+    "SpawnAborted": SpawnAborted(
+        RUN, BORN, spawns=1, failure=SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)
     ),
-    "AwaitingPidfile, main process exited": AwaitingPidfile(
-        RUN, BORN, NOW, BORN - FREQ, 1, 77, main_lost=True, exited=True, status=0, logged=True
+    "AwaitingPidfile": AWAITING.replace(first_attempt=True),
+    "AwaitingPidfile, command exited": AWAITING.replace(exited=True, status=0),
+    "AwaitingPidfile, main process exited": AWAITING.replace(
+        started_at=BORN - FREQ, main_lost=True, exited=True, status=0, logged=True
     ),
-    "AwaitingPidfile, main process failed, expired": AwaitingPidfile(
-        RUN, BORN, NOW, BORN, 1, 77, main_lost=True, exited=True, status=256, expired=True
+    "AwaitingPidfile, main process failed, expired": AWAITING.replace(
+        main_lost=True, exited=True, status=256, expired=True
     ),
-    "Up": Up(RUN, BORN, 1, 77),
-    "Up, pidfile suspect": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_SUSPECT),
-    "Up, pidfile being rechecked": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_RECHECK),
-    "Up, pidfile mismatch": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_MISMATCH),
-    "Up, pidfile unreadable": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNREADABLE),
-    "Up, pidfile unwritable": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNWRITABLE),
-    "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, RESTART, main_exited=True),
-    "Backoff": Backoff(RUN, 2, NOW),
+    "Up": UP,
+    "Up, pidfile suspect": UP.replace(pidfile_state=PIDFILE_SUSPECT),
+    "Up, pidfile being rechecked": UP.replace(pidfile_state=PIDFILE_RECHECK),
+    "Up, pidfile mismatch": UP.replace(pidfile_state=PIDFILE_MISMATCH),
+    "Up, pidfile unreadable": UP.replace(pidfile_state=PIDFILE_UNREADABLE),
+    "Up, pidfile unwritable": UP.replace(pidfile_state=PIDFILE_UNWRITABLE),
+    "Stopping": STOPPING.replace(main_exited=True),
+    "Backoff": Backoff(RUN, spawns=2, until=NOW),
     "Finished": Finished(RUN, "failed", 256),
 }
 EVENTS = {
@@ -489,13 +492,13 @@ def test_event_of_another_run_is_ignored():
 
 def test_start_begins_with_a_lookup():
     play = Play()(Start())
-    assert play.state == CheckingPidfile(RUN, 0, first_attempt=True)
+    assert play.state == CheckingPidfile(RUN, spawns=0, first_attempt=True)
     assert play.done == (CancelTimer(), FindRunning(RUN))
 
 
 def test_running_daemon_is_adopted_instead_of_started():
     play = Play()(Start())(ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY))
-    assert play.state == Up(RUN, OTHER_BORN, 0, 77)
+    assert play.state == Up(RUN, OTHER_BORN, spawns=0, pid=77)
     assert notes(play.done) == [DaemonAdopted("db", 77, 33, 34, "cgroup", NOW - OTHER_BORN, WHY)]
     assert only(play.done, StartOutcome) == StartOutcome("db", ok=True, first=True)
     assert not play.count(Spawn)
@@ -510,7 +513,7 @@ def test_adopted_daemon_has_no_negative_age():
 @pytest.mark.parametrize("telling", [True, False])
 def test_absent_daemon_is_started_and_relevant_details_are_logged(telling):
     play = Play()(Start()).absent(telling=telling)
-    assert play.state == Starting(RUN, NOW, 1, first_attempt=True)
+    assert play.state == Starting(RUN, NOW, spawns=1, first_attempt=True)
     said = [PidfileProblem("db", FINDING)] if telling else []
     assert notes(play.done) == said
     assert play.done[-2:] == (Spawn(RUN), SetTimer(RUN, NOW + SLOW_SPAWN_TIMEOUT))
@@ -562,7 +565,7 @@ def test_inherited_launch_is_adopted_when_its_pidfile_appears():
     play(PidfileChanged(), after=SECOND)
     assert play.done == (FindRunning(RUN),)
     play(ProcessFound(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY))
-    assert play.state == Up(RUN, OTHER_BORN, 0, 78)
+    assert play.state == Up(RUN, OTHER_BORN, spawns=0, pid=78)
     assert [type(note) for note in notes(play.done)] == [DaemonAdopted]
     assert only(play.done, StartOutcome) == StartOutcome("db", ok=True, first=True)
     assert of_kind(play.done, CancelTimer)
@@ -584,29 +587,29 @@ def test_restart_is_throttled_when_an_earlier_masters_leftovers_exit():
     play = Play()(Start()).absent(left=True)(KillDomainEmpty(RUN))
     assert play.done == (FindRunning(RUN),)
     play.absent()
-    assert play.state == Backoff(RUN, 1, NOW + SECOND)
+    assert play.state == Backoff(RUN, spawns=1, until=NOW + SECOND)
     assert notes(play.done)[0].launcher_status is None
     play(TimerExpired(RUN), after=SECOND)
-    assert play.state == CheckingPidfile(RUN + 1, 1)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=1)
 
 
 def test_backoff_expiry_repeats_the_lookup():
-    play = Play(state=Backoff(RUN, 4, NOW))(TimerExpired(RUN))
-    assert play.state == CheckingPidfile(RUN + 1, 4)
+    play = Play(state=Backoff(RUN, spawns=4, until=NOW))(TimerExpired(RUN))
+    assert play.state == CheckingPidfile(RUN + 1, spawns=4)
     play.found()
     assert (play.kind, play.state.spawns, play.count(Spawn)) == (Up, 4, 0)
 
 
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
 def test_manual_start_during_backoff_cancels_the_timer_and_resets_the_count(event):
-    play = Play(state=Backoff(RUN, 4, NOW + SECOND))(event)
-    assert play.state == CheckingPidfile(RUN + 1, 0)
+    play = Play(state=Backoff(RUN, spawns=4, until=NOW + SECOND))(event)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0)
     assert play.done == (CancelTimer(), FindRunning(RUN + 1))
 
 
 def test_locked_pidfile_is_awaited():
     play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"))
-    assert play.state == CheckingPidfile(RUN, 0, locked=True)
+    assert play.state == CheckingPidfile(RUN, spawns=0, locked=True)
     assert play.done == (
         Log(PidfileInUse("db", "/p", "main, pid 12")),
         StartOutcome("db", False, True),
@@ -694,7 +697,7 @@ def test_failed_launcher_fails_the_start_after_the_longer_timeout(status, start_
     waited = start_timeout or FREQ
     assert notes(play.done) == [PidfileWaitFailed("db", FINDING, status, waited, True, None)]
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
-    assert play(KillDomainEmpty(RUN)).state == Backoff(RUN, 1, NOW + waited + SECOND)
+    assert play(KillDomainEmpty(RUN)).state == Backoff(RUN, spawns=1, until=NOW + waited + SECOND)
 
 
 @pytest.mark.parametrize(
@@ -725,7 +728,7 @@ def test_successful_launcher_exit_waits_for_the_pidfile():
 def test_successful_launcher_without_a_daemon_is_retried():
     play = request_elsewhere()(TimerExpired(RUN), after=FREQ).absent()
     assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 0, FREQ, False, SECOND)]
-    assert play.state == Backoff(RUN, 1, NOW + FREQ + SECOND)
+    assert play.state == Backoff(RUN, spawns=1, until=NOW + FREQ + SECOND)
 
 
 @pytest.mark.parametrize(
@@ -749,7 +752,7 @@ def test_failed_launcher_without_remaining_processes_fails_immediately(status, e
     if not early:
         play(ExecOk(RUN, 77, 0, 0, "cgroup")).absent()
     play.exited(status).absent()
-    assert play.state == Backoff(RUN, 1, NOW + SECOND)
+    assert play.state == Backoff(RUN, spawns=1, until=NOW + SECOND)
     assert notes(play.done) == [PidfileWaitFailed("db", FINDING, status, 0, False, SECOND)]
     assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
     assert only(play.done, SetTimer) == SetTimer(RUN, NOW + SECOND)
@@ -782,7 +785,7 @@ def test_deadline_stops_remaining_processes_before_restarting(launcher):
         play.exited(9)
     else:
         play(KillDomainEmpty(RUN))
-    assert play.state == Backoff(RUN, 1, play.now + SECOND)
+    assert play.state == Backoff(RUN, spawns=1, until=play.now + SECOND)
     assert play.count(Spawn) == 1
 
 
@@ -801,7 +804,7 @@ def test_timer_that_races_with_the_pidfile_is_ignored():
 
 def test_spawn_timer_does_not_end_the_pidfile_wait():
     unlimited = SPEC.replace(start_timeout=None)
-    play = Play(unlimited, state=Starting(RUN, NOW - SLOW_SPAWN_TIMEOUT, 1))(
+    play = Play(unlimited, state=Starting(RUN, NOW - SLOW_SPAWN_TIMEOUT, spawns=1))(
         ExecOk(RUN, 77, 0, 0, "x"), TimerExpired(RUN)
     )
     assert (play.kind, play.done) == (AwaitingPidfile, ())
@@ -824,7 +827,7 @@ def test_daemon_is_stopped_if_its_pidfile_cannot_be_written():
     assert notes(play.done) == [PidfileWaitFailed("db", finding, None, 0, True, None)]
     assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
     play.exited(2)
-    assert play.state == Backoff(RUN, 1, NOW + SECOND)
+    assert play.state == Backoff(RUN, spawns=1, until=NOW + SECOND)
     assert only(play.done, RemoveDaemonPidfile) == RemoveDaemonPidfile(RUN)
 
 
@@ -857,7 +860,7 @@ def test_touch_while_awaiting_stops_the_daemon_and_repeats_the_lookup(gone):
         play(KillDomainEmpty(RUN))
     else:
         play.exited()
-    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0)
 
 
 # Daemon exit.
@@ -876,7 +879,7 @@ def test_exit_without_leftovers_is_checked_and_restarts_immediately(spec, status
     play = up(spec).exited(status)
     assert play.done == (FindRunning(RUN),)
     play.absent(telling=True)
-    assert play.state == Starting(RUN + 1, play.now, 1)
+    assert play.state == Starting(RUN + 1, play.now, spawns=1)
     assert notes(play.done) == [DaemonDied("db", 77, status, 60 * SECOND, False, 0, False)]
     assert play.count(FindRunning) == (3 if spec == SPEC else 2)
     unnamed = [RemoveDaemonPidfile(RUN)] if spec == SMART2 else []
@@ -885,9 +888,9 @@ def test_exit_without_leftovers_is_checked_and_restarts_immediately(spec, status
 
 def test_exit_after_a_short_run_delays_the_lookup():
     play = Play().launch().found()(after=2 * SECOND).exited(9).absent()
-    assert play.state == Backoff(RUN, 1, play.now + SECOND)
+    assert play.state == Backoff(RUN, spawns=1, until=play.now + SECOND)
     play(TimerExpired(RUN), after=SECOND)
-    assert play.state == CheckingPidfile(RUN + 1, 1)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=1)
 
 
 def test_exit_0_with_leftovers_waits_for_a_successor():
@@ -910,7 +913,7 @@ def test_exit_0_without_a_timely_successor_stops_leftovers():
     assert (play.kind, play.state.then) == (Stopping, CRASHED)
     assert of_kind(play.done, SendSignal) == [SendSignal(RUN, 2)]
     play(KillDomainEmpty(RUN))
-    assert play.state == CheckingPidfile(RUN + 1, 1)  # it had run long enough
+    assert play.state == CheckingPidfile(RUN + 1, spawns=1)  # it had run long enough
 
 
 def test_exit_0_finishes_the_run_when_leftovers_exit():
@@ -937,7 +940,7 @@ def test_failed_exit_waits_briefly_for_a_successor_then_stops_leftovers(status):
         SetTimer(RUN, play.now + TIMEOUT),
     ]
     play(KillDomainEmpty(RUN))
-    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0)
     assert play.count(Spawn) == 1
 
 
@@ -965,7 +968,7 @@ def test_failed_exit_finishes_the_run_as_soon_as_leftovers_exit():
     )
     assert play.done == (FindRunning(RUN),)
     play.absent()
-    assert play.state == Starting(RUN + 1, play.now, 1)
+    assert play.state == Starting(RUN + 1, play.now, spawns=1)
     assert [type(note) for note in notes(play.done)] == [DaemonDied]
 
 
@@ -1077,7 +1080,7 @@ def test_upgrade_in_place_is_followed():
     play = up()(PidfileChanged())
     assert play.done == (FindRunning(RUN),)
     play.found(78, "in the domain")
-    assert play.state == Up(RUN, play.now, 1, 78)
+    assert play.state == Up(RUN, play.now, spawns=1, pid=78)
     assert play.done == (Log(MainPidChanged("db", 77, 78, "in the domain")),)
     play(PidfileChanged()).found(77, "in the domain")  # and back
     assert play.state.pid == 77
@@ -1141,7 +1144,7 @@ def test_timely_pidfile_change_is_followed_without_a_mismatch(asked):
     if asked:
         play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     play.found(78, "in the domain")
-    assert play.state == Up(RUN, play.now, 1, 78)
+    assert play.state == Up(RUN, play.now, spawns=1, pid=78)
     assert names(play.done) == ("MainPidChanged" if asked else "CancelTimer MainPidChanged")
 
 
@@ -1263,7 +1266,7 @@ def test_reload_that_changes_supervision_stops_the_daemon(spec, signal):
         "DaemonDown",
     ]
     play(Start())
-    assert play.state == CheckingPidfile(RUN + 1, 0, first_attempt=True)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0, first_attempt=True)
 
 
 @pytest.mark.parametrize("case", ["launched", "gone", "earlier", "lost"])
@@ -1322,12 +1325,12 @@ def test_touch_restarts_the_daemon(spec):
     play(TimerExpired(RUN), after=TIMEOUT)
     assert only(play.done, KillProcesses) == KillProcesses(RUN)
     play.exited(9, left=True)(KillDomainEmpty(RUN))
-    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0)
     kinds = names(play.done)
     unname = " RemoveDaemonPidfile" if spec == SMART2 else ""
     assert kinds == f"DaemonStopped{unname} CancelTimer FindRunning"
     play.absent()
-    assert play.state == Starting(RUN + 1, play.now, 1)
+    assert play.state == Starting(RUN + 1, play.now, spawns=1)
 
 
 @pytest.mark.parametrize(
@@ -1388,7 +1391,7 @@ def test_lookup_precedes_restart_after_leftovers_exit():
     """The daemon may have been started externally while its remaining processes were stopping."""
     play = up().exited(9, left=True).absent(left=True)(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT)
     play.absent(left=True)(KillDomainEmpty(RUN), after=SECOND)
-    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0)
     assert notes(play.done) == [DaemonStopped("db", 77, 9, SECOND, 0)]
     play.found(78)
     assert (play.kind, play.count(Spawn)) == (Up, 1)
@@ -1396,8 +1399,8 @@ def test_lookup_precedes_restart_after_leftovers_exit():
 
 def test_slow_failed_spawn_repeats_the_lookup_without_a_timer():
     failure = SpawnFailed(RUN, "clone", 11, "", cloned=False)
-    play = Play(state=Starting(RUN, NOW - FREQ, 1))(failure)
-    assert play.state == CheckingPidfile(RUN + 1, 1)
+    play = Play(state=Starting(RUN, NOW - FREQ, spawns=1))(failure)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=1)
     assert play.done[-2:] == (CancelTimer(), FindRunning(RUN + 1))
 
 
@@ -1418,10 +1421,10 @@ def test_down_ignores_events():
 def test_exit_with_failed_lookup_retries_after_a_delay():
     """A successor may have replaced the process."""
     play = up().exited(9)(LookupFailed(RUN, FINDING))
-    assert play.state == Backoff(RUN, 0, play.now + SECOND)
+    assert play.state == Backoff(RUN, spawns=0, until=play.now + SECOND)
     assert notes(play.done) == [DaemonDied("db", 77, 9, 60 * SECOND, False, SECOND, False)]
     play(TimerExpired(RUN), after=SECOND)
-    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert play.state == CheckingPidfile(RUN + 1, spawns=0)
 
 
 @pytest.mark.parametrize("status", [0, 9, None])

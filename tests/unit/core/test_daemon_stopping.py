@@ -9,13 +9,15 @@ from lowsuper.core.daemon import Stopping, step
 from lowsuper.core.daemon.states import DOWN
 from tests.support.daemon_steps import BORN, LAUNCHING, NOW, PID, READY, RUN, UNREADY, daemon, smart
 
+STOPPING = Stopping(RUN, since=BORN, deadline=NOW, started_at=BORN, spawns=1, pid=PID, then=DOWN)
+
 
 def signals(actions):
     return [each for each in actions if isinstance(each, events.SendSignal)]
 
 
 def test_stuck_daemon_that_is_started_again_is_not_abandoned():
-    stuck = Stopping(RUN, BORN, NOW, BORN, 1, PID, DOWN, killed=True, stuck_logged=True)
+    stuck = STOPPING.replace(killed=True, stuck_logged=True)
     state, _ = step(daemon(), stuck, events.Start(), NOW)
     state, _ = step(daemon(), state, events.TimerExpired(RUN), NOW)
     assert isinstance(state, Stopping)

@@ -30,28 +30,31 @@ RUN, NOW = 3, 100 * SECOND
 PLAIN = DaemonSpec("d", Command("d", ("d",)), ConfigOrigin("f", 1, "", ""), stop_timeout=SECOND)
 SPECS = (PLAIN, PLAIN.replace(pidfile="/p"), PLAIN.replace(health=ProbeSpec("tcp", "localhost:1")))
 FAILED = events.SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)
+UP = Up(RUN, NOW, spawns=1, pid=7)
+STOPPING = Stopping(RUN, since=NOW, deadline=NOW, started_at=NOW, spawns=1, pid=7, then=DOWN)
+AWAITING = AwaitingPidfile(RUN, since=NOW, deadline=NOW, started_at=NOW, spawns=1, pid=7)
 
 STATES = (
     Down(RUN),
-    CheckingPidfile(RUN, 1),
-    CheckingPidfile(RUN, 1, locked=True),
-    CheckingPidfile(RUN, 0, stop_reason="no lord"),
-    Starting(RUN, NOW, 2),
-    Starting(RUN, NOW, 2, command="pre_start"),
-    Stopping(RUN, NOW, NOW, NOW, 1, 0, DOWN, command="pre_start"),
-    SpawnAborted(RUN, NOW, 2, FAILED),
-    SpawnAborted(RUN, NOW, 1, FAILED, main_exited=True),
-    AwaitingPidfile(RUN, NOW, NOW, NOW, 1, 7),
-    AwaitingPidfile(RUN, NOW, NOW, NOW, 1, 7, main_lost=True, exited=True),
-    Up(RUN, NOW, 1, 7),
-    Up(RUN, NOW, 1, 7, ready=False),
-    Up(RUN, NOW, 1, 7, background=True),
-    Up(RUN, NOW, 1, 7, pidfile_state=PIDFILE_SUSPECT),
-    Up(RUN, NOW, 1, 7, pidfile_state=PIDFILE_RECHECK),
-    Stopping(RUN, NOW, NOW, NOW, 1, 7, RESTART),
-    Stopping(RUN, NOW, NOW, NOW, 1, 7, DOWN, main_exited=True),
-    Backoff(RUN, 1, NOW),
-    Backoff(RUN, 1, NOW, awaits_dependencies=True),
+    CheckingPidfile(RUN, spawns=1),
+    CheckingPidfile(RUN, spawns=1, locked=True),
+    CheckingPidfile(RUN, spawns=0, stop_reason="no lord"),
+    Starting(RUN, NOW, spawns=2),
+    Starting(RUN, NOW, spawns=2, command="pre_start"),
+    STOPPING.replace(pid=0, command="pre_start"),
+    SpawnAborted(RUN, NOW, spawns=2, failure=FAILED),
+    SpawnAborted(RUN, NOW, spawns=1, failure=FAILED, main_exited=True),
+    AWAITING,
+    AWAITING.replace(main_lost=True, exited=True),
+    UP,
+    UP.replace(ready=False),
+    UP.replace(background=True),
+    UP.replace(pidfile_state=PIDFILE_SUSPECT),
+    UP.replace(pidfile_state=PIDFILE_RECHECK),
+    STOPPING.replace(then=RESTART),
+    STOPPING.replace(main_exited=True),
+    Backoff(RUN, spawns=1, until=NOW),
+    Backoff(RUN, spawns=1, until=NOW, awaits_dependencies=True),
     Finished(RUN, "failed", 256),
 )
 EVENTS = (

@@ -23,10 +23,11 @@ def count_lines(event, others: int, *, booting: bool = False) -> int:
     spec = MasterSpec(
         "test", daemons=(*running, job, TEMPLATE.replace(name="web", start=ON_DEMAND))
     )
-    states = {each.name: Up(1, 0, 1, 100) for each in running} | {"job": Down(), "web": Down()}
+    states = {each.name: Up(run=1, since=0, spawns=1, pid=100) for each in running}
+    states |= {"job": Down(), "web": Down()}
     state = master.MasterState(phase=master.RUNNING, active_count=others)
     if booting:
-        states[running[-1].name] = Starting(1, 0, 1, True)
+        states[running[-1].name] = Starting(run=1, since=0, spawns=1, first_attempt=True)
         state = master.MasterState(tasks=("started",), pending_starts=1, due=("job",))
     master.step(spec, state, event, states, 1)  # builds the index
     lines = 0

@@ -14,6 +14,7 @@ from tests.support.master_play import daemon
 
 CRASH = DaemonDied("web", 7, 256, SECOND, False, SECOND, False)
 RUNNING = Up(run=4, since=0, spawns=4, pid=8)
+BACKOFF = Backoff(run=4, spawns=4, until=SECOND)
 
 
 def reconstruct(state, events, interval=1):
@@ -38,18 +39,19 @@ def test_earlier_stop_for_health_counts_only_while_checks_fail():
     assert reconstruct(RUNNING, events).unhealthy is None
 
 
-@pytest.mark.parametrize("state", [RUNNING.replace(ready=False), Backoff(4, 4, SECOND)])
+@pytest.mark.parametrize("state", [RUNNING.replace(ready=False), BACKOFF])
 def test_earlier_stop_for_health_counts_until_the_daemon_is_ready(state):
     assert reconstruct(state, [HealthCheckFailed("web", 7, 3, "500")]).unhealthy is not None
 
 
 def test_daemon_that_ran_before_the_upgrade_has_served():
     evidence = Evidence()
-    evidence.observe_step("web", RUNNING, None, Backoff(4, 4, SECOND), SECOND)
+    evidence.observe_step("web", RUNNING, None, BACKOFF, SECOND)
     assert evidence.has_served == {"web"}
 
 
-STOPPING = Stopping(4, 0, SECOND, 0, 4, 8, "down")
+STOPPING = Stopping(run=4, since=0, deadline=SECOND, started_at=0, spawns=4, pid=8, then="down")
+AWAITING = AwaitingPidfile(run=4, since=0, deadline=SECOND, started_at=0, spawns=4, pid=8)
 FAULT = Fault(0, "500")
 
 
@@ -97,7 +99,7 @@ def test_healthy_daemon_gets_no_entry():
 @pytest.mark.parametrize("was_ready", [False, True])
 def test_lost_smart_daemon_has_failed_to_start_only_if_it_was_never_ready(was_ready):
     evidence = Evidence()
-    before = AwaitingPidfile(4, 0, SECOND, 0, 4, 8, main_lost=True, was_ready=was_ready)
+    before = AWAITING.replace(main_lost=True, was_ready=was_ready)
     evidence.observe_actions("web", daemon("web"), before, [Log(CRASH)], SECOND)
     assert evidence.symptoms["web"].has_failed_start != was_ready
 

@@ -19,6 +19,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ProbeSpec
 from tests.support.daemon_steps import NOW, READY, RUN, daemon
 
 SPEC = DaemonSpec("d", parse_command("d"), ConfigOrigin("", 0, "", ""), stop_timeout=10)
+UP = Up(run=1, since=0, spawns=1, pid=7)
 
 
 @pytest.mark.parametrize("text", ["", "+", "--x", "@/bin/x", "-!/bin/x", "x 'y"])
@@ -39,7 +40,7 @@ def test_invalid_command(text):
     ],
 )
 def test_signals_for_a_daemon_that_ignores_a_reload(fields, expected):
-    state, event, now, signals = Up(1, 0, 1, 7), events.Reload(), 0, []
+    state, event, now, signals = UP, events.Reload(), 0, []
     for _ in range(3):
         state, actions = step(SPEC.replace(**fields), state, event, now)
         for action in actions:
@@ -168,7 +169,7 @@ def test_alert_reports_the_exit_status_as_a_shell_does(status, text):
 
 @pytest.mark.parametrize(("checked_from", "failed_checks"), [(0, 0), (1, 1)])
 def test_check_that_cannot_run_counts_only_in_a_trial(checked_from, failed_checks):
-    up, result = Up(1, 0, 1, 7, checked_from=checked_from), events.HealthCheckResult(1, "x", False)
+    up, result = UP.replace(checked_from=checked_from), events.HealthCheckResult(1, "x", False)
     state, _ = step(SPEC.replace(health=ProbeSpec("exec", "x")), up, result, SECOND)
     assert state.failed_checks == failed_checks
 
@@ -180,7 +181,7 @@ def test_check_that_cannot_run_counts_only_in_a_trial(checked_from, failed_check
 )
 def test_only_an_image_that_is_not_ready_may_be_initializing(event, image_env, is_ready, is_early):
     spec = SPEC.replace(image_env=image_env, ready=ProbeSpec("notify"))
-    state, _ = step(spec, Up(1, 0, 1, 7, ready=is_ready), event, SECOND)
+    state, _ = step(spec, UP.replace(ready=is_ready), event, SECOND)
     assert state.may_be_initializing == is_early
 
 

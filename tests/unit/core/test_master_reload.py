@@ -473,7 +473,7 @@ def test_stop_also_stops_the_old_instance():
     play = serve()
     play.step(RESTART)
     set_aside(play)
-    play.daemons["web"] = Starting(3, 0, 1, first_attempt=True)
+    play.daemons["web"] = Starting(run=3, since=0, spawns=1, first_attempt=True)
     stopped = {
         each.name
         for each in play.step(ControlCommand("stop", ("web",)))
@@ -497,7 +497,7 @@ def test_apply_that_removes_a_daemon_also_stops_its_old_instance():
     play = serve()
     play.step(RESTART)
     set_aside(play)
-    play.daemons["web"] = Starting(3, 0, 1, first_attempt=True)
+    play.daemons["web"] = Starting(run=3, since=0, spawns=1, first_attempt=True)
     play.spec = config()
     actions = play.step(applied((), ("web", "web~2"), ()))
     assert {each.name for each in actions if isinstance(each, Dispatch)} == {"web", "web~2"}

@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import events
-from lowsuper.core.daemon import Backoff, Finished
+from lowsuper.core.daemon import Finished
 from lowsuper.core.events import (
     AwaitDependencies,
     Boot,
@@ -59,6 +59,7 @@ from lowsuper.core.report.log_events import (
 )
 from tests.support.actions import acts, notes
 from tests.support.master_play import (
+    BACKOFF,
     HUP,
     TERM,
     UP,
@@ -82,7 +83,7 @@ def test_reset_failed_keeps_the_outcome_of_a_completed_daemon():
 
 def test_start_during_backoff_replaces_the_pending_restart():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    play.daemons["a"] = Backoff(1, 1, 9)
+    play.daemons["a"] = BACKOFF
     assert acts(play.step(ControlCommand("start", ("a", "b"), "uid 0"))) == [
         Dispatch("a", Restart())
     ]

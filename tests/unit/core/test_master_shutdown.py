@@ -8,7 +8,7 @@ import pytest
 
 from lowsuper.core import events
 from lowsuper.core.base.signals import exit_code
-from lowsuper.core.daemon import Backoff, Down, Finished
+from lowsuper.core.daemon import Down, Finished
 from lowsuper.core.events import (
     Boot,
     Broadcast,
@@ -38,7 +38,18 @@ from lowsuper.core.report.log_events import (
     ShutdownStarted,
 )
 from tests.support.actions import acts, logged, notes
-from tests.support.master_play import INT, QUIT, SMART, TERM, UP, Play, config, daemon, hook
+from tests.support.master_play import (
+    BACKOFF,
+    INT,
+    QUIT,
+    SMART,
+    TERM,
+    UP,
+    Play,
+    config,
+    daemon,
+    hook,
+)
 
 SHUTDOWN = FifoCommand("q")
 
@@ -94,7 +105,7 @@ def test_master_with_only_smart_daemons_exits_after_releasing_them():
     assert acts(play.down("s")) == [ExitMaster(0)]
 
 
-@pytest.mark.parametrize(("state", "alive"), [(Backoff(1, 1, 9), 1), (Down(1), 0)])
+@pytest.mark.parametrize(("state", "alive"), [(BACKOFF, 1), (Down(1), 0)])
 def test_inactive_smart_daemon_is_not_counted_as_left_running(state, alive):
     play = Play(config(daemon("a"), SMART, daemon("t", pidfile="/t"))).boot()
     play.daemons |= {"a": UP, "s": UP, "t": state}

@@ -26,7 +26,7 @@ from lowsuper.core.events import (
 from lowsuper.core.master import BOOTING, RUNNING, find_waiting
 from lowsuper.core.report.log_events import DependencyUnavailable, StartupCompleted
 from tests.support.actions import acts, notes
-from tests.support.master_play import SMART, UP, Play, ask, config, daemon, hook
+from tests.support.master_play import BACKOFF, SMART, UP, Play, ask, config, daemon, hook
 
 
 def test_boot_runs_everything_in_order():
@@ -101,12 +101,12 @@ def test_only_the_first_start_outcome_counts():
 def test_exited_daemon_waits_for_its_dependencies():
     needs = daemon("c", requires=("a",), wants=("b",))
     play = Play(config(daemon("a"), daemon("b"), needs)).boot()
-    waits = Backoff(1, 0, 0, awaits_dependencies=True)
-    play.daemons |= {"a": Backoff(1, 1, 9), "c": waits}
+    waits = Backoff(run=1, spawns=0, until=0, awaits_dependencies=True)
+    play.daemons |= {"a": BACKOFF, "c": waits}
     assert play.step(AwaitDependencies("c")) == []
     play.daemons |= {"a": UP, "b": UP.replace(ready=False)}
     assert play.step(DaemonStateChanged()) == []
-    play.daemons["b"] = Backoff(1, 1, 9)  # one failed attempt ends the wait
+    play.daemons["b"] = BACKOFF  # one failed attempt ends the wait
     assert play.step(DaemonStateChanged()) == [Dispatch("c", DependenciesReady())]
     assert play.step(DaemonStateChanged()) == []
 
@@ -145,7 +145,9 @@ def test_dependent_starts_if_an_optional_dependency_fails(key):
     assert play.settle("a", ok=False) == [Dispatch("b", Start())]
 
 
-@pytest.mark.parametrize("state", [UP.replace(ready=False), Starting(1, 0, 1), Down(1)])
+@pytest.mark.parametrize(
+    "state", [UP.replace(ready=False), Starting(run=1, since=0, spawns=1), Down(1)]
+)
 def test_dependent_waits_for_all_dependencies(state):
     play = Play(config(daemon("a"), daemon("x"), daemon("b", requires=("a", "x"))))
     play.step(Boot())
@@ -209,6 +211,6 @@ def test_ready_waits_for_the_pidfile_of_a_smart_daemon():
 def test_ready_does_not_wait_for_a_locked_pidfile():
     play = Play(config(SMART))
     play.step(Boot())
-    play.daemons["s"] = CheckingPidfile(1, 0, locked=True)
+    play.daemons["s"] = CheckingPidfile(run=1, spawns=0, locked=True)
     done = play.step(StartOutcome("s", ok=False, first=True))
     assert notes(done) == [StartupCompleted(1, 1, 0)]

@@ -129,11 +129,12 @@ def test_pinned_daemon_without_a_change_keeps_no_old_release():
 def test_reload_waits_for_a_survivor_that_is_being_stopped():
     state = IDLE.with_reload(survivors=WEB)
     assert survivors.find_active(state, {"web": UP}) == WEB
-    assert not survivors.find_active(state, {"web": Stopping(1, 0, 0, 0, 1, 77, DOWN)})
+    stopping = Stopping(run=1, since=0, deadline=0, started_at=0, spawns=1, pid=77, then=DOWN)
+    assert not survivors.find_active(state, {"web": stopping})
 
 
 def test_wait_for_a_successor_is_bounded_unlike_that_for_a_first_pidfile():
-    awaiting = AwaitingPidfile(1, 0, SECOND, 0, 1, 77)
+    awaiting = AwaitingPidfile(run=1, since=0, deadline=SECOND, started_at=0, spawns=1, pid=77)
     assert survivors.is_unready(awaiting)
     assert not survivors.is_unready(awaiting.replace(main_lost=True))
 

@@ -17,7 +17,7 @@ LEGION = "[lowsuper]\nlegion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef01
 WEB = "[daemon:web]\ncommand = web\nnetwork = shop\npublish = 8080:80\n"
 TOOL = "[daemon:tool]\ncommand = tool\nnetwork = shop\n"
 STATE = MasterState(phase=RUNNING)
-UP = Up(1, 0, 1, 7)
+UP = Up(run=1, since=0, spawns=1, pid=7)
 MEMBERS = """
 [daemon:web]
 command = web

@@ -34,23 +34,28 @@ SMART = PLAIN.replace(pidfile="/run/web.pid")
 BY_PIPE = PLAIN.replace(ready=ProbeSpec("fd", "3"))
 CALM = MasterState(phase=RUNNING)
 FOUND = ProcessFound(1, 4, 0, 0, "cgroup", 0, "")
+CHECKING = CheckingPidfile(run=1, spawns=2)
+STARTING = Starting(run=1, since=2, spawns=3)
+AWAITING = AwaitingPidfile(run=1, since=2, deadline=3, started_at=4, spawns=5, pid=6)
+UP = Up(run=1, since=2, spawns=3, pid=4)
+STOPPING = Stopping(run=1, since=2, deadline=3, started_at=4, spawns=5, pid=6, then="down")
 
 
 @pytest.mark.parametrize(
     ("spec", "state", "goes_over"),
     [
         (PLAIN, Down(), True),
-        (PLAIN, Starting(1, 2, 3), True),
-        (SMART, Starting(1, 2, 3), False),
-        (PLAIN, Stopping(1, 2, 3, 4, 5, 6, "down"), True),
-        (SMART, Stopping(1, 2, 3, 4, 5, 6, "down"), False),
-        (SMART, AwaitingPidfile(1, 2, 3, 4, 5, 6), True),
-        (SMART, CheckingPidfile(1, 2), False),
-        (SMART, CheckingPidfile(1, 2, locked=True), True),
-        (SMART, Up(1, 2, 3, 4), True),
-        (BY_PIPE, Up(1, 2, 3, 4, ready=False), True),
-        (BY_PIPE, Up(1, 2, 3, 4), True),
-        (PLAIN, Backoff(1, 2, 3), True),
+        (PLAIN, STARTING, True),
+        (SMART, STARTING, False),
+        (PLAIN, STOPPING, True),
+        (SMART, STOPPING, False),
+        (SMART, AWAITING, True),
+        (SMART, CHECKING, False),
+        (SMART, CHECKING.replace(locked=True), True),
+        (SMART, UP, True),
+        (BY_PIPE, UP.replace(ready=False), True),
+        (BY_PIPE, UP, True),
+        (PLAIN, Backoff(run=1, spawns=2, until=3), True),
     ],
 )
 def test_reexec_waits_for_operations_in_progress(spec, state, goes_over):
@@ -67,9 +72,9 @@ def test_busy_master_finishes_its_operation_first(state):
 
 
 def test_probe_resumes_only_for_a_running_service_that_is_not_ready():
-    unready = Up(1, 2, 3, 4, ready=False)
+    unready = UP.replace(ready=False)
     assert needs_probe(BY_PIPE, unready)
-    assert not any(needs_probe(BY_PIPE, state) for state in (Up(1, 2, 3, 4), Starting(1, 2, 3)))
+    assert not any(needs_probe(BY_PIPE, state) for state in (UP, STARTING))
     assert not needs_probe(BY_PIPE.replace(kind="oneshot"), unready)
 
 
@@ -90,17 +95,17 @@ def test_hardware_watchdog_does_not_expire_during_reexec(took, watchdog, is_risk
 @pytest.mark.parametrize(
     ("state", "result", "left", "event"),
     [
-        (Up(1, 2, 3, 4), ProcessNotFound(1, "", True, False), True, Exited(1, 9, True)),
-        (Up(1, 2, 3, 4), LookupFailed(1, ""), True, Exited(1, 9, False)),
+        (UP, ProcessNotFound(1, "", True, False), True, Exited(1, 9, True)),
+        (UP, LookupFailed(1, ""), True, Exited(1, 9, False)),
         (
-            AwaitingPidfile(1, 2, 3, 4, 5, 6, exited=True),
+            AWAITING.replace(exited=True),
             ProcessNotFound(1, "", False, False),
             False,
             KillDomainEmpty(1),
         ),
-        (AwaitingPidfile(1, 2, 3, 4, 5, 6), LookupFailed(1, ""), False, Exited(1, 9, False)),
-        (Up(1, 2, 3, 4), FOUND, True, FOUND),
-        (CheckingPidfile(1, 2, locked=True), LookupFailed(1, ""), False, LookupFailed(1, "")),
+        (AWAITING, LookupFailed(1, ""), False, Exited(1, 9, False)),
+        (UP, FOUND, True, FOUND),
+        (CHECKING.replace(locked=True), LookupFailed(1, ""), False, LookupFailed(1, "")),
     ],
 )
 def test_smart_daemon_that_is_not_found_again(state, result, left, event):

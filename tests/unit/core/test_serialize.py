@@ -34,22 +34,23 @@ HOOK = Hook(
     "touch", Exec(Command("x", ("x",))), ConfigOrigin("f", 1, "touch-exec", "/f x"), path="/f"
 )
 FAILURE = SpawnFailed(3, "chdir", 2, "/srv\udce9", cloned=True)
+UP = Up(run=1, since=2, spawns=3, pid=4)
+STOPPING = Stopping(run=1, since=2, deadline=3, started_at=4, spawns=5, pid=6, then="again")
+AWAITING = AwaitingPidfile(run=1, since=2, deadline=3, started_at=4, spawns=5, pid=6)
 VALUES = [
     Down(),
-    CheckingPidfile(1, 2, first_attempt=True, locked=True),
-    Starting(1, 2, 3, first_attempt=True),
-    AwaitingPidfile(
-        1, 2, 3, 4, 5, 6, main_lost=True, status=9, detail="the pidfile /x\udce9 is empty"
-    ),
-    SpawnAborted(1, 2, 3, FAILURE),
-    Up(1, 2, 3, 4, ready=False),
-    Stopping(1, 2, 3, 4, 5, 6, "again", main_exited=True, status=None),
-    Backoff(1, 2, 1 << 62),
+    CheckingPidfile(run=1, spawns=2, first_attempt=True, locked=True),
+    Starting(run=1, since=2, spawns=3, first_attempt=True),
+    AWAITING.replace(main_lost=True, status=9, detail="the pidfile /x\udce9 is empty"),
+    SpawnAborted(run=1, since=2, spawns=3, failure=FAILURE),
+    UP.replace(ready=False),
+    STOPPING.replace(main_exited=True, status=None),
+    Backoff(run=1, spawns=2, until=1 << 62),
     Finished(3, "failed", 256),
     MasterState(phase=master.STOPPING, tasks=(DRAIN, HOOK, FINISH)).with_order(
         waiting=frozenset(("class",))
     ),
-    (MasterState(), (("a", Down(1)), ("class", Up(1, 2, 3, 4)))),
+    (MasterState(), (("a", Down(1)), ("class", UP))),
     (),
     None,
 ]
@@ -67,7 +68,7 @@ def test_values_has_every_state_class():
 
 
 def test_later_release_with_more_fields_reads_older_records():
-    assert "ready" not in to_plain(Up(1, 2, 3, 4))
+    assert "ready" not in to_plain(UP)
     assert from_plain({"class": "Up", "run": 1, "since": 2, "spawns": 3, "pid": 4}, CLASSES).ready
 
 

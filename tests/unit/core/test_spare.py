@@ -61,8 +61,9 @@ def test_dependencies_are_awaited():
 
 
 def test_spare_is_kept_while_the_daemon_should_run():
-    stopping = Stopping(1, 0, 0, 0, 1, 7, then=UNREADY)
-    assert all(map(stays_active, (Up(1, 0, 1, 7), Starting(2, 0, 1), stopping)))
+    stopping = Stopping(run=1, since=0, deadline=0, started_at=0, spawns=1, pid=7, then=UNREADY)
+    active = Up(run=1, since=0, spawns=1, pid=7), Starting(run=2, since=0, spawns=1), stopping
+    assert all(map(stays_active, active))
     assert not any(map(stays_active, (Down(), stopping.replace(then=DOWN))))
 
 

@@ -38,7 +38,7 @@ def plan(before, after, **options):
     """Plan the change from one list of daemons, all of them serving, to another."""
     old, new = (MasterSpec("m", daemons=tuple(each), **options) for each in (before, after))
     started = {each.name: each for each in before}
-    states = dict.fromkeys(started, Up(1, 0, 1, 7))
+    states = dict.fromkeys(started, Up(run=1, since=0, spawns=1, pid=7))
     return make_plan(
         compare(old, started, new),
         *(old, started, new, MasterState(), states),

@@ -30,8 +30,8 @@ def test_exit_with_success_is_a_result_only_if_a_oneshot_was_not_interrupted(bef
 
 @pytest.mark.parametrize(("spawns", "has_failed"), [(1, False), (2, True)])
 def test_retry_of_a_oneshot_shows_that_an_attempt_has_failed(spawns, has_failed):
-    assert conditions.shows_failed_attempt(Starting(2, 0, spawns)) == has_failed
-    assert conditions.shows_failed_attempt(Up(2, 0, spawns, 77)) == has_failed
+    assert conditions.shows_failed_attempt(Starting(run=2, since=0, spawns=spawns)) == has_failed
+    assert conditions.shows_failed_attempt(Up(run=2, since=0, spawns=spawns, pid=77)) == has_failed
 
 
 def test_daemon_without_a_health_check_shares_none():
