@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.log.tee_message import TeeMessage
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -10,7 +11,6 @@ if TYPE_CHECKING:
 
     from lowsuper.core.saved_state import SavedOutputs, SavedTeeFiles
 
-    TeeMessage = tuple[int, int, int, int, bytes, int]
     PipeState = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
     """A daemon's ring slot, its target outputs, and its read and write descriptors by output."""
 
@@ -31,7 +31,7 @@ def pack(
     """
     return {
         "memory": InheritedFd(memory_fd),
-        "queue": [(*message[:4], message[4].decode(), message[5]) for message in queue],
+        "queue": [(x.op, x.slot, x.output, x.value, x.label.decode(), x.fd) for x in queue],
         "process": process and [*map(InheritedFd, process)],
         "ends": {
             name: (slot, outputs, _inherit_fds(read_fds), _inherit_fds(write_fds))
@@ -46,8 +46,9 @@ def _inherit_fds(fds: Mapping[int, int]) -> SavedOutputs:
 
 def unpack(saved: SavedTeeFiles) -> tuple[list[TeeMessage], dict[str, PipeState]]:
     """Restore the message queue and the pipes that `pack` saved."""
-    queue: list[TeeMessage] = [
-        (*message[:4], message[4].encode(), message[5]) for message in saved["queue"]
+    queue = [
+        TeeMessage(op, slot, output, value, label.encode(), fd)
+        for op, slot, output, value, label, fd in saved["queue"]
     ]
     pipes: dict[str, PipeState] = {
         name: (slot, (outputs[0], outputs[1]), dict(read_fds), dict(write_fds))
