@@ -5,18 +5,18 @@ from __future__ import annotations
 import os
 import re
 
+from lowsuper.check.ineffective import SettingWarning
 from lowsuper.config.daemon.images import IMAGE_ROOT
 from lowsuper.core.spec import template
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, RELOAD_COMMAND, STOP_COMMAND
-from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.process.plan import MASTER_PREFIX, MASTER_VARIABLES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from lowsuper.check.ineffective import Finding
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ConfigProblem
 
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?([\w.-]+)\s*[=:]\s*(.*)")
 _MAX_SHOWN = 10
@@ -37,10 +37,10 @@ def variable_warnings(
         own: The daemon's environment.
     """
     visible = dict(inherited)
-    findings = list["Finding"]()
+    warnings = list[SettingWarning]()
     for file in (each for each in files if each[0] == "expand_file"):
-        findings += _check_file(*file, visible, expands=True)
-    findings += _check_commands(daemon, visible, own)
+        warnings += _check_file(*file, visible, expands=True)
+    warnings += _check_commands(daemon, visible, own)
     if daemon.credentials:
         visible["CREDENTIALS_DIRECTORY"] = _SET
     for key in ("env_default", "env_expand"):
@@ -48,18 +48,17 @@ def variable_warnings(
             if template.list_unset(each.value or "", visible):
                 reason = "a variable is not set in the master's environment, so it becomes empty"
                 advice = "write ${NAME:-DEFAULT}; in edition 2, env expands the daemon's variables"
-                findings.append((key, f"{each.name}=", reason, advice))
+                warnings.append(SettingWarning(key, f"{each.name}=", reason, advice))
     visible |= {each.name: _SET for each in daemon.env}
     for file in (each for each in files if each[0] == "envfile"):
-        findings += _check_file(*file, visible, expands=daemon.envfile_syntax == "compose")
-    for key, value, reason, advice in findings:
-        origin = daemon.origin.of_key(key, value)
-        yield ConfigProblem(origin, reason, daemon.name, advice, is_error=False)
+        warnings += _check_file(*file, visible, expands=daemon.envfile_syntax == "compose")
+    for warning in warnings:
+        yield warning.locate(daemon)
 
 
 def _check_file(
     key: str, path: str, data: bytes, visible: dict[str, str], *, expands: bool
-) -> Iterator[Finding]:
+) -> Iterator[SettingWarning]:
     """Check the references in an environment file, and add its variables to `visible`."""
     numbers = []
     for number, line in enumerate(os.fsdecode(data).removeprefix("\ufeff").split("\n"), 1):
@@ -76,15 +75,17 @@ def _check_file(
     literal = "put the value in single quotes to keep its dollar signs"
     if lines and expands:
         reason = f"a variable on line {lines} is not set, so it becomes empty"
-        yield key, path, reason, f"set it on an earlier line, or {literal}"
+        yield SettingWarning(key, path, reason, advice=f"set it on an earlier line, or {literal}")
     elif lines:
         reason = f"a variable on line {lines} is not expanded"
-        yield key, path, reason, f"add envfile_syntax = compose, or {literal}"
+        yield SettingWarning(
+            key, path, reason, advice=f"add envfile_syntax = compose, or {literal}"
+        )
 
 
 def _check_commands(
     daemon: DaemonSpec, visible: Mapping[str, str], own: Mapping[str, str]
-) -> Iterator[Finding]:
+) -> Iterator[SettingWarning]:
     mode = daemon.expand_command
     commands = [("command", daemon.command.text)]
     uses_own = mode == "systemd"
@@ -104,4 +105,6 @@ def _check_commands(
                 advice = f"set it with env or envfile, or add env_default = {name}= to allow this"
             else:
                 advice = f"set it in the master's environment, or write ${{{name}:-DEFAULT}}"
-            yield key, text, f"the {mode} mode does not find ${name}, so it becomes empty", advice
+            yield SettingWarning(
+                key, text, f"the {mode} mode does not find ${name}, so it becomes empty", advice
+            )

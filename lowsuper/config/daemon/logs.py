@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.config.key_problem import KeyProblem
 from lowsuper.config.values import normalize_path
 from lowsuper.core.base.units import parse_int, parse_size
 from lowsuper.core.spec.model import EARLY, MAX_BACKUPS, captures_output
@@ -139,8 +140,8 @@ def apply_timestamps(spec: MasterSpec, problems: list[ConfigProblem]) -> MasterS
 
 def find_problems(
     spec: MasterSpec, fields: Iterable[str], daemons: Iterable[DaemonSpec]
-) -> Iterator[tuple[str, str, str, str, bool]]:
-    """Yield (daemon or "", key, reason, advice, is_error) for each unusable log setting.
+) -> Iterator[KeyProblem]:
+    """Yield a problem for each unusable log setting.
 
     `fields` lists the master's rotation settings that are set. `daemons` lists the daemons that use
     rotation, a ring buffer, `log_stderr`, `log_timestamps` or `log_direct`.
@@ -149,52 +150,52 @@ def find_problems(
     for field in fields:
         key = field.replace("_", "-")
         if spec.jail is not None:
-            yield (
-                "",
+            yield KeyProblem(
                 key,
                 _JAILED,
-                "rotate the file with an external tool, and use touch-logreopen",
-                True,
+                advice="rotate the file with an external tool, and use touch-logreopen",
             )
         elif not has_log:
             # Only a warning, because uWSGI accepts this.
-            yield "", key, "has no effect without a log file", "add logto = FILE", False
+            yield KeyProblem(
+                key, "has no effect without a log file", advice="add logto = FILE", is_error=False
+            )
     if spec.log_backups is not None and spec.log_backupname is not None:
-        yield (
-            "",
-            "log-backupname",
-            "conflicts with log-backups, which numbers rotated files",
-            "",
-            True,
+        yield KeyProblem(
+            "log-backupname", "conflicts with log-backups, which numbers rotated files"
         )
     for daemon in daemons:
         problem = _find_problem(spec, daemon)
         if problem is None and daemon.log_direct:
             problem = _find_direct_problem(spec, daemon)
         if problem is not None:
-            yield daemon.name, *problem, True
+            yield problem.replace(daemon=daemon.name)
 
 
-def _find_problem(spec: MasterSpec, daemon: DaemonSpec) -> tuple[str, str, str] | None:
-    """Return the key, reason and advice for a log setting of a daemon that cannot be used."""
+def _find_problem(spec: MasterSpec, daemon: DaemonSpec) -> KeyProblem | None:
+    """Return the first problem with a daemon's log settings."""
     key = _find_rotation_key(daemon) or "log"
     kinds = {each.kind for each in (daemon.log, daemon.log_stderr) if each is not None}
     if daemon.log_stderr is not None and daemon.log_stderr.kind == "ring":
         reason = "a ring buffer is not supported for standard error alone"
-        return "log_stderr", reason, "use a file, or log = ring"
+        return KeyProblem("log_stderr", reason, advice="use a file, or log = ring")
     if daemon.tty is not None and (daemon.log_stderr is not None or daemon.log_timestamps):
         key = "log_timestamps" if daemon.log_stderr is None else "log_stderr"
         reason = "conflicts with tty, which sets standard input, output and error"
-        return key, reason, "remove one of them"
+        return KeyProblem(key, reason, advice="remove one of them")
     if spec.jail is not None and (key != "log" or "ring" in kinds):
-        return key, _JAILED, "write to a file, and rotate it with logrotate's copytruncate option"
+        return KeyProblem(
+            key,
+            _JAILED,
+            advice="write to a file, and rotate it with logrotate's copytruncate option",
+        )
     if (key != "log" or daemon.log_direct) and "file" not in kinds:
         key = "log_direct" if daemon.log_direct else key
-        return key, "has no effect without a log file", "add log = FILE"
+        return KeyProblem(key, "has no effect without a log file", advice="add log = FILE")
     return None
 
 
-def _find_direct_problem(spec: MasterSpec, daemon: DaemonSpec) -> tuple[str, str, str] | None:
+def _find_direct_problem(spec: MasterSpec, daemon: DaemonSpec) -> KeyProblem | None:
     """Like `_find_problem`, for the settings that need the pipe which `log_direct` removes."""
     directory = spec.chdir or ""
     files = {
@@ -205,7 +206,7 @@ def _find_direct_problem(spec: MasterSpec, daemon: DaemonSpec) -> tuple[str, str
     for key in _MASTER_LOG_KEYS:
         if (path := getattr(spec, key)) and normalize_path(directory, path) in files:
             reason = f"the log is also the master's {key} file, which the daemon could truncate"
-            return "log_direct", reason, "give the daemon a separate file"
+            return KeyProblem("log_direct", reason, advice="give the daemon a separate file")
     other = _find_rotation_key(daemon) or next(
         (key for key in ("image", "log_timestamps") if getattr(daemon, key)), ""
     )
@@ -213,7 +214,9 @@ def _find_direct_problem(spec: MasterSpec, daemon: DaemonSpec) -> tuple[str, str
     if not other and has_log_probe and captures_output(daemon, spec.daemons):
         other = "a log: probe with overlap, log_stderr or a shared file"
     if other:
-        return "log_direct", f"conflicts with {other}, which needs a pipe", "remove one of them"
+        return KeyProblem(
+            "log_direct", f"conflicts with {other}, which needs a pipe", advice="remove one of them"
+        )
     return None
 
 
