@@ -88,10 +88,10 @@ class PowerOffDetector:
         self._list_daemons = list_daemons
         self._post_fate = post_fate
         self._loop = runtime.loop
-        runtime.signals.post_stop = self._on_first_signal
+        runtime.signals.on_stop_signal = self._on_first_signal
 
     def _on_first_signal(self, signal: MasterEvent) -> None:
-        self._runtime.signals.post_stop = self._on_later_signal
+        self._runtime.signals.on_stop_signal = self._on_later_signal
         if systemd.is_booted() and any(map(outlives_master, self._list_daemons())):
             self._signal = signal
             self._loop.set_timer(TIMER, self._loop.now() + SIGNAL_DELAY, self._on_overdue)

@@ -5,7 +5,16 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.core.base.signals import SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM
+from lowsuper.core.base.signals import (
+    SIGCHLD,
+    SIGCONT,
+    SIGHUP,
+    SIGINT,
+    SIGQUIT,
+    SIGTERM,
+    SIGUSR1,
+    SIGUSR2,
+)
 from lowsuper.core.events import SignalReceived
 from lowsuper.linux import proc
 from lowsuper.linux.loop import DuplicateSignals, EventLoop
@@ -20,7 +29,7 @@ if TYPE_CHECKING:
 
 STOP_SIGNALS = (SIGTERM, SIGINT, SIGQUIT)  # the second one kills the daemons
 DUPLICATE_WINDOW = 250_000_000  # short, because a script may repeat the signal on purpose
-SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
+SIGNALS = (SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2, SIGTERM, SIGCHLD)
 SI_KERNEL = 0x80  # see sigaction(2)
 
 
@@ -79,8 +88,8 @@ class SignalReceiver:
     ) -> None:
         self._post_master = post_master
         self._on_sigchld = on_sigchld
-        # replaced by `master.poweroff` and `jail.channel`
-        self.post_stop: Callable[[SignalReceived], None] = post_master
+        # replaced by `master.poweroff`, and in a jail by `master.master`
+        self.on_stop_signal: Callable[[SignalReceived], None] = post_master
         self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
         group = _find_foreground_group()
         self._terminal = None if group is None else ControllingTerminal(group)
@@ -101,4 +110,4 @@ class SignalReceiver:
         elif info.signo not in STOP_SIGNALS:
             self._post_master(SignalReceived(info.signo))
         elif not self._duplicates.is_duplicate(info):
-            self.post_stop(SignalReceived(info.signo))
+            self.on_stop_signal(SignalReceived(info.signo))
