@@ -1,6 +1,6 @@
 """Parse and validate configuration files into a `MasterSpec`.
 
-Only `config.read.files` performs I/O. Unless documented otherwise, value parsers (`parse_*`) raise
-ValueError with a message for the user. A `problems` parameter is a list, owned by the caller, to
-which errors and warnings are appended.
+Only `files`, `commands` and `streams` in `config.read` perform I/O. Unless documented otherwise,
+value parsers (`parse_*`) raise ValueError with a message for the user. A `problems` parameter is a
+list, owned by the caller, to which errors and warnings are appended.
 """

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from lowsuper.check.file_tree import acting_as
-from lowsuper.config.read import files
+from lowsuper.config.read import files, streams
 from lowsuper.config.read.files import load_config
 from lowsuper.config.read.requests import ListGlob, RequestFailure
 from lowsuper.core.base.errors import ConfigError
@@ -87,14 +87,14 @@ def test_non_utf8_bytes_are_passed_through(write):
 
 
 def test_fifo_without_a_writer_times_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "TIMEOUT", 0.1)
+    monkeypatch.setattr(streams, "TIMEOUT", 0.1)
     path = tmp_path / "fifo.ini"
     os.mkfifo(path)
     assert "read timed out" in refuse(str(path))[0]
 
 
 def test_fifo_that_is_never_closed_times_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "TIMEOUT", 0.1)
+    monkeypatch.setattr(streams, "TIMEOUT", 0.1)
     path = str(tmp_path / "fifo.ini")
     os.mkfifo(path)
     held_fd = os.open(path, os.O_RDWR)
@@ -143,7 +143,7 @@ def test_command_that_fails_is_refused(write):
 
 
 def test_hung_command_is_killed(write, tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "TIMEOUT", 3.0)  # the shell must write its PID first
+    monkeypatch.setattr(streams, "TIMEOUT", 3.0)  # the shell must write its PID first
     note = tmp_path / "pid"
     path = write(f"[uwsgi]\nchdir = @(exec://echo $$ > {note}; exec sleep 600)\n")
     (reason,) = refuse(path, environ=dict(os.environ))
