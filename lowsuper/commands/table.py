@@ -6,6 +6,7 @@ from time import time
 
 from lowsuper.commands.screen import DIM, GREEN, RED, YELLOW, colorize, escape, fold
 from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.core.verbs import HEALTH_FAILING, NOT_READY, UP_PREFIX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -120,10 +121,10 @@ def describe_note(daemon: Daemon, now: float, restarting: Container[str] | None 
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
     loop = f"restart loop: {daemon.watch_loop}" if has_watch_loop(daemon, now) else ""
     probe = ""
-    if daemon.failed_checks or daemon.words.startswith("up, health check failing"):
-        probe = daemon.words.removeprefix("up, ")
+    if daemon.failed_checks or daemon.words.startswith(HEALTH_FAILING):
+        probe = daemon.words.removeprefix(UP_PREFIX)
     elif daemon.rollout == "active":
-        probe = daemon.words.partition("up, not ready: ")[2]
+        probe = daemon.words.partition(f"{NOT_READY}: ")[2]
     details = ("disabled" if daemon.disabled else "", loop, probe, rollout, daemon.status_text)
     if detail := next(filter(None, details), ""):
         return escape(detail)
@@ -133,7 +134,7 @@ def describe_note(daemon: Daemon, now: float, restarting: Container[str] | None 
     if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:
         return daemon.words.partition(", ")[2] if daemon.is_active and not daemon.pid else ""
     # The STATE column already shows "not ready".
-    text = daemon.words.removeprefix("up, not ready: ")
+    text = daemon.words.removeprefix(f"{NOT_READY}: ")
     return escape(text) if text != daemon.state else ""
 
 

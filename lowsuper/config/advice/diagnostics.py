@@ -68,6 +68,7 @@ def format_problem(problem: ConfigProblem) -> str:
         parts.append(escape_and_truncate(problem.daemon))
     if origin.key or origin.value:
         equals = "=" if origin.key and origin.value else ""
+        # Released clients look for an unset "$(NAME)" in this value; see `commands.variables`.
         parts.append(escape_and_truncate(origin.key + equals + origin.value))
     reason = f"{problem.reason}; {problem.advice}" if problem.advice else problem.reason
     return ": ".join([*parts, escape_unprintable(reason)])
