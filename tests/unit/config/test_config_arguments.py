@@ -82,3 +82,14 @@ def test_environment():
         ("attach-daemon", "memcached", False),
         ("my-thing", "v", True),
     ]
+
+
+@pytest.mark.parametrize("words", [["--except", "mailer"], ["--except=mailer"], ["--except"]])
+def test_except_is_no_abbreviation(words):
+    (error,) = refuse(*words)
+    assert "--only" in error
+
+
+def test_uwsgi_command_lines_that_resemble_except_are_accepted():
+    assert parse("--exception", "x") == [("exception-handler", "x")]
+    assert parse("--declare-option", "except=env=SKIP=$1", "--except", "x")[1] == ("except", "x")
