@@ -7,7 +7,7 @@ import os
 import subprocess
 
 from lowsuper.config.read import streams
-from lowsuper.config.read.streams import UnreadableError
+from lowsuper.config.read.streams import TooLargeError, UnreadableError
 from lowsuper.core.base.signals import SIGKILL
 
 TYPE_CHECKING = False
@@ -21,7 +21,7 @@ def run_command(command: RunCommand, environ: Mapping[str, str]) -> str:
     """Run a shell command and return its standard output.
 
     Raises:
-        UnreadableError: The command fails or times out.
+        UnreadableError: The command fails, times out or prints too much.
     """
     with subprocess.Popen(
         ["/bin/sh", "-c", command.text],
@@ -36,6 +36,10 @@ def run_command(command: RunCommand, environ: Mapping[str, str]) -> str:
             os.set_blocking(process.stdout.fileno(), False)
             output = streams.read_all(process.stdout.fileno())
             status = process.wait(streams.TIMEOUT)
+        except TooLargeError:
+            _kill_group(process.pid)
+            reason = f"command output is larger than {streams.MAX_BYTES >> 20} MiB"
+            raise UnreadableError(f"{reason}; let it print only the value") from None
         except (UnreadableError, subprocess.TimeoutExpired):
             _kill_group(process.pid)
             raise UnreadableError(f"command timed out after {streams.TIMEOUT:.0f} s") from None
@@ -49,6 +53,6 @@ def _kill_group(pid: int) -> None:
     try:
         os.killpg(pid, SIGKILL)
     except OSError as error:
-        # The command may have exited since the timeout.
+        # The command may have exited meanwhile.
         if error.errno != errno.ESRCH:
             raise

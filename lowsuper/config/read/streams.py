@@ -20,11 +20,16 @@ class UnreadableError(Exception):
     """A file or command output cannot be read; the message is shown to the user."""
 
 
+class TooLargeError(UnreadableError):
+    """A file or command output exceeds `MAX_BYTES`."""
+
+
 def read_all(file_fd: int) -> bytes:
     """Read a file descriptor until EOF.
 
     Raises:
-        UnreadableError: `TIMEOUT` or `MAX_BYTES` is exceeded.
+        TooLargeError: `MAX_BYTES` is exceeded.
+        UnreadableError: `TIMEOUT` is exceeded.
     """
     chunks: list[bytes] = []
     size = 0
@@ -43,7 +48,7 @@ def read_all(file_fd: int) -> bytes:
         chunks.append(chunk)
         size += len(chunk)
         if size > MAX_BYTES:
-            raise UnreadableError(f"file is larger than {MAX_BYTES >> 20} MiB")
+            raise TooLargeError(f"file is larger than {MAX_BYTES >> 20} MiB")
 
 
 def decode(data: bytes) -> str:

@@ -142,6 +142,12 @@ def test_command_that_fails_is_refused(write):
     ]
 
 
+@pytest.mark.parametrize("command", ["yes", "head -c 5000000 /dev/zero; exec sleep 600"])
+def test_too_much_output_is_no_timeout(write, command):
+    (reason,) = refuse(write(f"[uwsgi]\nchdir = @(exec://{command})\n"), environ=dict(os.environ))
+    assert "output is larger than 4 MiB" in reason
+
+
 def test_hung_command_is_killed(write, tmp_path, monkeypatch):
     monkeypatch.setattr(streams, "TIMEOUT", 3.0)  # the shell must write its PID first
     note = tmp_path / "pid"
