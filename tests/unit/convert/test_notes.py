@@ -43,6 +43,8 @@ def test_override_may_repeat_a_port(convert, tmp_path, entry, code):
         ("a: {image: x, networks: [back]}, b: {image: x}", "back, default"),
         ("a: {image: 'x:${TAG}'}", "TAG"),
         ("a: {image: x, container_name: 'a-${TAG}'}", "TAG"),
+        ("a: {image: x, command: [sh, -c, 'serve $$HOSTNAME']}", "uname -n"),
+        ("a: {image: x, entrypoint: [sh, -c, 'serve $${HOSTNAME}']}", "uname -n"),
     ],
 )
 def test_note_is_printed_and_is_no_loss(convert, tmp_path, services, word):
@@ -94,3 +96,18 @@ def test_dependency_on_a_built_service_can_be_uncommented(convert, source):
     web = load_text(text).daemons[-1]
     assert "migrate" in web.requires
     assert "db" in web.after
+
+
+@pytest.mark.parametrize(
+    ("name", "environment", "is_noted"),
+    [
+        ("HOSTNAME", "[]", True),
+        ("HOSTNAME", "[HOSTNAME=a]", False),
+        ("HOSTNAME", "{HOSTNAME: a}", False),
+        ("HOSTNAME_FILE", "[]", False),
+    ],
+)
+def test_health_check_that_needs_hostname(convert, name, environment, is_noted):
+    check = f"healthcheck: {{test: 'ping $${name}'}}"
+    result = convert(f"a: {{image: x, {check}, environment: {environment}}}")
+    assert ("note: HOSTNAME" in result.errors) == is_noted
