@@ -1,0 +1,35 @@
+"""Which results of `apply` call for a note."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.client import Daemon
+from lowsuper.commands import reload
+
+LINKED = {"reverts": True, "link": "/srv/current"}
+
+
+@pytest.mark.parametrize(
+    ("plan", "keys", "rollout", "expected"),
+    [
+        ({"reverts": True}, ["command"], "failed", True),
+        ({"reverts": True}, [], "failed", True),  # an inherited option has changed
+        ({"reverts": True}, ["command"], "skipped", False),
+        ({}, ["command"], "failed", False),
+        (LINKED, ["release"], "failed", False),
+        (LINKED, ["release", "env"], "failed", True),
+    ],
+)
+def test_reverted_settings(plan, keys, rollout, expected):
+    changes = {"changed": {"web": keys}, "plan": {"daemons": {"web": plan}}}
+    daemon = Daemon({"name": "web", "rollout": rollout})
+    assert reload.is_reverted_edit(daemon, changes, {"failed": "other"}) == expected
+
+
+@pytest.mark.parametrize("failed", ["valkey", "other"])
+def test_dependency_that_has_returned(failed):
+    changes = {"plan": {"daemons": {"redis": {"substitutes": ["valkey"]}}}}
+    failure = {"failed": failed, "result": {"old": ["redis"]}}
+    is_reverted = reload.is_reverted_edit(Daemon({"name": "redis"}), changes, failure)
+    assert is_reverted == (failed == "valkey")
