@@ -81,9 +81,8 @@ class SpecBuilder:
             daemons=daemons,
             hooks=tuple(hook for _, hook in sorted(self._draft.hooks, key=lambda pair: pair[0])),
             origins=tuple(self._origins),
-            run_dir=self._find_run_dir(),
         ).replace(**self._draft.fields, **lists)
-        spec = self._resolve_sockets(self._add_subsystems(spec))
+        spec = self._resolve_sockets(self._add_subsystems(self._add_run_dir(spec)))
         spec = _mark_devices(self._add_defaults(spec))
         SpecValidator(
             spec, self._draft.daemons, self._draft.ignore, self._draft.problems
@@ -94,14 +93,15 @@ class SpecBuilder:
             raise ConfigError(problems, spec)
         return spec.replace(notices=tuple(problems))
 
-    def _find_run_dir(self) -> str:
-        """Return the value of `%(run-dir)` if the configuration uses it, and otherwise ""."""
+    def _add_run_dir(self, spec: MasterSpec) -> MasterSpec:
+        """Record the value of `%(run-dir)` if the configuration uses it."""
         for name in self._config.used & {"run-dir", "default:run-dir"}:
             from lowsuper.config.daemon.ports import RUN_DEFAULTS
 
-            values = (each.value for each in self._config.options if each.name == name)
-            return next(values, RUN_DEFAULTS["run-dir"])
-        return ""
+            if values := [each.value for each in self._config.options if each.name == name]:
+                return spec.replace(run_dir=values[0])
+            return spec.replace(run_dir=RUN_DEFAULTS["run-dir"], shares_run_dir=True)
+        return spec
 
     def _add_defaults(self, spec: MasterSpec) -> MasterSpec:
         """Apply the options that complete other settings, and then the edition."""

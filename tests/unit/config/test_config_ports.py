@@ -68,3 +68,18 @@ def test_run_placeholders_have_defaults():
     assert world.load(*options).daemons[0].command.text == "web 127.1.2.3 /tmp"
     world.files[MAIN] = "[uwsgi]\nrun-address = mine\n" + text
     assert world.load(*options).daemons[0].command.text == "web mine /tmp"
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_shared"),
+    [
+        ("env = A=%(run-dir)", True),
+        ("env = A=%(run-address)", False),
+        ("env = A=%(run-dir)\nset-ph = run-dir=/tmp", False),
+        ("env = A=%(run-dir)\nset-ph = default:run-dir=/run/a", False),
+    ],
+)
+def test_run_directory_is_shared_unless_someone_has_set_it(lines, is_shared):
+    spec = load_text(f"[lowsuper]\nedition = 2\n{lines}")
+    assert spec.shares_run_dir == is_shared
+    assert spec.notices == ()
