@@ -28,6 +28,7 @@ zcat files/usr/share/man/man?/* >pages
 if grep 'System Message' pages; then exit 1; fi
 [ -f files/usr/share/doc/lowsuper/workstation.rst ]
 apt-get -qq install ./lowsuper_*.deb ./lowsuper-init_*.deb
+grep lowsuper-helper /etc/needrestart/conf.d/lowsuper.conf
 lowsuper example minimal >app.ini
 printf '[daemon:idle]\ncommand = sleep 1000\n' >>app.ini
 [ "$1" = bookworm ] || printf '[daemon:job]\ncommand = true\nat = 0 3 * * *\n' >>app.ini
