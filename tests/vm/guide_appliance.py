@@ -31,7 +31,7 @@ def find_block(text):
 
 def without_usb(text):
     """Adapt a recipe to the default kernel. A serial port that has no device is the adapter."""
-    text = re.sub(r"modules = xhci_pci .*\n", "", text)
+    text = re.sub(r"(modules = xhci_pci|pre_start = stty) .*\n", "", text)
     return text.replace("ttyUSB[0-9]+", "ttyS1").replace("dd if=/dev/modem", "sleep 1000")
 
 

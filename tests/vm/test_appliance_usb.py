@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import shlex
 import socket
 import struct
@@ -69,14 +70,25 @@ class Device:
             return listener.accept()[0]
 
     @contextmanager
-    def plug_stick(self, path):
+    def plug_stick(self, path, *, is_worn=False):
         disk = f"disk-{path.name}"
         file = {"driver": "file", "filename": str(path)}
+        if is_worn:
+            errors = [{"event": "write_aio", "iotype": "write"}]
+            file = {"driver": "blkdebug", "image": file, "inject-error": errors}
         self._machine.command("blockdev-add", driver="raw", file=file, **{"node-name": disk})
         self._monitor(f"device_add usb-storage,id={path.name},drive={disk}")
         yield
         self.unplug(path.name)
         self.wait("[ ! -L /dev/stick ] && lowsuper is-healthy")
+
+    def plug_empty_reader(self, name):
+        self._monitor(f"device_add usb-bot,id={name}")
+        self._machine.command(
+            "human-monitor-command", **{"command-line": f"drive_add 0 if=none,id=no-{name}"}
+        )
+        self._monitor(f"device_add scsi-hd,bus={name}.0,drive=no-{name},removable=on")
+        self._monitor(f"qom-set {name} attached true")
 
     def unplug(self, name):
         self._monitor(f"device_del {name}")
@@ -101,7 +113,9 @@ def build_device(directory, modem_rules, *additions, application=""):
     sections = ("[daemon:sensor]", "dotenv =", "xhci_pci", "[daemon:mdev]", "[daemon:export]")
     config = "".join(map(find_block, sections)) + application
     *rules, last = modem_rules.strip().splitlines()
-    (directory / "mdev.conf").write_text("\n".join((*rules, find_block("@readlink"), last, "")))
+    (directory / "mdev.conf").write_text(
+        "\n".join((*rules, find_block("start --no-block export"), last, ""))
+    )
     (directory / "sensor.c").write_text(find_block("int main"))
     call("gcc", "-DVERSION=1", "-o", directory / "sensor", directory / "sensor.c")
     files = ("sensor:/usr/bin/sensor", "mdev.conf:/etc/mdev.conf", *additions)
@@ -123,20 +137,35 @@ def power_on(directory, *qemu):
             sys.stdout.write(device.run("lowsuper status || true; cat /data/log"))
 
 
+def format_table(entries):
+    """Return the sectors before the partitions."""
+    table = (bytes(446) + entries).ljust(510, b"\0") + b"\x55\xaa"
+    return table.ljust(PARTITION_START * SECTOR, b"\0")
+
+
 def create_stick(path, *, has_partition):
     with path.open("wb") as file:
         file.truncate(VOLUME_SIZE)
     call("busybox", "mkdosfs", path)
     if has_partition:
         entry = struct.pack("<4xB3xII", 0x0C, PARTITION_START, VOLUME_SIZE // SECTOR)
-        table = (bytes(446) + entry).ljust(510, b"\0") + b"\x55\xaa"
-        path.write_bytes(table.ljust(PARTITION_START * SECTOR, b"\0") + path.read_bytes())
+        path.write_bytes(format_table(entry) + path.read_bytes())
+    return path
+
+
+def create_stick_with_efi_partition(path):
+    """Return a stick whose first partition is smaller than the second, and lies behind it."""
+    volume = create_stick(path, has_partition=False).read_bytes()
+    size = VOLUME_SIZE // SECTOR
+    entries = struct.pack("<4xB3xII", 0xEF, PARTITION_START + size + 1, size)
+    entries += struct.pack("<4xB3xII", 0x0C, PARTITION_START, size + 1)
+    path.write_bytes(format_table(entries) + volume + bytes(SECTOR) + volume)
     return path
 
 
 def check_export(stick, text, *, has_partition):
     volume = stick.read_bytes()[PARTITION_START * SECTOR if has_partition else 0 :]
-    assert text.encode() in volume
+    assert text.encode() in volume[:VOLUME_SIZE]
     assert volume[FAT32_STATE] == 0
 
 
@@ -145,6 +174,7 @@ def check_reading(device, adapter, text):
     device.wait("ls -l /proc/$(pidof dd)/fd | grep /dev/$(readlink /dev/modem)$")
     adapter.sendall(f"{text}\n".encode())
     device.wait(f"grep {text} /data/log")
+    assert not select.select([adapter], [], [], 1)[0], "the instrument gets an echo"
 
 
 @pytest.fixture(autouse=True)
@@ -181,6 +211,35 @@ def test_replugged_adapter_and_sticks_in_turn(tmp_path):
                 device.wait("[ -L /dev/stick ] && lowsuper status export | grep done")
                 check_export(stick, f"for-{name}", has_partition=has_partition)
                 device.run("! grep /run/stick /proc/mounts")
+
+
+def test_empty_reader_efi_partition_and_failing_sticks(tmp_path):
+    # This holds an export between its mount and its command.
+    pause = "[daemon:export]\npre_start = ls /run/stick; while [ -e /run/hold ]; do sleep 1; done\n"
+    build_device(tmp_path, find_block("ttyUSB"), application=pause)
+    with power_on(tmp_path) as device:
+        device.plug_empty_reader("reader")
+        device.wait("[ -e /dev/sda ]")
+        device.run("sleep 5; [ ! -L /dev/stick ]; lowsuper is-healthy")
+
+        stick = create_stick_with_efi_partition(tmp_path / "mac")
+        with device.plug_stick(stick):
+            device.wait("lowsuper status export | grep done")
+            check_export(stick, "sensor version 1", has_partition=True)
+        device.wait("lowsuper status export | grep stopped")  # not done, for the next stick
+
+        with device.plug_stick(create_stick(tmp_path / "worn", has_partition=True), is_worn=True):
+            device.wait("lowsuper status export | grep -E 'done|failed'")
+            device.run("lowsuper is-failed export")
+
+        # The command runs before mdev has handled the removal.
+        device.run("touch /run/hold")
+        with device.plug_stick(create_stick(tmp_path / "pulled", has_partition=True)):
+            device.wait("grep /run/stick /proc/mounts && pidof sleep")
+            device.run("kill -STOP $(pidof mdev); echo 1 >/sys/block/sdb/device/delete")
+            device.run("rm /run/hold")
+            device.wait("lowsuper status export | grep -E 'done|failed'")
+            device.run("lowsuper is-failed export; kill -CONT $(pidof mdev)")
 
 
 def test_devices_at_boot_serial_number_settings_and_flask(tmp_path):
