@@ -20,9 +20,13 @@ if TYPE_CHECKING:
 
 _READ_ONLY_ADVICE = (
     "mount a tmpfs there, or set state-dir and runtime-dir to writable directories; in a "
-    "container, use LOWSUPER_STATE_DIR and LOWSUPER_RUNTIME_DIR, which clients also read"
+    "container, set LOWSUPER_STATE_DIR and LOWSUPER_RUNTIME_DIR, which clients also read, to "
+    "directories below /dev/shm"
 )
-_PRIVATE_ADVICE = "use a directory that only root and the master's user can modify"
+_PRIVATE_ADVICE = (
+    "use a directory that only root and the master's user can modify "
+    "(in a container, below /dev/shm)"
+)
 
 
 def check_pidfile(
