@@ -1,0 +1,81 @@
+"""The recipe of "Running containers" for a Kubernetes Job succeeds only if its work is done."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+
+import pytest
+
+from tests.support.guides import DOCS
+from tests.support.masters import children_of, needs_root
+
+CONTAINER = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+JOB = """\
+[lowsuper]
+edition = 2
+kill-domain = shim
+[daemon:step]
+type = oneshot
+command = {step}
+"""
+PROXY = "[daemon:proxy]\ncommand = sleep 1000\nmin_uptime = 10ms\n"
+UNFINISHED = "echo working; exec sleep 1000"
+
+
+def drain_node(master):
+    master.wait_output("^working")
+    (first,) = children_of(master.pid)
+    os.kill(first, signal.SIGTERM)
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step", "upload", "status"),
+    [
+        ("touch result", "test -e result", 0),
+        ("false", "true", 125),
+        ("true", "exit 3", 3),
+        (UNFINISHED, "true", 143),
+        ("trap 'exit 0' TERM; echo working; sleep 1000 & wait", "true", 143),
+        ("true", UNFINISHED, 143),
+    ],
+)
+def test_status_of_the_guides_job(masters, step, upload, status):
+    (command,) = re.findall(r"CMD (.*job\.ini.*)", (DOCS / "containers.rst").read_text())
+    path = masters.write(JOB.format(step=step) + PROXY)
+    _, *arguments = json.loads(command.replace("/etc/lowsuper/job.ini", str(path)))
+    script = masters.directory / arguments[-1]
+    script.write_text(f"#!/bin/sh\n{upload}\n")
+    script.chmod(0o755)
+    master = masters.launch(*arguments, prefix=CONTAINER)
+    if status == 143:
+        drain_node(master)
+    assert master.wait() == status
+    assert "exit status 0" not in master.text
+
+
+@needs_root
+@pytest.mark.slow
+def test_interrupted_exit_when_done_keeps_its_status(masters):
+    master = masters.begin(JOB.format(step=UNFINISHED), "--exit-when-done", prefix=CONTAINER)
+    drain_node(master)
+    assert master.wait() == 0
+    assert master.has_event("ShutdownCompleted", code=0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [(), pytest.param(("--unshare", "pid"), marks=[needs_root, pytest.mark.slow])],
+    ids=["host", "jail"],
+)
+def test_log_of_a_failed_run_claims_no_exit_status(masters, options):
+    log = masters.directory / "log"
+    path = masters.write(JOB.format(step="true"))
+    master = masters.launch("run", str(path), "--logto", str(log), *options, "--", "false")
+    assert master.wait() == 1
+    assert "shutdown complete" in log.read_text()
+    assert "status 0" not in log.read_text().partition("shutdown complete")[2]
