@@ -37,6 +37,7 @@ RELEASES = {
     "1.1.0": "d54c4468",
     "1.2.0": "e07dbf8f",
     "1.3.0": "db0e73d5",
+    "1.4.0": "f3084df6",
 }
 """The commit of each supported release, oldest first."""
 
