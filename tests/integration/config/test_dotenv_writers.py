@@ -14,7 +14,7 @@ from lowsuper.core.base.errors import ConfigError
 from lowsuper.linux import pathpolicy, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.safepath import list_log_writers
-from tests.support.masters import need, needs_root
+from tests.support.masters import need, needs_root, wait_text
 
 pytestmark = needs_root
 
@@ -389,3 +389,34 @@ def test_included_file_may_belong_to_a_user_without_a_daemon(tmp_path, foreign, 
     os.chown(foreign, owner, 0)
     create(tmp_path / "a.ini", f"[lowsuper]\nedition = 2\ninclude = foreign/b.ini\n{WEB}")
     assert bool(list_warnings([f"{tmp_path}/a.ini"], foreign)) == (owner != OTHER)
+
+
+PRINTER = WEB.replace("true", "echo A=1; exec sleep 1000")
+
+
+@pytest.mark.parametrize("stream", ["stdout", "stderr"])
+def test_redirected_output_of_a_master_is_no_input(masters, foreign, shared, stream):
+    with open(shared / "log", "a") as log:
+        master = masters.begin(
+            PRINTER.replace(";", "; echo A=1 >&2;"), wrap_output=False, **{stream: log}
+        )
+    wait_text(shared / "log", "A=1")
+    assert master.stop() == 0
+    (shared / "log").rename(shared / ".env")
+    assert "a log" in find_refusal(foreign, f"{shared}/.env", (OTHER, OTHER))
+
+
+def test_output_of_the_command_of_run_is_an_input(masters, foreign, shared):
+    arguments = "run", str(masters.write(PRINTER)), "--", "echo", "A=2"
+    with open(shared / ".env", "w") as file:
+        assert masters.launch(*arguments, wrap_output=False, stdout=file).wait() == 0
+    spec = load_config(deploy(foreign, f"dotenv = {shared}/.env"), {})
+    assert [each.value for each in spec.dotenv] == ["2"]
+
+
+@pytest.mark.parametrize(("owner", "is_accepted"), [(OTHER + 2, False), (0, True)])
+def test_roots_file_serves_the_releases_of_every_deploying_user(
+    foreign, shared, owner, is_accepted
+):
+    create(shared / ".env", "A=1", owner)
+    assert (find_refusal(foreign, f"{shared}/.env", (OTHER, OTHER)) == "") == is_accepted
