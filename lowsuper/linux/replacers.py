@@ -27,6 +27,15 @@ _ACL_OWNING_GROUP = 4
 _ACL_GROUP = 8
 
 
+class AclEntry(Record):
+    """What an ACL grants to one user or group, before its mask applies."""
+
+    name: str  # as setfacl(1) writes it, without the permissions
+    id: int
+    may_write: bool
+    is_user: bool = False
+
+
 class Lookup(Record):
     """The search for one name in a directory, and who can change its result."""
 
@@ -109,14 +118,29 @@ def list_writers(
         return users, set()
     if status.st_mode & stat.S_IWOTH:
         return users, {EVERYONE}
+    acl = read_acl(fd)
+    if not acl:
+        return users, {status.st_gid}
+    groups = set[int]()
+    for each in acl:
+        if each.may_write:
+            (users if each.is_user else groups).add(each.id)
+    return users, groups
+
+
+def read_acl(fd: int) -> list[AclEntry]:
+    """Return the entries for groups and named users, or nothing if the file has no ACL."""
     try:
         acl = os.getxattr(f"/proc/self/fd/{fd}", "system.posix_acl_access")
     except OSError:
-        return users, {status.st_gid}
-    groups = set()
+        return []
+    entries = []
     for tag, permissions, number in struct.iter_unpack("<HHI", acl[_ACL_HEADER_SIZE:]):
-        if permissions & os.W_OK and tag == _ACL_USER:
-            users.add(number)
-        elif permissions & os.W_OK and tag in (_ACL_GROUP, _ACL_OWNING_GROUP):
-            groups.add(number if tag == _ACL_GROUP else status.st_gid)
-    return users, groups
+        may_write = bool(permissions & os.W_OK)
+        if tag == _ACL_OWNING_GROUP:
+            entries.append(AclEntry("g:", os.fstat(fd).st_gid, may_write))
+        elif tag == _ACL_GROUP:
+            entries.append(AclEntry(f"g:{number}", number, may_write))
+        elif tag == _ACL_USER:
+            entries.append(AclEntry(f"u:{number}", number, may_write, is_user=True))
+    return entries

@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import DaemonSpec
 
+_ACL_WRITERS = (
+    "with an ACL, only the owner may write to it; run chmod go-w on it, after which a deploying "
+    "user needs sudo to edit it"
+)
 CALL = "envfile"
 MAX_BYTES = 256 * 1024
 EXPOSED = (
@@ -178,7 +182,10 @@ def _read(fd: int, path: str, uid: int) -> bytes:
         advice += safepath.ON_A_SHARE
         raise KernelError(CALL, EPERM, path, advice)
     if safepath.has_other_writers(fd, status, uid):
-        raise KernelError(CALL, EPERM, path, safepath.OTHER_WRITERS)
+        from lowsuper.linux.replacers import read_acl  # only a refusal needs it
+
+        advice = _ACL_WRITERS if read_acl(fd) else safepath.OTHER_WRITERS
+        raise KernelError(CALL, EPERM, path, advice)
     if safepath.list_log_writers(fd) - {uid, os.geteuid()} and not _is_fixed(path):
         advice = "is a log with another user's output, in a path that other users can modify"
         raise KernelError(CALL, EPERM, path, advice)
