@@ -56,6 +56,7 @@ INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listenin
 _TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
 _MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
 _MAX_LISTED = 10
+_FLUSH = 1.0  # seconds; a report does not wait for a process that ignores its stop signal
 _YOUNG = 1.0  # seconds
 _MANY = 32
 _PAUSE_PER_DAEMON = 0.005  # seconds
@@ -470,10 +471,7 @@ def _start_error(
         dependent: The daemon that was requested, if it is waiting for the one that failed.
         suffix: Appended to the message.
     """
-    try:
-        reasons = master.why(daemon.name)
-    except ClientError:  # it has just returned to its previous settings
-        reasons = master.why(daemon.name)
+    reasons = _ask_why(master, daemon.name)
     if reasons.failure:
         cause = str(reasons.failure).removeprefix(f"{daemon.name}: ")
     elif daemon.exit is not None and (status := daemon.exit.status):
@@ -488,11 +486,38 @@ def _start_error(
     service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)
     outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
     lines = reasons.lines if reasons.failed_step in (None, "pre_start") else []  # else nothing ran
+    if reasons.rollout and reasons.failure and reasons.state == "stopping":
+        lines = _await_last_output(master, reasons) or lines
     answer = {**vars(dependent or daemon), "outlook": outlook, "lines": lines}
     if lines and reasons.advice:
         suffix += f"; {reasons.advice}"
     answer |= {"failed": daemon.name, "failed_step": reasons.failed_step}
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)
+
+
+def _ask_why(master: MasterClient, name: str) -> Reasons:
+    try:
+        return master.why(name)
+    except ClientError:  # it has just returned to its previous settings
+        return master.why(name)
+
+
+def _await_last_output(master: MasterClient, failed: Reasons) -> list[str]:
+    """Return the output of a release that is being stopped, which may only now flush its error."""
+    if failed.failed_step is not None:
+        return []
+    name = failed.name
+    with suppress(ClientError):
+        with (
+            suppress(WaitTimeoutError),
+            EventWaiter(master, monotonic() + _FLUSH, None, "") as waiter,
+        ):
+            while (
+                now := master.status([name])[name]
+            ).state == "stopping" and now.run == failed.run:
+                waiter.wait([])
+        return _ask_why(master, name).lines
+    return []
 
 
 def _describe_service(master: MasterClient, daemon: Daemon) -> str:

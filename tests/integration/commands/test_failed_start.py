@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.support.masters import RUNTIME, wait_gone
+from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
 DAEMON = """[daemon:web]
@@ -116,3 +117,35 @@ def test_renamed_set_that_is_kept_can_be_stopped(masters, shell, names):
         wait_gone(pid)
     masters.write(stack("app", "sleep 1000", listen))
     assert shell.pipe("apply").returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timing
+@pytest.mark.parametrize("log", ["", "log = {T}/log"])
+def test_output_that_a_hung_release_flushes_at_its_stop_is_shown(masters, shell, log):
+    script = masters.directory / "app"
+    script.write_text("echo listening; exec sleep 1000")
+    master = masters.start(
+        "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = sh app\nready = log:listening\n"
+        f"overlap = true\nmin_uptime = 0\nstart_timeout = 3s\nbackoff = 1h\n{log}\n"
+    )
+    script.write_text("trap 'sleep 0.1; seq 15; echo no database; exit' TERM; sleep 1000 & wait")
+    done = shell.pipe("restart", "web")
+    assert done.returncode == 1
+    master.wait_event("DaemonStopped", name="web")
+    wait_until(lambda: "no database" in shell.pipe("why", "web").stdout)
+    assert "no database" in done.stderr
+
+
+@pytest.mark.slow
+def test_why_shows_the_output_of_a_retry_after_the_error(masters, shell):
+    script = masters.directory / "app"
+    script.write_text("echo listening; exec sleep 1000")
+    masters.start(
+        "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = sh app\nready = log:listening\n"
+        "replicas = 2\nmin_uptime = 0\nbackoff = 1s\nlog = log\n"
+    )
+    script.write_text("mkdir once && echo typo && exit 1; seq 40; echo no database; sleep 1000")
+    assert shell.pipe("restart", "--rolling", "web").returncode == 1
+    wait_until(lambda: "no database" in shell.pipe("why", "web-1").stdout)
+    assert "typo" in shell.pipe("why", "web-1").stdout

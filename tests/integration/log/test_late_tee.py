@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from lowsuper.control.follow import LATE_LINES
+from lowsuper.control.failure_marks import LATE_LINES
 from tests.support.control import Client, socket_of
 from tests.support.masters import children_of, name_of, send, status_of
 from tests.support.polling import wait_until
