@@ -16,6 +16,13 @@ def query(services: Launched, command: bytes) -> bytes:
         return redis.makefile("rb").readline().strip()
 
 
+@pytest.fixture(autouse=True)
+def empty_redis(services: Launched) -> None:
+    """Delete the data of earlier tests and, with --lowsuper-reuse, of earlier runs."""
+    assert query(services, b"FLUSHALL") == b"+OK"
+    assert query(services, b"SAVE") == b"+OK"
+
+
 def test_outage(services: Launched) -> None:
     """Connections are refused while Redis is stopped. The plugin starts it again afterwards."""
     services.stop("redis")

@@ -1,0 +1,176 @@
+"""`pytest --lowsuper-reuse`, from scripts that stand in for the shell of `lowsuper run`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
+
+pytestmark = pytest.mark.slow
+
+SERVICES = """\
+[lowsuper]
+edition = 2
+dotenv = .env
+run-env = SERVER=%(run-address):%(free-port:db)/first
+run-env = DATA=%(run-dir)
+[daemon:schema]
+type = oneshot
+command = echo once >>schema
+[daemon:db]
+command = cat broken && exit 1; sleep 0.2; echo up; exec sleep 1000
+ready = log:^up
+requires = schema
+[daemon:web]
+replicas = 2
+command = sleep 1000
+requires = db
+[daemon:worker]
+command = sleep 1000
+requires = db
+start = manual
+[daemon:job]
+command = true
+at = 0 0 29 2 *
+"""
+TESTS = """\
+import os
+from pathlib import Path
+SERVER = os.environ["SERVER"]
+
+def test_ready(services):
+    assert SERVER == services.environ["SERVER"]
+    assert SERVER.startswith(f"{services.address}:")
+    assert services.directory == os.environ["DATA"]
+    daemons = services.status()
+    assert all(daemons[name].ready for name in ("db", "web-1", "web-2"))
+    assert "(stopped)" not in Path(f"/proc/{daemons['db'].pid}/status").read_text()
+    assert (daemons["worker"].state, daemons["job"].state) == ("stopped", "scheduled")
+"""
+FUNCTIONS = """
+private() { python -m pytest -p lowsuper.pytest_plugin -p no:cacheprovider -W error -rs "$@"; }
+reuse() { private --lowsuper-reuse "$@"; }
+refused() { status=0; reuse "$@" || status=$?; test $status = 4; }
+"""
+RUN = ("lowsuper", "run", "-q", "services.ini", "--")
+
+
+@pytest.fixture
+def shell(tmp_path):
+    """Create a project; return a function that runs a script in it and returns the output."""
+    files = {"services.ini": SERVICES, "test_a.py": TESTS, "pytest.ini": "", ".env": "MODE=a\n"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+
+    def run(script, prefix=RUN):
+        done = subprocess.run(
+            [*prefix, "sh", "-ec", FUNCTIONS + script],
+            cwd=tmp_path,
+            env={
+                "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+                "LOWSUPER_RUNTIME_DIR": str(tmp_path / "run"),
+                "LOWSUPER_STATE_DIR": str(tmp_path / "state"),
+                "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            },
+            capture_output=True,
+            text=True,
+            timeout=6 * DEADLINE,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "lowsuper start -q worker; lowsuper stop -q worker db job",
+        "lowsuper signal -q KILL db",
+        "lowsuper signal -q STOP db",
+    ],
+)
+def test_session_begins_as_after_a_launch(shell, tmp_path, damage):
+    assert "worker" not in shell(f"{damage}; reuse; lowsuper is-healthy -q db")
+    assert (tmp_path / "schema").read_text() == "once\n"
+
+
+def test_failed_start_is_an_error_with_the_output_until_it_is_repaired(shell):
+    script = "lowsuper stop -q db; echo no space >broken; reuse && exit 1; rm broken; reuse"
+    assert "no space" in shell(script)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "before"),
+    [((), ""), (("lowsuper", "run", "-q", "other.ini", "--"), ""), (RUN, "lowsuper shutdown -q;")],
+    ids=["no run", "other file", "ended"],
+)
+def test_nothing_is_imported_without_a_run_of_the_file(shell, tmp_path, prefix, before):
+    (tmp_path / "other.ini").write_text(SERVICES)
+    (tmp_path / "conftest.py").write_text("open('imported', 'w').close()")
+    (tmp_path / "early.py").write_text("def pytest_load_initial_conftests(): import conftest")
+    assert "services.ini -- $SHELL" in shell(f"{before} refused -p early", prefix)
+    assert not (tmp_path / "imported").exists()
+
+
+def test_help_needs_no_run(shell):
+    shell("reuse --help", ())
+
+
+def test_export_restores_only_run_env(shell, tmp_path):
+    (tmp_path / "conftest.py").write_text("import os\nassert os.environ['MODE'] == 'mine'")
+    shell("export SERVER=development MODE=mine; reuse -o lowsuper_export=true")
+
+
+def test_export_notices_a_variable_that_the_settings_overwrite(shell, tmp_path):
+    (tmp_path / "conftest.py").write_text("import os\nos.environ['SERVER'] = 'development'")
+    assert "SERVER was overwritten" in shell("! reuse -o lowsuper_export=true")
+
+
+@pytest.mark.parametrize("edit", ["s/first/second/ services.ini", "s/=a/=b/ .env"])
+def test_edited_variable_is_refused_even_after_apply(shell, edit):
+    output = shell(f"sed -i {edit}; refused; lowsuper apply; refused")
+    assert output.count("leave this shell first") == 2
+
+
+def test_edited_daemons_are_refused_until_apply(shell):
+    shell("sed -i 's/1000/999/; s/once/again/' services.ini; refused; lowsuper apply; reuse")
+
+
+@needs_root
+def test_run_in_a_jail(shell, tmp_path):
+    (tmp_path / "services.ini").write_text(
+        "[lowsuper]\nunshare = pid\nrun-env = A=first\n[daemon:a]\ncommand = sleep 1000\n"
+    )
+    (tmp_path / "test_a.py").write_text("def test(services): assert services.environ['A']")
+    shell("lowsuper reload; reuse; sed -i s/first/second/ services.ini; lowsuper reload; refused")
+
+
+def test_settings_that_need_several_masters_are_refused(shell):
+    shell(
+        "refused -o lowsuper_scope=module; refused --lowsuper-ssh-config=/dev/null; "
+        "refused -p xdist -n 2; reuse -p xdist -n 2 -n 0"
+    )
+
+
+def test_fixture_is_private_without_the_option(shell, tmp_path):
+    (tmp_path / "test_a.py").write_text(
+        "import os\ndef test(services): assert services.directory != os.environ['DATA']"
+    )
+    shell("private")
+
+
+def test_template_passes_repeatedly_and_skips_override_and_reboot(shell, tmp_path):
+    find_program("redis-server")
+    shutil.copytree(ROOT / "vagrant" / "project", tmp_path, dirs_exist_ok=True)
+    output = shell("rm test_a.py; reuse; reuse")
+    assert output.count("4 passed, 2 skipped") == 2
+    assert "override()" in output
+    assert "reboot()" in output

@@ -1,0 +1,55 @@
+"""When the daemons of an enclosing run may be reused."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+from lowsuper.client.connection import ClientError
+from lowsuper.client.enclosing import EnclosingRun, explain_changes
+from lowsuper.control.discovery import RUN_MASTER_VARIABLE
+from lowsuper.session import values
+
+UNCHANGED = {"added": [], "removed": [], "changed": {}, "master": []}
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_outdated", "remedy"),
+    [
+        ({}, False, ""),
+        ({}, True, "renew"),
+        ({"master": ["exports"], "changed": {"a": ["command"]}}, False, "renew"),
+        ({"master": ["hooks"]}, False, "renew"),
+        ({"changed": {"a": ["dotenv"]}}, False, "renew"),
+        ({"changed": {"a": ["command"]}}, False, "apply"),
+        ({"added": ["a"]}, False, "apply"),
+        ({"removed": ["a"]}, False, "apply"),
+    ],
+)
+def test_apply_is_advised_only_if_it_suffices(changes, is_outdated, remedy):
+    text = explain_changes(UNCHANGED | changes, "renew", is_outdated=is_outdated)
+    assert text.rpartition(" ")[2] == remedy
+
+
+@pytest.mark.parametrize("value", ["", "nonsense", "1:none", "1:/nonexistent/a.sock"])
+def test_missing_run_is_refused(monkeypatch, value):
+    monkeypatch.setenv(RUN_MASTER_VARIABLE, value)
+    with pytest.raises(ClientError, match="enclosing run"):
+        EnclosingRun("services.ini")
+
+
+def test_values_stay_those_of_the_command(monkeypatch):
+    monkeypatch.setattr(values.proc, "stat", lambda _: SimpleNamespace(ppid=os.getpid()))
+    with closing(values.ValuesFile()) as file:
+        file.add_variable("A", "é\udcff\n")
+        file.set_checksum("1")
+        file.publish()
+        file.add_variable("A", "later")
+        for checksum in "21":
+            file.set_checksum(checksum)
+            assert values.read_values(0)["is_outdated"] == (checksum == "2")
+        assert values.read_values(0)["environ"] == {"A": "é\udcff\n"}
+    assert values.read_values(0) is None
