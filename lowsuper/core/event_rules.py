@@ -6,7 +6,7 @@ current configuration, or an exception. All are pure.
 
 from __future__ import annotations
 
-from errno import EINVAL
+from errno import ECANCELED, EINVAL
 
 from lowsuper.core.daemon import Up
 from lowsuper.core.daemon.transitions import is_recycled
@@ -118,6 +118,13 @@ def classify_failed_run(spec: DaemonSpec, event: DaemonEvent) -> RunFailed:
     is_routine = type(event) is Exited and is_recycled(spec, event.status)
     is_unhealthy = type(event) is HealthCheckResult
     return RunFailed(spec.name, is_routine, is_unhealthy)
+
+
+def cancellation_of(action: Spawn | RunCommands) -> SpawnFailed | CommandsFinished:
+    """Return the event that ends a start which was put off, and is no longer wanted."""
+    if isinstance(action, Spawn):
+        return SpawnFailed(action.run, "start", ECANCELED, "", cloned=False)
+    return CommandsFinished(action.run, action.key, "cancelled")
 
 
 def daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent | None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 from time import time_ns
 
 from lowsuper.core.master import may_revert
+from lowsuper.linux import blocking
 from lowsuper.linux.native import ffi
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.interfaces import watch_files
@@ -14,10 +16,11 @@ from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.local_files import Share
     from lowsuper.master.context import MasterContext
     from lowsuper.master.daemons.manager import DaemonRunner
     from lowsuper.master.subsystems import OptionalSubsystems
@@ -37,6 +40,7 @@ class ConfigApplier:
         self._subsystems = subsystems
         self._directory = context.exec_context.directory
         self._directory.on_moved = self._on_directory_moved
+        context.list_share_users = self._list_share_users
         if isinstance(context.config_source, ConfigLoader):
             self._directory.set_start(context.config_source.start_directory)
 
@@ -94,6 +98,16 @@ class ConfigApplier:
             self._watches = DaemonWatches(context)
         if self._watches is not None:
             self._watches.configure(spec, base, since or time_ns())
+
+    def _list_share_users(self) -> Iterator[tuple[str, list[Share]]]:
+        """Yield the names of daemons, repeatedly, with the shares of their starts and watches."""
+        find_shares = partial(blocking.find_shares, self._context.loop)
+        for name, daemon in self._context.supervisor.specs.items():
+            yield name, self._runs.starter.find_shares(daemon)
+            files = filter(None, (*daemon.touch, daemon.pidfile))
+            yield name, find_shares(os.path.join(self._directory.base, each) for each in files)
+        if self._watches is not None:
+            yield from ((name, find_shares(paths)) for name, paths in self._watches.list_paths())
 
     def _on_directory_moved(self) -> None:
         """Resolve the relative paths of the current configuration again."""

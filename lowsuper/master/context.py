@@ -11,7 +11,7 @@ from lowsuper.process.killdomain import KillDomainManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from typing import Protocol
 
     from lowsuper.control.instance_lock import InstanceLock
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.jail.channel import InnerChannel
     from lowsuper.legion.master import LegionManager
+    from lowsuper.linux.local_files import Share
     from lowsuper.log.master import MasterLog
     from lowsuper.log.relay import OutputRelays
     from lowsuper.pidfile.smart_run import ExitStatusSource
@@ -64,6 +65,7 @@ class MasterContext(ProcessRuntime):
 
     on_main_pid: MainPidHandler  # set by `master.daemons.manager`
     follow_copy: Callable[[str, Exited], bool]  # likewise; see `Successors.follow_copy`
+    list_share_users: Callable[[], Iterable[tuple[str, list[Share]]]]  # set by `master.configure`
 
     dropped = False  # whether the master has switched to its user: see `master.privileges`
 
@@ -90,6 +92,7 @@ class MasterContext(ProcessRuntime):
         self.on_started = on_started
         self._on_status = on_status
         self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
+        self.shares_in_use: dict[str, list[Share]] = {}  # by the name of an active daemon
         self.report = EventReporter(log)
         super().__init__(
             log,

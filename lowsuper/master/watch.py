@@ -9,6 +9,7 @@ from lowsuper.core.events import DaemonFileTouched
 from lowsuper.core.master.watch_loops import Streak, add_change, is_early
 from lowsuper.core.report.log_events import WatchLoopDetected
 from lowsuper.core.spec.patterns import select, split_lists
+from lowsuper.linux import blocking
 from lowsuper.linux.safepath import absolute_path, canonical_path
 from lowsuper.linux.tree_watcher import TreeWatcher
 from lowsuper.log.streams import logger_directory, state_directory
@@ -33,6 +34,7 @@ class DaemonWatches:
         # configuration, so none is forgotten.
         self._logs: dict[str, set[str]] = {}
         self._streaks: dict[str, Streak] = {}
+        self._names: dict[TreeKey, list[str]] = {}  # the daemons that watch each tree
 
     def configure(self, spec: MasterSpec, directory: str, since: Ns) -> None:
         """Watch the patterns of a configuration. Relative ones start at `directory`.
@@ -49,6 +51,9 @@ class DaemonWatches:
         # The logger's directory matters if the root of a tree is the state directory itself.
         own = self._context.runtime_directory, state_directory(spec), logger_directory(spec)
         for log in map(locate, (*_list_logs(spec), *filter(None, own))):
+            is_known = os.path.dirname(log) in self._logs.get(os.path.basename(log), ())
+            if is_known and blocking.would_block(self._context.loop, (log,)):
+                continue
             for parent, name in map(os.path.split, (log, canonical_path(log))):
                 self._logs.setdefault(name, set()).add(parent)
         by_values: dict[tuple[tuple[str, ...], tuple[str, ...]], list[str]] = {}
@@ -61,6 +66,12 @@ class DaemonWatches:
                 by_tree.setdefault(key, []).extend(names)
         callbacks = {key: self._callback(tuple(names)) for key, names in by_tree.items()}
         self._trees.replace(callbacks, since)
+        self._names = by_tree
+
+    def list_paths(self) -> Iterator[tuple[str, set[str]]]:
+        """Yield a daemon's name for each of its trees, with the paths to that tree's shares."""
+        for key, names in self._names.items():
+            yield from ((name, self._trees.list_paths(key)) for name in names)
 
     def _is_own(self, path: str) -> bool:
         """Return whether a path names any log, a rotated one, or a directory of lowsuper's."""

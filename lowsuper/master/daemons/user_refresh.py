@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import marshal
-from errno import ECANCELED
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.events import CommandsFinished, Spawn, SpawnFailed
+from lowsuper.core.event_rules import cancellation_of
 from lowsuper.linux import passwd
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.process import worker
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.events import RunCommands
+    from lowsuper.core.events import RunCommands, Spawn
     from lowsuper.master.context import MasterContext
 
 TIMER = "users"
@@ -53,11 +52,8 @@ class UserRefresh:
     def cancel(self, name: str) -> None:
         """End a start that is still waiting, because its daemon is being stopped."""
         action = self._held.pop(name, None)
-        if isinstance(action, Spawn):
-            failure = SpawnFailed(action.run, "start", ECANCELED, "", cloned=False)
-            self._context.post_daemon(name, failure)
-        elif action is not None:
-            self._context.post_daemon(name, CommandsFinished(action.run, action.key, "cancelled"))
+        if action is not None:
+            self._context.post_daemon(name, cancellation_of(action))
 
     def pending_operation(self) -> str:
         """Describe what must finish before a re-exec, or return ""."""

@@ -1,0 +1,272 @@
+"""A share that hangs delays only the daemons that use it."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import time
+from contextlib import closing
+
+import pytest
+
+from tests.support.file_server import GETATTR, OPENDIR, STATFS, FileServer
+from tests.support.masters import find_children, needs_root, wait_file
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+slow = pytest.mark.slow
+
+EDITION = "[lowsuper]\nedition = 2\n"
+CHDIR = "chdir = {T}/nas/app"
+START_KEYS = {
+    "chdir": CHDIR,
+    "link": "chdir = link",
+    "release": "release = nas/current",
+    "log": "log = nas/out.log",
+    "stderr": "log_stderr = nas/out.log",
+    "envfile": "envfile = -nas/env",
+    "credential": "credential = key:{T}/nas/env",
+    "prepared": f"{CHDIR}\npre_start = true\nstart_timeout = 5s",
+    "privileged": "envfile = nas/env\npre_start = +true",
+    "smart": f"{CHDIR}\npidfile = {{T}}/smart.pid\ndaemonize = true",
+}
+WATCH_KEYS = {"watch": "watch = nas/app/*.conf", "touch": "touch = nas/app/a.conf"}
+
+
+@pytest.fixture
+def share(own_mounts, masters):
+    export, mount_point = masters.directory / "export", masters.directory / "nas"
+    (export / "app").mkdir(parents=True)
+    for name in ("app/a.conf", "env", "out.log"):
+        (export / name).write_text("A=1\n")
+    (export / "current").symlink_to("app")
+    (masters.directory / "link").symlink_to("nas/app")
+    mount_point.mkdir()
+    with closing(FileServer(export, mount_point)) as server:
+        yield server
+
+
+def configuration(**daemons):
+    common = "command = /bin/sleep 1000\nmin_uptime = 0.01s"
+    return EDITION + "".join(f"[daemon:{x}]\n{common}\n{keys}\n" for x, keys in daemons.items())
+
+
+def succeed(masters, *arguments):
+    result = masters.run(*arguments)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def status(masters):
+    return {x["name"]: x for x in json.loads(masters.run("status", "--json").stdout)["daemons"]}
+
+
+def find_stuck(masters, share):
+    problems = json.loads(masters.run("is-healthy", "--json").stdout)["problems"]
+    named = (each for each in problems if str(share.mount_point) in str(each))
+    return {each["subject"] for each in named if each["reason"] == "stuck"}
+
+
+def wait_stuck(masters, share, names):
+    wait_until(lambda: time.sleep(1) or find_stuck(masters, share) == set(names))
+
+
+def crash_in_outage(masters, share, *names):
+    share.is_hung = True
+    time.sleep(0.2)  # a response counts for a moment
+    before = status(masters)
+    for name in names:
+        os.kill(before[name]["pid"], signal.SIGKILL)
+    wait_state(masters, names, "starting")
+
+
+def wait_state(masters, names, state):
+    wait_until(lambda: {x["state"] for n, x in status(masters).items() if n in names} == {state})
+
+
+def count_starts(master, name):
+    master.drain()
+    return len(master.find_events("DaemonStarted", name=name))
+
+
+def test_start_waits_for_its_share(masters, share):
+    master = masters.start(configuration(app=CHDIR))
+    crash_in_outage(masters, share, "app")
+    share.is_hung = False
+    master.wait_started("app")
+
+
+@slow
+def test_outage_is_reported_and_ends_by_itself(masters, share):
+    masters.allow_survivors(lambda: masters.run("stop", "smart"))
+    keys = {name: f"{text}\nmax_restarts = 1/1h" for name, text in START_KEYS.items()}
+    others = {"web": "", "idle": f"{CHDIR}\nstart = manual", "running": CHDIR}
+    master = masters.start(configuration(**keys, **WATCH_KEYS, **others))
+    crash_in_outage(masters, share, *keys)
+    wait_stuck(masters, share, {*keys, *WATCH_KEYS, "running"})
+    assert str(share.mount_point) in masters.run("why", "chdir").stdout
+    succeed(masters, "restart", "web")
+    share.is_hung = False
+    wait_state(masters, keys, "running")
+    succeed(masters, "is-healthy")
+    assert {count_starts(master, name) for name in keys.keys() - {"smart"}} == {2}
+    assert {count_starts(master, name) for name in WATCH_KEYS} == {1}
+    succeed(masters, "stop", "smart")
+
+
+@slow
+def test_monitoring_finds_an_outage_without_a_start(masters, share):
+    master = masters.start(configuration(app=CHDIR))
+    succeed(masters, "reexec")
+    master.expect_no_wakeup(1.5)
+    share.is_hung = True
+    wait_stuck(masters, share, {"app"})
+
+
+@slow
+@pytest.mark.parametrize("keys", ["chdir", "prepared"])
+def test_stop_cancels_a_waiting_start(masters, share, keys):
+    master = masters.start(configuration(app=START_KEYS[keys], other=CHDIR))
+    crash_in_outage(masters, share, "app", "other")
+    succeed(masters, "stop", "app")
+    share.is_hung = False
+    master.wait_started("other")
+    assert status(masters)["app"]["state"] == "stopped"
+    assert count_starts(master, "app") == 1
+
+
+@slow
+def test_master_shuts_down_during_an_outage(masters, share):
+    master = masters.start(configuration(app=CHDIR, **WATCH_KEYS))
+    crash_in_outage(masters, share, "app")
+    assert master.stop() == 0
+
+
+@slow
+def test_new_mount_replaces_a_hung_one(masters, share):
+    master = masters.start(configuration(app=CHDIR, **WATCH_KEYS))
+    crash_in_outage(masters, share, "app")
+    share.detach()
+    wait_until(lambda: all(count_starts(master, x) == 2 for x in WATCH_KEYS))  # the file is gone
+    with closing(FileServer(share.export, share.mount_point)):
+        wait_until(lambda: all(count_starts(master, x) == 3 for x in WATCH_KEYS))
+        wait_until(lambda: count_starts(master, "app") == 2)
+        (share.export / "app/a.conf").write_text("edited")
+        wait_until(lambda: all(count_starts(master, x) == 4 for x in WATCH_KEYS))
+
+
+@slow
+def test_one_worker_polls_all_patterns(masters, share):
+    watchers = {f"w{number}": f"watch = nas/app/*.{number}" for number in range(5)}
+    master = masters.start(configuration(**watchers, **WATCH_KEYS))
+    wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
+    share.requests.clear()
+    time.sleep(4)
+    callers = {pid for _, pid in share.requests} - {0}
+    assert master.pid not in callers
+    assert 1 <= len(callers) <= 3
+    share.hangs_after = OPENDIR
+    wait_stuck(masters, share, {*watchers, *WATCH_KEYS})
+    assert len(find_children(master.pid, "lowsuper-worker")) <= 2
+
+
+@slow
+@pytest.mark.parametrize("root", ["nas/app", ".\nwatch_ignore = export"])
+def test_changes_on_the_server_are_found(masters, share, root):
+    master = masters.start(configuration(app=f"watch = {root}"))
+    deep = share.export / "app/new/deep"
+    deep.mkdir(parents=True)
+    for text in ("created", "changed again"):
+        (deep / "file").write_text(text)
+        master.wait_started("app")
+    share.is_hung = True
+    shutil.rmtree(deep.parent)
+    wait_stuck(masters, share, {"app"})
+    share.is_hung = False
+    master.wait_started("app")
+
+
+@slow
+@pytest.mark.parametrize("command", ["apply", "reexec"])
+def test_watches_survive_a_command_on_a_slow_share(masters, share, command):
+    master = masters.start(configuration(**WATCH_KEYS, same="touch = nas/env"))
+    share.delays[STATFS] = 0.4
+    (share.export / "app/a.conf").write_text("edited")
+    succeed(masters, command)
+    wait_until(lambda: count_starts(master, "touch") == 2)
+    assert count_starts(master, "same") == 1
+
+
+@slow
+def test_long_scan_is_no_outage(masters, share):
+    for number in range(40):
+        (share.export / f"app/{number}.conf").touch()
+    masters.start(configuration(**WATCH_KEYS)).wait_idle()
+    share.delays[GETATTR] = 0.4
+    for _ in range(8):
+        time.sleep(2)
+        succeed(masters, "is-healthy")
+
+
+@slow
+@pytest.mark.parametrize("keys", [CHDIR, f"{CHDIR}\npre_start = true"], ids=["spawn", "pre_start"])
+@pytest.mark.parametrize("returns", [True, False])
+def test_master_is_ready_after_the_start_or_once_it_is_stuck(masters, share, keys, returns):
+    text = configuration(first="ready = file:{T}/go", app=f"{keys}\nrequires = first")
+    master = masters.begin(text)
+    master.wait_started("first")
+    share.is_hung = True
+    (masters.directory / "go").touch()
+    time.sleep(6)
+    master.expect_no_event("StartupCompleted")
+    assert not find_stuck(masters, share)
+    share.is_hung = not returns
+    master.wait_event("StartupCompleted")
+    assert master.has_event("SpawnStalled") != returns
+    assert count_starts(master, "app") == returns
+    assert find_stuck(masters, share) == (set() if returns else {"app"})
+
+
+@slow
+def test_privileged_pre_start_can_repair_the_mount(masters, share):
+    repair = "pre_start = +test ! -e broken || { umount -lc {T}/nas; mount --bind export nas; }"
+    master = masters.start(configuration(app=f"log = nas/out.log\n{repair}"))
+    (masters.directory / "broken").touch()
+    share.is_hung = True
+    os.kill(master.pid_of("app"), signal.SIGKILL)
+    master.wait_started("app")
+
+
+@slow
+def test_commands_of_a_stop_outlast_a_pause(masters, share):
+    commands = "stop_command = touch {T}/saved\npost_stop = touch {T}/cleaned\nstop_timeout = 60s"
+    master = masters.start(configuration(app=f"{CHDIR}\n{commands}"))
+    share.is_hung = True
+    master.signal(signal.SIGTERM)
+    time.sleep(2)
+    share.is_hung = False
+    for name in ("saved", "cleaned"):
+        wait_file(masters.directory / name)
+
+
+@slow
+def test_alert_does_not_wait_for_the_log_of_another_daemon(masters, share):
+    alert = "uid = nobody\nchdir = /\nlog = web.log\nrestart = never\non_failure = echo alerted"
+    master = masters.start(configuration(app="log = nas/out.log", web=alert))
+    share.is_hung = True
+    os.kill(master.pid_of("web"), signal.SIGKILL)
+    master.wait_output("alerted$")
+
+
+@slow
+def test_unused_share_is_left_alone(masters, share):
+    keys = "chdir = export\nlog = out.log\nwatch = app\ntouch = env"
+    master = masters.start(configuration(app=keys), env={"PYTHONPROFILEIMPORTTIME": "1"})
+    share.requests.clear()
+    succeed(masters, "restart", "app")
+    succeed(masters, "is-healthy")
+    assert not share.requests
+    master.drain()
+    assert "lowsuper.linux.local_files" in master.text
+    assert "lowsuper.linux.shares" not in master.text
