@@ -11,6 +11,7 @@ import time
 
 import pytest
 
+from lowsuper.probes.matcher import compile_search
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
     PROGRAM,
@@ -221,3 +222,25 @@ while sock.send(b"WATCHDOG=1"):
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
     master.wait_ready()
     assert is_alive(pid)
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("log", LOGS[:3])
+def test_line_after_a_long_progress_bar(masters, log):
+    bar = "".join(f"loading {number}/9000\r" for number in range(9000))
+    (masters.directory / "text").write_text(f"{bar}serving\r\n", newline="")
+    text = "[daemon:web]\ncommand = sh -c 'cat text; exec sleep 1000'\nready = log:serving$\n"
+    assert masters.start(f"{text}{log}\n").stop() == 0
+
+
+def test_anchored_pattern_ignores_the_last_state_of_a_bar():
+    search = compile_search("^Done", has_stamps=False)
+    assert not search("10%\r90%\rDone.")
+    assert search("Done, listening")
+
+
+@pytest.mark.slow
+def test_tab_in_the_output_of_a_probe_is_a_space(masters):
+    (masters.directory / "text").write_text("no\tdatabase\r\nat all\n", newline="")
+    master = masters.start(f"{SLEEPER}health = exec:cat text >&2; false\n{STRICT}")
+    master.wait_line("no database(?![?])")
