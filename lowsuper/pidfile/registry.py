@@ -46,6 +46,7 @@ class SmartDaemonEntry:
         "run",
         "spec",
         "stale_pid",
+        "stale_written",
         "survives",
         "written_pid",
     )
@@ -63,6 +64,7 @@ class SmartDaemonEntry:
         self.last_error = ""  # the last logged state directory error
         self.program: ExpectedProgram | bool | None = False  # False: not looked up yet
         self.stale_pid: int | None = None  # in the pidfile when the daemon was last absent
+        self.stale_written = 0  # when that pidfile was written
         self.written_pid = 0  # the pid that this or an earlier master wrote to the pidfile
         self.survives = False  # the keeper, if any, will outlive the master
 

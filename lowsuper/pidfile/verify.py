@@ -53,6 +53,7 @@ class PidfileContents(Record):
     safe: bool = False  # only root or the master's user can write the file and its ancestors
     complete: bool = False  # its first line ends in a newline
     changed: int = 0  # st_ctime_ns; 0: unknown
+    written: int = 0  # st_mtime_ns, which chown does not change; 0: unknown
 
 
 def matches(recorded: DaemonRecord, process: ProcessInfo, boot_id: str) -> bool:

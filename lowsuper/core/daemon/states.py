@@ -181,6 +181,7 @@ class AwaitingPidfile(Record):
     was_ready: bool = False  # with `main_lost`: a successor need not repeat a readiness message
     notified_until: Ns = 0  # as in Down
     notified_with: int = 0
+    stale_pid: int = 0  # as in ProcessNotFound
 
 
 class Up(Record):

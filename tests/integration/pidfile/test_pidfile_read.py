@@ -95,7 +95,7 @@ def test_number_on_the_first_line_is_the_pid(path, text, pid, complete):
     reading = read_pidfile(str(path))
     changed = path.stat().st_ctime_ns
     expected = PidfileContents(pid, owner=US, complete=complete, safe=reading.safe, changed=changed)
-    assert reading == expected
+    assert reading == expected.replace(written=path.stat().st_mtime_ns)
 
 
 @pytest.mark.parametrize(

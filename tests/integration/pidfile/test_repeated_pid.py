@@ -1,0 +1,60 @@
+"""A daemon gets the pid that its previous run has left in the pidfile."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import needs_root, wait_text
+
+pytestmark = [needs_root, pytest.mark.slow]
+
+CONTAINER = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+CONFIG = """[daemon:db]
+command = echo 4999 >/proc/sys/kernel/ns_last_pid; sleep 1000 & chmod 644 pid
+pidfile = {T}/pid
+stop_command = echo $MAINPID >asked
+stopsignal = TERM
+freq = 5m
+"""
+
+
+@pytest.fixture
+def begin(masters):
+    def start(keys=""):
+        masters.allow_survivors()
+        (masters.directory / "pid").write_text("5000\n")
+        worker = "[daemon:worker]\ncommand = sleep 1000\nrequires = db\n"
+        master = masters.begin(f"{CONFIG}{keys}\n{worker}", prefix=CONTAINER)
+        started.append(master)
+        master.wait_line("db: .*same pid")
+        return master
+
+    started = []
+    yield start
+    for master in started:
+        masters.run("shutdown")
+        assert master.wait() == 0
+
+
+def test_dependent_waits_until_the_file_is_rewritten(masters, begin):
+    master = begin()
+    with Client(socket_of(masters)) as client:
+        assert client.daemon("worker")["state"] == "waiting"
+    (masters.directory / "pid").write_text("5000\n")
+    master.wait_event("DaemonStarted", within=5, name="worker")
+
+
+def test_kept_file_counts_before_the_start_times_out(begin):
+    master = begin("start_timeout = 3s")
+    master.wait_started("worker")
+    assert not master.has_event("DaemonStopping")
+
+
+def test_stop_runs_the_stop_command_and_starts_no_dependent(masters, begin):
+    master = begin()
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "db")
+    wait_text(masters.directory / "asked", "5000")
+    master.wait_event("DaemonStopped", name="db")
+    assert not master.has_event("DaemonStarted", name="worker")
