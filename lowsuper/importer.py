@@ -52,7 +52,7 @@ DEFERRED = {
         "variables",
     ),
     "lowsuper.config.daemon": (
-        *("activation", "cgroups", "cron", "devices", "hosts", "images"),
+        *("activation", "cgroups", "cron", "devices", "headers", "hosts", "images"),
         *("isolation", "logs", "networks", "pidfiles", "ports", "readiness", "replicas", "restart"),
     ),
     "lowsuper.config.instance": ("control", "hooks", "stats"),

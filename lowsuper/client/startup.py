@@ -485,11 +485,12 @@ def _start_error(
     prefix = "" if dependent is None else f"{dependent.name} is waiting for {daemon.name}; "
     service = "" if daemon.type == "oneshot" else _describe_service(master, reasons)
     outlook = f"{daemon.name}: {service}{'; ' if service else ''}{_describe_retry(reasons)}"
-    lines = reasons.lines if reasons.failed_step in (None, "pre_start") else []  # else nothing ran
+    has_run = reasons.failed_step in (None, "pre_start")
+    lines = reasons.lines if has_run else []
     if reasons.rollout and reasons.failure and reasons.state == "stopping":
         lines = _await_last_output(master, reasons) or lines
     answer = {**vars(dependent or daemon), "outlook": outlook, "lines": lines}
-    if lines and reasons.advice:
+    if has_run and reasons.advice:
         suffix += f"; {reasons.advice}"
     answer |= {"failed": daemon.name, "failed_step": reasons.failed_step}
     return ClientError("failed", f"{prefix}{daemon.name} failed to start: {cause}{suffix}", answer)

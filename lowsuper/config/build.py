@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 DEFAULT_NAME = "lowsuper"
 _COMMAND_TARGETS = (options.DAEMON, options.CRON, options.HOOK)
 """The targets of options that contain commands, where `;` and `#` are shell syntax."""
+_UNCUT_FIELDS = ("command", "probe_header")  # a semicolon in these starts no comment
 _NAME_FIELDS = ("user", "group", "add_groups")
 
 
@@ -208,7 +209,11 @@ class SpecBuilder:
                 and self._draft.get_ignored().drop_key(option)
             ):
                 return
-            if key is not None and key.field != "command" and may_contain_comment(option.value):
+            if (
+                key is not None
+                and key.field not in _UNCUT_FIELDS
+                and may_contain_comment(option.value)
+            ):
                 option = self._draft.get_comments().clean(option, key.parse)
                 if keys.takes_text(key) and not option.base:
                     is_name = key.field in _NAME_FIELDS

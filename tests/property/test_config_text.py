@@ -217,10 +217,12 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
         "hosts": "127.0.0.1 db",
         "log_stderr": "/var/log/y",
         "publish": "8080:80",
+        "probe_header": "Host: x",
     }.get(key.names[0] if key.names[0].startswith(("rlimit_", "cgroup_")) else key.field, "1")
     for name in key.names:
         more = ",ready=pidfile" if name == "start_timeout" else ""
         more = ",ready=tcp:80" if name == "ready_every" else more
+        more = ",ready=http://localhost/" if name.startswith("probe_") else more
         more = ",log=/var/log/x" if name.startswith("log_") else more
         more = ",health=tcp:80" if name.startswith("health_") else more
         more = f"pidfile=/p{more}"

@@ -11,7 +11,7 @@ from contextlib import suppress
 from lowsuper.config.read.blocks import is_block_line
 from lowsuper.config.read.requests import CheckPath, FileContents, ReadFile, ResolvePath, join_path
 from lowsuper.core.spec.replicas import replica_set_of
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.core.spec.values import CONNECTING_PROBES, ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ def add_warnings(
 ) -> RequestGenerator[MasterSpec]:
     """Return a specification with these warnings among its notices."""
     warnings = [*_find_repeated_probes(spec, config.parsed), *_find_halved_dollars(config)]
+    warnings += _find_shared_ready(spec)
     for path in spec.dotenv_files:
         warnings += yield from _find_hidden_values(spec, path, environ)
     return spec.replace(notices=(*spec.notices, *warnings))
@@ -58,6 +59,23 @@ def _find_repeated_probes(
                     name = replica_set_of(daemon) or daemon.name
                     origin = new.replace(value="")  # it can include a secret from `dotenv`
                     yield ConfigProblem(origin, reason, name, advice, is_error=False)
+
+
+def _find_shared_ready(spec: MasterSpec) -> Iterator[ConfigProblem]:
+    """Report replicas that bind one address themselves. With SO_REUSEPORT, that can work."""
+    reason = "the replicas share this address, so one of them makes all ready"
+    advice = "give each replica an address with %(replica), or use ready = log:REGEX or notify"
+    first: dict[str, object] = {}
+    for daemon in spec.daemons:
+        ready = daemon.ready
+        if not (daemon.replica and ready and ready.kind in CONNECTING_PROBES) or daemon.listen:
+            continue
+        if "net" in daemon.namespaces or (ready.kind == "unix" and daemon.image):
+            continue  # each replica has its own
+        address = ready, daemon.network, daemon.netns, ready.kind == "unix" and daemon.chdir
+        name = replica_set_of(daemon) or daemon.name
+        if first.setdefault(name, address) == address and daemon.replica == 2:
+            yield ConfigProblem(daemon.origin.of_key("ready", ""), reason, name, advice, False)
 
 
 def _number_runs(file: ParsedFile) -> dict[int, int]:

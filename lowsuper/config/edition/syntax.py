@@ -15,7 +15,7 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
     lines: list[list[str]] = []  # the parts of each line
     issues: list[SyntaxIssue] = []
     parts: list[str] = []  # of the value that can be continued
-    key_indent = 0
+    key_indent = key_number = 0
     in_daemon = False
     for number, raw in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
         line = raw.strip(_BLANKS)
@@ -28,6 +28,15 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
                 reason = "indented key would continue the previous value"
                 advice = "remove the indentation, or move this text to the previous line"
                 issues.append(SyntaxIssue(number, key, reason, advice, is_error=True))
+            elif keys.normalize(parts[0].partition("=")[0].strip()) == "probe_header":
+                if len(parts) == 1:
+                    reason = "a continuation line would merge two headers"
+                    advice = "write one probe_header line for each header"
+                    issues.append(
+                        SyntaxIssue(number, "probe_header", reason, advice, is_error=True)
+                    )
+                    lines[key_number - 1] = []  # the incomplete value would be a second error
+                parts.append(line)
             else:
                 parts[-1] = parts[-1].removesuffix("\\")  # as in a shell script or a unit file
                 parts.append(line)
@@ -39,6 +48,7 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
         has_value = equals and not line.startswith("[") and not is_block_line(name.strip())
         parts = lines[-1] if in_daemon and has_value else []
         key_indent = indent
+        key_number = number
     return "\n".join(map(_join, lines)), issues
 
 

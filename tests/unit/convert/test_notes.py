@@ -111,3 +111,24 @@ def test_health_check_that_needs_hostname(convert, name, environment, is_noted):
     check = f"healthcheck: {{test: 'ping $${name}'}}"
     result = convert(f"a: {{image: x, {check}, environment: {environment}}}")
     assert ("note: HOSTNAME" in result.errors) == is_noted
+
+
+@pytest.mark.parametrize(
+    ("options", "restart", "written", "has_note"),
+    [
+        ("", "always", ["30s"], False),
+        ("timeout: 10s", "always", [], False),
+        ("timeout: 10500ms", "no", ["11s"], False),
+        ("timeout: 2s, interval: 1s", "always", ["2s"], False),
+        ("timeout: 2s, interval: 1s", "no", [], False),
+        ("timeout: 1s, interval: 6s", "always", [], False),
+        ("timeout: 500ms, interval: 100ms", "always", [], False),
+        ("timeout: 2h", "no", ["3600s"], True),
+        ("timeout: '${LIMIT}'", "always", [], True),
+    ],
+)
+def test_health_check_gets_more_time_but_never_less(convert, options, restart, written, has_note):
+    result = convert(f"a: {{image: x, restart: '{restart}', healthcheck: {{test: b, {options}}}}}")
+    assert result.code == 0
+    assert re.findall("(?m)^probe_timeout = (.*)", result.text) == written
+    assert ("healthcheck.timeout" in result.errors) == has_note

@@ -1,0 +1,157 @@
+"""Probes of an application that checks their headers, or is slow."""
+
+from __future__ import annotations
+
+import sys
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import DEADLINE, wait_file
+from tests.support.polling import wait_until
+from tests.support.ports import free_port
+
+DJANGO = """
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+
+settings.configure(
+    ROOT_URLCONF=__name__,
+    SECRET_KEY="test",
+    ALLOWED_HOSTS=["shop.example"],
+    SECURE_SSL_REDIRECT=True,
+    SECURE_PROXY_SSL_HEADER=("HTTP_X_FORWARDED_PROTO", "https"),
+    MIDDLEWARE=["django.middleware.security.SecurityMiddleware"],
+)
+urlpatterns = [path("", lambda request: HttpResponse(PAGE))]
+application = get_wsgi_application()
+"""
+PROXY = {"Host": "shop.example", "X-Forwarded-Proto": "https"}
+SERVER = """
+import socket, sys
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+status = open("status", "rb").read()
+while True:
+    with server.accept()[0] as client:
+        open("request", "wb").write(client.recv(9999))
+        client.sendall(b"HTTP/1.1 %s redirect\\r\\n\\r\\n" % status)
+"""
+HEAD = "[lowsuper]\nedition = 2\n[daemon:web]\n"
+
+
+@pytest.mark.slow
+def test_django_release_whose_page_fails_is_not_deployed(masters, tmp_path):
+    def install(name, page):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "shop.py").write_text(DJANGO.replace("PAGE", page))
+        (tmp_path / "current").unlink(missing_ok=True)
+        (tmp_path / "current").symlink_to(name)
+
+    def get():
+        opener = build_opener(ProxyHandler({}))
+        with opener.open(Request(url, headers=PROXY), timeout=DEADLINE) as response:
+            return response.read()
+
+    address = f"127.0.0.1:{free_port()}"
+    url = f"http://{address}/"
+    install("v1", "1")
+    master = masters.start(
+        f"{HEAD}command = {sys.executable} -m gunicorn --preload shop\nrelease = current\n"
+        f"env = HOME={tmp_path}\nlisten = {address}\noverlap = true\nready = notify\n"
+        f"min_uptime = 1s\nhealth = {url}\nhealth_every = 1s\nprobe_timeout = 15s\nlog = web.log\n"
+        + "".join(f"probe_header = {name}: {value}\n" for name, value in PROXY.items())
+    )
+    install("v2", "2")
+    done = masters.run("apply")
+    assert done.returncode == 0, done.stderr
+    master.wait_event("DaemonStopped")
+    assert get() == b"2"
+    install("v3", "1 / 0")
+    done = masters.run("apply")
+    assert done.returncode == 1, done.stdout
+    assert "500" in done.stderr
+    master.wait_event("DaemonStopped")
+    wait_until(lambda: "stopping" not in masters.run("status").stdout)
+    assert {get() for _ in range(10)} == {b"2"}
+
+
+@pytest.fixture
+def web(tmp_path):
+    """Return a function that sets the status of a server's next run, and returns its section."""
+    port = free_port()
+    (tmp_path / "server.py").write_text(SERVER)
+
+    def configure(status):
+        (tmp_path / "status").write_text(str(status))
+        command = f"{sys.executable} -S server.py {port}"
+        return f"{HEAD}command = {command}\nready = http://localhost:{port}/\nmin_uptime = 0\n"
+
+    return configure
+
+
+def find_advice(masters):
+    with Client(socket_of(masters)) as client:
+        return client.done("why", name="web").get("advice", "")
+
+
+def test_last_header_of_a_name_replaces_the_default(masters, web, tmp_path):
+    masters.start(f"{web(200)}probe_header = Host: a\nprobe_header = host=b\nprobe_header = C: d")
+    lines = (tmp_path / "request").read_text().lower().splitlines()
+    assert [each for each in lines if each.startswith(("host", "c:"))] == ["host: b", "c: d"]
+    assert find_advice(masters) == ""
+
+
+@pytest.mark.slow
+def test_redirect_is_healthy_and_never_explains_a_crash(masters, web, tmp_path):
+    masters.start(web(302))
+    assert "302" in find_advice(masters)
+    assert masters.run("is-healthy").returncode == 0
+    (tmp_path / "status").unlink()
+    assert masters.run("restart", "web").returncode == 1
+    assert find_advice(masters) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("status", "key"), [(400, ""), (403, "probe_header = A: b")])
+def test_refusal_is_explained_only_for_the_run_that_was_probed(masters, web, tmp_path, status, key):
+    masters.begin(web(status) + key).wait_started("web")
+    advice = wait_until(lambda: find_advice(masters))
+    assert str(status) in advice
+    assert ("Host header" in advice) == (not key)
+    (tmp_path / "server.py").unlink()
+    assert masters.run("restart", "web").returncode == 1
+    assert find_advice(masters) == ""
+
+
+@pytest.mark.slow
+def test_refusal_is_still_explained_after_the_revert(masters, web, tmp_path):
+    master = masters.start(web(200))
+    (tmp_path / "request").unlink()
+    masters.write(f"{web(403)}probe_header = A: hunter2\nstart_timeout = 4s")
+    assert "hunter2" not in masters.run("diff").stdout + masters.run("diff", "--json").stdout
+    with Client(socket_of(masters)) as client:
+        client.done("apply")
+    wait_file(tmp_path / "request")
+    web(200)
+    master.wait_event("StartTimedOut")
+    master.wait_event("DaemonReady")
+    assert "403" in find_advice(masters)
+
+
+SLEEPER = f"{HEAD}command = sleep 1000\nhealth_fails = 1\nhealth_grace = 0\n"
+
+
+def test_timeout_shortens_a_health_check_but_not_the_ready_probe(masters):
+    keys = "ready = exec:sleep 1.2\nhealth = exec:sleep 9\nprobe_timeout = 1s"
+    masters.start(SLEEPER + keys).wait_event("HealthCheckFailed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["ready", "health"])
+def test_attempt_can_take_over_ten_seconds(masters, key):
+    keys = f"health = exec:true\n{key} = exec:sleep 10.5; touch passed\nprobe_timeout = 1m"
+    masters.begin(SLEEPER + keys)
+    wait_file(masters.directory / "passed", DEADLINE + 11)
