@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import http.client
 import re
+import signal
 import threading
 
 import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.guides import IsolatedShell, Step
-from tests.support.masters import DEADLINE, ROOT, find_program, wait_file, wait_text
+from tests.support.masters import DEADLINE, ROOT, find_program, send, wait_file, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.real_programs import read_example
@@ -19,6 +20,7 @@ from tests.support.real_programs import read_example
 pytestmark = pytest.mark.slow
 
 PRELOAD = ROOT / "lowsuper/examples/node-preload.cjs"
+STREAM = {"Accept": "text/event-stream"}
 
 # /held responds when the file "gate" exists, and /events never ends.
 SERVER = """
@@ -59,6 +61,7 @@ class Site:
         text = read_example(
             example, site=str(self.directory), port_of_node=str(self.port), log=str(self.log)
         )
+        text = text.replace("/etc/site.env", f"{self.directory}/site.env")
         text = text.replace("uid = www-data", "min_uptime = 100ms")
         return self.masters.begin(text.replace("replicas = 2", f"replicas = {replicas}") + keys)
 
@@ -151,14 +154,18 @@ def test_application_gets_the_signal_after_its_last_request(site):
 
 
 @pytest.mark.parametrize(
-    ("path", "headers", "seconds"),
-    [("/held", {}, "0.1"), ("/events", {"Accept": "text/event-stream"}, "1000")],
+    ("method", "path", "headers", "seconds"),
+    [
+        ("GET", "/held", {}, "0.1"),
+        ("GET", "/events", STREAM, "1000"),
+        ("POST", "/events", STREAM, "0.1"),
+    ],
 )
-def test_endless_request_does_not_keep_the_signal_back(site, path, headers, seconds):
+def test_endless_request_does_not_keep_the_signal_back(site, method, path, headers, seconds):
     source = COMMONJS + "server.listen(PORT);" + HANDLER
     site.start("pm2", source, f"env = DRAIN_SECONDS={seconds}\n")
     with site.connect() as connection:
-        connection.request("GET", path, headers=headers)
+        connection.request(method, path, headers=headers)
         if headers:
             connection.getresponse()
         else:
@@ -216,3 +223,82 @@ def test_port_without_a_listen_line_is_reported(site):
     other = free_port()
     site.begin("pm2", COMMONJS + f"server.listen({other}, '127.0.0.1');")
     wait_text(site.log, f"preload: port {other} ")
+
+
+def plain_server(example):
+    return COMMONJS + (read_snippet() if example == "node" else "server.listen(PORT);")
+
+
+@pytest.mark.parametrize("example", ["node", "pm2"])
+def test_site_returns_with_its_database(site, example):
+    source = 'require("fs").readFileSync("database");' + plain_server(example)
+    master = site.begin(example, source, "backoff = 10ms\n")
+    for _ in range(15):  # five minutes with the default backoff
+        master.wait_event("DaemonDied", name="site-1")
+    assert site.masters.run("is-healthy").returncode == 3
+    (site.directory / "database").touch()
+    with site.connect() as connection:
+        assert post(connection)
+
+
+def test_broken_release_fails_the_restart_and_spares_a_replica(site):
+    master = site.start("pm2", plain_server("pm2"), replicas=2)
+    spared = master.pid_of("site-2")
+    (site.directory / "server.js").write_text("require('missing-module')")
+    assert site.masters.run("restart", "--rolling", "site").returncode == 1
+    with site.connect() as connection:
+        assert post(connection) == spared
+
+
+@pytest.mark.parametrize("example", ["node", "pm2"])
+def test_one_replica_with_overlap_loses_no_request(site, example):
+    master = site.start(example, plain_server(example), "overlap = true\n")
+    old = master.pid_of("site-1")
+    with keep_alive_load(site) as pids:
+        assert site.masters.run("restart", "--rolling", "site").returncode == 0
+        wait_until(lambda: pids - {old}, "no response from the new process")
+
+
+def test_example_pm2_leaves_dotenv_to_the_application(site):
+    """Loaders keep a variable that is already set, so KEY must not be."""
+    (site.directory / ".env").write_text('KEY="first\\nsecond"\n')
+    (site.directory / "site.env").write_text("TOKEN=secret\n")
+    record = 'fs.writeFileSync("seen", `${process.env.KEY} ${process.env.TOKEN}`);'
+    site.start("pm2", plain_server("pm2") + record)
+    assert (site.directory / "seen").read_text() == "undefined secret"
+
+
+def test_streamed_response_to_a_post_is_finished(site):
+    source = """require("http").createServer((_, response) => {
+      response.write("first ");
+      setTimeout(() => response.end("last"), 2000);
+    }).listen(PORT);"""
+    site.start("pm2", source)
+    with site.connect() as connection:
+        connection.request("POST", "/", headers=STREAM)
+        response = connection.getresponse()
+        site.request_stop()
+        assert response.read() == b"first last"
+
+
+def test_unfinished_line_does_not_hide_readiness(site):
+    site.start("pm2", COMMONJS + 'server.listen(PORT, () => process.stdout.write("listening"));')
+
+
+def test_health_server_replaces_a_hung_replica_and_allows_a_stop(site):
+    advice = re.findall(r"^; (.*3100.*\n)", read_example("pm2"), re.MULTILINE)
+    keys = "".join(advice).replace("3100", str(free_port() - 1))
+    # The name is in lowercase, because `begin` replaces PORT.
+    source = f"""{plain_server("pm2")}{HANDLER}
+    const port = process.env["health_port".toUpperCase()];
+    http.createServer((_, response) => response.end()).listen(port, "127.0.0.1").unref();
+    process.on("SIGUSR2", () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0));
+    """
+    master = site.start("pm2", source, keys + "health_every = 1s\nstop_timeout = 3s\n")
+    hung = master.pid_of("site-1")
+    send(hung, signal.SIGUSR2)
+    master.wait_event("DaemonKilled", name="site-1", within=60)
+    with site.connect() as connection:
+        assert post(connection) != hung
+    assert master.stop() == 0
+    assert len(master.find_events("DaemonKilled")) == 1
