@@ -94,9 +94,10 @@ def wait_event(shell, text, count=1):
 def test_pm2_tables(shell, srv):
     follow_node_part(shell)
     table = NODE_PART.partition("pm2 setting")[2].partition("pm2 command")[0]
+    table = table.replace("/etc/", "/srv/")
     settings, job = (re.findall(r"``(\w+ = .*?)``", x) for x in table.split("cron_restart"))
     settings.remove("restart = never")  # it would make two others ineffective
-    (srv / "api/.env.production").write_text("TOKEN=secret\n")
+    (srv / "api.env").write_text("TOKEN=secret\n")
     (srv / "api/src/tmp").mkdir(parents=True)
     with (srv / "api/lowsuper.ini").open("a") as file:
         print(*settings, "[daemon:nightly]", *job, sep="\n", file=file)
@@ -109,6 +110,15 @@ def test_pm2_tables(shell, srv):
         shell.check(Step(command, "..."))
 
 
+def test_replacement_for_pm2_reload_deploys_a_switched_link(shell):
+    follow_node_part(shell)
+    row = re.search(r"^reload .*\n(?: .*\n)*", NODE_PART, re.MULTILINE)[0]
+    commands = re.findall(r"``(lowsuper .*?)``", row)
+    shell.check(Step("ln -sfn releases/v3 current"))
+    shell.check(Step(f"{commands[0]} --quiet && {API} | grep -v v3", "api ..."))
+    shell.check(Step(f"{commands[-1]} --quiet && {API}", "api v3"))
+
+
 def test_smoke_test_for_node(shell, srv):
     follow_node_part(shell)
     for step in parse_guide(PHP_PART):
@@ -117,11 +127,11 @@ def test_smoke_test_for_node(shell, srv):
     lines = re.search(r"For Node, write ``(.*?)`` and\s``(.*?)``", PHP_PART).groups()
     smoke = srv / "api/smoke.ini"
     smoke.write_text(re.sub("command = php .*", "\n".join(lines), smoke.read_text()))
-    shell.check(Step(f"sh deploy.sh v2 && {API}", "api v2"))
+    shell.check(Step(f"sh deploy.sh v1 && {API}", "api v1"))
     shell.check(Step("! sh deploy.sh v3", "...HTTP status 500..."))
     (srv / "api/releases/v3/server.js").write_text("require('missing-module')")
     shell.check(Step("! sh deploy.sh v3", "...missing-module..."))
-    shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v2"))
+    shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v1"))
 
 
 def test_php_site(shell, srv):
@@ -155,3 +165,60 @@ def test_php_site(shell, srv):
     wait_event(shell, "signaled")
     shell.check(Step(release, "shop v2"))
     wait_event(shell, "finished")
+
+
+def test_deployment_beside_another_site(shell):
+    follow_node_part(shell)
+    follow_php_part(shell)
+    # Like the unit, run both sites from copies of their files.
+    for name in FILES:
+        shell.check(
+            Step(f"cd /srv/{name} && lowsuper shutdown -q && cp lowsuper.ini /run/{name}.ini")
+        )
+        shell.check(Step(f"(cd / && lowsuper run /run/{name}.ini -d /run/{name}.log)"))
+        shell.check(Step(f"lowsuper start --all --quiet -n {name}"))
+    shell.check(Step("! sh deploy.sh v1 && readlink current", "... releases/v2"))
+    line = re.search(r"``(export .*?)``", PHP_PART)[1].replace("/etc/lowsuper", "/run")
+    shell.check(Step(f"sed -i '1i {line}' deploy.sh && sh deploy.sh v1 && {SHOP}", "shop v1"))
+    shell.check(Step("lowsuper exec queue -- pwd", "/srv/shop/releases/v1"))
+    shell.check(Step(f"! sh deploy.sh v3 && {SHOP} && {API}", "... shop v1 api v2"))
+
+
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
+def test_reload_fails_with_a_pool_that_cannot_start(shell, srv, is_busy):
+    follow_php_part(shell)
+    (reload,) = re.findall(r"\$ (lowsuper reload php.*)", PHP_PART)
+    file = srv / "shop/fpm.conf"
+    good = file.read_text()
+    pool = good.partition("[shop]")[2].replace("/run/", "/run/missing/")
+    file.write_text(f"{good}[admin]{pool}")
+    if is_busy:
+        shell.check(Step(f"{SHOP}?hold >/dev/null &"))
+        shell.check(Step("test -e /srv/state/request", retry=True))
+        shell.check(Step("(sleep 4; touch /srv/state/continue) &"))
+    shell.check(Step(f"! ({reload})", "curl: ... 502"))
+    shell.check(Step("lowsuper logs php", ".../run/missing/...", retry=True))
+    file.write_text(good)
+    shell.check(Step(f"lowsuper start php --quiet && {SHOP}", "shop v2", retry=True))
+
+
+def test_application_with_several_scripts(shell, srv):
+    follow_php_part(shell)
+    shell.check(Step("cd current/public && mkdir -m 755 admin uploads"))
+    for name in ("login.php", "admin/index.php", "uploads/file.php", ".env"):
+        shell.check(Step(f"""echo '<?php echo "{name}";' >{name} && chmod 644 {name}"""))
+    shell.check(Step(f"{SHOP}login.php", "...404..."))
+    locations = re.search(r"    index index.php;\n(?: .*\n)+", PHP_PART)[0]
+    file = srv / "shop/nginx.conf"
+    file.write_text(file.read_text().partition("location")[0] + locations + "}}\n")
+    shell.check(Step("lowsuper restart nginx --quiet"))
+    pages = {
+        "login.php": "login.php",
+        "admin/": "admin/index.php",
+        "a/post": "shop v2",
+        "": "shop v2",
+    }
+    for path, text in pages.items():
+        shell.check(Step(SHOP + path, text))
+    for path in ("uploads/file.php", "missing.php", "login.php/x.php", ".env"):
+        shell.check(Step(SHOP + path, "...404..."))
