@@ -16,9 +16,12 @@ from lowsuper.process.namespaces import resolve_links
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
+    from typing import TypeVar
 
     from lowsuper.process.plan import UserIdentity
+
+    T = TypeVar("T")
 
 
 class UnusableError(Exception):
@@ -55,6 +58,7 @@ class FileTree:
         self._temporary = temporary
         self._mounts = {"/": File("/", stat.S_IFDIR), "/proc": UNKNOWN}  # by canonical path
         self.reassigned: set[str] = set()  # host paths whose owner and mode are going to change
+        self.second_user: UserIdentity | None = None  # looks up what is denied to this process
 
     def copy(self) -> FileTree:
         """Return a tree whose mounts can change independently."""
@@ -106,6 +110,18 @@ class FileTree:
             OSError: The path leads to no file. `filename` is the component that is missing.
             UnusableError: The user cannot search one of the directories.
         """
+        return self._attempt(lambda: self._find(path, directory, user))
+
+    def _attempt(self, look_up: Callable[[], T]) -> T:
+        try:
+            return look_up()
+        except PermissionError:
+            if self.second_user is None:
+                raise
+        with acting_as(self.second_user):
+            return look_up()
+
+    def _find(self, path: str, directory: str, user: UserIdentity | None) -> File:
         visited: list[str] = []
 
         def visit(each: str) -> str:
@@ -167,7 +183,7 @@ class FileTree:
         if not file.host or file.host in self.reassigned:
             return True
         # The user need not be able to reach the file by its path on the host.
-        with closing_fd(os.open(file.host, os.O_PATH | os.O_CLOEXEC)) as fd:
+        with closing_fd(self._attempt(lambda: os.open(file.host, os.O_PATH | os.O_CLOEXEC))) as fd:
             path = f"/proc/self/fd/{fd}" if os.path.exists("/proc/self/fd") else file.host
             with acting_as(user):
                 return os.access(path, mode, effective_ids=True)

@@ -8,7 +8,9 @@ does not, `chdir` keeps the link, and only the starts of that daemon fail.
 from __future__ import annotations
 
 import os
+from errno import EACCES
 
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, uses_images
 from lowsuper.linux import pathpolicy
@@ -53,13 +55,16 @@ def find_target(link: str, exposed: bytes = b"") -> str:
 
 
 def require_permitted(directory: str) -> None:
-    """Raise KernelError if the directory of a release still has a link that the policy refuses."""
+    """Raise KernelError if the directory of a release may have a link that cannot be resolved."""
     try:
         os.close(pathpolicy.open_path(directory, "modify", os.O_PATH))
     except pathpolicy.PathRefusedError as error:
         raise pathpolicy.wrap("release", directory, error) from None
-    except OSError:
-        pass  # reported as for `chdir`
+    except OSError as error:  # any other error is reported as for `chdir`
+        if error.errno == EACCES and not os.geteuid():
+            # The daemon's user could follow the link, but then at every start.
+            advice = "root must be able to search the directories above the release; see chmod o+x"
+            raise KernelError("release", EACCES, directory, advice) from None
 
 
 def _join(base: str, path: str) -> str:

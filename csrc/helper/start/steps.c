@@ -11,6 +11,7 @@
 #include <poll.h>
 #include <sched.h>
 #include <signal.h>
+#include <sys/fsuid.h>
 #include <sys/prctl.h>
 #include <unistd.h>
 
@@ -79,21 +80,40 @@ static int step_settings(struct task *task, int32_t *arg)
 	return 0;
 }
 
-/*
- * Change directory as root, like uWSGI, because the daemon's user may lack access. In a container,
- * a link to /proc/PID/root must not lead outside.
- */
-static int step_chdir(struct task *task, int32_t *arg)
+/* Returns 0 or an errno. In a container, a link to /proc/PID/root must not lead outside. */
+static int enter_directory(struct task *task)
 {
 	const int is_confined = task->root || task_joins(task, CLONE_NEWNS);
 	const int use = LOWSUPER_PATH_SEARCH | (is_confined ? LOWSUPER_PATH_NO_MAGIC : 0);
-	int fd;
+	const int fd = task_open(task, task->chdir, use, O_PATH, 0);
+	int error;
 
-	(void)arg;
-	if (!task->chdir)
-		return 0;
-	fd = task_open(task, task->chdir, use, O_PATH, 0);
-	return fd < 0 || fchdir(fd) ? -1 : close(fd);
+	if (fd < 0)
+		return errno;
+	error = fchdir(fd) ? errno : 0;
+	close(fd);
+	return error;
+}
+
+/*
+ * Change directory as root, like uWSGI, because the daemon's user may lack access. On NFS with
+ * root_squash, only that user may have it. The second attempt changes only the file system IDs,
+ * because the path policy trusts the links of the effective user. See setfsuid(2).
+ */
+static int step_chdir(struct task *task, int32_t *arg)
+{
+	const struct lowsuper_plan *plan = task->plan;
+	int error = task->chdir ? enter_directory(task) : 0;
+
+	if (error == EACCES && plan->flags & LOWSUPER_HAS_UID && !step_setgroups(task, arg)) {
+		setfsgid(plan->flags & LOWSUPER_HAS_GID ? plan->gid : getegid());
+		setfsuid(plan->uid);
+		error = enter_directory(task);
+		setfsuid(geteuid());
+		setfsgid(getegid());
+	}
+	errno = error;
+	return error ? -1 : 0;
 }
 
 /*
