@@ -11,12 +11,15 @@ import os
 from errno import EACCES
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, uses_images
 from lowsuper.linux import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
@@ -25,11 +28,7 @@ def resolve_releases(spec: MasterSpec, start_directory: str) -> MasterSpec:
     hooks = find_hooks(spec, *HOOK_PHASES[: HOOK_PHASES.index("as-user") + 1])
     moves = (each.action.path for each in hooks if isinstance(each.action, ChangeDirectory))
     base = os.path.join(start_directory, spec.chdir or "", *moves)
-    exposed = b""
-    if uses_images(spec):
-        from lowsuper.process.exposure import pack
-
-        exposed = pack(spec)
+    exposed = _find_exposed(spec)
     targets: dict[str, str] = {}  # a link is read once, so that all its daemons get one release
 
     def resolve(daemon: DaemonSpec) -> DaemonSpec:
@@ -42,6 +41,41 @@ def resolve_releases(spec: MasterSpec, start_directory: str) -> MasterSpec:
         return daemon.replace(release=link, chdir=targets[link], envfile=files)
 
     return spec.replace(daemons=tuple(map(resolve, spec.daemons)))
+
+
+def find_late_pin(
+    spec: MasterSpec, daemon: DaemonSpec
+) -> Callable[[DaemonSpec], DaemonSpec] | None:
+    """Resolve a daemon's link if its mount was missing when the configuration was read.
+
+    The result pins each daemon that has waited for the same link, and returns others unchanged.
+    """
+    link = daemon.chdir
+    if link is None or not _depends_on_mount(daemon):
+        return None
+    target = find_target(link, _find_exposed(spec))
+    if target == link or not os.path.isdir(target):
+        return None
+
+    def pin(each: DaemonSpec) -> DaemonSpec:
+        if not (each.release and each.chdir == link and _depends_on_mount(each)):
+            return each
+        files = tuple(_move_envfile(file, "/", link, target) for file in each.envfile)
+        return each.replace(chdir=target, envfile=files)
+
+    return pin
+
+
+def _depends_on_mount(daemon: DaemonSpec) -> bool:
+    return any(each.startswith(MOUNT) for each in daemon.devices)
+
+
+def _find_exposed(spec: MasterSpec) -> bytes:
+    if not uses_images(spec):
+        return b""
+    from lowsuper.process.exposure import pack
+
+    return pack(spec)
 
 
 def find_target(link: str, exposed: bytes = b"") -> str:
