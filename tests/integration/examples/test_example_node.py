@@ -11,7 +11,6 @@ import threading
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.guides import IsolatedShell, Step
 from tests.support.masters import DEADLINE, ROOT, find_program, send, wait_file, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -130,9 +129,10 @@ def read_snippet():
 )
 def test_rolling_restart_loses_no_request(site, example, source):
     master = site.start(example, source + read_snippet() * (example == "node"), replicas=2)
-    with keep_alive_load(site) as pids, IsolatedShell(site.directory) as shell:
+    with keep_alive_load(site) as pids:
         old = {master.pid_of("site-1"), master.pid_of("site-2")}
-        shell.check(Step(f"lowsuper restart -q --rolling site -n {socket_of(site.masters)}"))
+        result = site.masters.run("restart", "--quiet", "--rolling", "site")
+        assert result.returncode == 0, result.stderr
         wait_until(lambda: pids - old, "no response from a new replica")
     assert master.stop() == 0
     assert not master.has_event("DaemonKilled")
