@@ -115,3 +115,17 @@ def test_failure_among_few_responses_is_judged_without_waiting_for_more():
     site = ScriptedSite(chain([ERROR], repeat(REFUSED)))
     assert site.deploy(GOOD, 40) == {None}
     assert site.logged(HealthCheckFailed)
+
+
+class SiteWithLateProbes(Site):
+    """Before each response, a probe of the replica's previous process times out."""
+
+    def _respond(self, name):
+        self.post(name, HealthCheckResult(self.state(name).run - 1, "timed out", cause=TIMED_OUT))
+        return super()._respond(name)
+
+
+def test_late_timeouts_of_the_replaced_process_do_not_count_against_a_good_release():
+    site = SiteWithLateProbes(20)
+    assert site.deploy(GOOD, 20) == {GOOD}
+    assert not site.supervisor.master.deployment.in_progress

@@ -19,6 +19,17 @@ def play(*steps):
     return operator
 
 
+def fail_next_spawn(monkeypatch, error):
+    spawn = Master.spawn
+
+    def fail(*_):
+        monkeypatch.setattr(Master, "spawn", spawn)
+        raise error
+
+    monkeypatch.setattr(Master, "spawn", fail)
+    monkeypatch.setattr(Master, "on_action_failed", Mock())
+
+
 @pytest.mark.parametrize(
     ("keys", "step", "is_loaded"),
     [
@@ -94,3 +105,47 @@ def test_on_demand_starts_are_limited_unless_they_accept_connections(progressed,
         operator.master.ask(events.StartTriggered(("web",), progressed))
         operator.play("wait (0s)")
     assert bool(operator.master.logged(ActionThrottled)) == is_throttled
+
+
+@pytest.mark.parametrize(
+    ("code", "log"),
+    [
+        (errno.EAGAIN, "start web"),
+        (errno.ENOMEM, "start web"),
+        (errno.EMFILE, "start web"),
+        (errno.ENOENT, "failed web, exit 1"),
+    ],
+)
+def test_control_daemon_outlasts_a_shortage_but_not_a_missing_program(monkeypatch, code, log):
+    operator = play("boot web: control=true")
+    fail_next_spawn(monkeypatch, OSError(code, "cannot start"))
+    assert operator.play("restart web") == f"stop web, 1s unstartable web, {log}"
+
+
+def test_start_that_fails_without_an_errno_is_logged_with_its_cause(monkeypatch):
+    operator = play("boot web")
+    fail_next_spawn(monkeypatch, OSError("AF_UNIX path too long"))
+    operator.play("restart web")
+    (failure,) = operator.master.logged(StartFailed)
+    assert "AF_UNIX path too long" in failure.advice
+
+
+def test_health_check_that_ends_during_a_stop_does_not_disturb_it():
+    operator = play("boot web: health=exec:check health_fails=1 --stop=5", "restart web (1s)")
+    master = operator.master
+    master.post("web", events.HealthCheckResult(master.state("web").run, "refused"))
+    assert operator.play("wait") == "4s start web"
+
+
+def test_old_release_on_a_slow_disk_is_examined_only_when_a_changed_file_has_settled(monkeypatch):
+    monkeypatch.setattr(Master, "is_missing", Mock(return_value=False))
+    operator = play(
+        "boot web: release=/v1 touch=/stamp; api: replicas=2",
+        "apply web: release=/v2 --crash=0.5",
+        "rolling-restart api",
+        "touch /stamp (0s)",
+        "touch /stamp (0s)",
+    )
+    Master.is_missing.assert_not_called()
+    assert operator.play("wait") == "1s stop web, 2s start web"
+    Master.is_missing.assert_called_once_with("/v1")
