@@ -543,6 +543,11 @@ def suspended(services): services.stop("job")
 def test_start(services, suspended): services.start("job")
 def test_last(services): assert services.status()["job"].state == "stopped"
 """,
+    "stopped job": """
+def test_quiet(services): pass
+def test_stop(services): services.stop("job")
+def test_next(services): assert services.status()["job"].state == "scheduled"
+""",
     "closed client": """
 def test_close(services):
     with services: pass
@@ -614,3 +619,83 @@ def test_next_test_has_daemons_after_a_failed_reboot(project, isolate):
     files = {"services.ini": LOCKING, "test_a.py": FAILED_REBOOTS}
     output = project(files, "-Werror", f"-olowsuper_isolate={isolate}")
     assert "3 passed, 2 warnings" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolate", ["false", "true"])
+def test_passing_test_makes_the_master_fork_nothing(project, isolate):
+    test = """
+import pytest
+from pathlib import Path
+faults = []  # of the children that the master has reaped
+
+@pytest.mark.parametrize("number", range(40))
+def test_print(services, number):
+    services.send_input("cat", f"{number}\\n")
+    faults.append(Path(f"/proc/{services.pid}/stat").read_text().rpartition(")")[2].split()[8])
+
+def test_count(): assert len(set(faults)) < 8
+"""
+    services = SERVICES + "[daemon:cat]\ncommand = cat\nstdin = pipe\n"
+    project({"services.ini": services, "test_a.py": test}, f"-olowsuper_isolate={isolate}")
+
+
+LARGE = {
+    "services.ini": f"[daemon:app]\ncommand = {sys.executable} -S app.py\nready = log:^1\n",
+    "app.py": "import time\ndata = b'x' * 10**8\nprint(1, flush=True)\ntime.sleep(1000)",
+}
+
+
+@pytest.mark.slow
+def test_slow_death_is_blamed_on_the_test_that_caused_it(project):
+    test = """
+import os, pytest
+
+@pytest.mark.parametrize("role", ["guilty", "innocent"])
+@pytest.mark.parametrize("number", [9, 15] * 3)
+def test(services, number, role):
+    if role == "guilty":
+        os.kill(services.status()["app"].pid, number)
+    else:
+        services.restart("app")
+"""
+    output = project({**LARGE, "test_a.py": test}, "--lowsuper-on-crash=fail", code=1)
+    assert "6 failed, 6 passed in" in output
+    assert "innocent" not in output
+
+
+@pytest.mark.slow
+def test_isolation_notices_the_killed_child_of_a_script(project):
+    test = """
+import os, pytest
+from lowsuper.process.signals import list_descendants
+
+@pytest.mark.parametrize("run", range(1, 5))
+def test(services, run):
+    app = services.status()["app"]
+    assert (app.ready, app.run) == (True, run)
+    os.kill(list_descendants(app.pid)[-1], 9)
+"""
+    services = LARGE["services.ini"].replace("app.py", "app.py; exit 1\nrestart = never")
+    project({**LARGE, "services.ini": services, "test_a.py": test}, "-olowsuper_isolate=true")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "log", ["", "log = ring", "log = %(run-dir)/log\nlog_maxsize = 4K\nlog_backups = 5"]
+)
+def test_report_has_exactly_the_lines_of_its_test(project, log):
+    test = """
+import pytest
+
+@pytest.mark.parametrize("number", range(7))
+def test(services, number):
+    if number == 4:
+        services.restart("cat")
+    services.send_input("cat", f"{'x' * 150}\\n" * 10 + f"word-{number}\\n")
+    while services.logs("cat", 1) != [f"word-{number}"]: pass
+    assert number not in (3, 6)
+"""
+    services = f"[daemon:cat]\ncommand = cat\nstdin = pipe\n{log}\n"
+    output = project({"services.ini": services, "test_a.py": test}, code=1)
+    assert [x for x in output.splitlines() if x.startswith("word-")] == ["word-3", "word-6"]
