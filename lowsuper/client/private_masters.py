@@ -23,9 +23,9 @@ def list_options(path: str) -> list[str]:
     with suppress(OSError):
         parents = {os.path.dirname(each) for each in proc.list_unix_listeners()}
         directories = (x for x in parents if x.endswith("/.lowsuper") and statedir.is_private(x))
-        for each in discovery.search(directories):
-            if each.socket and are_nested(canonical_path(each.file), canonical_path(path)):
-                sockets.append(each.socket)
+        masters = [each for each in discovery.search(directories) if each.socket]
+        path = canonical_path(path)
+        sockets = [each.socket for each in masters if are_nested(canonical_path(each.file), path)]
     return [f"--instance {escape_unprintable(quote(x))}" for x in sorted(sockets)[:MAX_LISTED]]
 
 
