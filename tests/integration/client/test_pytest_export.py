@@ -79,6 +79,23 @@ def test_export_precedes_a_plugin_that_was_registered_later(project):
     project({"early.py": early}, plugin=("-p", "lowsuper.pytest_plugin", "-p", "early"))
 
 
+def test_documented_settings_use_each_workers_own_values(project):
+    settings = """\
+import logging, os
+os.environ["DERIVED"] = os.environ["SERVER"] + "/1"
+logging.getLogger("app").addHandler(logging.FileHandler(os.environ["DB"] + ".log", delay=True))
+"""
+    test = """\
+import logging, os
+def test(services):
+    assert os.environ["DERIVED"] == services.environ["SERVER"] + "/1"
+    logging.getLogger("app").error("line")
+    assert os.path.getsize(services.environ["DB"] + ".log")
+    assert os.stat(services.directory).st_mode & 0o7777 == 0o1777
+"""
+    project({"conftest.py": settings, "test_a.py": test}, "-p", "xdist", "-n", "1")
+
+
 def test_collection_starts_nothing(project, tmp_path):
     project({}, "--collect-only")
     assert not (tmp_path / "began").exists()

@@ -161,6 +161,7 @@ def test_django_recipe_in_the_guide_uses_the_private_database(tmp_path, monkeypa
     need(importlib.util.find_spec("pytest_django") is not None, "pytest-django")
     monkeypatch.setenv("DATABASE", str(tmp_path / "development"))
     guide = (ROOT / "docs" / "integration-tests.rst").read_text()
+    guide = guide.partition("\nDjango, and")[2]
     (block,) = re.findall(r"code-block:: ini\n\n((?:    .*\n)+)", guide)
     conftest = re.search(r"code-block:: python\n\n((?:\n*    .*\n)+)", guide)[1]
     (tmp_path / "shop").mkdir()

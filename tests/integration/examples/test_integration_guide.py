@@ -21,6 +21,7 @@ cat <(cd "$LOWSUPER" && exec python -m tests.support.sshd "$HOME") >config
 def test_guide(tmp_path):
     check_requirements()
     find_program("redis-server")
+    find_program("mariadb-install-db")
     with IsolatedShell(tmp_path, {"LOWSUPER": str(ROOT)}) as shell:
         shell.check(Step(SETUP))
         shell.run_guide("integration-tests.rst", timeout=120)
