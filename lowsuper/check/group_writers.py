@@ -53,7 +53,10 @@ def check_group_writers(
                     f"the {'ACL' if access.has_acl else 'mode'} of {request.path} lets this "
                     f"daemon write to it through gid {gid}, and so run commands as root"
                 )
-                advice = f"run {access.remedies[gid]} on it"
+                advice = (
+                    f"run {access.remedies[gid]} on it, and also keep that group from writing to "
+                    "the directories above it"
+                )
                 problem = ConfigProblem(origin, reason, name, advice, is_error)
                 found.setdefault((path, gid, is_error), problem)
     problems = (*spec.notices, *(each for each in found.values() if each.is_error or not is_quiet))
