@@ -11,12 +11,14 @@ if TYPE_CHECKING:
 
 _REDIRECTS = (300, 301, 302, 303, 307, 308)
 _REFUSALS = (400, 403)
+_UNAUTHORIZED = 401  # the usual response to an old token
 _HELP = "see lowsuper help probe_header"
 
 
 def explain_refusal(spec: DaemonSpec, statuses: Mapping[ProbeSpec, int]) -> str:
     """Return advice if the server has refused a probe's latest request, or else ""."""
-    if not (fact := _describe(spec, statuses, _REFUSALS)):
+    refusals = (*_REFUSALS, _UNAUTHORIZED) if spec.probe_header else _REFUSALS
+    if not (fact := _describe(spec, statuses, refusals)):
         return ""
     if spec.probe_header:
         return (

@@ -42,7 +42,7 @@ def test_stopped_server_fails_the_http_check_but_not_the_tcp_check(masters):
     pid, blind = master.pid_of("web"), master.pid_of("blind")
     for each in (pid, blind):
         os.kill(each, signal.SIGSTOP)
-    detail = f"http://127.0.0.1:{first}/: request timed out"
+    detail = f"http://127.0.0.1:{first}/: request timed out (see probe_timeout)"
     master.wait_event("HealthCheckFailed", name="web", pid=pid, count=2, detail=detail)
     assert master.wait_started("web") != pid
     master.wait_event("DaemonReady", name="web")
@@ -185,7 +185,7 @@ def test_http_in_a_jail_and_in_a_private_network(masters):
             break
     os.kill(servers[0], signal.SIGSTOP)
     master.wait_event(
-        "HealthCheckFailed", count=2, detail=re.compile("http://127.0.0.1:.*: request timed out")
+        "HealthCheckFailed", count=2, detail=re.compile("http://127.0.0.1:.*: request timed out.*")
     )
     master.wait_event("DaemonReady", name="web")
     assert master.stop() == 0

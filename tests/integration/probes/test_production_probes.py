@@ -115,7 +115,7 @@ def test_redirect_is_healthy_and_never_explains_a_crash(masters, web, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("status", "key"), [(400, ""), (403, "probe_header = A: b")])
+@pytest.mark.parametrize(("status", "key"), [(400, ""), (401, "probe_header = A: b")])
 def test_refusal_is_explained_only_for_the_run_that_was_probed(masters, web, tmp_path, status, key):
     masters.begin(web(status) + key).wait_started("web")
     advice = wait_until(lambda: find_advice(masters))
