@@ -102,6 +102,20 @@ def test_session_begins_as_after_a_launch(shell, tmp_path, damage):
     assert (tmp_path / "schema").read_text() == "once\n"
 
 
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "command = true\nrestart = never",
+        "command = sleep 1000\nmin_uptime = 1h",
+        "command = sleep 1000 & echo $! >%(run-dir)/pid\npidfile = %(run-dir)/pid",
+    ],
+    ids=["exit", "min_uptime", "smart"],
+)
+def test_session_accepts_what_a_launch_accepts(shell, tmp_path, keys):
+    (tmp_path / "services.ini").write_text(f"{SERVICES}[daemon:other]\n{keys}\n")
+    shell("reuse; lowsuper stop -q other; reuse")
+
+
 def test_failed_start_is_an_error_with_the_output_until_it_is_repaired(shell):
     script = "lowsuper stop -q db; echo no space >broken; reuse && exit 1; rm broken; reuse"
     assert "no space" in shell(script)
