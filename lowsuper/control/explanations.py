@@ -116,12 +116,13 @@ def _explain_state(  # noqa: PLR0911  # one case per state
             return f"running or starting; on exit: {on_exit}"
 
 
-def explain_rollout(name: str, stage: str | None, master: MasterState) -> str | None:
+def explain_rollout(spec: DaemonSpec, stage: str | None, master: MasterState) -> str | None:
     """Explain a daemon's part in an unfinished deployment; return None if it has none."""
+    name = spec.name
     deployment = master.deployment
     old = [alias for owner, alias in deployment.old_instances if owner == name]
     serves = f"; the previous process runs as {', '.join(old)}" if old else ""
-    advice = f"; fix or revert the release, then run lowsuper {find_retry_command(master, name)}"
+    advice = f"; fix or revert the release, then run lowsuper {find_retry_command(master, spec)}"
     if stage == "failed" and old and name in deployment.on_trial:
         advice = "; a retry that succeeds will replace it"
     if any(each.name == name and each.is_outage for each in deployment.inquiries):

@@ -148,4 +148,17 @@ def test_why_shows_the_output_of_a_retry_after_the_error(masters, shell):
     script.write_text("mkdir once && echo typo && exit 1; seq 40; echo no database; sleep 1000")
     assert shell.pipe("restart", "--rolling", "web").returncode == 1
     wait_until(lambda: "no database" in shell.pipe("why", "web-1").stdout)
-    assert "typo" in shell.pipe("why", "web-1").stdout
+    report = json.loads(shell.pipe("why", "--json", "web-1").stdout)
+    assert any("typo" in each for each in report["lines"])
+    assert "restart --rolling web," in report["deployment"]
+
+
+@pytest.mark.slow
+def test_long_farewell_of_a_reverted_release_does_not_bury_its_error(masters, shell):
+    text = "[lowsuper]\nedition = 2\n[daemon:web]\nready = log:listening\nmin_uptime = 0\n"
+    masters.start(f"{text}command = echo listening; exec sleep 1000\n")
+    command = "trap 'seq 60; exit' TERM; echo no database; sleep 1000 & wait"
+    masters.write(f"{text}command = {command}\nstart_timeout = 2s\n")
+    assert shell.pipe("apply").returncode == 1
+    lines = json.loads(shell.pipe("why", "--json", "web").stdout)["lines"]
+    assert {"no database", "60"} <= set(lines)
