@@ -19,6 +19,7 @@ edition = 2
 kill-domain = shim
 [daemon:step]
 type = oneshot
+restart = never
 command = {step}
 """
 PROXY = "[daemon:proxy]\ncommand = sleep 1000\nmin_uptime = 10ms\n"
