@@ -72,6 +72,7 @@ def test_directory_is_entered_as_the_user(masters, home, keys):
         "chdir = home/foreign",
         pytest.param("chdir = home/closed", marks=pytest.mark.slow),
         pytest.param("chdir = home/missing", marks=pytest.mark.slow),
+        pytest.param("chdir = home\npre_start = +true", marks=pytest.mark.slow),
         pytest.param("release = home/own", marks=pytest.mark.slow),  # it cannot be pinned
     ],
 )
