@@ -13,6 +13,7 @@ from errno import EACCES
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.hook import ChangeDirectory
+from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, uses_images
 from lowsuper.linux import pathpolicy
 
@@ -51,14 +52,14 @@ def find_late_pin(
     The result pins each daemon that has waited for the same link, and returns others unchanged.
     """
     link = daemon.chdir
-    if link is None or not _depends_on_mount(daemon):
+    if link is None or not _depends_on_mount(spec, daemon):
         return None
     target = find_target(link, _find_exposed(spec))
     if target == link or not os.path.isdir(target):
         return None
 
     def pin(each: DaemonSpec) -> DaemonSpec:
-        if not (each.release and each.chdir == link and _depends_on_mount(each)):
+        if not (each.release and each.chdir == link and _depends_on_mount(spec, each)):
             return each
         files = tuple(_move_envfile(file, "/", link, target) for file in each.envfile)
         return each.replace(chdir=target, envfile=files)
@@ -66,8 +67,16 @@ def find_late_pin(
     return pin
 
 
-def _depends_on_mount(daemon: DaemonSpec) -> bool:
-    return any(each.startswith(MOUNT) for each in daemon.devices)
+def _depends_on_mount(spec: MasterSpec, daemon: DaemonSpec) -> bool:
+    """Return whether a daemon has a `mount:` dependency, or requires a daemon that does."""
+    index = index_of(spec)
+    daemons = [daemon]
+    seen = {daemon.name}
+    for each in daemons:
+        required = {*index.expand(each.requires)} - seen
+        seen |= required
+        daemons += index.select(required)
+    return any(device.startswith(MOUNT) for each in daemons for device in each.devices)
 
 
 def _find_exposed(spec: MasterSpec) -> bytes:

@@ -24,6 +24,7 @@ envfile = env
 min_uptime = 0.3s
 """
 MOUNT = "requires = mount:{T}/nas\n"
+INDIRECT = f"requires = migrate\n[daemon:migrate]\ntype = oneshot\ncommand = true\n{MOUNT}"
 
 
 def switch(masters, name, script="exec sleep 1000"):
@@ -64,8 +65,9 @@ def assert_release(client, name):
         assert f"V={name}".encode() in read_environ(pid).split(b"\0")
 
 
-def test_crash_keeps_the_release_of_the_first_start(own_mounts, masters):
-    with mount_late(masters, MOUNT) as client:
+@pytest.mark.parametrize("keys", [MOUNT, pytest.param(INDIRECT, marks=pytest.mark.slow)])
+def test_crash_keeps_the_release_of_the_first_start(own_mounts, masters, keys):
+    with mount_late(masters, keys) as client:
         switch(masters, "v2")
         crash(client)
         assert_release(client, "v1")
