@@ -93,6 +93,7 @@ class MasterContext(ProcessRuntime):
         self._on_status = on_status
         self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
         self.shares_in_use: dict[str, list[Share]] = {}  # by the name of an active daemon
+        self.detached_shares: dict[str, tuple[Ns, str]] = {}  # since when a start waits for which
         self.report = EventReporter(log)
         super().__init__(
             log,

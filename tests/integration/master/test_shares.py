@@ -145,9 +145,11 @@ def test_master_shuts_down_during_an_outage(masters, share):
 
 @slow
 def test_new_mount_replaces_a_hung_one(masters, share):
-    master = masters.start(configuration(app=CHDIR, **WATCH_KEYS))
+    master = masters.start(configuration(app=START_KEYS["log"], **WATCH_KEYS))
     crash_in_outage(masters, share, "app")
     share.detach()
+    wait_stuck(masters, share, {"app"})
+    assert not list(share.mount_point.iterdir())
     wait_until(lambda: all(count_starts(master, x) == 2 for x in WATCH_KEYS))  # the file is gone
     with closing(FileServer(share.export, share.mount_point)):
         wait_until(lambda: all(count_starts(master, x) == 3 for x in WATCH_KEYS))
@@ -257,6 +259,33 @@ def test_alert_does_not_wait_for_the_log_of_another_daemon(masters, share):
     share.is_hung = True
     os.kill(master.pid_of("web"), signal.SIGKILL)
     master.wait_output("alerted$")
+
+
+@slow
+def test_restart_does_without_a_detached_share(masters, share):
+    masters.start(configuration(app=START_KEYS["envfile"]))
+    crash_in_outage(masters, share, "app")
+    share.detach()
+    wait_stuck(masters, share, {"app"})
+    succeed(masters, "restart", "app")
+    succeed(masters, "is-healthy")
+
+
+@slow
+def test_local_daemon_restarts_while_the_directory_of_the_master_hangs(masters, share):
+    master = masters.start(configuration(web="chdir = /"), "--chdir", str(share.mount_point))
+    share.is_hung = True
+    time.sleep(0.2)
+    os.kill(master.pid_of("web"), signal.SIGKILL)
+    master.wait_started("web")
+
+
+@slow
+def test_release_is_not_read_for_a_command_that_does_not_wait(masters, share):
+    keys = "release = nas/current\nrequires = mount:{T}/nas\npre_start = +/bin/true"
+    masters.start(configuration(app=keys, web=""))
+    crash_in_outage(masters, share, "app")
+    succeed(masters, "restart", "web")
 
 
 @slow
