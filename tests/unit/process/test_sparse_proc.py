@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
-from lowsuper.client import isolation
+from lowsuper.client import activity
 from lowsuper.linux import proc
 from lowsuper.process import entry_point
 
@@ -32,4 +32,6 @@ def test_nothing_is_concluded_from_missing_signal_masks(monkeypatch):
     monkeypatch.setattr(proc, "status", lambda _: {"State": "S (sleeping)"})
     assert not entry_point.would_interrupt(os.getpid(), signal.SIGTERM)
     assert not entry_point.is_handling_program(os.getpid(), signal.SIGTERM)
-    assert not isolation._is_dying(os.getpid())
+    files = {"stat": b"1 (web) R 0 1 1 0 0 0 0", "status": b"State:\tR (running)\n"}
+    monkeypatch.setattr(activity, "_read", lambda _, name: files[name])
+    assert activity.read_activity(os.getpid()) == "busy"
