@@ -663,3 +663,18 @@ def test_exported_values_lead_to_the_machine(project, options):
             assert path.startswith("/var/tmp/"), "the directory must survive a reboot"
         """
     project.run(tests, *options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("log", ["", "log = %dcat.log"], ids=["default", "in the copy"])
+def test_report_has_exactly_the_lines_of_its_test(project, log):
+    project.write("services.ini", f"[daemon:cat]\ncommand = cat\nstdin = pipe\n{log}\n")
+    tests = """
+        @pytest.mark.parametrize("number", range(4))
+        def test(services, number):
+            services.send_input("cat", f"word-{number}\\n")
+            while services.logs("cat", 1) != [f"word-{number}"]: pass
+            assert number < 3
+        """
+    lines = project.run(tests, status=1).splitlines()
+    assert [each for each in lines if each.startswith("word-")] == ["word-3"]
