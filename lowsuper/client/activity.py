@@ -8,9 +8,16 @@ from os import open as open_fd
 from signal import SIGKILL, SIGSTOP
 from typing import Literal
 
+from lowsuper.process.signals import list_descendants
+
 Activity = Literal["idle", "busy", "stopped", "dying", "exited"]
 
 _PF_DYING = 0x4 | 0x400  # PF_EXITING and PF_SIGNALED in linux/sched.h
+
+
+def scan_processes(root: int) -> dict[int, Activity]:
+    """Return the activity of each descendant of a process, or of none if `root` is 0."""
+    return {pid: read_activity(pid) for pid in list_descendants(root)} if root else {}
 
 
 def read_activity(pid: int) -> Activity:

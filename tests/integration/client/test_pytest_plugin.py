@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.support.masters import DEADLINE, ROOT, is_alive, need
+from tests.support.masters import DEADLINE, ROOT, is_alive, need, needs_root
 
 SERVICES = """
 [daemon:web]
@@ -647,19 +647,27 @@ LARGE = {
 
 
 @pytest.mark.slow
-def test_slow_death_is_blamed_on_the_test_that_caused_it(project):
+@pytest.mark.parametrize("jail", ["", pytest.param("unshare = pid", marks=needs_root)])
+def test_slow_death_is_blamed_on_the_test_that_caused_it(project, jail):
     test = """
 import os, pytest
+from lowsuper.process.signals import list_descendants
+from lowsuper.session.front import read_name
 
 @pytest.mark.parametrize("role", ["guilty", "innocent"])
 @pytest.mark.parametrize("number", [9, 15] * 3)
 def test(services, number, role):
     if role == "guilty":
-        os.kill(services.status()["app"].pid, number)
+        os.kill(next(x for x in list_descendants(services.pid) if read_name(x) == "large"), number)
     else:
         services.restart("app")
 """
-    output = project({**LARGE, "test_a.py": test}, "--lowsuper-on-crash=fail", code=1)
+    files = {
+        "services.ini": f"{LARGE['services.ini']}[lowsuper]\n{jail}\n",
+        "app.py": f"open('/proc/self/comm', 'w').write('large')\n{LARGE['app.py']}",
+        "test_a.py": test,
+    }
+    output = project(files, "--lowsuper-on-crash=fail", code=1)
     assert "6 failed, 6 passed in" in output
     assert "innocent" not in output
 
