@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from signal import SIGABRT, SIGKILL, SIGSTOP
+from unittest import mock
 
 import pytest
 
@@ -51,6 +52,20 @@ def test_master_reads_a_file_only_if_it_is_remote_and_has_changed(master, is_loc
     master.log.write_text("a\nb\nc\n")
     assert master.mark() == ("bc", 0 if is_local else 1)
     assert master.mark() == ("bc", 0)
+
+
+def test_mocks_of_a_wider_fixture_are_not_called(master):
+    master.log.write_text("a\nb\nc")
+    with mock.patch.multiple("os", **dict.fromkeys(("stat", "fstat", "open", "pread", "close"))):
+        result = master.mark()
+    assert result == ("bc", 0)
+
+
+@pytest.mark.parametrize(("size", "requests"), [(100_000, 0), (2_000_000, 1)])
+def test_long_line_is_not_cut(master, size, requests):
+    master.log.write_text(f"a\n{'b' * size}\nc\n")
+    text, count = master.mark()
+    assert (len(text), count) == (size + 1, requests)
 
 
 def test_master_reads_across_a_rotation(master):
