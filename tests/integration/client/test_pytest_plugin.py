@@ -640,6 +640,22 @@ def test_count(): assert len(set(faults)) < 8
     project({"services.ini": services, "test_a.py": test}, f"-olowsuper_isolate={isolate}")
 
 
+@pytest.mark.slow
+def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project):
+    test = """
+import os, pytest
+
+@pytest.mark.parametrize("run", range(1, 4))
+def test(services, run):
+    app = services.status()["app"]
+    assert (app.ready, app.run) == (True, run)
+    os.kill(app.pid, 15)
+"""
+    script = "trap 'sleep 0.3; exit' TERM; sleep 1000 & echo up; wait"
+    services = "[daemon:app]\ncommand = exec sh app\nready = log:up\n"
+    project({"services.ini": services, "app": script, "test_a.py": test}, "-olowsuper_isolate=true")
+
+
 LARGE = {
     "services.ini": f"[daemon:app]\ncommand = {sys.executable} -S app.py\nready = log:^1\n",
     "app.py": "import time\ndata = b'x' * 10**8\nprint(1, flush=True)\ntime.sleep(1000)",
