@@ -272,6 +272,27 @@ def test_restart_does_without_a_detached_share(masters, share):
 
 
 @slow
+def test_start_follows_a_link_that_has_left_a_detached_share(masters, share):
+    link = masters.directory / "data"
+    link.symlink_to(share.mount_point)
+    master = masters.start(configuration(app="chdir = data"))
+    crash_in_outage(masters, share, "app")
+    share.detach()
+    wait_stuck(masters, share, {"app"})
+    link.unlink()
+    link.symlink_to(share.export)
+    master.wait_started("app")
+
+
+@slow
+def test_pre_start_gets_to_mount_a_detached_share_again(masters, share):
+    master = masters.start(configuration(app=f"{START_KEYS['log']}\npre_start = true"))
+    crash_in_outage(masters, share, "app")
+    share.detach()
+    master.wait_started("app")
+
+
+@slow
 def test_local_daemon_restarts_while_the_directory_of_the_master_hangs(masters, share):
     master = masters.start(configuration(web="chdir = /"), "--chdir", str(share.mount_point))
     share.is_hung = True
