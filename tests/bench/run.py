@@ -23,6 +23,7 @@ import traceback
 from pathlib import Path
 from types import ModuleType
 
+from lowsuper import __version__
 from tests.bench import harness, report
 from tests.bench.workload import Table
 
@@ -127,7 +128,7 @@ def main() -> int:
     failed = []
     for name in options.workloads:
         started_at = time.monotonic()
-        conditions = f"Workload ``{name}``, {describe_conditions()}."
+        conditions = f"Workload ``{name}`` of lowsuper {__version__}, {describe_conditions()}."
         if options.quick:
             conditions += " This was only a smoke test."
         elif not wait_until_idle():
