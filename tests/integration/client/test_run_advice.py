@@ -46,7 +46,7 @@ def test_launch_says_why_it_has_no_control_socket(monkeypatch):
         os.chmod(parent, 0o777)
         monkeypatch.setenv("TMPDIR", parent)
         launch = lowsuper.launch({"a": {"command": "sleep 1000", "log": "stdout"}})
-        with pytest.raises(lowsuper.ClientError, match="writable by") as caught, launch:
+        with pytest.raises(lowsuper.NoMasterError, match="writable by") as caught, launch:
             pass
     assert "user namespace" not in caught.value.message
 
