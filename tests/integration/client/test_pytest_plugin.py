@@ -651,7 +651,7 @@ def test(services, run):
     assert (app.ready, app.run) == (True, run)
     os.kill(app.pid, 15)
 """
-    script = "trap 'sleep 0.3; exit' TERM; sleep 1000 & echo up; wait"
+    script = "trap 'sleep 0.1; exit' TERM; sleep 1000 & echo up; wait"
     services = "[daemon:app]\ncommand = exec sh app\nready = log:up\n"
     project({"services.ini": services, "app": script, "test_a.py": test}, "-olowsuper_isolate=true")
 
