@@ -16,7 +16,6 @@ from lowsuper.core.daemon import (
     Stopping,
     Up,
 )
-from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import Exited, KillDomainEmpty, ProcessFound, ProcessNotFound
 from lowsuper.core.master import RUNNING
 from lowsuper.core.master.states import STARTED
@@ -102,12 +101,6 @@ def _is_unfinished(spec: DaemonSpec, state: State) -> bool:
             return not locked  # another master may hold the pidfile lock indefinitely
         case _:
             return False
-
-
-def needs_probe(spec: DaemonSpec, state: State) -> bool:
-    """Return whether a readiness probe was running for a daemon. A oneshot has none."""
-    is_waiting = isinstance(state, Up) and not state.ready
-    return is_waiting and spec.ready is not None and spec.kind != ONESHOT
 
 
 def catch_up(

@@ -7,7 +7,7 @@ main pid may change, as in an in-place upgrade, so the daemon counts as exited o
 identifies no successor.
 
 This module passes each event to the one for its state: `smart_checking`, `smart_awaiting` or
-`smart_up`. `smart_release` leaves a daemon running.
+`smart_up`. `smart_release` leaves a daemon running, and `smart_stale` delays its readiness.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from lowsuper.core.daemon.states import (
     Down,
     Finished,
     Starting,
-    Stopping,
     Up,
 )
 from lowsuper.core.events import (
@@ -32,7 +31,6 @@ from lowsuper.core.events import (
     Exited,
     FindRunning,
     Reload,
-    Restart,
     Start,
     Stop,
     StopIfRunning,
@@ -45,8 +43,6 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.model import DaemonSpec
-
-_STOPS = (Terminate, Restart, Stop, Reload)
 
 
 def step(
@@ -66,25 +62,12 @@ def step(
             return step_checking_to_stop(spec, state, event, now)
         case CheckingPidfile():
             return step_checking(spec, state, event, now)
-        case AwaitingPidfile() if state.stale_pid and isinstance(event, _STOPS):
-            return _stop_despite_stale_pidfile(spec, state, event, now)
         case AwaitingPidfile():
             return step_awaiting(spec, state, event, now)
         case Up():
             return step_up(spec, state, event, now)
         case _:
             assert_never(state)
-
-
-def _stop_despite_stale_pidfile(
-    spec: DaemonSpec, state: AwaitingPidfile, event: DaemonEvent, now: Ns
-) -> Result:
-    """Accept the pidfile after all: the daemon may be serving, and need its `stop_command`."""
-    up = Up(state.run, state.started_at, state.spawns, state.stale_pid, ready=False)
-    new_state, actions = step_up(spec, up.replace(first_attempt=state.first_attempt), event, now)
-    if isinstance(new_state, Stopping):  # if that process is gone, no further exit is reported
-        new_state = new_state.replace(main_exited=state.exited)
-    return new_state, (FindRunning(state.run), *actions)  # watches it, before any signal
 
 
 def step_shared(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result | None:

@@ -12,6 +12,7 @@ from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.daemon import running
 from lowsuper.core.daemon.smart_checking import adopt, next_check, start_deadline, stop_leftovers
 from lowsuper.core.daemon.smart_release import is_due_to_reload, release, restart_notified
+from lowsuper.core.daemon.smart_stale import STALE_DETAIL, stale_deadline
 from lowsuper.core.daemon.states import CRASHED, UNREADY, AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import (
     apply_decision,
@@ -70,22 +71,6 @@ SUCCESSOR_TIMEOUT = SECOND
 
 After a failed in-place upgrade, the old process restores its pid.
 """
-
-STALE_TIMEOUT = 10 * SECOND
-"""How long a launch has to rewrite a pidfile that already contains the right pid.
-
-Pids repeat after a reboot and in a restarted container, so such a file proves no readiness. The
-time is limited, because programs such as gunicorn keep a file that has their own pid.
-"""
-
-
-def stale_deadline(spec: DaemonSpec, state: AwaitingPidfile) -> Ns:
-    """Return until when a pidfile from before the launch does not count, or 0."""
-    has_probe = spec.ready is not None and spec.ready.kind != "pidfile"
-    # With `ns_pid`, the file is not even read until `freq` has passed; see `pidfile.manager`.
-    if has_probe or spec.daemonize or spec.ns_pid or state.main_lost or state.empty:
-        return 0
-    return state.since + min(STALE_TIMEOUT, spec.start_timeout or STALE_TIMEOUT)
 
 
 def on_exec_ok(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
@@ -154,12 +139,6 @@ def _on_not_found(
     state = state.replace(detail=event.detail)
     if event.launcher_status is not None and not state.main_lost:  # the later exit counts
         state = state.replace(status=event.launcher_status)
-    if event.stale_pid or state.stale_pid:
-        usual = next_check(spec, state.since, state.since + spec.freq)
-        deadline = max(now, stale_deadline(spec, state) if event.stale_pid else usual)
-        state = state.replace(stale_pid=event.stale_pid, deadline=deadline, expired=False)
-        recheck = () if event.stale_pid else (FindRunning(state.run),)  # now by the usual rules
-        return state, (SetTimer(state.run, deadline), *recheck)
     if _has_launch_failed(spec, state, event, now):
         return _fail_run(spec, state, now)
     return _on_invalid_pidfile(spec, state, now, lookup_ok=True)
@@ -221,6 +200,9 @@ def _on_valid_pidfile(
     else:
         process = event.pid, event.uid, event.gid, event.domain_type
         log = (Log(DaemonStarted(spec.name, *process, max(0, now - state.since))),)
+    if event.is_stale and now < (deadline := stale_deadline(spec, state)):
+        up = up.replace(ready=False, first_attempt=state.first_attempt, detail=STALE_DETAIL)
+        return up.replace(stale_until=deadline), (SetTimer(state.run, deadline), *log)
     up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=was_ready, now=now)
     return up, (CancelTimer(), *log, *actions)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.daemon import running
 from lowsuper.core.daemon.smart_release import release, release_for_reload
+from lowsuper.core.daemon.smart_stale import step_stale
 from lowsuper.core.daemon.states import (
     PIDFILE_MISMATCH,
     PIDFILE_OK,
@@ -56,7 +57,8 @@ def step_up(  # noqa: C901
     spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns
 ) -> Result:
     """Handle an event for a running smart daemon."""
-    result = running.step(spec, state, event, now)
+    result = step_stale(spec, state, event, now) if state.stale_until else None
+    result = result or running.step(spec, state, event, now)
     if result is not None:
         return result
     match event:
@@ -68,7 +70,8 @@ def step_up(  # noqa: C901
             since = min(event.started_at, now)
             # The reload signal of `notifypid` was meant for the predecessor.
             moved = new_state.replace(pid=event.pid, since=since, notified_until=0, notified_with=0)
-            return moved, (*actions, Log(pid_changed))
+            recheck = (FindRunning(state.run),) if state.stale_until else ()
+            return moved, (*actions, Log(pid_changed), *recheck)
         case ProcessFound():
             return _clear_mismatch(state)
         case PidfileChanged():
@@ -95,7 +98,7 @@ def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result
     waiting = AwaitingPidfile(
         state.run,
         now,
-        now + spec.freq,
+        max(now + spec.freq, state.stale_until),  # a stale pid may have been that of a script
         state.since,
         state.spawns,
         state.pid,

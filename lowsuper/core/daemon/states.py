@@ -181,7 +181,6 @@ class AwaitingPidfile(Record):
     was_ready: bool = False  # with `main_lost`: a successor need not repeat a readiness message
     notified_until: Ns = 0  # as in Down
     notified_with: int = 0
-    stale_pid: int = 0  # as in ProcessNotFound
 
 
 class Up(Record):
@@ -215,6 +214,7 @@ class Up(Record):
     probes: int = 0  # how many of them have a result
     failed_probes: int = 0
     is_rate_limited: bool = False  # HTTP status 429 has cut a check of its trial short
+    stale_until: Ns = 0  # not 0: it is not ready for lack of a new pidfile; see `smart_stale`
 
 
 class Stopping(Record):

@@ -58,3 +58,17 @@ def test_stop_runs_the_stop_command_and_starts_no_dependent(masters, begin):
     wait_text(masters.directory / "asked", "5000")
     master.wait_event("DaemonStopped", name="db")
     assert not master.has_event("DaemonStarted", name="worker")
+
+
+def test_reload_reaches_the_daemon_and_starts_no_dependent(masters, begin):
+    begin("reload_command = echo $MAINPID >reloaded")
+    masters.run("reload", "db")
+    wait_text(masters.directory / "reloaded", "5000")
+    with Client(socket_of(masters)) as client:
+        assert [client.daemon(x)["state"] for x in ("db", "worker")] == ["starting", "waiting"]
+
+
+def test_exit_is_that_of_the_daemon_and_not_a_failed_launch(masters, begin):
+    master = begin("restart = never")
+    masters.run("signal", "KILL", "db")
+    master.wait_event("DaemonDied", within=5, name="db")

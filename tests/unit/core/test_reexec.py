@@ -17,6 +17,7 @@ from lowsuper.core.daemon import (
     Stopping,
     Up,
 )
+from lowsuper.core.daemon.running import needs_probe
 from lowsuper.core.events import (
     Exited,
     KillDomainEmpty,
@@ -25,7 +26,7 @@ from lowsuper.core.events import (
     ProcessNotFound,
 )
 from lowsuper.core.master import RELOADING, RUNNING, MasterState
-from lowsuper.core.reexec import busy_reason, catch_up, needs_probe, watchdog_risk
+from lowsuper.core.reexec import busy_reason, catch_up, watchdog_risk
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec, Secret
 

@@ -7,13 +7,19 @@ import pytest
 from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Stopping, step
-from lowsuper.core.daemon.smart_awaiting import stale_deadline
+from lowsuper.core.daemon.running import needs_probe
 from tests.support.daemon_steps import BORN, LAUNCHING, NOW, PID, RUN, smart
 
 MAIN = PID + 1
+LIMIT = BORN + 10 * SECOND
 MISSING = events.ProcessNotFound(RUN, "no pidfile", has_processes=True, should_log=False)
-STALE = MISSING.replace(stale_pid=MAIN)
-WAITING = LAUNCHING.replace(stale_pid=MAIN)
+REWRITTEN = events.ProcessFound(RUN, MAIN, 0, 0, "cgroup", BORN, "in its cgroup")
+STALE = REWRITTEN.replace(is_stale=True)
+
+
+def begin(key=""):
+    spec = smart(key)
+    return spec, step(spec, LAUNCHING, STALE, NOW)[0]
 
 
 @pytest.mark.parametrize(
@@ -27,11 +33,14 @@ WAITING = LAUNCHING.replace(stale_pid=MAIN)
     ],
 )
 def test_file_is_checked_again_after_at_most_ten_seconds(key, seconds):
+    spec = smart(key)
     deadline = BORN + seconds * SECOND
-    state, actions = step(smart(key), LAUNCHING.replace(expired=True), STALE, NOW)
-    assert actions == (events.SetTimer(RUN, deadline),)
-    _, actions = step(smart(key), state, events.TimerExpired(RUN), deadline)
-    assert actions == (events.FindRunning(RUN),)
+    state, actions = step(spec, LAUNCHING, STALE, NOW)
+    assert events.SetTimer(RUN, deadline) in actions
+    assert not needs_probe(spec, state)
+    assert not step(spec, state, STALE, deadline - 1)[0].ready
+    assert step(spec, state, events.TimerExpired(RUN), deadline)[1] == (events.FindRunning(RUN),)
+    assert step(spec, state, STALE, deadline)[0].ready
 
 
 @pytest.mark.parametrize(
@@ -41,31 +50,41 @@ def test_file_is_checked_again_after_at_most_ten_seconds(key, seconds):
         ("daemonize = true", LAUNCHING),
         ("ns_pid = true", LAUNCHING),
         ("", LAUNCHING.replace(main_lost=True)),
-        ("", LAUNCHING.replace(empty=True)),
     ],
 )
 def test_only_a_launch_that_the_file_would_make_ready_waits(key, state):
-    assert stale_deadline(smart(key), state) == 0
+    assert step(smart(key), state, STALE, NOW) == step(smart(key), state, REWRITTEN, NOW)
+
+
+def test_file_with_another_pid_ends_the_wait():
+    spec, state = begin()
+    other = REWRITTEN.replace(pid=MAIN + 1)
+    state, actions = step(spec, state, other, NOW)
+    assert events.FindRunning(RUN) in actions
+    state, _ = step(spec, state, other, NOW)
+    assert (state.pid, state.ready, state.stale_until) == (MAIN + 1, True, 0)
 
 
 def test_daemon_that_removes_the_file_gets_the_usual_time():
-    state, actions = step(smart("freq = 1m"), WAITING, MISSING, NOW)
-    assert not state.stale_pid
-    assert actions == (events.SetTimer(RUN, BORN + 60 * SECOND), events.FindRunning(RUN))
+    spec, state = begin("start_timeout = 1m")
+    state, actions = step(spec, state, MISSING, LIMIT)
+    assert actions == (events.SetTimer(RUN, LIMIT + spec.freq),)
+    late = BORN + 60 * SECOND
+    assert isinstance(step(spec, state, MISSING, late)[0], Stopping)
+    assert not step(spec, state, events.LookupFailed(RUN, "no descriptor"), late)[0].ready
+
+
+def test_changed_policy_keeps_the_timer():
+    assert step(*begin(), events.PolicyChanged(), NOW)[1] == (events.FindRunning(RUN),)
 
 
 @pytest.mark.parametrize("event", [events.Terminate(), events.Restart("operator")])
-@pytest.mark.parametrize("state", [WAITING, LAUNCHING])
-def test_stop_accepts_the_file_so_that_stop_command_runs(event, state):
-    after, actions = step(smart("stop_command = save"), state, event, NOW)
-    is_accepted = state is WAITING
-    assert any(isinstance(each, events.RunCommands) for each in actions) == is_accepted
-    assert (actions[0] == events.FindRunning(RUN)) == is_accepted
-    assert after.pid == (MAIN if is_accepted else PID)
+def test_stop_runs_the_stop_command(event):
+    state, actions = step(*begin("stop_command = save"), event, NOW)
+    assert any(isinstance(each, events.RunCommands) for each in actions)
+    assert state.pid == MAIN
 
 
-def test_stop_ends_if_the_process_in_the_file_was_gone_already():
-    state, _ = step(smart(), WAITING.replace(exited=True), events.Terminate(), NOW)
-    assert isinstance(state, Stopping)
-    state, _ = step(smart(), state, events.KillDomainEmpty(RUN), NOW)
-    assert not isinstance(state, Stopping)
+def test_exit_keeps_its_status_and_leaves_time_for_another_process():
+    state, _ = step(*begin("freq = 1s"), events.Exited(RUN, 0, has_processes=True), NOW)
+    assert (state.main_lost, state.status, state.deadline) == (True, 0, LIMIT)
