@@ -203,3 +203,23 @@ def test_upgrade_is_refused_while_the_path_policy_refuses_a_path(
         os.lchown(link, 0, 0)
         client.done("reexec")
         master.wait_line(REEXECUTED)
+
+
+def test_master_that_warns_about_its_run_directory_can_return_to_1_4(
+    masters, tmp_path, start_earlier
+):
+    master = start_earlier(
+        RELEASES["1.4.0"], "[daemon:a]\ncommand = sleep 1000\nenv = A=%(run-dir)"
+    )
+    program = tmp_path / "installed"
+    earlier = program.readlink()
+    with Client(socket_of(masters)) as client:
+        install(tmp_path)
+        client.done("reexec")
+        client.done("apply")
+        pid = client.daemon("a")["pid"]
+        program.unlink()
+        program.symlink_to(earlier)
+        client.done("reexec")
+        assert client.daemon("a")["pid"] == pid
+    assert master.stop() == 0
