@@ -65,6 +65,7 @@ def test_file_cannot_add_a_header(head):
     files = {f"{CWD}/token": "a\r\nHost: b\n"}
     (problem,) = problems_of(f"{head}{WEB}probe_header = A: @(token)", files)
     assert problem.is_error
+    assert "ASCII" in format_problem(problem)
 
 
 @pytest.mark.parametrize(
@@ -121,6 +122,7 @@ def test_error_names_the_key(head, line):
 
 @pytest.mark.parametrize("value", ["999ms", "61m", "5s\nready = tcp:80"])
 def test_useless_timeout_is_refused(head, value):
+    assert load_text(f"{head}{WEB}probe_timeout = 1h").notices == ()
     assert "probe_timeout" in find_error(f"{head}{WEB}probe_timeout = {value}")
 
 
