@@ -1,6 +1,6 @@
 """A FUSE server that stands in for a file server, and can hang or be slow; see fuse(4).
 
-It exports existing files only. The kernel caches nothing, so every use of the share reaches it.
+It exports existing files only. By default the kernel caches nothing, so every use reaches it.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ class FileServer:
         self.is_hung = False
         self.hangs_after: int | None = None  # an opcode
         self.delays: dict[int, float] = {}  # by opcode
+        self.cache_seconds = 0  # for names and attributes
         self.requests: list[tuple[int, int]] = []  # the opcode and the caller's pid
         self._paths = [export, export]  # by node ID, which begins at 1
         self._is_closed = False
@@ -87,7 +88,8 @@ class FileServer:
             path /= os.fsdecode(data.rstrip(b"\0"))
             if path not in self._paths:
                 self._paths.append(path)
-            return struct.pack("Q32x", self._paths.index(path)) + _attributes(path)
+            entry = self._paths.index(path), self.cache_seconds, self.cache_seconds
+            return struct.pack("Q8xQQ8x", *entry) + _attributes(path)
         if opcode in (READ, READDIR):
             offset, size = struct.unpack_from("8xQI", data)
             return (path.read_bytes()[offset:] if opcode == READ else _entries(path, offset))[:size]
@@ -96,7 +98,7 @@ class FileServer:
                 return struct.pack("I4x", file.write(data[40:]))
         replies = {
             INIT: lambda: struct.pack("II12xI40x", 7, 31, 4096),
-            GETATTR: lambda: bytes(16) + _attributes(path),
+            GETATTR: lambda: struct.pack("Q8x", self.cache_seconds) + _attributes(path),
             READLINK: lambda: bytes(path.readlink()),
             OPEN: lambda: struct.pack("8xI4x", DIRECT_IO),
             OPENDIR: lambda: bytes(16),

@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from tests.support.file_server import GETATTR, OPENDIR, STATFS, FileServer
-from tests.support.masters import find_children, needs_root, wait_file
+from tests.support.masters import find_children, needs_root, wait_file, wait_gone
 from tests.support.polling import wait_until
 
 pytestmark = needs_root
@@ -33,6 +33,7 @@ START_KEYS = {
     "smart": f"{CHDIR}\npidfile = {{T}}/smart.pid\ndaemonize = true",
 }
 WATCH_KEYS = {"watch": "watch = nas/app/*.conf", "touch": "touch = nas/app/a.conf"}
+CHECKED = "health_every = 1s\nhealth_grace = 0\nhealth_fails = 2"
 
 
 @pytest.fixture
@@ -163,11 +164,11 @@ def test_one_worker_polls_all_patterns(masters, share):
     watchers = {f"w{number}": f"watch = nas/app/*.{number}" for number in range(5)}
     master = masters.start(configuration(**watchers, **WATCH_KEYS))
     wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
+    began = time.monotonic()
     share.requests.clear()
-    time.sleep(4)
-    callers = {pid for _, pid in share.requests} - {0}
-    assert master.pid not in callers
-    assert 1 <= len(callers) <= 3
+    wait_until(lambda: len({pid for x, pid in share.requests if x == OPENDIR}) >= 3)
+    assert time.monotonic() - began > 3  # the least time between two scans
+    assert master.pid not in {pid for _, pid in share.requests}
     share.hangs_after = OPENDIR
     wait_stuck(masters, share, {*watchers, *WATCH_KEYS})
     assert len(find_children(master.pid, "lowsuper-worker")) <= 2
@@ -212,6 +213,7 @@ def test_long_scan_is_no_outage(masters, share):
 
 
 @slow
+@pytest.mark.timing
 @pytest.mark.parametrize("keys", [CHDIR, f"{CHDIR}\npre_start = true"], ids=["spawn", "pre_start"])
 @pytest.mark.parametrize("returns", [True, False])
 def test_master_is_ready_after_the_start_or_once_it_is_stuck(masters, share, keys, returns):
@@ -220,7 +222,7 @@ def test_master_is_ready_after_the_start_or_once_it_is_stuck(masters, share, key
     master.wait_started("first")
     share.is_hung = True
     (masters.directory / "go").touch()
-    time.sleep(6)
+    time.sleep(6)  # of the 10 seconds in which a share may be merely slow
     master.expect_no_event("StartupCompleted")
     assert not find_stuck(masters, share)
     share.is_hung = not returns
@@ -250,6 +252,82 @@ def test_commands_of_a_stop_outlast_a_pause(masters, share):
     share.is_hung = False
     for name in ("saved", "cleaned"):
         wait_file(masters.directory / name)
+
+
+@slow
+def test_post_stop_after_a_crash_outlasts_a_pause(masters, share):
+    master = masters.start(configuration(app=f"{CHDIR}\npost_stop = touch {{T}}/cleaned"))
+    share.is_hung = True
+    time.sleep(0.2)  # a response counts for a moment
+    os.kill(master.pid_of("app"), signal.SIGKILL)
+    time.sleep(2)
+    share.is_hung = False
+    master.wait_started("app")
+    assert (masters.directory / "cleaned").exists()
+
+
+@slow
+@pytest.mark.parametrize("prefix", ["", "+"])
+def test_post_stop_does_not_wait_for_a_response(masters, share, prefix):
+    """The command may be what repairs the mount, and a lord that waited would lose its lease."""
+    share.cache_seconds = 600
+    masters.start(configuration(app=f"{CHDIR}\npost_stop = {prefix}/bin/touch {{T}}/cleaned"))
+    share.is_hung = True
+    time.sleep(0.2)  # a response counts for a moment
+    succeed(masters, "stop", "app")
+    wait_file(masters.directory / "cleaned")
+
+
+@slow
+def test_slow_share_is_used_for_checks_commands_and_restarts(masters, share):
+    commands = "stop_command = touch {T}/saved; kill $MAINPID\npost_stop = touch {T}/cleaned"
+    keys = f"{CHDIR}\n{commands}\n{CHECKED}\nhealth = exec:test ! -e {{T}}/sick"
+    master = masters.start(configuration(app=f"{keys}\nprobe_timeout = 1m\nmax_restarts = 1/1h"))
+    share.delays[STATFS] = 1
+    time.sleep(0.2)  # a response counts for a moment
+    (masters.directory / "sick").touch()
+    master.wait_event("HealthCheckFailed")
+    master.wait_started("app")
+    assert {"saved", "cleaned"} <= set(os.listdir(masters.directory))
+
+
+@slow
+def test_check_that_hangs_with_the_share_raises_an_alert(masters, share):
+    share.cache_seconds = 600
+    keys = f"{CHDIR}\n{CHECKED}\nhealth = exec:test ! -e {{T}}/hung || cat a.conf\nrestart = never"
+    masters.start(configuration(app=f"{keys}\non_failure = /bin/touch {{T}}/alerted"))
+    share.is_hung = True
+    time.sleep(0.2)  # a response counts for a moment
+    (masters.directory / "hung").touch()
+    wait_file(masters.directory / "alerted")
+
+
+@slow
+def test_reexec_leaves_a_program_on_a_hung_share_running(masters, share):
+    shutil.copy("/bin/sleep", share.export)
+    master = masters.start(configuration(app="").replace("/bin/sleep", "{T}/nas/sleep"))
+    share.is_hung = True
+    succeed(masters, "reexec")
+    assert status(masters)["app"]["pid"] == master.pid_of("app")
+    assert count_starts(master, "app") == 1
+
+
+@slow
+def test_smart_daemon_is_not_lost_while_its_pidfile_hangs(masters, share):
+    masters.allow_survivors(lambda: masters.run("stop", "app"))
+    command = "command = umask 022; echo $$ >{T}/export/pid; exec sleep 1000"
+    master = masters.start(f"[daemon:app]\n{command}\npidfile = {{T}}/nas/pid\nfreq = 1s\n")
+    pid = master.pid_of("app")
+    share.is_hung = True
+    time.sleep(2)  # longer than freq
+    master.signal(signal.SIGHUP)
+    time.sleep(1)
+    share.is_hung = False
+    master.wait_event("ReloadCompleted")
+    assert status(masters)["app"]["pid"] == pid
+    succeed(masters, "stop", "app")
+    wait_gone(pid)
+    assert count_starts(master, "app") == 1
 
 
 @slow
