@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import struct
+import subprocess
 
 import pytest
 
@@ -78,6 +79,20 @@ def test_roots_file_is_refused_where_only_it_can_be_replaced(tmp_path, foreign):
     create(foreign / ".env", "A=1")
     assert "replace" in find_refusal(tmp_path, "foreign/.env")
     assert find_refusal(foreign) == ""
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_read_only_mount_protects_only_a_single_file(own_mounts, tmp_path, foreign, is_file):
+    (tmp_path / "view").mkdir()
+    for directory in (foreign, tmp_path / "view"):
+        create(directory / ".env", "A=1")
+    name = ".env" if is_file else ""
+    target = tmp_path / "view" / name
+    subprocess.run(["mount", "--bind", "-o", "ro", foreign / name, target], check=True)
+    try:
+        assert (find_refusal(tmp_path, "view/.env") == "") == is_file
+    finally:
+        subprocess.run(["umount", target], check=True)
 
 
 def test_owner_of_the_directory_may_own_the_file(foreign):
@@ -412,6 +427,15 @@ def test_output_of_the_command_of_run_is_an_input(masters, foreign, shared):
         assert masters.launch(*arguments, wrap_output=False, stdout=file).wait() == 0
     spec = load_config(deploy(foreign, f"dotenv = {shared}/.env"), {})
     assert [each.value for each in spec.dotenv] == ["2"]
+
+
+def test_unused_output_of_a_master_with_a_log_is_an_input(masters, foreign, shared):
+    log = masters.directory / "log"
+    with open(shared / ".env", "w") as file:
+        master = masters.begin(PRINTER, "--logto", str(log), wrap_output=False, stdout=file)
+    wait_text(log, "(?m)A=1$")
+    assert master.stop() == 0
+    assert find_refusal(foreign, f"{shared}/.env", (OTHER, OTHER)) == ""
 
 
 @pytest.mark.parametrize(("owner", "is_accepted"), [(OTHER + 2, False), (0, True)])

@@ -8,10 +8,11 @@ import signal
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 
-from lowsuper.probes.matcher import compile_search
+from lowsuper.probes.matcher import FOUND, MatchJob, compile_search
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
     PROGRAM,
@@ -237,6 +238,18 @@ def test_anchored_pattern_ignores_the_last_state_of_a_bar():
     search = compile_search("^Done", has_stamps=False)
     assert not search("10%\r90%\rDone.")
     assert search("Done, listening")
+
+
+def test_label_of_a_long_bar_matches_only_when_its_line_ends(monkeypatch):
+    monkeypatch.setattr("lowsuper.probes.matcher.BUDGET", 0)  # pytest has no handler for the timer
+    verdicts = []
+    search = compile_search("^warming up", has_stamps=False)
+    job = MatchJob(SimpleNamespace(send=verdicts.append), 1, search, None)
+    job.match(b"warming up\r" * 9000)
+    job.match(b"done")
+    assert verdicts == []
+    job.match(b"\n")
+    assert verdicts == [FOUND + b"1"]
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from urllib.request import ProxyHandler, Request, build_opener
 
@@ -107,6 +108,9 @@ def test_last_header_of_a_name_replaces_the_default(masters, web, tmp_path):
 @pytest.mark.slow
 def test_redirect_is_healthy_and_never_explains_a_crash(masters, web, tmp_path):
     masters.start(web(302))
+    _, host, *headers, _ = (tmp_path / "request").read_text().splitlines()
+    assert host.startswith("Host: ")
+    assert headers == ["Accept-Encoding: identity", "User-Agent: lowsuper", "Connection: close"]
     assert "302" in find_advice(masters)
     assert masters.run("is-healthy").returncode == 0
     (tmp_path / "status").unlink()
@@ -155,3 +159,11 @@ def test_attempt_can_take_over_ten_seconds(masters, key):
     keys = f"health = exec:true\n{key} = exec:sleep 10.5; touch passed\nprobe_timeout = 1m"
     masters.begin(SLEEPER + keys)
     wait_file(masters.directory / "passed", DEADLINE + 11)
+
+
+@pytest.mark.slow
+def test_attempt_ends_after_ten_seconds_by_default(masters):
+    other = "[daemon:db]\ncommand = sleep 1000\nready = exec:! mkdir once || sleep 1000\n"
+    master = masters.begin(f"{SLEEPER}health = exec:sleep 1000\nhealth_every = 5m\n{other}")
+    master.wait_event("HealthCheckFailed", within=DEADLINE + 10, detail=re.compile(".* 10 s.*"))
+    wait_until(lambda: master.drain() or master.has_event("DaemonReady", name="db"))
