@@ -35,9 +35,10 @@ def stale_deadline(spec: DaemonSpec, state: AwaitingPidfile) -> Ns:
     """Return until when a pidfile from before the launch does not make a daemon ready, or 0."""
     has_probe = spec.ready is not None and spec.ready.kind != "pidfile"
     # With `ns_pid`, the file is not even read until `freq` has passed; see `pidfile.manager`.
-    if has_probe or spec.daemonize or spec.ns_pid or state.main_lost:
+    if has_probe or spec.daemonize or spec.ns_pid or state.was_ready:
         return 0
-    return state.since + min(STALE_TIMEOUT, spec.start_timeout or STALE_TIMEOUT)
+    # A late report of the start command's exit interrupts the wait, but does not end or extend it.
+    return state.started_at + min(STALE_TIMEOUT, spec.start_timeout or STALE_TIMEOUT)
 
 
 def step_stale(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result | None:

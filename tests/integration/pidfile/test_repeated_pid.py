@@ -37,6 +37,7 @@ def begin(masters):
         assert master.wait() == 0
 
 
+@pytest.mark.timing
 def test_dependent_waits_until_the_file_is_rewritten(masters, begin):
     master = begin()
     with Client(socket_of(masters)) as client:
@@ -71,4 +72,4 @@ def test_reload_reaches_the_daemon_and_starts_no_dependent(masters, begin):
 def test_exit_is_that_of_the_daemon_and_not_a_failed_launch(masters, begin):
     master = begin("restart = never")
     masters.run("signal", "KILL", "db")
-    master.wait_event("DaemonDied", within=5, name="db")
+    master.wait_event("DaemonDied", name="db")

@@ -49,7 +49,7 @@ def test_file_is_checked_again_after_at_most_ten_seconds(key, seconds):
         ("ready = tcp:80", LAUNCHING),
         ("daemonize = true", LAUNCHING),
         ("ns_pid = true", LAUNCHING),
-        ("", LAUNCHING.replace(main_lost=True)),
+        ("", LAUNCHING.replace(main_lost=True, was_ready=True)),
     ],
 )
 def test_only_a_launch_that_the_file_would_make_ready_waits(key, state):
@@ -88,3 +88,11 @@ def test_stop_runs_the_stop_command(event):
 def test_exit_keeps_its_status_and_leaves_time_for_another_process():
     state, _ = step(*begin("freq = 1s"), events.Exited(RUN, 0, has_processes=True), NOW)
     assert (state.main_lost, state.status, state.deadline) == (True, 0, LIMIT)
+
+
+def test_late_exit_of_the_start_command_does_not_end_the_wait():
+    spec, state = begin()
+    state, _ = step(spec, state, events.Exited(RUN, 0, has_processes=True), NOW)
+    state, actions = step(spec, state, STALE, NOW)
+    assert not state.ready
+    assert actions == (events.SetTimer(RUN, LIMIT),)
