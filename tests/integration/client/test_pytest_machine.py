@@ -14,9 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper import __version__
 from tests.support.jails import BUSYBOX
 from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
 from tests.support.networks import Host
+from tests.support.releases import RELEASES, find_place, find_source, install_release
 from tests.support.sshd import open_guest
 
 pytestmark = needs_root
@@ -665,16 +667,52 @@ def test_exported_values_lead_to_the_machine(project, options):
     project.run(tests, *options)
 
 
+def install_in_guest(project, source):
+    """Put a release first in the guest's PATH."""
+    release = install_release(source, project.path.parent / "earlier")
+    archive = subprocess.check_output(["tar", "-cC", release.directory, "."])
+    subprocess.run([*project.guest.prefix, "tar", "-xC", "/run/guest"], input=archive, check=True)
+    project.guest.run("sed -i '1c#!/run/guest/bin/python' /run/guest/bin/lowsuper")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("log", ["", "log = %dcat.log"], ids=["default", "in the copy"])
-def test_report_has_exactly_the_lines_of_its_test(project, log):
+@pytest.mark.parametrize(
+    ("log", "release"),
+    [("", None), ("log = %dcat.log", None), ("", "1.4.0")],
+    ids=["default", "in the copy", "earlier guest"],
+)
+def test_report_has_exactly_the_lines_of_its_test(project, tmp_path_factory, log, release):
+    if release:
+        place = find_place(tmp_path_factory.getbasetemp())
+        install_in_guest(project, find_source(RELEASES[release], place))
     project.write("services.ini", f"[daemon:cat]\ncommand = cat\nstdin = pipe\n{log}\n")
     tests = """
         @pytest.mark.parametrize("number", range(4))
         def test(services, number):
+            print("version", services.hello()["version"])
             services.send_input("cat", f"word-{number}\\n")
             while services.logs("cat", 1) != [f"word-{number}"]: pass
             assert number < 3
         """
     lines = project.run(tests, status=1).splitlines()
     assert [each for each in lines if each.startswith("word-")] == ["word-3"]
+    assert f"version {release or __version__}" in lines
+
+
+@pytest.mark.slow
+def test_port_that_a_fixture_has_opened_is_forwarded(project):
+    project.write("services.ini", FIXED)
+    (project.path / "cgi-bin").mkdir()
+    project.write(
+        "cgi-bin/open",
+        "#!/bin/sh\nbusybox httpd -p 127.0.0.1:8081 -h ..\nprintf 'A: b\\r\\n\\r\\n'",
+    )
+    (project.path / "cgi-bin/open").chmod(0o755)
+    tests = """
+        @pytest.fixture
+        def opened(services):
+            with urlopen("http://127.0.0.1:8080/cgi-bin/open"): pass
+
+        def test(opened): assert fetch("127.0.0.1", 8081) == b"current"
+        """
+    project.run(tests)

@@ -641,6 +641,7 @@ def test_count(): assert len(set(faults)) < 8
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project):
     test = """
 import os, pytest
@@ -654,6 +655,33 @@ def test(services, run):
     script = "trap 'sleep 0.1; exit' TERM; sleep 1000 & echo up; wait"
     services = "[daemon:app]\ncommand = exec sh app\nready = log:up\n"
     project({"services.ini": services, "app": script, "test_a.py": test}, "-olowsuper_isolate=true")
+
+
+@pytest.mark.slow
+def test_crash_in_a_fixture_is_blamed_on_its_test(project):
+    test = """
+import os, select, pytest
+
+def kill(services, name):
+    pid = services.status()[name].pid
+    pidfd = os.pidfd_open(pid)
+    os.kill(pid, 9)
+    select.select([pidfd], [], [])
+
+@pytest.fixture
+def saboteur(services, role):
+    if role == "setup": kill(services, "app-1")
+    yield
+    if role == "teardown": kill(services, "app-2")
+
+@pytest.mark.parametrize("role", ["innocent", "setup", "innocent", "teardown", "innocent"])
+def test(saboteur): pass
+"""
+    services = "[daemon:app]\ncommand = sleep 1000\nreplicas = 2\n"
+    files = {"services.ini": services, "test_a.py": test}
+    output = project(files, "--lowsuper-on-crash=fail", code=1)
+    assert "1 failed, 4 passed, 1 error in" in output
+    assert "innocent" not in output
 
 
 LARGE = {
