@@ -167,14 +167,14 @@ import os, sys
 from lowsuper.cli import main
 from lowsuper.pidfile.manager import SmartDaemonManager
 
-def check_late(manager, entry, rejects_stale, check=SmartDaemonManager._check_pidfile):
+def check_late(manager, entry, check=SmartDaemonManager._check_pidfile):
     run = entry.daemon_run
     if run is None or run.pid:
-        return check(manager, entry, rejects_stale)
+        return check(manager, entry)
     if run.launched_pid:
         os.waitid(os.P_PID, run.launched_pid, os.WEXITED | os.WNOWAIT)
         run.launch.on_exit()
-    found = check(manager, entry, rejects_stale)
+    found = check(manager, entry)
     os.unlink(entry.path)
     return found
 
