@@ -246,6 +246,22 @@ def test_reload_responds_after_the_files_are_read(masters):
     master.wait_event("ReloadStarted")
 
 
+@pytest.mark.parametrize("command", ["reload", "apply"])
+def test_next_request_sees_a_configuration_that_takes_several_time_slices(masters, command):
+    idle = "".join(sleeper(f"idle{n}", start="manual") for n in range(1000))
+    masters.start(sleeper("web") + idle)
+    with Client(socket_of(masters)) as client:
+        old = client.daemon("web")["pid"]
+        masters.write(sleeper("web", nice=1) + sleeper("db") + idle)
+        client.send(
+            b'{"do":"%s"}\n{"do":"wait","names":["web","db"],"for":"running"}\n' % command.encode()
+        )
+        assert client.next()["ok"]
+        response = client.next()
+    assert response["ok"], response
+    assert response["daemons"][0]["pid"] != old
+
+
 def test_adopted_daemon_reports_its_cgroup(masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     masters.allow_survivors()
