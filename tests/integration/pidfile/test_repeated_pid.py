@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
+from tests.support.busy_master import BUSY_MASTER
 from tests.support.control import Client, socket_of
-from tests.support.masters import needs_root, wait_text
+from tests.support.masters import Master, needs_root, wait_text
 
 pytestmark = [needs_root, pytest.mark.slow]
 
@@ -44,6 +47,15 @@ def test_dependent_waits_until_the_file_is_rewritten(masters, begin):
         assert client.daemon("worker")["state"] == "waiting"
     (masters.directory / "pid").write_text("5000\n")
     master.wait_event("DaemonStarted", within=5, name="worker")
+
+
+def test_removed_file_does_not_count_as_rewritten(masters, begin, monkeypatch):
+    monkeypatch.setattr(Master, "program", (sys.executable, "-c", BUSY_MASTER))
+    master = begin()
+    with Client(socket_of(masters)) as client:
+        assert client.refused("wait", "db", timeout=0.2, **{"for": "ready"})[0] == "timeout"
+    (masters.directory / "pid").write_text("5000\n")
+    master.wait_started("worker")
 
 
 def test_kept_file_counts_before_the_start_times_out(begin):

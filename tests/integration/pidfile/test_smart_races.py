@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from tests.support.busy_master import BUSY_MASTER
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
     DOMAIN_TYPES,
@@ -158,29 +159,6 @@ def test_stop_that_coincides_with_a_crash_signals_a_worker_once(masters, domain_
         client.wait("stopped", "web")
     wait_text(masters.directory / "count", "\\Aonce\n")
     assert master.stop() == 0
-
-
-# As in a busy master, the launcher's exit is queued behind the first check of the pidfile,
-# and the file is gone by the time that the exit is handled.
-BUSY_MASTER = """
-import os, sys
-from lowsuper.cli import main
-from lowsuper.pidfile.manager import SmartDaemonManager
-
-def check_late(manager, entry, check=SmartDaemonManager._check_pidfile):
-    run = entry.daemon_run
-    if run is None or run.pid:
-        return check(manager, entry)
-    if run.launched_pid:
-        os.waitid(os.P_PID, run.launched_pid, os.WEXITED | os.WNOWAIT)
-        run.launch.on_exit()
-    found = check(manager, entry)
-    os.unlink(entry.path)
-    return found
-
-SmartDaemonManager._check_pidfile = check_late
-sys.exit(main())
-"""
 
 
 def test_late_exit_of_the_launcher_is_not_taken_for_the_daemons(masters, monkeypatch):
