@@ -507,6 +507,7 @@ def test_reload_revokes_the_permissions_of_open_connections(open_masters):
         follower.done("events")
         open_masters.write(text)
         root.done("reload")
+        master.wait_event("ReloadCompleted")
         assert idle.refused("stop", "web")[0] == "not-permitted"
         root.done("stop", "web")
         while "error" not in (line := follower.next()):
