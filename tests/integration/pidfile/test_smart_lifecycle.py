@@ -431,6 +431,7 @@ def test_unreported_exit_does_not_cause_a_pidfile_warning(masters):
     case = Case(masters, "cgroup", "smart2")
     master = case.start()
     pid = master.pid_of("web")
+    master.wait_idle(0.05)  # the notice of its own write to the pidfile may still be queued
     master.signal(signal.SIGSTOP)
     replace_file(case.pidfile, f"{pid}\n")
     kill_all([pid])
