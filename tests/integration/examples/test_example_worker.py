@@ -79,7 +79,8 @@ def test_check_has_no_warning(masters, configure, capfd):
 
 @pytest.mark.slow
 def test_only_a_failure_ends_the_loop(masters, configure):
-    master = masters.begin(configure(0, 12, 3))
+    # No long job may follow: a worker that the shell is about to fork misses the stop signal.
+    master = masters.begin(configure(*[0, 12, 3] * 10))
     master.wait_event("DaemonDied", name="queue", status=exited(3))
     assert master.stop() == 0
     for status in (0, 12):
