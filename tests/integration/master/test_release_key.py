@@ -200,8 +200,10 @@ def test_oneshot_may_rebuild_the_release_of_a_reverted_daemon(masters):
         switch(masters, "v2", BAD)
         apply_badly(masters)
         (masters.directory / "v1").rename(masters.directory / "saved")
-        assert run(masters, "restart", "build", "web")[0] == 0
-        assert client.status("web")["web"].ready
+        pid = serving(client)["web"]
+        # A reverted daemon does not wait for oneshots, so its first attempts can fail.
+        assert run(masters, "restart", "--no-block", "build", "web")[0] == 0
+        wait_until(lambda: serving(client).get("web") not in (None, pid))
 
 
 @pytest.mark.parametrize(("keys", "code"), [("log_maxsize = 1M", 0), ("", 1)])
