@@ -18,6 +18,20 @@ def test_help_names_the_guide_for_node_and_php(capfd, topic):
     assert "node-php.rst" in capfd.readouterr().out
 
 
+@pytest.mark.parametrize("topic", ["supervisorctl", "systemctl", "runit", "sv", "s6", "inittab"])
+def test_help_names_the_guide_for_another_supervisor(capfd, topic):
+    assert cli.main(["help", topic]) == 0
+    assert os.path.isfile(path := capfd.readouterr().out.split()[-1])
+    assert path.endswith("/switching.rst")
+
+
+def test_convert_names_the_guide_for_a_directory(capfd, tmp_path):
+    assert cli.main(["convert", str(tmp_path)]) == 1
+    output, error = capfd.readouterr()
+    assert not output
+    assert "switching.rst" in error
+
+
 @pytest.mark.parametrize(
     ("name", "text"),
     [
