@@ -10,7 +10,6 @@ from time import time_ns
 from lowsuper.core.master import may_revert
 from lowsuper.linux import blocking
 from lowsuper.linux.native import ffi
-from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.interfaces import watch_files
 from lowsuper.process.user import resolve_master
 
@@ -41,8 +40,8 @@ class ConfigApplier:
         self._directory = context.exec_context.directory
         self._directory.on_moved = self._on_directory_moved
         context.list_share_users = self._list_share_users
-        if isinstance(context.config_source, ConfigLoader):
-            self._directory.set_start(context.config_source.start_directory)
+        if (start := context.config_source.start_directory) is not None:
+            self._directory.set_start(start)
 
     def prepare_reload(self, spec: MasterSpec) -> None:
         """Set up the cgroups and state directory of a configuration before it takes effect."""

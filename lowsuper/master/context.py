@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.logs import LogManager
 from lowsuper.master.report import EventReporter
 from lowsuper.master.runtime import ProcessRuntime
 from lowsuper.master.users import DaemonUsers
-from lowsuper.process.killdomain import KillDomainManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,14 +19,15 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedInit
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.jail.channel import InnerChannel
     from lowsuper.legion.master import LegionManager
     from lowsuper.linux.local_files import Share
     from lowsuper.log.master import MasterLog
     from lowsuper.log.relay import OutputRelays
+    from lowsuper.master.config_loader import ConfigSource
     from lowsuper.pidfile.smart_run import ExitStatusSource
     from lowsuper.probes.readiness import ReadinessMonitor
     from lowsuper.process.activation import SocketActivation
+    from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.plan import SpawnLimit
     from lowsuper.process.spawn import Spawner
     from lowsuper.sdnotify.receive import MainPidHandler
@@ -73,10 +72,11 @@ class MasterContext(ProcessRuntime):
         self,
         supervisor: Supervisor,
         log: MasterLog,
-        config_source: ConfigLoader | InnerChannel,
+        config_source: ConfigSource,
         *,
         on_started: Callable[[], None],
         on_status: Callable[[str], None],
+        create_domains: Callable[[MasterContext], KillDomainManager],
         instance_lock: InstanceLock | None,
         spawner: Spawner | None,
         null_fd: int,
@@ -91,7 +91,6 @@ class MasterContext(ProcessRuntime):
         self.config_source = config_source
         self.on_started = on_started
         self._on_status = on_status
-        self.jail_channel = None if isinstance(config_source, ConfigLoader) else config_source
         self.shares_in_use: dict[str, list[Share]] = {}  # by the name of an active daemon
         self.detached_shares: dict[str, tuple[Ns, str]] = {}  # since when a start waits for which
         self.report = EventReporter(log)
@@ -106,18 +105,8 @@ class MasterContext(ProcessRuntime):
         )
         self.users = DaemonUsers(supervisor)
         self.logs = LogManager(self, self.users, self._find_probe_relays)
-        self.domains = self._create_domains()
+        self.domains = create_domains(self)
         self.wake_guard = self.domains.wake_guard
-
-    def _create_domains(self) -> KillDomainManager:
-        cgroup_fd = None if self.jail_channel is None else self.jail_channel.cgroup_fd
-        if cgroup_fd is None:
-            return KillDomainManager(self)
-        from lowsuper.jail.cgroups import InnerCgroups
-
-        domains = InnerCgroups(self)
-        domains.attach(cgroup_fd)
-        return domains
 
     @property
     def spec(self) -> MasterSpec:

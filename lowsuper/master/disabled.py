@@ -100,13 +100,10 @@ def _is_fallback(spec: MasterSpec) -> bool:
 
 def restore(context: MasterContext, early: EarlyBootDaemons | None = None) -> None:
     """Read the record, and stop the daemons that were not known to be disabled."""
-    if context.jail_channel is not None:
-        names = context.jail_channel.disabled
-    else:
-        try:
-            names = locate(context).load(context.log_line)
-        except NoRecordError:
-            return
+    try:
+        names = locate(context).load(context.log_line)
+    except NoRecordError:
+        names = context.config_source.disabled
     known = context.supervisor.master.disabled
     if added := frozenset(names).difference(known):
         stopped = tuple(

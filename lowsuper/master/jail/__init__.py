@@ -1,1 +1,1 @@
-"""The process that stays outside a jail and supervises it."""
+"""The two masters of a jail: `supervisor` stays outside, and `inner` runs the daemons inside."""

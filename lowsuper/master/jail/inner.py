@@ -1,0 +1,143 @@
+"""The master inside a jail: everything in which it differs from a plain one."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.daemon import Up
+from lowsuper.core.master import BOOTING, RUNNING, only_awaits_readiness
+from lowsuper.core.master.pending import find_active_manual
+from lowsuper.core.report.log_events import HookFailed
+from lowsuper.jail import cgroups
+from lowsuper.linux.loop import READ
+from lowsuper.master.jail.source import OuterConfigSource
+from lowsuper.master.master import MasterProcess
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.supervisor import Supervisor
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.daemons.early import EarlyBootDaemons
+    from lowsuper.master.reexec.execute import ReexecCoordinator
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.spawn import Spawner
+
+
+class JailedMaster(MasterProcess):
+    """A master whose configuration, clients and stop signals come from the outer process."""
+
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        log: MasterLog,
+        channel: InnerChannel,
+        on_started: Callable[[], None],
+        *,
+        spawner: Spawner,
+        null_fd: int,
+    ) -> None:
+        """Create the components, and connect them to the channel. See `MasterProcess`."""
+        self._channel = channel
+        self._is_accepted = False  # the jail's hooks have succeeded
+        self._is_reloadable = False  # as last reported to the outer process
+        source = OuterConfigSource(channel)
+        super().__init__(supervisor, log, source, on_started, spawner=spawner, null_fd=null_fd)
+        self.log_event = self._log_and_report
+        channel.post = supervisor.post
+        channel.on_rejection = supervisor.evidence.observe_rejection
+        if channel.rejected_at is not None:
+            channel.on_rejection(channel.rejected_at)
+        self.context.signals.on_stop_signal = channel.on_stop_signal
+
+    def _create_domains(self, context: MasterContext) -> KillDomainManager:
+        if self._channel.cgroup_fd is None:
+            return super()._create_domains(context)
+        domains = cgroups.InnerCgroups(context)
+        domains.attach(self._channel.cgroup_fd)
+        return domains
+
+    def initialize(self, spec: MasterSpec, early: EarlyBootDaemons | None) -> None:
+        """Inherit the state of the previous jail, and begin to read the channel."""
+        channel = self._channel
+        self.supervisor.master = self.supervisor.master.replace(
+            manually_stopped=channel.stopped, due=channel.started, selected=channel.selected
+        )
+        super().initialize(spec, early)
+        channel.on_redirect = self.log.after_redirect
+        channel.server = self.interfaces.get_server
+        self.loop.watch(channel.fd, READ, channel.handle_pending, run_last=True)
+
+    def close_interfaces(self, code: int) -> None:
+        """Also refuse the clients that the outer process still passes in."""
+        self._channel.server = None
+        super().close_interfaces(code)
+
+    # Requests.
+
+    def _identify(self) -> tuple[str, int]:
+        return self._channel.name, self._channel.pid
+
+    @property
+    def has_pending_daemons(self) -> bool:
+        """Whether the outer process has sent a configuration to apply."""
+        return self._channel.has_pending_daemons
+
+    def _get_reexec(self) -> ReexecCoordinator:
+        raise LowsuperError("cannot re-execute a master in a jail")
+
+    # Reports to the outer process.
+
+    def _log_and_report(self, event: LogEvent) -> None:
+        """Log an event. A failed hook counts as a failure of the jail's setup."""
+        self.context.report.log_event(event)
+        if isinstance(event, HookFailed) and event.fatal:
+            self._channel.report_hook_failure(event)
+
+    def set_summary(self, text: str) -> None:
+        """Also pass the line to the outer process, which the service manager knows."""
+        super().set_summary(text)
+        self._channel.send("summary", text)
+
+    def on_settled(self) -> None:
+        """Also bring the outer process up to date."""
+        super().on_settled()
+        self.context.attempt(self._report_to_outside)
+
+    def _report_to_outside(self) -> None:
+        """Report to the outer process what it needs to replace this jail."""
+        channel = self._channel
+        state = self.supervisor.master
+        channel.report_stopped(state.manually_stopped)
+        channel.report_selected(state.selected)
+        if state.phase in (BOOTING, RUNNING):  # a jail that is being replaced stops all daemons
+            channel.report_started(find_active_manual(self.spec, state, self.supervisor.states))
+        if not (state.tasks or state.deployment.is_active or state.deployment.pinned):
+            channel.report_deployed()
+        if not self._is_accepted and state.phase in (BOOTING, RUNNING) and state.hook is None:
+            self._is_accepted = True
+            channel.send("accepted")
+            if channel.reload_failed:
+                self.runs.alert_failed_reload(self.spec)
+        if state.phase == BOOTING:
+            self._report_reloadable()
+
+    def _report_reloadable(self) -> None:
+        """Report whether the jail's startup only awaits readiness, so that a reload may begin.
+
+        A oneshot daemon, such as a database migration, is allowed to finish first.
+        """
+        supervisor = self.supervisor
+        is_reloadable = only_awaits_readiness(
+            supervisor.master, supervisor.states, or_pre_start=False
+        ) and not any(
+            isinstance(state, Up) and not state.ready and supervisor.specs[name].kind == "oneshot"
+            for name, state in supervisor.states.items()
+        )
+        if is_reloadable != self._is_reloadable:
+            self._channel.send("reloadable", str(int(is_reloadable)))
+            self._is_reloadable = is_reloadable

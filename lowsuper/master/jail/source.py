@@ -1,0 +1,54 @@
+"""The configurations of a jailed master, which the outer process reads and sends to it."""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.jail.channel import InnerChannel
+
+
+class OuterConfigSource:
+    """Implements `ConfigSource` with the channel to the outer process."""
+
+    start_directory = None
+    has_controller = True
+    can_undo = False  # the outer process has recorded the change
+
+    def __init__(self, channel: InnerChannel) -> None:
+        self._channel = channel
+        self.disabled = channel.disabled
+
+    def take_preview(self, current: MasterSpec) -> Callable[[], MasterSpec] | None:
+        """Return a function that decodes the configuration of the next `diff` message, if any."""
+        return self._channel.take_preview(current)
+
+    def delegate_reload(self) -> bool:
+        """Ask the outer process to replace the whole jail."""
+        self._channel.send("reload")
+        return True
+
+    def prepare_read(
+        self, current: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool
+    ) -> Callable[[], MasterSpec]:
+        """Return a function that decodes the daemons that the outer process has sent."""
+        from lowsuper.jail.handover import decode_daemons
+
+        data = self._channel.take_daemons()
+        return lambda: decode_daemons(current, data)
+
+    def accept(self, spec: MasterSpec) -> MasterSpec:
+        """Return the configuration, to which the outer process has applied the overrides."""
+        return spec
+
+    def guard_paths(self, spec: MasterSpec) -> None:
+        """Do nothing, because the guarded paths are those of the host."""
+
+    def commit(self, spec: MasterSpec) -> None:
+        """Tell the outer process, because the next jail must use this configuration too."""
+        self._channel.confirm_daemons()
+
+    def restore(self, spec: MasterSpec) -> None:
+        """Do nothing, because the log belongs to the outer process."""
