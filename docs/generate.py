@@ -12,9 +12,10 @@ an entry in one of the section 5 manual pages:
         Example: ``health_every = 5s``
 
 This script fills in the aliases and type in each heading, rebuilds the index in lowsuper.conf(5),
-and exports the entries as plain text for `lowsuper help`. The tests check each example, and each
-default written in bold, against the parser. It also adds new requests to the protocol's schema,
-and lists the keys that change in place and the modules and programs that an appliance needs.
+and exports the entries as plain text for `lowsuper help`, with the first paragraph of each command
+in lowsuper(8). The tests check each example, and each default written in bold, against the parser.
+It also adds new requests to the protocol's schema, and lists the keys that change in place and the
+modules and programs that an appliance needs.
 
 With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 PAGES = sorted(ROOT.glob("docs/*.5.rst"))
 SCHEMA_FILE = ROOT / "lowsuper/schema/control-1.json"
 INDEX_PAGE = ROOT / "docs/lowsuper.conf.5.rst"
+COMMAND_PAGE = ROOT / "docs/lowsuper.8.rst"
 APPLIANCE_GUIDE = ROOT / "docs/appliance.rst"
 HELP_FILE = ROOT / "lowsuper/commands/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
@@ -61,6 +63,11 @@ TABLES: dict[str, Mapping[str, keys.KeyDefinition | options.OptionDefinition]] =
 ENTRY = re.compile(
     rf"^(?P<heading>\*\*.* \((?P<scope>{'|'.join(TABLES)}|directive)\))\n"
     rf"(?P<body>(?:\n?{INDENT}.*\n)+)",
+    re.MULTILINE,
+)
+# The entry of one command. Those that share an entry keep the description in their table.
+COMMAND = re.compile(
+    rf"^(?P<heading>\*\*(?P<name>[a-z][a-z-]*)\*\*(?: .*)?)\n(?P<paragraph>(?:{INDENT}.*\n)+)",
     re.MULTILINE,
 )
 BOLD = re.compile(r"\*\*(.+?)\*\*")
@@ -158,7 +165,7 @@ def format_help(entry: Entry) -> Iterator[str]:
     yield from wrap(strip_markup(entry.heading), HELP_WIDTH, "", "")
     first, *others = map(strip_markup, re.split(r"\n\n|\n(?= +- )", entry.body))
     # What happens without the setting is part of the first answer, so it precedes the details.
-    defaults = [each for each in others if "Default:" in each and "Default: none" not in each]
+    defaults = [each for each in others if "Default:" in each]
     for paragraph in (first, *defaults):
         yield from wrap(paragraph, HELP_WIDTH)
     yield ""
@@ -166,6 +173,15 @@ def format_help(entry: Entry) -> Iterator[str]:
         hanging = "  " if paragraph.startswith("- ") else ""
         yield from (*wrap(paragraph, HELP_WIDTH, rest=INDENT + hanging), "")
     yield f"{INDENT}See {entry.page}(5)."
+
+
+def read_commands() -> Iterator[dict[str, list[str]]]:
+    """Yield the heading and the first paragraph of each command, for `lowsuper help`."""
+    text = COMMAND_PAGE.read_text(encoding="utf-8")
+    for match in COMMAND.finditer(text[text.index("\nCOMMANDS\n") : text.index("\nPROBLEMS\n")]):
+        heading = wrap(f"lowsuper {strip_markup(match['heading'])}", HELP_WIDTH, "", "")
+        paragraph = wrap(strip_markup(match["paragraph"]), HELP_WIDTH)
+        yield {"names": [match["name"]], "lines": heading + paragraph}
 
 
 def update_schema() -> str:
@@ -204,8 +220,9 @@ def generate() -> dict[Path, str]:
     }
     entries.sort(key=lambda entry: entry.scope)  # `help` prints daemon keys first
     help_data = {
-        "comment": "Generated from docs/*.5.rst by docs/generate.py. Do not edit.",
+        "comment": "Generated from the manual pages by docs/generate.py. Do not edit.",
         "entries": [{"names": each.names, "lines": [*format_help(each)]} for each in entries],
+        "commands": [*read_commands()],
     }
     return {
         **{path: replace_blocks(text, blocks) for path, text in pages.items()},

@@ -1,15 +1,16 @@
-"""`lowsuper help NAME`: print the entry for a setting or a command, or name a guide."""
+"""`lowsuper help NAME`: print the entry for a setting or command, name a guide, or search."""
 
 from __future__ import annotations
 
 import functools
 import json
 import os
-import re
+import textwrap
 
 import lowsuper
 from lowsuper.commands import screen
 from lowsuper.commands.guides import describe_guide
+from lowsuper.commands.help_search import HelpEntry, format_matches, search, split_words
 from lowsuper.commands.main import format_help
 from lowsuper.commands.subcommands import (
     FAILED,
@@ -20,7 +21,6 @@ from lowsuper.commands.subcommands import (
 from lowsuper.config.advice.hints import ADVICE, find_name
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
-from lowsuper.core.base.record import Record
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.verbs import SUBCOMMANDS
 
@@ -38,32 +38,33 @@ _IGNORED_REASONS = {
 }
 
 
-class HelpEntry(Record):
-    """The manual entry for a setting, as plain text."""
-
-    names: list[str]
-    lines: list[str]
+def load_entries(kind: str = "entries") -> list[HelpEntry]:
+    """Read the "entries" for settings, or the "commands", that docs/generate.py has extracted."""
+    return [HelpEntry(**fields) for fields in _read_manual()[kind]]
 
 
 @functools.cache
-def load_entries() -> list[HelpEntry]:
-    """Read the entries that docs/generate.py extracted from the manual."""
+def _read_manual() -> dict[str, list[dict[str, list[str]]]]:
     with open(
         os.path.join(lowsuper.__path__[0], "commands", "help.json"), encoding="utf-8"
     ) as file:
-        return [HelpEntry(**fields) for fields in json.load(file)["entries"]]
+        manual: dict[str, list[dict[str, list[str]]]] = json.load(file)
+    return manual
 
 
 def main(args: Sequence[str]) -> int:
-    """Print the help for each word; return 1 if any word is unknown."""
+    """Print the help for each word; return 1 if any is not a setting, command or guide."""
     status = 0
     separator = ""
     for word in args:
-        if text := "\n".join(describe(word)) or describe_guide(word):
+        text = "\n".join(describe(word)) or describe_guide(word)
+        if not text:
+            status = FAILED  # even with related settings, because scripts test names this way
+            text = _list_related(word)
+        if text:
             screen.write(separator + text)
             separator = "\n"
         else:
-            status = FAILED
             print_error(f"help: unknown key, option or command {word}; {_suggest(word)}")
     return status
 
@@ -73,13 +74,23 @@ def describe(word: str) -> Iterator[str]:
     name = options.normalize(word)
     entries = [entry for entry in load_entries() if name in map(options.normalize, entry.names)]
     yield from ("\n".join(entry.lines) + "\n" for entry in entries)
-    if word in SUBCOMMANDS:
-        yield format_help(word).removesuffix(SEE_ALSO).rstrip() + "\n"
-    elif word in LOCAL_SUBCOMMANDS:
-        summary = f"lowsuper {word}: {LOCAL_SUBCOMMANDS[word]}"
-        yield f"{summary}\n    For its arguments, run lowsuper {word} --help.\n"
-    if not options.find_row(word) and not options.find_reader_option(word):
-        yield from _describe_uwsgi_option(word)
+    if word in SUBCOMMANDS or word in LOCAL_SUBCOMMANDS:
+        yield _describe_command(word)
+    elif not options.find_row(word) and not options.find_reader_option(word):
+        for text in _describe_uwsgi_option(word):
+            yield text
+            if related := _list_related(word):  # uWSGI has many everyday words, such as "workers"
+                yield related
+
+
+def _describe_command(name: str) -> str:
+    """Return the first paragraph of each form of a command in lowsuper(8), and its options."""
+    lines = [line for each in load_entries("commands") if name in each.names for line in each.lines]
+    if name in SUBCOMMANDS:
+        summary = [line for line in lines if line.startswith(" ")]
+        return format_help(name, summary).removesuffix(SEE_ALSO) + "    See lowsuper(8).\n"
+    text = "\n".join(lines) or f"lowsuper {name}: {LOCAL_SUBCOMMANDS[name]}"
+    return f"{text}\n    For its arguments, run lowsuper {name} --help.\n"
 
 
 def _describe_uwsgi_option(word: str) -> Iterator[str]:
@@ -93,21 +104,43 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
         yield text
 
 
+def _list_related(word: str) -> str:
+    """Return a list of the settings and commands that concern an everyday word, or ""."""
+    commands = [
+        each.replace(names=[f"lowsuper {each.names[0]}"]) for each in load_entries("commands")
+    ]
+    matches = search(word, [*load_entries(), *commands], find_name(word, keys.NAMES))
+    if not matches:
+        return ""
+    advice = _find_advice(word)
+    lines = [
+        *textwrap.wrap(f"{word}: {advice}" if advice else "", 79),
+        f"Settings and commands about {word}:",
+        *format_matches(matches),
+        "For a whole entry, run lowsuper help NAME.",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _find_advice(word: str) -> str:
+    """Return the advice for another supervisor's setting, or ""."""
+    return ADVICE.get(keys.normalize(word.lower()), "")
+
+
 def _suggest(word: str) -> str:
-    """Suggest similar names, and settings whose description mentions the word."""
-    advice = ADVICE.get(keys.normalize(word.lower()), "")  # for another supervisor's setting
+    """Suggest similar names, and settings whose description has a similar word."""
+    advice = _find_advice(word)
     entries = load_entries()
     known = [name for entry in entries for name in entry.names]
     names = [
-        find_name(word, keys.NAMES),
         nearest_name(keys.normalize(word), known),
         nearest_name(options.normalize(word), (*known, *SUBCOMMANDS, *LOCAL_SUBCOMMANDS)),
     ]
     # A match in a name ranks above a match in a description.
-    keywords = [(entry, _split_words(entry.names)) for entry in entries]
-    keywords += [(entry, _split_words(entry.lines)) for entry in entries]
+    keywords = [(entry, split_words(" ".join(entry.names))) for entry in entries]
+    keywords += [(entry, split_words(" ".join(entry.lines))) for entry in entries]
     vocabulary = {each for _, words in keywords for each in words}
-    if wanted := {nearest_name(each, vocabulary, 0.8) for each in _split_words([word])}:
+    if wanted := {nearest_name(each, vocabulary, 0.8) for each in split_words(word)}:
         names += [entry.names[0] for entry, words in keywords if wanted <= words]
     found = list(dict.fromkeys(filter(None, names)))
     if not found:
@@ -116,7 +149,3 @@ def _suggest(word: str) -> str:
     if len(found) > _MAX_SUGGESTIONS:
         shown += ", ..."
     return f"{advice}; related settings: {shown}" if advice else f"did you mean {shown}?"
-
-
-def _split_words(lines: Sequence[str]) -> set[str]:
-    return set(re.findall(r"[a-z0-9]+", " ".join(lines).lower()))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
 import lowsuper
 from lowsuper import cli
-from lowsuper.commands import guides, usage
+from lowsuper.commands import guides, help_search, usage
 from lowsuper.commands import help as entry
 from lowsuper.config.advice.hints import ADVICE
 from lowsuper.config.daemon import keys
@@ -79,10 +80,30 @@ def test_help_prints_type_default_and_page(capfd):
         ("stop", "usage: lowsuper stop"),
         ("check", "lowsuper check --help"),
         ("socket", "help listen"),
+        ("stop_signal", "SIGKILL"),
+        ("reload", "use apply"),
+        ("listen", "Address already in use"),
+        ("pidfile", "Default: none"),
+        ("status", "is-healthy"),
+        ("run", "./lowsuper.ini"),
     ],
 )
 def test_first_paragraph_has_the_everyday_answer(word, answer):
     assert answer in next(entry.describe(word)).partition("\n\n")[0]
+
+
+def test_first_paragraph_of_every_setting_has_its_default():
+    late = [
+        x.names
+        for x in entry.load_entries()
+        if "Default:" in "\n".join(x.lines).partition("\n\n")[2]
+    ]
+    assert late == []
+
+
+def test_command_is_not_described_as_an_option_of_uwsgi(capfd):
+    assert options.ignored_category("reload")
+    assert "uWSGI" not in run_cli(capfd, "help", "reload")[1]
 
 
 def test_help_prints_both_the_key_and_the_option_of_a_name():
@@ -90,7 +111,7 @@ def test_help_prints_both_the_key_and_the_option_of_a_name():
 
 
 def test_help_has_no_markup_and_fits_a_terminal():
-    for each in entry.load_entries():
+    for each in (*entry.load_entries(), *entry.load_entries("commands")):
         for line in each.lines:
             assert len(line) < 80
             text = line.replace("/**/", "/").replace(" ** ", " ")  # the wildcard of `watch`
@@ -99,15 +120,7 @@ def test_help_has_no_markup_and_fits_a_terminal():
 
 @pytest.mark.parametrize(
     ("word", "near"),
-    [
-        ("stop_timout", "stop_timeout"),
-        ("memory", "cgroup_memory_max"),
-        ("staus", "status"),
-        ("graceful", "stop_timeout"),
-        ("socket activation", "listen"),
-        ("failover", "legion"),
-        ("rollback", "auto_revert"),
-    ],
+    [("stop_timout", "stop_timeout"), ("staus", "status"), ("memmory", "cgroup_memory_max")],
 )
 def test_unknown_topic_gets_suggestions(capfd, word, near):
     status, text, error = run_cli(capfd, "help", word)
@@ -115,10 +128,64 @@ def test_unknown_topic_gets_suggestions(capfd, word, near):
     assert near in error.partition("did you mean ")[2]
 
 
+def read_list(text):
+    """Return the summary of each name in a list of related settings."""
+    return dict(re.findall(r"^  (\S.*?)  +(\S.*)", text, re.MULTILINE))
+
+
+@pytest.mark.parametrize(
+    ("word", "best"),
+    [
+        ("rotate", "log_maxsize"),
+        ("Rotation", "log_maxsize"),
+        ("memory", "cgroup_memory_max"),
+        ("RAM", "cgroup_memory_max"),
+        ("logging", "log"),
+        ("dependency", "requires"),
+        ("socket activation", "listen"),
+        ("failover", "legion"),
+        ("MemoryMax", "cgroup_memory_max"),
+        ("upgrade", "lowsuper reexec"),
+    ],
+)
+def test_everyday_word_lists_the_best_match_first_and_still_fails(capfd, word, best):
+    status, text, error = run_cli(capfd, "help", word)
+    assert (status, error) == (1, "")
+    assert next(iter(read_list(text))) == best
+    assert max(map(len, text.splitlines())) < 80
+
+
+@pytest.mark.parametrize(
+    ("word", "name"), [("graceful", "stopsignal"), ("rollback", "auto_revert")]
+)
+def test_list_has_the_beginning_of_each_entry(capfd, word, name):
+    summary = read_list(run_cli(capfd, "help", word)[1])[name].removesuffix(" ...")
+    assert " ".join(next(entry.describe(name)).split("\n", 1)[1].split()).startswith(summary)
+
+
+def test_everyday_word_that_uwsgi_has_too_gets_the_list_and_still_succeeds(capfd):
+    status, text, _ = run_cli(capfd, "help", "workers")
+    assert status == 0
+    assert "replicas" in read_list(text.partition("uWSGI option")[2])
+
+
+def test_long_list_is_cut_and_says_so(capfd):
+    text = run_cli(capfd, "help", "logging")[1]
+    assert len(read_list(text)) == help_search.MAX_MATCHES
+    assert re.search(r"\d+ more", text)
+
+
+@pytest.mark.parametrize("word", ["", "?", "qqqq"])
+def test_word_without_a_match_is_an_error(capfd, word):
+    status, text, error = run_cli(capfd, "help", word)
+    assert (status, text) == (1, "")
+    assert "unknown" in error
+
+
 @pytest.mark.parametrize(("word", "related"), [("port", "namespace-publish"), ("volume", "mounts")])
 def test_setting_of_another_supervisor_gets_its_hint_and_the_related_settings(capfd, word, related):
-    _, _, error = run_cli(capfd, "help", word)
-    assert related in error.partition(ADVICE[word])[2]
+    text = " ".join(run_cli(capfd, "help", word)[1].split())
+    assert related in text.partition(ADVICE[word])[2]
 
 
 def test_examples_are_listed_and_printed(capfd):
