@@ -38,6 +38,7 @@ RELEASES = {
     "1.2.0": "e07dbf8f",
     "1.3.0": "db0e73d5",
     "1.4.0": "f3084df6",
+    "1.5.0": "157c277a",
 }
 """The commit of each supported release, oldest first."""
 
