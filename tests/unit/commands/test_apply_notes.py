@@ -27,6 +27,12 @@ def test_reverted_settings(plan, keys, rollout, expected):
     assert reload.is_reverted_edit(daemon, changes, {"failed": "other"}) == expected
 
 
+def test_restored_file_is_not_blamed_for_a_failed_retry():
+    changes = {"changed": {}, "plan": {"daemons": {"web": {"reverts": True}}}}
+    daemon = Daemon({"name": "web", "rollout": "failed"})
+    assert not reload.is_reverted_edit(daemon, changes, {"failed": "web"})
+
+
 @pytest.mark.parametrize("failed", ["valkey", "other"])
 def test_dependency_that_has_returned(failed):
     changes = {"plan": {"daemons": {"redis": {"substitutes": ["valkey"]}}}}
