@@ -31,6 +31,12 @@ def test_shutdown_that_needs_sigkill_is_reported_and_succeeds(bash):
 
 
 @pytest.mark.slow
+def test_advice_suits_either_value_of_stop_group(bash):
+    start_master(bash, f"[daemon:a]\n{STUBBORN}stop_group = false\n")
+    bash.check(Step("lowsuper stop a 2>&1 >/dev/null", "...stop_group...false...true..."))
+
+
+@pytest.mark.slow
 def test_shutdown_succeeds_if_it_cannot_report_a_sigkill(bash):
     start_master(bash, f"[daemon:a]\n{STUBBORN}")
     bash.check(Step("lowsuper shutdown >/dev/null 2>/dev/full; echo $?", "0"))
