@@ -36,6 +36,7 @@ class FileServer:
         self.is_hung = False
         self.hangs_after: int | None = None  # an opcode
         self.delays: dict[int, float] = {}  # by opcode
+        self.errors: dict[int, int] = {}  # by opcode
         self.cache_seconds = 0  # for names and attributes
         self.requests: list[tuple[int, int]] = []  # the opcode and the caller's pid
         self._paths = [export, export]  # by node ID, which begins at 1
@@ -84,6 +85,8 @@ class FileServer:
         os.write(self._fd, struct.pack("IiQ", 16 + len(body), code, unique) + body)
 
     def _reply(self, opcode: int, path: Path, data: bytes) -> bytes:
+        if opcode in self.errors:
+            raise OSError(self.errors[opcode], "injected")
         if opcode == LOOKUP:
             path /= os.fsdecode(data.rstrip(b"\0"))
             if path not in self._paths:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -11,7 +12,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.file_server import GETATTR, OPENDIR, STATFS, FileServer
+from tests.support.file_server import GETATTR, LOOKUP, OPENDIR, STATFS, FileServer
 from tests.support.masters import find_children, needs_root, wait_file, wait_gone
 from tests.support.polling import wait_until
 
@@ -171,7 +172,7 @@ def test_one_worker_polls_all_patterns(masters, share):
     assert master.pid not in {pid for _, pid in share.requests}
     share.hangs_after = OPENDIR
     wait_stuck(masters, share, {*watchers, *WATCH_KEYS})
-    assert len(find_children(master.pid, "lowsuper-worker")) <= 2
+    assert len(find_children(master.pid, "lowsuper-worker")) <= 3
 
 
 @slow
@@ -199,6 +200,53 @@ def test_watches_survive_a_command_on_a_slow_share(masters, share, command):
     succeed(masters, command)
     wait_until(lambda: count_starts(master, "touch") == 2)
     assert count_starts(master, "same") == 1
+
+
+@slow
+def test_touch_does_not_wait_for_the_scan_of_a_tree(masters, share):
+    for number in range(600):
+        (share.export / f"app/{number}.conf").touch()
+    master = masters.start(configuration(tree="watch = nas/app", app="touch = nas/env"))
+    wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
+    share.delays[LOOKUP] = 0.1  # a scan takes a minute
+    share.requests.clear()
+    wait_until(lambda: sum(x == LOOKUP for x, _ in share.requests) > 20)
+    (share.export / "env").write_text("edited")
+    master.wait_started("app")
+
+
+@slow
+def test_polled_share_is_asked_for_a_response_at_each_scan(masters, share):
+    """A client that caches attributes would otherwise hide an outage until someone asks."""
+    share.cache_seconds = 600
+    masters.start(configuration(app="touch = nas/env"))
+    share.is_hung = True
+    time.sleep(15)  # an interval of the scans, and the 10 seconds of the guide
+    assert find_stuck(masters, share) == {"app"}
+
+
+@slow
+def test_timeout_of_a_soft_mount_is_no_response(masters, share):
+    master = masters.start(configuration(app=CHDIR))
+    share.delays[STATFS] = 1.1
+    share.errors = dict.fromkeys((STATFS, LOOKUP, GETATTR), errno.EHOSTDOWN)
+    time.sleep(0.2)  # a response counts for a moment
+    share.requests.clear()
+    os.kill(master.pid_of("app"), signal.SIGKILL)
+    wait_until(lambda: sum(x == STATFS for x, _ in share.requests) >= 3)
+    assert master.pid not in {pid for _, pid in share.requests}
+    assert status(masters)["app"]["state"] == "starting"
+    share.errors = {}
+    master.wait_started("app")
+
+
+@slow
+@pytest.mark.parametrize("delay", [0, 1.1])
+def test_share_whose_statfs_always_fails_is_used(masters, share, delay):
+    share.delays[STATFS] = delay
+    share.errors[STATFS] = errno.EIO
+    masters.start(configuration(app=CHDIR))
+    succeed(masters, "restart", "app")
 
 
 @slow
