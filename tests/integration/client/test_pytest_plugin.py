@@ -642,19 +642,63 @@ def test_count(): assert len(set(faults)) < 8
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project):
-    test = """
-import os, pytest
+@pytest.mark.parametrize("kill", ["os.kill", "os.killpg", "chaos.send"])
+def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project, kill):
+    test = f"""
+import chaos, os, pytest
 
 @pytest.mark.parametrize("run", range(1, 4))
 def test(services, run):
     app = services.status()["app"]
     assert (app.ready, app.run) == (True, run)
-    os.kill(app.pid, 15)
+    {kill}(app.pid, 15)
 """
     script = "trap 'sleep 0.1; exit' TERM; sleep 1000 & echo up; wait"
     services = "[daemon:app]\ncommand = exec sh app\nready = log:up\n"
-    project({"services.ini": services, "app": script, "test_a.py": test}, "-olowsuper_isolate=true")
+    files = {"services.ini": services, "app": script, "test_a.py": test}
+    files["chaos.py"] = "from os import kill as send"
+    project(files, "-p", "chaos", "-olowsuper_isolate=true")
+
+
+def test_isolation_leaves_the_code_under_test_alone(project):
+    test = """
+import copy, os, pickle
+from unittest import mock
+
+class Helper:
+    kill = os.kill
+
+def test(services):
+    assert (os.kill.__name__, os.killpg.__name__) == ("kill", "killpg")
+    Helper().kill(os.getpid(), 0)
+    assert pickle.loads(pickle.dumps(os.kill)) is copy.deepcopy(os.kill) is os.kill
+    with mock.patch("os.kill", autospec=True) as kill:
+        os.kill(0, 0)
+    kill.assert_called_once_with(0, 0)
+"""
+    conftest = "import sys\ndel sys.addaudithook  # a hook would slow down each call of id()"
+    files = {"services.ini": SERVICES, "conftest.py": conftest, "test_a.py": test}
+    project(files, "-olowsuper_isolate=true")
+
+
+@pytest.mark.slow
+def test_fixture_can_have_another_name_beside_that_of_another_plugin(project):
+    files = {
+        "other.py": "import pytest\n@pytest.fixture\ndef services(): return 'other'",
+        "conftest.py": "from lowsuper.pytest_plugin import services as daemons\n"
+        "pytest_plugins = ['other']",
+        "test_a.py": "def test(services, daemons): assert services == 'other' and daemons.status()",
+        "services.ini": SERVICES,
+    }
+    project(files)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["missing.ini", "broken.ini:test"])
+def test_only_a_missing_file_suggests_another_plugin(project, file):
+    files = {"broken.ini": "[test]\nedition = 99\n", "test_a.py": "def test(services): pass"}
+    output = project(files, f"-olowsuper_file={file}", code=1)
+    assert ("-p no:lowsuper" in output) == (file == "missing.ini")
 
 
 @pytest.mark.slow
