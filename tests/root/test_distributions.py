@@ -35,8 +35,14 @@ printf '[daemon:idle]\ncommand = sleep 1000\n' >>app.ini
 lowsuper app.ini --daemonize2 app.log
 lowsuper wait worker --timeout 60
 before=$(pidof -s sleep)
+NEEDRESTART_SUSPEND=1 apt-get -qq --no-install-recommends install needrestart
+sleep 4 # its tolerance
 dpkg -i lowsuper_*.deb
 grep 'now running' app.log
+needrestart -v -b -l -r l >with 2>&1
+rm /etc/needrestart/conf.d/lowsuper.conf
+needrestart -v -b -l -r l 2>&1 | grep -A1 'obsolete script' | grep /usr/bin/lowsuper
+if grep -A1 obsolete with | grep lowsuper; then exit 1; fi
 [ "$(pidof -s sleep)" = "$before" ]
 lowsuper shutdown
 apt-get -qq purge lowsuper lowsuper-init

@@ -5,16 +5,20 @@ from __future__ import annotations
 import contextlib
 import re
 import subprocess
+import sys
 import textwrap
+import time
+from pathlib import Path
 
 import pytest
 from container import Container
 from image import MissingError
 
 from tests.support.guides import DOCS
-from tests.support.masters import ROOT, find_program
+from tests.support.masters import ROOT, find_program, need
 
 GUIDE = (DOCS / "server.rst").read_text(encoding="utf-8")
+NEEDRESTART = Path(sys.prefix) / "needrestart"
 SLOW_MOUNT = '#!/bin/sh\nsleep 3\nexec mount --bind "$1" "$2"\n'
 CONFIG = """\
 [lowsuper]
@@ -32,13 +36,16 @@ def find_block(text):
     return textwrap.dedent(block)
 
 
-@pytest.mark.slow
-def test_drop_in_keeps_the_unit_within_the_life_of_a_slow_mount():
+def boot():
     try:
-        host = Container()
+        return contextlib.closing(Container())
     except MissingError as missing:
         pytest.skip(f"needs: {missing}")
-    with contextlib.closing(host):
+
+
+@pytest.mark.slow
+def test_drop_in_keeps_the_unit_within_the_life_of_a_slow_mount():
+    with boot() as host:
         drop_ins = "/etc/systemd/system/lowsuper@shop.service.d"
         host.run(f"mkdir -p /srv/share /run/export {drop_ins}")
         host.write("/run/export/more.ini", "[lowsuper]\n")
@@ -69,3 +76,40 @@ def test_needrestart_ignores_the_helpers_but_not_the_master():
     assert list_ignored(packaged, "/usr/bin/python3.11", *ignored) == ignored
     ignored.append("/opt/web/venv/lib/python3.11/site-packages/~owsuper/lowsuper-helper")
     assert list_ignored(find_block("nrconf"), "/usr/bin/python3.11", *ignored) == ignored
+
+
+INSTALL = f"""set -e
+cp -a {NEEDRESTART}/usr {NEEDRESTART}/etc /
+cd {ROOT}
+{sys.executable} -c 'from pathlib import Path
+from tests.support.releases import make_environment, pack_wheels
+make_environment(Path("/opt/shop"))
+pack_wheels(Path("/opt/shop/wheels"))'
+ln -sf /opt/shop/bin/lowsuper /usr/local/bin/lowsuper
+"""
+PIP = (
+    "/opt/shop/bin/python -m pip install --quiet --no-index --no-deps --no-compile "
+    "--force-reinstall /opt/shop/wheels/lowsuper-*"
+)
+
+
+def is_restarted(host, settings):
+    host.write("/etc/needrestart/conf.d/lowsuper.conf", settings)
+    output = host.run("needrestart -b -l -r l")
+    assert "NEEDRESTART-VER" in output
+    return "lowsuper@shop" in output
+
+
+@pytest.mark.slow
+def test_needrestart_leaves_the_unit_alone_after_a_live_upgrade():
+    need(NEEDRESTART.exists(), "needrestart: sh vagrant/provision.sh setup unpacks it")
+    with boot() as host:
+        host.run(INSTALL + PIP)
+        host.write("/etc/lowsuper/shop.ini", "[daemon:web]\ncommand = sleep 1000\n")
+        host.run("systemctl start lowsuper@shop")
+        assert not is_restarted(host, "")
+        time.sleep(4)  # needrestart compares whole seconds, with a tolerance of two
+        host.run(f"{PIP} && lowsuper reexec --all")
+        guide = find_block("nrconf")
+        assert is_restarted(host, re.sub(".*blacklist_interp.*", "", guide))
+        assert not is_restarted(host, guide)

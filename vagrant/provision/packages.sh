@@ -227,6 +227,17 @@ unpack_rsyslog() {
   unpack "$venv/rsyslog" rsyslog libestr0 libfastjson4
 }
 
+# Extract needrestart for the test of the server guide. Installed, it would restart services.
+unpack_needrestart() {
+  [ ! -e "$venv/needrestart" ] || return 0
+  if ! apt-cache show needrestart >/dev/null 2>&1; then
+    inform 'needrestart is not in the package lists; run apt-get update'
+    return
+  fi
+  unpack "$venv/needrestart" needrestart libintl-perl libproc-processtable-perl \
+    libsort-naturally-perl libterm-readkey-perl libmodule-find-perl libmodule-scandeps-perl
+}
+
 # Extract promtool for the test of the Monitoring guide. Its package would also install a server.
 unpack_prometheus() {
   [ ! -e "$venv/prometheus" ] || return 0

@@ -81,6 +81,7 @@ install_test_programs() {
   unpack_sshd
   unpack_rsyslog
   if runs_slow_tests; then unpack_prometheus; fi
+  if runs_slow_tests; then unpack_needrestart; fi
 }
 
 # Elsewhere, fail without a message, because the run goes on.
