@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.guides import DOCS
 from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
 
 pytestmark = pytest.mark.slow
@@ -156,6 +158,91 @@ def test_edited_variable_is_refused_even_after_apply(shell, edit):
 
 def test_edited_daemons_are_refused_until_apply(shell):
     shell("sed -i 's/1000/999/; s/once/again/' services.ini; refused; lowsuper apply; reuse")
+
+
+WATCHED = """\
+[lowsuper]
+edition = 2
+touch-settle = 3s
+[daemon:api]
+command = sh api.sh
+ready = log:^up
+watch = api.sh
+"""
+API = "echo old >code.$$; trap 'rm code.$$; exit' TERM; echo up; sleep 1000 & wait\n"
+NEW_CODE = """\
+from pathlib import Path
+def test(services): assert {each.read_text() for each in Path().glob("code.*")} == {"new\\n"}
+"""
+SLOW_DEPENDENT = """\
+[daemon:web]
+command = trap 'sleep 1; exit' TERM; sleep 1000 & wait
+requires = api
+start = manual
+"""
+
+
+def watch(directory, keys):
+    files = {"services.ini": f"{WATCHED}{keys}\n", "api.sh": API, "test_a.py": NEW_CODE}
+    for name, text in files.items():
+        (directory / name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    ["", "overlap = true\nmin_uptime = 1s", f"start = manual\n{SLOW_DEPENDENT}"],
+    ids=["plain", "overlap", "manual"],
+)
+def test_saved_file_is_tested_and_not_the_old_code(shell, tmp_path, keys):
+    watch(tmp_path, keys)
+    start = "lowsuper start -q api web;" * ("manual" in keys)
+    assert "warning" not in shell(f"{start} sed -i s/old/new/ api.sh; reuse")
+
+
+def test_old_process_hides_no_failed_trial(shell, tmp_path):
+    watch(tmp_path, "overlap = true\nmin_uptime = 5s")
+    (tmp_path / "test_a.py").write_text("def test(services): pass")
+    assert "1 error" in shell("echo 'echo up; sleep 1; exit 1' >api.sh; ! reuse")
+
+
+@pytest.mark.parametrize(
+    ("keys", "options"),
+    [
+        ("overlap = true\nmin_uptime = 1h", "-o lowsuper_timeout=1000"),
+        ("[lowsuper]\ntouch-settle = 1h", "-o lowsuper_timeout=1"),
+    ],
+    ids=["trial", "settle"],
+)
+def test_long_restart_causes_only_a_warning(shell, tmp_path, keys, options):
+    watch(tmp_path, keys)
+    (tmp_path / "test_a.py").write_text("def test(services): pass")
+    assert "1 passed, 1 warning" in shell(f"echo >>api.sh; reuse {options}")
+
+
+def test_other_value_of_a_used_variable_causes_a_warning(shell, tmp_path):
+    lines = "[daemon:other]\ncommand = sleep 1000\nenv = A=$(VERSION:-16)$(DB)$(PATH)\n"
+    (tmp_path / "services.ini").write_text(
+        f"{SERVICES}{lines}[lowsuper]\nrun-env = DB=$(DB)_test\n"
+    )
+    output = shell("PATH=$PATH:/opt; export VERSION=17; reuse", ("env", "DB=shop", *RUN))
+    assert "1 passed, 1 warning" in output
+    assert re.findall(r"ignoring your (\w+)", output) == ["VERSION"]
+
+
+def test_refusal_names_a_generated_value(shell, tmp_path):
+    lines = "env = KEY=@(exec://cat /proc/sys/kernel/random/uuid)\n"
+    (tmp_path / "services.ini").write_text(SERVICES + lines)
+    assert "@(exec://" in shell("refused")
+
+
+def test_second_terminal_uses_the_saved_variables_until_the_shell_exits(shell, tmp_path):
+    guide = (DOCS / "integration-tests.rst").read_text()
+    save, use = re.search(r"(?m)^    (\(umask 077.*)\n    (.*)", guide).groups()
+    terminal = 'env -i PATH="$PATH" HOME="$PWD" SHELL=sh PYTEST_DISABLE_PLUGIN_AUTOLOAD=1'
+    terminal += " PYTEST_PLUGINS=lowsuper.pytest_plugin sh second.sh"
+    (tmp_path / "second.sh").write_text(use)
+    assert "1 passed" in shell(f"HOME=$PWD; {save}\n{terminal}")
+    assert "has ended" in shell(f"! {terminal}", ())
 
 
 @needs_root

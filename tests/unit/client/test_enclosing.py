@@ -10,7 +10,15 @@ import pytest
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.daemon import Daemon
-from lowsuper.client.enclosing import EnclosingRun, explain_changes, has_failed, is_due
+from lowsuper.client.enclosing import (
+    EnclosingRun,
+    explain_changes,
+    has_failed,
+    is_due,
+    is_returning,
+    list_outdated,
+    outlasts,
+)
 from lowsuper.control.discovery import RUN_MASTER_VARIABLE
 from lowsuper.session import values
 
@@ -60,6 +68,44 @@ def test_missing_run_is_refused(monkeypatch, value):
 def test_result_of_a_start(fields, expected):
     assert is_due(Daemon(fields)) == (expected != "up")
     assert has_failed(Daemon(fields), 0) == (expected == "failed")
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"name": "web"}, []),
+        ({"name": "api"}, ["api"]),
+        ({"name": "api", "state": "stopping"}, []),
+        ({"name": "web~1"}, ["web"]),
+        ({"name": "web-2", "rollout": "queued"}, ["web-2"]),
+        ({"name": "web-1", "rollout": "active"}, []),
+    ],
+)
+def test_processes_that_may_have_the_old_code(fields, expected):
+    assert list_outdated([Daemon({"state": "ready"} | fields)], ["api"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("rollout", "until", "expected"),
+    [("active", 11, True), ("active", 9, False), (None, 11, False), ("failed", 11, True)],
+)
+def test_trial_is_not_awaited_in_vain(rollout, until, expected):
+    assert outlasts(Daemon({"rollout": rollout, "min_uptime_until": until}), 10) == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"state": "starting"}, True),
+        ({"state": "waiting"}, True),
+        ({"state": "waiting", "blocked_by": ["db"]}, False),
+        ({"state": "ready", "ready": True}, False),
+        ({"state": "backoff"}, False),
+        ({"state": "stopped"}, False),
+    ],
+)
+def test_restart_is_awaited_until_it_has_a_result(fields, expected):
+    assert is_returning(Daemon(fields)) == expected
 
 
 def test_values_stay_those_of_the_command(monkeypatch):
