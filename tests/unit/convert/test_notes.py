@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from types import SimpleNamespace
 
 import pytest
@@ -59,7 +60,6 @@ def test_unaffected_project_gets_no_note(convert, tmp_path):
     (tmp_path / ".env").write_text("TAG=one\n")
     keys = "ports: ['127.0.0.1:8080:80', '81:81', '[::]:81:81'], networks: [back]"
     keys += ", environment: ['A=${TAG}']"
-    keys += f", user: '{os.geteuid()}'"  # the .env of any other user would be refused
     assert not convert(f"a: {{image: x, {keys}}}").errors
 
 
@@ -132,3 +132,85 @@ def test_health_check_gets_more_time_but_never_less(convert, options, restart, w
     assert result.code == 0
     assert re.findall("(?m)^probe_timeout = (.*)", result.text) == written
     assert ("healthcheck.timeout" in result.errors) == has_note
+
+
+@pytest.fixture
+def ordinary_user(monkeypatch):
+    """Make the Compose converter, and nothing else, see the user 4242."""
+    system = SimpleNamespace(**{**vars(os), "geteuid": lambda: 4242})
+    for name in ("converter", "volumes"):
+        monkeypatch.setattr(f"lowsuper.convert.compose.{name}.os", system)
+
+
+@pytest.mark.usefixtures("ordinary_user")
+@pytest.mark.parametrize(
+    ("user", "options", "is_noted"),
+    [
+        ("4242:4242", ("--images",), True),
+        ("${NOT_SET_YET}", ("--images",), True),
+        ("4243:4242", ("--images",), False),
+        ("4242:4242", (), False),
+    ],
+)
+def test_own_number_is_noted_and_kept(convert, user, options, is_noted):
+    result = convert(f"a: {{image: x, command: y, user: '{user}'}}", options=options)
+    assert bool(re.search("note: user: .*uid = 0.*real root", result.errors)) == is_noted
+    assert "\nuid = 0" not in result.text
+
+
+@pytest.mark.usefixtures("ordinary_user")
+@pytest.mark.parametrize(
+    ("volumes", "deleted"),
+    [
+        ("['data:/a', './src:/b', 'bound:/c']", [".volumes"]),
+        ("['data:/a', './.volumes/mine:/b']", [".volumes/data"]),
+        ("['data:/a', './.volumes/data/mine:/b']", []),
+        ("['./src:/b', 'bound:/c']", []),
+    ],
+)
+def test_command_that_deletes_volumes_spares_bound_directories(tmp_path, capfd, volumes, deleted):
+    pytest.importorskip("yaml")
+    (project := tmp_path / "it's mine").mkdir()
+    (project / "compose.yaml").write_text(
+        f"services: {{a: {{image: x, volumes: {volumes}}}}}\n"
+        "volumes: {bound: {driver_opts: {type: none, o: bind, device: ./conf}}}"
+    )
+    assert main(["--images", "--edition", "2", str(project / "compose.yaml")]) == 0
+    command = "note: .* unshare --map-auto --map-root-user rm -r (.*)"
+    paths = shlex.split("".join(re.findall(command, capfd.readouterr().err)))
+    assert paths == [str(project / each) for each in deleted]
+
+
+@pytest.mark.parametrize("entry", ["'conf:/etc/a'", "{type: volume, source: conf, target: /etc/a}"])
+@pytest.mark.parametrize(("flags", "suffix"), [("bind", ""), ("ro,rbind", ":ro")])
+def test_plain_bind_of_a_volume_is_used(convert, tmp_path, entry, flags, suffix):
+    definition = f"volumes: {{conf: {{driver_opts: {{type: none, o: '{flags}', device: ./mine}}}}}}"
+    result = convert(f"a: {{image: x, volumes: [{entry}]}}", definition)
+    assert result.code == 0
+    assert f"\nmounts = {tmp_path}/mine:/etc/a{suffix}\n" in result.text
+    assert "mkdirs" not in result.text
+    assert "./mine" in convert("a: {command: x}", definition, ()).errors
+
+
+def test_device_of_a_share_is_named_without_its_options(convert):
+    options = "{type: cifs, o: 'username=a,password=hidden', device: //nas/media}"
+    result = convert(
+        "a: {image: x, volumes: ['m:/m']}", f"volumes: {{m: {{driver_opts: {options}}}}}"
+    )
+    assert result.code == 1
+    assert "//nas/media" in result.errors
+    assert "hidden" not in result.errors + result.text
+
+
+@pytest.mark.parametrize(
+    ("keys", "options"),
+    [
+        ("type: bind", ()),
+        ("type: bind, bind: {propagation: shared}", ("--images",)),
+        ("type: image", ("--images",)),
+    ],
+)
+def test_loss_names_the_paths_of_the_long_syntax(convert, keys, options):
+    entry = f"{{{keys}, source: ./certs, target: /tls}}"
+    result = convert(f"a: {{image: x, command: y, volumes: [{entry}]}}", options=options)
+    assert "./certs:/tls" in result.errors
