@@ -53,7 +53,12 @@ def _check(args: list[str]) -> Iterator[ConfigProblem]:
     except ConfigError as error:
         yield from (each for each in error.problems if each.is_error)
     spec, problems = read_and_check(args, runs_commands=False)
-    yield from (each for each in problems if _is_refusal(each) and _is_installed(each.origin))
+    for problem in problems:
+        # A command that was written for another supervisor does not mount the cgroup hierarchy.
+        if problem.origin.key.startswith("cgroup_") and (problem.is_error or problem.awaits_repair):
+            yield problem.replace(advice="or remove this setting")
+        elif _is_refusal(problem) and _is_installed(problem.origin):
+            yield problem
     if spec is None:
         return
     # `check` at most warns about the rest, since another user may start the master.
@@ -73,12 +78,12 @@ def _check_files(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem
     user = daemon.user or spec.user or "0"
     entry = find_user(user)
     uid = entry.pw_uid if entry else int(user) if user.isdecimal() else 0
-    # `check` trusts the current user, but an image needs a master that runs as root.
+    # `check` skips a daemon whose image is not cached yet.
     for key in ("envfile", "expand_file") if daemon.image else ():
         for path in getattr(daemon, key):
             with suppress(OSError):
-                if os.stat(path.removeprefix("-")).st_uid not in (0, uid):
-                    reason = "the file must belong to root, because an image requires a root master"
+                if os.stat(path.removeprefix("-")).st_uid not in (0, os.geteuid(), uid):
+                    reason = "the file must belong to root, or to the master's or daemon's user"
                     yield ConfigProblem(daemon.origin.of_key(key, path), reason, daemon.name)
 
 

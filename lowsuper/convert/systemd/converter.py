@@ -16,6 +16,8 @@ from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd import conditions as systemd_conditions
 from lowsuper.convert.systemd import exec as systemd_exec
 from lowsuper.convert.systemd import restart as systemd_restart
+from lowsuper.convert.systemd import services as systemd_services
+from lowsuper.convert.systemd import tmpfiles as systemd_tmpfiles
 from lowsuper.convert.systemd.restart import ANY_CODE, read_statuses, read_timeout
 from lowsuper.convert.systemd.syntax import split_words, unquote
 from lowsuper.convert.systemd.triggers import Triggers, triggered_service
@@ -107,6 +109,8 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     kind = unit.choice("Type", "dbus" if unit.raw("BusName") else "simple", _TYPES)
     is_held = _needs_holder(unit, kind) and not triggers.timers and not unit.raw("RootDirectory")
     commands = _collect_commands(unit, kind, is_held=is_held)
+    if all(os.path.basename(each.words[0]) == "true" for each in _list_starts(commands)):
+        systemd_services.report_group(unit)
     ignores_failure = "-" in commands["command"][0].prefixes
     success = [ANY_CODE] if ignores_failure else read_statuses(unit, "SuccessExitStatus")
     if unit.raw("SuccessExitStatus") and any(x.key == "ExecStart" for x in commands["pre_start"]):
@@ -122,6 +126,9 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     triggers.apply()
     stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
     systemd_restart.apply(unit, kind, success, stop_steps)
+    systemd_tmpfiles.apply(unit)
+    _announce_smart_daemon(unit)
+    systemd_services.announce_needs(unit, kind)
 
 
 def _convert_post_start(unit: Unit) -> None:
@@ -245,6 +252,11 @@ def _collect_commands(unit: Unit, kind: str, *, is_held: bool) -> dict[str, list
     }
 
 
+def _list_starts(commands: dict[str, list[_Command]]) -> list[_Command]:
+    """Return the commands of ExecStart, which a oneshot can have among its `pre_start` commands."""
+    return [x for x in (*commands["pre_start"], *commands["command"]) if x.key == "ExecStart"]
+
+
 def _needs_holder(unit: Unit, kind: str) -> bool:
     """Return whether a service stays active without a process that lowsuper could follow."""
     if kind == "forking":
@@ -323,6 +335,18 @@ def _convert_type(unit: Unit, kind: str, *, is_held: bool) -> None:
         daemon.set("type", "oneshot")
     elif unit.flag("RemainAfterExit"):
         unit.report("RemainAfterExit", "all processes are stopped when the main process exits")
+
+
+def _announce_smart_daemon(unit: Unit) -> None:
+    daemon = unit.daemon
+    if not daemon.get("pidfile"):
+        return
+    unit.assignments("PIDFile")
+    text = "the daemon is ready once its pidfile is valid, even if its command is still running"
+    daemon.announce(f"{text}; if that is too early, set the ready key", "PIDFile")
+    if not daemon.find("log", "tty"):
+        text = "the output goes to that of the master, so lowsuper logs and why cannot show it"
+        daemon.announce(f"{text}; to see it there instead, add log = ring", "PIDFile")
 
 
 def _convert_notifications(unit: Unit, kind: str) -> None:

@@ -233,7 +233,8 @@ def _convert_streams(unit: Unit) -> None:
         return
     if source != "null":
         unit.report("StandardInput", "standard input is /dev/null")
-    output = _read_output(unit, "StandardOutput", "", inherited="null")
+    # A service cannot inherit its output from /dev/null; systemd uses the default instead.
+    output = _read_output(unit, "StandardOutput", "", inherited="")
     if output:
         daemon.set("log", output)
     errors = _read_output(unit, "StandardError", "inherit", inherited=output)
@@ -242,7 +243,8 @@ def _convert_streams(unit: Unit) -> None:
     if {output, errors} & {*_RECEIVERS}:
         reason = (
             "standard error gets the priority err, and prefixes such as <3> stay in the text; "
-            "under systemd, remove the log keys to avoid this"
+            "under systemd, remove the log keys to avoid this; also remove them where no journal "
+            "or syslog daemon runs, as in a container, or the daemon is reported as unhealthy"
         )
         unit.report("StandardOutput" if output in _RECEIVERS else "StandardError", reason)
         if unit.text("SyslogIdentifier") not in ("", daemon.name):

@@ -55,7 +55,11 @@ def _convert_addresses(unit: Unit) -> list[str]:
         for port in [each.removeprefix("[::]:") for each in addresses if each.startswith("[::]:")]:
             if f"0.0.0.0:{port}" in addresses:
                 addresses.remove(f"0.0.0.0:{port}")
-                unit.report("BindIPv6Only", "one socket accepts both IPv4 and IPv6 connections")
+                reason = (
+                    "one socket accepts both IPv4 and IPv6 connections, and clients hang if the "
+                    "program ignores such a socket; then remove all listen keys, and any start key"
+                )
+                unit.report("BindIPv6Only", reason)
             else:
                 daemon.disable("BindIPv6Only", "not supported; listen on a specific IPv6 address")
     directory_mode = unit.raw("DirectoryMode") or "0755"

@@ -24,6 +24,7 @@ def capable_host(monkeypatch):
     monkeypatch.setattr("lowsuper.linux.capabilities.find_unavailable", lambda _: [])
     monkeypatch.setattr(refusals, "read_privileges", lambda: privileges)
     monkeypatch.setattr(command, "read_privileges", lambda: privileges)
+    monkeypatch.setattr("lowsuper.convert.systemd.services.is_syslog_served", lambda: True)
     return privileges
 
 

@@ -1,0 +1,68 @@
+"""Points out what a unit expects from the other services of a system that systemd has booted."""
+
+from __future__ import annotations
+
+import errno
+import glob
+import os
+import socket
+from contextlib import suppress
+
+from lowsuper.convert.model import ConvertError
+from lowsuper.convert.systemd.syntax import read_lines
+from lowsuper.convert.systemd.unit import REQUIRING_KEYS, find_unit, search_path
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.convert.systemd.unit import Unit
+
+SYSLOG_SOCKET = "/dev/log"
+_BUS_UNITS = {"dbus.service", "dbus.socket"}
+_NO_SYSLOG = (
+    "nothing serves /dev/log, so the messages of a daemon that uses syslog(3) are lost; to get "
+    "them in its log, add syslog-socket = /dev/log to [lowsuper]"
+)
+_NEEDS_BUS = (
+    "the daemon needs the system bus; where none runs, convert dbus.service too, and add "
+    "requires = dbus"
+)
+
+
+def announce_needs(unit: Unit, kind: str) -> None:
+    """Note the services that a system unit takes for granted."""
+    if unit.is_user_unit:
+        return
+    unit.daemon.config.at(1, unit.path)
+    is_bus = _BUS_UNITS.intersection((unit.name, *unit.related(("Alias",))))
+    if not is_bus and (kind == "dbus" or _BUS_UNITS.intersection(unit.related(REQUIRING_KEYS))):
+        unit.daemon.announce(_NEEDS_BUS, "D-Bus")
+    if not is_syslog_served():
+        unit.daemon.config.announce(_NO_SYSLOG, "syslog")
+
+
+def is_syslog_served() -> bool:
+    """Return whether syslog(3) would reach a receiver. This sends nothing."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        return sock.connect_ex(SYSLOG_SOCKET) not in (errno.ENOENT, errno.ECONNREFUSED)
+
+
+def report_group(unit: Unit) -> None:
+    """Report a unit without a program of its own, if it only stands for other units."""
+    directory = os.path.dirname(unit.path)
+    template = unit.name.removesuffix(".service") + "@.service"
+    names = {
+        os.path.basename(path)
+        for parent in search_path(directory)
+        for path in glob.glob(f"{glob.escape(parent)}/*.service")
+    }
+    members = []
+    for name in sorted(names - {unit.name}):
+        with suppress(ConvertError):
+            text, path = find_unit(directory, name, unit.read)
+            parents = (
+                each.value.split() for each in read_lines(text, path) if each.key == "PartOf"
+            )
+            if text and (name == template or any(unit.name in each for each in parents)):
+                members.append(name)
+    if members:
+        unit.report("ExecStart", f"runs nothing; convert {' or '.join(members)} instead")
