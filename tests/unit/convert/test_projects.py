@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 
 import pytest
@@ -85,8 +84,7 @@ def test_dotenv_applies_to_every_key_but_secrets_are_not_copied(convert, tmp_pat
     assert (daemon.image.rpartition("/")[2], daemon.restart) == ("app:v2", "on-failure")
     assert [each.source for each in daemon.mounts] == [f"{tmp_path}/a", f"{tmp_path}/b"]
     assert "classified" not in text
-    refused_dotenv = {"compose.yaml:8"} if os.geteuid() else set()  # an image needs root's file
-    assert losses == {"compose.yaml:7"} | refused_dotenv
+    assert losses == {"compose.yaml:7"}
 
 
 def test_secrets_and_configs_from_files_become_mounts(convert, tmp_path):
