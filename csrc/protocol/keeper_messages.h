@@ -7,7 +7,8 @@
 /* cffi:begin */
 
 /*
- * From the keeper to the master: STARTED carries the daemon's pidfd. In EXITED, `value` is the raw
+ * From the keeper to the master: STARTED carries the daemon's pidfd. From a shim, `value` is the
+ * PID, which the pidfd no longer tells once the process is reaped. In EXITED, `value` is the raw
  * wait status of the main process, `left` is true if other processes remain in the domain, and
  * `asked` is the last signal sent with SIGNAL, or 0.
  *

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.legion.messages import LegionStatus
 
+SYSLOG_PATH = "/dev/log"
+
 
 def explain_next_action(
     spec: DaemonSpec,
@@ -139,6 +141,26 @@ def explain_rollout(spec: DaemonSpec, stage: str | None, master: MasterState) ->
         "skipped": f"still on the previous release after a failed deployment{advice}",
     }
     return None if stage is None else texts[stage]
+
+
+def explain_silence(
+    spec: DaemonSpec, no_lines: str | None, syslog_socket: str | None, *, has_receiver: bool
+) -> str | None:
+    """Explain why a failed daemon has no output.
+
+    Args:
+        no_lines: The reason why its log cannot be read, or None if the log is empty.
+        has_receiver: SYSLOG_PATH exists.
+    """
+    if no_lines is not None:
+        is_discarded = syslog_socket and spec.log and spec.log.kind == "null"
+        return f"{no_lines}, and so are its syslog messages" if is_discarded else no_lines
+    if has_receiver:
+        return None
+    advice = f"set syslog-socket = {SYSLOG_PATH} in [lowsuper]"
+    if syslog_socket == SYSLOG_PATH:
+        advice = "the master's log says why syslog-socket has failed"
+    return f"none; the daemon may log through syslog, but {SYSLOG_PATH} does not exist; {advice}"
 
 
 def _explain_after_stop(spec: DaemonSpec, state: State, now: Ns) -> str:

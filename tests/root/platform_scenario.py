@@ -25,6 +25,32 @@ print("listening", flush=True)
 while True:
     server.accept()[0].close()
 """
+SENDER = """
+import os, socket
+def send(text):
+    message = f"<30>filed[{os.getpid()}]: {text}".encode()
+    socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(message, "syslog")
+send("starting")
+open("gate").read()
+if os.fork() == 0:
+    send("from a child")
+    os._exit(0)
+os.wait()
+send("last words")
+os._exit(2)
+"""
+SYSLOG = f"""
+[lowsuper]
+edition = 2
+syslog-socket = syslog
+
+[daemon:idle]
+command = sleep 100004
+
+[daemon:sender]
+command = {sys.executable} sender.py
+restart = never
+"""
 PLAIN = f"""
 [lowsuper]
 edition = 2
@@ -149,6 +175,24 @@ def replace_daemons():
     assert master.wait(PATIENCE) == 0
 
 
+def receive_syslog():
+    """Before Linux 6.16, only the pid and the tag tell whose message an exited process has sent."""
+    Path("lowsuper.ini").write_text(SYSLOG)
+    Path("sender.py").write_text(SENDER)
+    os.mkfifo("gate")
+    master = subprocess.Popen(["lowsuper", "run"])
+    with Path("gate").open("w"):
+        wait_until(lambda: "starting" in lowsuper("logs", "sender"))
+        master.send_signal(signal.SIGSTOP)
+    wait_until(lambda: not any(b"sender.py" in each for each in list_processes().values()))
+    master.send_signal(signal.SIGCONT)
+    wait_until(lambda: "last words" in lowsuper("logs", "sender"))
+    assert "from a child" in lowsuper("logs", "sender")
+    assert not lowsuper("logs", "idle")
+    lowsuper("shutdown")
+    assert master.wait(PATIENCE) == 0
+
+
 def run_command():
     Path("lowsuper.ini").write_text(PLAIN)
     lowsuper("run", "--", "sh", "-c", "sleep 100002 & exit 7", status=7)
@@ -173,7 +217,7 @@ def main():
     Path("server.py").write_text(SERVER)
     before = list_processes().keys()
     try:
-        for part in (supervise, replace_daemons, run_command, run_as_pid_1):
+        for part in (supervise, replace_daemons, receive_syslog, run_command, run_as_pid_1):
             part()
             wait_until(lambda: list_processes().keys() <= before)
     finally:

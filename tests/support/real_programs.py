@@ -216,6 +216,7 @@ PLACES = {
     "data": "/tmp/test-services",
     "cluster": "/var/lib/postgresql/foobar1",
     "container": "chdir = /app",
+    "syslog": "= /dev/log",
     "user": "uid = www-data",
     "secret": "/etc/lowsuper/legion.secret",
     "valor": ":9191 90 ",

@@ -393,7 +393,7 @@ def test_container_entry_point_exits_with_its_program(masters):
         (directory / name).write_text(f"#!/bin/sh\n{script}\n")
         (directory / name).chmod(0o755)
     os.mkfifo(directory / "gate")
-    text = read_example("container", container=f"chdir = {directory}")
+    text = read_example("container", container=f"chdir = {directory}", syslog="= {T}/log")
     path = masters.write(text)
     prefix = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
     master = masters.launch(str(path), prefix=prefix).wait_ready()
@@ -406,6 +406,7 @@ def test_container_exits_when_its_setup_task_fails(masters, tmp_path):
     for name in ("prepare", "worker", "web"):
         (tmp_path / name).write_text("#!/bin/sh\nexit 7\n")
         (tmp_path / name).chmod(0o755)
-    master = masters.begin(read_example("container", container=f"chdir = {tmp_path}"))
+    text = read_example("container", container=f"chdir = {tmp_path}", syslog="= {T}/log")
+    master = masters.begin(text)
     assert master.wait() == 7
     master.expect_no_event("DaemonStarted", name="web")

@@ -49,6 +49,16 @@ def test_boot_mounts_system_file_systems_and_runs_daemons(start):
     assert channel.VARIABLE not in machine.run("cat", f"/proc/{web}/environ")
 
 
+def test_syslog_socket_is_served(start):
+    """Not on /dev/log, because all mounts of devtmpfs share their files with the host."""
+    machine = start(
+        "[lowsuper]\nsyslog-socket = /run/log\n[daemon:web]\nready = log:web: 700006\n"
+        "command = sh -c 'logger -u /run/log -t web $((6 + 700000)); exec sleep 1000'\n"
+    )
+    machine.wait_output("web: 700006")
+    machine.wait_ready()
+
+
 def test_failed_step_is_reported_to_console_and_log(start, tmp_path):
     (tmp_path / "data").mkdir()
     line = "lowsuper: boot: mount /nowhere: mount /nowhere: No such device"

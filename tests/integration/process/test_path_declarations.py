@@ -85,6 +85,7 @@ OPTION_EXAMPLES = {
     "daemonize2": [Example("daemonize2 = PATH", starts=False)],
     "logger": [Example("logger = file:PATH")],
     "log": [Example("log = PATH")],
+    "syslog-socket": [entry("syslog-socket = PATH")],
     "master-fifo": [entry("master-fifo = PATH")],
     "namespace": [Example("namespace = PATH", "root")],
     "chroot": [Example("chroot = PATH", "root")],

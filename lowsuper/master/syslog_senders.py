@@ -1,0 +1,79 @@
+"""Find the daemon that has sent a message to `syslog-socket`.
+
+A sender does not wait for the master, so it has often exited. Since Linux 6.16, its pidfd still
+tells its cgroup. Otherwise only a main process is known by its pid, and any other by its tag.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.cgroup import paths
+from lowsuper.core.base.aliases import strip_alias
+from lowsuper.linux import process_identity
+from lowsuper.linux.pidfd import exit_info, is_running
+from lowsuper.log.syslog_messages import TagTable
+from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.spawn import peek_main_pid
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.master.context import MasterContext
+    from lowsuper.master.daemons.manager import DaemonRunner
+    from lowsuper.sdnotify.peers import TrackedRun
+
+
+class SenderFinder:
+    """Searches the runs of the daemons and of their lifecycle commands."""
+
+    def __init__(self, context: MasterContext, runner: DaemonRunner) -> None:
+        self._context = context
+        self._runner = runner
+        self.tags = TagTable()
+
+    def identify(self, pid: int, uid: int, pidfd: int, line: str) -> str:
+        """Return the name of the sender's daemon or "", or raise OSError."""
+        if pid <= 0:  # the sender is outside of our pid namespace
+            return ""
+        runs: list[tuple[str, TrackedRun]] = [*self._runner.table.current.items()]
+        if self._runner.commands is not None:
+            runs += self._runner.commands.list_runs()
+        info = exit_info(pidfd) if pidfd >= 0 else None
+        cgroup = info.cgroup_id if info else 0
+        unique_pidfd = pidfd if info else -1  # on older kernels, all pidfds have one inode
+        found = (
+            name
+            for name, run in runs
+            if (cgroup and run.leaf and run.leaf.id == cgroup) or _is_main(run, pid, unique_pidfd)
+        )
+        if name := next(found, "") or self._find_by_domain(pid, runs):
+            self.tags.learn(uid, line, strip_alias(name))
+            return name
+        if is_running(pid):
+            return ""
+        name = self.tags.guess(uid, line, self._uid_of)
+        # A known cgroup would have matched that of the daemon.
+        is_possible = any(x == name and not (cgroup and run.leaf) for x, run in runs)
+        return name if is_possible else ""
+
+    def _uid_of(self, name: str) -> int | None:
+        spec = self._context.supervisor.specs.get(name)
+        return None if spec is None else self._context.users.uid_of(spec)
+
+    def _find_by_domain(self, pid: int, runs: list[tuple[str, TrackedRun]]) -> str:
+        keepers = {run.keeper_pid: name for name, run in runs}
+        for ancestor in process_identity.ancestors_of(pid):
+            if ancestor in keepers:
+                return keepers[ancestor]
+        path = paths.directory_of(process_identity.cgroup_of(pid))
+        owner = paths.find_owner(path) if path else None
+        return owner.daemon if owner and owner.instance == self._context.domains.instance else ""
+
+
+def _is_main(run: TrackedRun, pid: int, pidfd: int) -> bool:
+    """Compare pidfds if possible, because a namespace init reports no pid for a reaped process."""
+    if not run.known_pid and isinstance(run, DaemonRun):  # the keeper's report may still be queued
+        return pid == peek_main_pid(run.channel_fd)
+    if min(pidfd, run.known_pidfd) < 0 or run.known_pid not in (pid, run.keeper_pid):
+        return pid == run.known_pid
+    return os.path.sameopenfile(pidfd, run.known_pidfd)
