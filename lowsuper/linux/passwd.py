@@ -67,6 +67,18 @@ class UserDatabase:
         found = [number for number, members in self.groups.values() if name in members]
         return list(dict.fromkeys((gid, *found)))
 
+    def keep_deleted(self, earlier: UserDatabase) -> None:
+        """Add the users and groups that have been deleted, since a daemon may still name them.
+
+        A user that still exists gets no membership back.
+        """
+        names = {user.pw_name for user in self.users}
+        self.users = list(dict.fromkeys((*self.users, *earlier.users)))
+        for name, (gid, members) in earlier.groups.items():
+            number, current = self.groups.get(name, (gid, ()))
+            deleted = (each for each in members if each not in names and each not in current)
+            self.groups[name] = number, (*current, *deleted)
+
 
 _files: UserDatabase | None = None  # set when this process is in a jail
 _files_signature: Signature = ()
@@ -110,6 +122,18 @@ def forget() -> None:
     start_caching()
     if _files is not None:
         use_files(read_files("/"))
+
+
+def learn_files() -> None:
+    """In a jail, let lookups find what its files now define. Whatever was known stays known.
+
+    `loaded_signature` remains, so the next start still notices the change and any deletion.
+    """
+    global _files  # noqa: PLW0603  # a jail applies to the whole process
+    if _files is not None and sign_files() != _files_signature:
+        files = read_files("/")
+        files.keep_deleted(_files)
+        _files = files
 
 
 def load_cache(results: LookupCache) -> None:

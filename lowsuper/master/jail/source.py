@@ -21,8 +21,15 @@ class OuterConfigSource:
         self._channel = channel
         self.disabled = channel.disabled
 
+    def learn_users(self, current: MasterSpec) -> None:
+        """Read the jail's passwd and group files again, if they can be trusted."""
+        from lowsuper.jail.accounts import learn_users
+
+        learn_users(current.jail)
+
     def take_preview(self, current: MasterSpec) -> Callable[[], MasterSpec] | None:
         """Return a function that decodes the configuration of the next `diff` message, if any."""
+        self.learn_users(current)
         return self._channel.take_preview(current)
 
     def delegate_reload(self) -> bool:
@@ -36,6 +43,7 @@ class OuterConfigSource:
         """Return a function that decodes the daemons that the outer process has sent."""
         from lowsuper.jail.handover import decode_daemons
 
+        self.learn_users(current)  # before the fork, so that the worker and the master agree
         data = self._channel.take_daemons()
         return lambda: decode_daemons(current, data)
 
