@@ -20,6 +20,7 @@ from lowsuper.commands.losses import find_recent
 from lowsuper.commands.operator_stops import make_wait_reporter
 from lowsuper.commands.output import (
     add_old_instances,
+    format_jail_crash,
     format_notices,
     prefer_old_instances,
     print_daemons,
@@ -133,8 +134,9 @@ def why(call: Invocation) -> int:
         daemons = [each["name"] for each in status["daemons"]]
         names = [x for x in daemons if call.names or x in verdict.notable]
         if call.has("json"):
-            notices = status.get("instance", {}).get("notices")
-            _print_why_json(master, names, verdict, {"devices": devices, "notices": notices})
+            instance = status.get("instance", {})
+            notices = {"notices": instance.get("notices"), "jail_crash": instance.get("jail_crash")}
+            _print_why_json(master, names, verdict, {"devices": devices, **notices})
             return 0
         reports = [master.why(name) for name in names]
     now = clock_gettime(CLOCK_MONOTONIC)
@@ -144,7 +146,8 @@ def why(call: Invocation) -> int:
         x.name: format_why(x, now, color=color, width=width, losses=recent.get(x.name, ()))
         for x in reports
     }
-    context = [text for text in (format_notices(status), format_devices(devices)) if text]
+    recoveries = format_notices(status) + format_jail_crash(status)
+    context = [text for text in (recoveries, format_devices(devices)) if text]
     if call.names:
         entries = [text + verdict.format_problems(name, "\n") for name, text in details.items()]
         screen.write("\n".join([*context, *entries]) or verdict.format_report({}, []))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from time import strftime
+
+from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
@@ -83,6 +86,16 @@ class InheritedState:
         self.disabled: tuple[str, ...] = ()  # outlasts damage to the record
         self.reload_failed = False  # the next jail that comes up must raise an alert
         self.rejected_at: Ns | None = None  # the jail runs an earlier version of the files
+        self._crash = ""  # the notice that the next jail must show
+        self._crashes = 0
+
+    def note_crash(self, status: int) -> None:
+        """Record that the jailed master has died, and its daemons with it."""
+        self._crashes += 1
+        self._crash = (
+            f"the jail crashed at {strftime('%F %T')} ({format_status(status)}) and was recreated "
+            f"with all daemons; crashes since the start: {self._crashes}"
+        )
 
     def update(self, message: str, name: str, flag: str) -> None:
         """Apply the message `stopped`, `started` or `selected` from the jail."""
@@ -97,6 +110,7 @@ class InheritedState:
         """Hand the state to a new master with this configuration."""
         inner.disabled, inner.reload_failed = self.disabled, self.reload_failed
         inner.rejected_at = self.rejected_at
+        inner.crash = self._crash
         inner.stopped = tuple(each.name for each in spec.daemons if each.name in self.stopped)
         inner.started = tuple(x for x in index_of(spec).manual_services if x in self.started)
         inner.selected = frozenset(self.selected)
@@ -104,5 +118,6 @@ class InheritedState:
     def settle(self, spec: MasterSpec) -> None:
         """Forget what no longer applies once a jail has accepted a configuration."""
         self.reload_failed = False
+        self._crash = ""
         self.stopped &= {each.name for each in spec.daemons}
         self.started &= {*index_of(spec).manual_services}

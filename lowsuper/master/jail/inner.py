@@ -48,6 +48,7 @@ class JailedMaster(MasterProcess):
         source = OuterConfigSource(channel)
         super().__init__(supervisor, log, source, on_started, spawner=spawner, null_fd=null_fd)
         self.log_event = self._log_and_report
+        self.jail_crash = channel.crash
         channel.post = supervisor.post
         channel.on_rejection = supervisor.evidence.observe_rejection
         if channel.rejected_at is not None:
@@ -86,6 +87,12 @@ class JailedMaster(MasterProcess):
     def has_pending_daemons(self) -> bool:
         """Whether the outer process has sent a configuration to apply."""
         return self._channel.has_pending_daemons
+
+    def forget_losses(self, names: set[str] | None) -> None:
+        """Also forget the crash of the previous jail, if all daemons are selected."""
+        super().forget_losses(names)
+        if names is None:
+            self.jail_crash = ""
 
     def _get_reexec(self) -> ReexecCoordinator:
         raise LowsuperError("cannot re-execute a master in a jail")

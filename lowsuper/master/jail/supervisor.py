@@ -286,6 +286,8 @@ class JailSupervisor:
         self._queue.append(exit_event)
         if self._state.goal == lifecycle.RUN:
             self._interfaces.summary = "the jail has exited"
+        if lifecycle.is_crash(self._state, exit_event):
+            self.inherited.note_crash(exit_event.status)
 
     # Actions.
 

@@ -43,6 +43,7 @@ from lowsuper.jail.lifecycle import (
     StartJailedMaster,
     StopWatching,
     build_inner_spec,
+    is_crash,
     step,
 )
 
@@ -376,3 +377,17 @@ def test_deferred_reload_runs_after_a_failed_setup():
     assert play.do(failed)[-1] == LoadConfig()
     assert play.do(ConfigReloaded()) == [SetJailTimer(None), CreateJail()]
     assert LoadConfig() not in play.do(failed)
+
+
+@pytest.mark.parametrize(
+    ("state", "event", "expected"),
+    [
+        (JailState(), KILLED, True),
+        (JailState(), JailExited(0, 0), False),
+        (JailState(goal="reload"), KILLED, False),
+        (JailState(goal="stop"), KILLED, False),
+        (JailState(failure="a hook failed"), KILLED, False),
+    ],
+)
+def test_only_an_unrequested_death_is_a_crash(state, event, expected):
+    assert is_crash(state, event) == expected
