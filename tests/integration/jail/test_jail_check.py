@@ -181,3 +181,20 @@ def test_private_mounts_need_a_chroot_that_is_a_mount_point(check, root):
         problems = check(*lines)
         subprocess.run(["umount", root], check=True)
     assert "not a mount point" not in "".join(problems)
+
+
+@pytest.mark.parametrize(
+    ("hook", "entry", "is_unknown"),
+    [
+        ("exec-pre-jail = true", None, False),
+        ("exec-pre-jail = true", "bin", True),
+        ("exec-as-root = true", None, True),  # too late, because the files have been read
+    ],
+)
+@pytest.mark.parametrize("user", ["uid = web", "attach-daemon2 = cmd=sleep 9,uid=web"])
+def test_users_are_unchecked_only_in_an_empty_root_that_a_hook_may_build(
+    check, tmp_path, hook, entry, is_unknown, user
+):
+    (tmp_path / "root" / (entry or "")).mkdir(parents=True)
+    problems = check(f"namespace = {tmp_path}/root", hook, user, "attach-daemon = sleep 9")
+    assert any("unknown user" in each for each in problems) == is_unknown, problems
