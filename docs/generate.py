@@ -54,6 +54,7 @@ APPLIANCE_GUIDE = ROOT / "docs/appliance.rst"
 HELP_FILE = ROOT / "lowsuper/commands/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
 INDENT = "    "
+MIN_FAMILY = 5  # the number of names with one prefix that the index gives as a pattern
 
 TABLES: dict[str, Mapping[str, keys.KeyDefinition | options.OptionDefinition]] = {
     "daemon key": keys.NAMES,
@@ -146,7 +147,14 @@ def format_index(entries: list[Entry]) -> Iterator[str]:
             if entry.scope == scope:
                 by_page.setdefault(entry.page, []).extend(entry.names)
         for page, names in by_page.items():
-            yield from (f"**{page}**\\(5)", *wrap(", ".join(sorted(names)), SOURCE_WIDTH), "")
+            yield from (f"**{page}**\\(5)", *wrap(", ".join(abridge(names)), SOURCE_WIDTH), "")
+
+
+def abridge(names: list[str]) -> list[str]:
+    """Return the sorted names, with one pattern for each large family, such as the cgroup keys."""
+    patterns = [re.sub(r"([-_]).*", r"\\\1\\*", name) for name in names]
+    pairs = zip(names, patterns, strict=True)
+    return sorted({x if patterns.count(x) >= MIN_FAMILY else name for name, x in pairs})
 
 
 def format_policy_keys() -> list[str]:
