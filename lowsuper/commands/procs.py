@@ -42,6 +42,26 @@ def _read_all(path: str) -> bytes:
         return b""
 
 
+class JailView:
+    """The local pids of the processes in a jail, whose master reports its own pids and paths."""
+
+    def __init__(self, outer_pid: int) -> None:
+        """Read the processes below the jail's outer process. With 0, none are visible."""
+        self.pids = map_jail_pids(outer_pid) if outer_pid else {}
+        self._cgroups: dict[int, str] | None = None
+
+    def list_members(self, leaf: str) -> list[int]:
+        """Return the processes in or below a leaf, wherever the jail has mounted the cgroups."""
+        if self._cgroups is None:
+            self._cgroups = {pid: _read_cgroup(pid) for pid in self.pids.values()}
+        tail = "/".join(("", *leaf.split("/")[-3:], ""))  # the instance, the kind and the run
+        return [pid for pid, path in self._cgroups.items() if tail in f"{path}/"]
+
+
+def _read_cgroup(pid: int) -> str:
+    return os.fsdecode(read_head(f"/proc/{pid}/cgroup")).rpartition("0::")[2].rstrip("\n")
+
+
 class MemoryUsageReader:
     """Reads the memory usage of daemons."""
 
@@ -52,24 +72,23 @@ class MemoryUsageReader:
             pids_visible: The pids and paths that the master reports are valid in this process.
             jail: The pid of the jail's outer process, or 0 if there is no jail.
         """
-        self._pids_visible = pids_visible
-        self._pids = map_jail_pids(jail) if jail else {}
+        self._view = None if pids_visible else JailView(jail)
         self._unaccounted: set[str] = set()  # parent cgroups without memory accounting
 
     def read(self, daemons: Iterable[Daemon]) -> list[int | None]:
         """Return each daemon's memory usage in bytes, or None where it is unknown."""
-        if not self._pids_visible:
-            pids = [self._pids.get(each.pid or 0) for each in daemons]
-            return [resident_size(pid) if pid else None for pid in pids]
-        return [self._read_one(each.leaf, each.pid) for each in daemons]
+        return [self._read_one(each) for each in daemons]
 
-    def _read_one(self, leaf: str | None, pid: int | None) -> int | None:
+    def _read_one(self, daemon: Daemon) -> int | None:
         """Return the memory that counts toward a limit, or else the total RSS of the processes.
 
         Without a limit, the controller may be younger than the processes and miss their memory.
         """
-        if leaf is None:
-            return sum(resident_size(each) or 0 for each in with_descendants([pid or 0])) or None
+        leaf = daemon.leaf
+        pid = daemon.pid
+        if leaf is None or self._view is not None:
+            members = daemon_pids(daemon, self._view)
+            return sum(resident_size(each) or 0 for each in members) or None
         parent = leaf.rpartition("/")[0]
         if parent not in self._unaccounted:
             text = read_head(f"{leaf}/memory.current")
@@ -97,15 +116,37 @@ def resident_size(pid: int) -> int | None:
 # Process trees.
 
 
-def daemon_pids(daemon: Daemon) -> list[int]:
-    """Return the pids of a daemon's main process, its cgroup members and their descendants."""
-    found = set()
-    if daemon.leaf:
-        for directory, _, _ in os.walk(daemon.leaf):
-            found |= set(map(int, _read_all(f"{directory}/cgroup.procs").split()))
-    if daemon.pid:
-        found.add(daemon.pid)
-    return with_descendants(found)
+def daemon_pids(daemon: Daemon, view: JailView | None = None) -> list[int]:
+    """Return the pids of a daemon's main process, its kill domain and their descendants.
+
+    lowsuper's own helpers are omitted. `view` is needed if the master's pids are not valid here.
+    """
+
+    def translate(pid: int) -> int:
+        return pid if view is None else view.pids.get(pid, 0)
+
+    main = translate(daemon.pid or 0)
+    helpers = set(filter(None, map(translate, daemon.keepers)))
+    found = {main, *helpers}
+    for leaf in filter(None, (daemon.leaf,)):
+        found.update(_list_members(leaf) if view is None else view.list_members(leaf))
+    if daemon.kill_domain == "pidns":  # in an image, the keeper has started a further init
+        children = [pid for each in helpers for pid in proc.list_children(each)]
+        helpers.update(pid for pid in children if pid != main and _is_init(pid))
+    return [pid for pid in with_descendants(found) if pid not in helpers]
+
+
+def _is_init(pid: int) -> bool:
+    """Return whether a process is PID 1 of its namespace."""
+    try:
+        return proc.status(pid).get("NSpid", "").split()[-1:] == ["1"]
+    except OSError:
+        return False  # the process has exited
+
+
+def _list_members(leaf: str) -> list[int]:
+    texts = (_read_all(f"{directory}/cgroup.procs") for directory, _, _ in os.walk(leaf))
+    return [int(pid) for text in texts for pid in text.split()]
 
 
 def with_descendants(pids: Iterable[int]) -> list[int]:

@@ -115,6 +115,7 @@ class Master:
     histories = legions = devices = {}  # noqa: RUF012
     runs = SimpleNamespace(
         leaf_of=_ignore,
+        keepers_of=_ignore,
         status_of=_ignore,
         starter=SimpleNamespace(require_sockets=_ignore),
     )
