@@ -58,9 +58,9 @@ DEFERRED = {
     "lowsuper.config.instance": ("control", "hooks", "stats"),
     "lowsuper.config.read": ("keyval", "shared"),
     "lowsuper.control": ("default_file", "explanations", "permissions", "socket"),
-    "lowsuper.core.daemon": ("commands", "lifecycle", "smart"),
+    "lowsuper.core.daemon": ("commands", "kept", "kill_request", "lifecycle", "smart"),
     "lowsuper.core.master": (
-        *("devices", "disabled", "legion", "overlap", "requests", "watched_files"),
+        *("devices", "disabled", "kept", "legion", "overlap", "requests", "watched_files"),
         *("apply", "plan", "recovery", "reloading", "rollout", "summary", "trials"),
     ),
     "lowsuper.core.reload": ("changes", "succession"),

@@ -86,7 +86,7 @@ class MemoryUsageReader:
         """
         leaf = daemon.leaf
         pid = daemon.pid
-        if leaf is None or self._view is not None:
+        if leaf is None or daemon.kept or self._view is not None:
             members = daemon_pids(daemon, self._view)
             return sum(resident_size(each) or 0 for each in members) or None
         parent = leaf.rpartition("/")[0]
@@ -128,7 +128,7 @@ def daemon_pids(daemon: Daemon, view: JailView | None = None) -> list[int]:
     main = translate(daemon.pid or 0)
     helpers = set(filter(None, map(translate, daemon.keepers)))
     found = {main, *helpers}
-    for leaf in filter(None, (daemon.leaf,)):
+    for leaf in filter(None, (daemon.leaf, *daemon.kept_leaves)):
         found.update(_list_members(leaf) if view is None else view.list_members(leaf))
     if daemon.kill_domain == "pidns":  # in an image, the keeper has started a further init
         children = [pid for each in helpers for pid in proc.list_children(each)]

@@ -32,6 +32,7 @@ from lowsuper.commands.stable import time_left, wait_available, wait_stable
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, UsageError
 from lowsuper.commands.table import (
     COLORS,
+    describe_kept,
     format_legion_state,
     format_seconds,
     format_table,
@@ -254,6 +255,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         ("release", reasons.release or ""),
         ("process", process),
         ("kill domain", ", ".join(filter(None, (reasons.kill_domain, reasons.leaf)))),
+        ("earlier runs", describe_kept(reasons)),
         ("pidfile", reasons.pidfile or ""),
         ("status", reasons.status_text or ""),
         ("restarts", str(reasons.restarts)),

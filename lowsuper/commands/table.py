@@ -112,7 +112,18 @@ def has_watch_loop(daemon: Daemon, now: float) -> bool:
 
 
 def describe_note(daemon: Daemon, now: float, restarting: Container[str] | None = None) -> str:
-    """Return the NOTE column: the next start, the sd_notify status or details of the state."""
+    """Return the NOTE column."""
+    note = _describe_state(daemon, now, restarting)
+    return "; ".join(filter(None, (describe_kept(daemon), note))) if daemon.kept else note
+
+
+def describe_kept(daemon: Daemon) -> str:
+    """Return how many processes have outlived a daemon's earlier runs, or "" if none has."""
+    return f"{daemon.kept} process{'' if daemon.kept == 1 else 'es'} kept" if daemon.kept else ""
+
+
+def _describe_state(daemon: Daemon, now: float, restarting: Container[str] | None) -> str:
+    """Return the next start, the sd_notify status or details of the state."""
     rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
     if daemon.next_try is not None:
         note = f"next try in {format_short(daemon.next_try - now + 0.999)}"

@@ -22,6 +22,7 @@ from lowsuper.control.server import PARK
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Stopping
+from lowsuper.core.master import kept
 from lowsuper.core.master.pending import find_stand_in
 from lowsuper.linux import pidfd
 
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 MAX_LISTED = 20  # daemons per shutdown progress report
 MIN_REPORT_INTERVAL: Ns = SECOND // 5  # between shutdown progress reports
 MAX_REPORT_INTERVAL: Ns = SECOND
+_ENDING = "stopping its kept processes"
 
 
 class WaitTimeout(Record):
@@ -125,6 +127,8 @@ class WaitingClients:
             if request.goal != STOPPED:
                 raise RequestError(FAILED, f"{name} was removed from the configuration")
             del pending[name]
+        elif request.goal == STOPPED and kept.is_ending(self._supervisor.master, name):
+            return
         elif describe.has_reached(request.goal, state, past.get(name), pending[name]):
             del pending[name]
         elif describe.is_unreachable(request.goal, state):
@@ -173,16 +177,18 @@ class WaitingClients:
     def _describe_remaining(self, now: Ns) -> list[dict[str, object]]:
         """Return the daemons that have not stopped yet, with their process states."""
         remaining: list[dict[str, object]] = []
+        ending = {each.name: each.since for each in self._supervisor.master.kept if each.deadline}
         for name, state in self._supervisor.states.items():
-            if isinstance(state, Down | Finished):
+            if isinstance(state, Down | Finished) and name not in ending:
                 continue
+            since = state.since if isinstance(state, Stopping) else ending.get(name, now)
             pid = describe.pid_of(state)
             remaining.append(
                 {
                     "name": name,
                     "pid": pid or None,
-                    "state": describe.describe(state),
-                    "seconds": seconds(now - state.since) if isinstance(state, Stopping) else 0,
+                    "state": _ENDING if name in ending else describe.describe(state),
+                    "seconds": seconds(now - since) or 0,
                     "process_state": (pidfd.read_state(pid) if pid else "") or None,
                 }
             )

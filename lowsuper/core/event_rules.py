@@ -19,6 +19,8 @@ from lowsuper.core.events import (
     FindRunning,
     HealthCheckResult,
     HookFinished,
+    KeptRunEnded,
+    KillDomainEmpty,
     LoadConfig,
     LookupFailed,
     PidfileWriteFailed,
@@ -42,7 +44,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon_table import DaemonTable
-    from lowsuper.core.events import DaemonAction, DaemonEvent, MasterAction, MasterEvent
+    from lowsuper.core.events import (
+        DaemonAction,
+        DaemonEvent,
+        KillDomainEmpty,
+        MasterAction,
+        MasterEvent,
+    )
     from lowsuper.core.master import MasterState
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
@@ -111,6 +119,20 @@ def _adapt_removed_stop(table: DaemonTable, name: str, event: DaemonEvent) -> Da
     if isinstance(event, Stop):
         return Terminate()
     return event
+
+
+def limit_keeping(table: DaemonTable, master: MasterState, spec: DaemonSpec) -> DaemonSpec:
+    """Return a daemon without `keep_children` if its processes would have to end at once."""
+    is_wanted = table.configured.get(spec.name, spec).keep_children and not master.forced_stop
+    return spec if is_wanted else spec.replace(keep_children=False)
+
+
+def redirect_kept(master: MasterState, name: str, event: DaemonEvent) -> KeptRunEnded | None:
+    """Return the event for the master if a daemon's event reports the end of a kept run."""
+    if type(event) is not KillDomainEmpty:
+        return None
+    is_kept = any((each.name, each.run) == (name, event.run) for each in master.kept)
+    return KeptRunEnded(name, event.run) if is_kept else None
 
 
 def classify_failed_run(spec: DaemonSpec, event: DaemonEvent) -> RunFailed:

@@ -54,7 +54,9 @@ class LogRelays(OutputRelays):
         """
         arguments = {target: _arguments(spec, target, each) for target, each in routes.items()}
         open_pipe = partial(_open_named, fifo_directory) if fifo_directory else None
-        count = len(self.by_name.get(plan.name, ()))
+        earlier = self.by_name.get(plan.name, ())
+        # The relay of a kept run is still in use, and no sign of a stalled log.
+        count = sum(not (spec.keep_children and each.has_writer()) for each in earlier)
         if any(each.relay == REQUIRED for each in routes.values()):
             if count >= MAX_REQUIRED_PER_DAEMON:
                 advice = "the output of earlier runs is still waiting for the log"

@@ -5,7 +5,13 @@ from __future__ import annotations
 import os
 from time import monotonic_ns
 
-from lowsuper.core.report.log_events import DaemonDied, DaemonKilled, DaemonStuck, ProcessOomKilled
+from lowsuper.core.report.log_events import (
+    DaemonDied,
+    DaemonKilled,
+    DaemonStuck,
+    MainProcessKilled,
+    ProcessOomKilled,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -76,7 +82,7 @@ class EventReporter:
                 history.reset_at = now
 
     def _record_loss(self, at: Ns, event: LogEvent) -> None:
-        if isinstance(event, DaemonKilled) and event.waited:
+        if isinstance(event, (DaemonKilled, MainProcessKilled)) and event.waited:
             key = event.name, "stop"
         elif isinstance(event, (DaemonDied, ProcessOomKilled)) and event.oom:
             key = event.name, "oom"

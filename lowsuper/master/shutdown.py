@@ -53,6 +53,8 @@ class OrderedShutdown:
     def poll(self) -> None:
         """Continue once the daemons of the current stage have stopped."""
         states = self._supervisor.states
+        if any(each.name in self._stopping for each in self._supervisor.master.kept):
+            return
         if self._stopping and all(is_inactive(states.get(name)) for name in self._stopping):
             # This iteration's events are already processed, so use a timer to force another.
             self._loop.set_timer(TIMER, self._loop.now(), self._advance)
@@ -61,7 +63,9 @@ class OrderedShutdown:
         """Stop the daemons of the next stage or, after the last one, the master."""
         if self._stages:
             self._stopping = self._stages.pop(0)
-            self._supervisor.post(ControlCommand("stop", self._stopping, self._requester))
+            self._supervisor.post(
+                ControlCommand("stop", self._stopping, self._requester, is_final=True)
+            )
         else:
             self._stopping = ()
             self._supervisor.post(ControlCommand("shutdown", (), self._requester))

@@ -562,8 +562,9 @@ class SimulatedSmartManager:
     def kill(self, daemon_run: SmartRun) -> None:
         state = self.world.state(daemon_run.name)
         self.world.rule(isinstance(state, Stopping), f"{daemon_run.name} is killed in {state}")
+        is_due = daemon_run.asked or daemon_run.name in self.world.to_kill
         self.world.rule(
-            state.then in (RESTART, CRASHED, UNREADY) or daemon_run.asked or not daemon_run.named,
+            state.then in (RESTART, CRASHED, UNREADY) or is_due or not daemon_run.named,
             f"{daemon_run.name} is killed by a stop",
         )
         daemon_run.killed = True

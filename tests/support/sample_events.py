@@ -27,9 +27,11 @@ from lowsuper.core.report.log_events import (
     HookFailed,
     HookOutput,
     HookStarted,
+    KeptProcessesSignalled,
     LeadershipLost,
     LegionLogLine,
     MainPidChanged,
+    MainProcessKilled,
     PidfileInUse,
     PidfileMismatch,
     PidfileOverdue,
@@ -146,6 +148,20 @@ LINES = [
     (
         DaemonKilled("web", 77, 8 * SECOND),
         "web: still running after 8 s; sending SIGKILL to its remaining processes",
+    ),
+    (MainProcessKilled("ssh", 77, 0), "ssh: sending SIGKILL to pid 77"),
+    (
+        MainProcessKilled("ssh", 77, 8 * SECOND),
+        "ssh: still running after 8 s; sending SIGKILL to pid 77",
+    ),
+    (
+        KeptProcessesSignalled("ssh", 15, 8 * SECOND),
+        "ssh: sending SIGTERM (15) to its kept processes, SIGKILL in 8 s",
+    ),
+    (KeptProcessesSignalled("ssh", 9, 0), "ssh: sending SIGKILL (9) to its kept processes"),
+    (
+        KeptProcessesSignalled("ssh", 0, 8 * SECOND),
+        "ssh: waiting up to 8 s for its kept processes to exit",
     ),
     (
         DaemonStopped("web", 77, 15, 340 * MS),

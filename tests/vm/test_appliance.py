@@ -13,6 +13,15 @@ from qemu import MINIMAL, PROCESSOR
 from tests.support.masters import wait_file
 
 PROGRAM = Path(__file__).parents[2] / "vagrant/appliance/appliance.py"
+# The session that runs these commands belongs to the server that they restart and stop.
+RECONFIGURE_SSH = (
+    "sed -i 's/^command = dropbear .*/& -K 30/' /etc/lowsuper/init.ini; lowsuper apply -q; "
+    "server=$(lowsuper status ssh | awk '$1 == \"ssh\" { print $3 }'); "
+    "tr '\\0' ' ' </proc/$server/cmdline; echo; "
+    "lowsuper stop -q ssh; lowsuper is-active ssh; "
+    'lowsuper tree ssh | grep -q -- "- $$ " && echo ssh has kept processes; '
+    "lowsuper start -q ssh && echo ssh runs again"
+)
 
 
 @pytest.fixture
@@ -44,11 +53,11 @@ def test_example_appliance_builds_and_allows_login(appliance, images, tmp_path):
         "read master rest </run/lowsuper/init.lock; "
         "console=$(cat /sys/fs/cgroup/lowsuper-init-*/dumb/console.1/cgroup.procs); "
         "echo $((console - master)); "
-        "find /etc/dropbear -type f -newer /etc/passwd; exit 7",
+        f"find /etc/dropbear -type f -newer /etc/passwd; {RECONFIGURE_SSH}; exit 7",
     )
     console = (tmp_path / "console").read_text(errors="replace")
     assert found.returncode == 7, found.stderr + console
-    page, *names, host_key = found.stdout.splitlines()
+    page, *names, host_key, command, state, stopped, started = found.stdout.splitlines()
     assert "managed by lowsuper" in page
     # poweroff in its shell is busybox's own.
     init = "/opt/lowsuper/lowsuper/lowsuper-init"
@@ -56,6 +65,9 @@ def test_example_appliance_builds_and_allows_login(appliance, images, tmp_path):
     assert names == ["appliance", init, "/init --busybox-signals ", "1"]
     # The appliance generated the key itself, so the key is unique.
     assert host_key == "/etc/dropbear/dropbear_ed25519_host_key"
+    assert command.strip().endswith(" -K 30")
+    assert state == "stopped"
+    assert (stopped, started) == ("ssh has kept processes", "ssh runs again")
     assert "the master exited with 0" in console
 
     # Another process could take over the port of a terminated machine.

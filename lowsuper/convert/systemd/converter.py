@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 
+from lowsuper.config.validate import KEEP_CONFLICTS
 from lowsuper.convert.model import (
     ConvertedConfig,
     ConvertError,
@@ -121,9 +122,10 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     bypass = _convert_commands(unit, commands)
     _convert_type(unit, kind, is_held=is_held)
     _convert_notifications(unit, kind)
-    _convert_kill(unit, is_held=is_held)
+    kill_mode = _convert_kill(unit, is_held=is_held)
     systemd_exec.apply(unit, bypass)
     triggers.apply()
+    _convert_leftovers(unit, kill_mode)
     stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
     systemd_restart.apply(unit, kind, success, stop_steps)
     systemd_tmpfiles.apply(unit)
@@ -362,14 +364,27 @@ def _convert_notifications(unit: Unit, kind: str) -> None:
         daemon.set("watchdog", watchdog)
 
 
-def _convert_kill(unit: Unit, *, is_held: bool) -> None:
+def _convert_kill(unit: Unit, *, is_held: bool) -> str:
+    """Convert the stop signal and its recipients, and return the value of KillMode."""
     mode = unit.choice("KillMode", "control-group", ("control-group", "mixed", "process", "none"))
     if mode in ("mixed", "process"):
         unit.daemon.set("stop_group", "false")
-    if mode in ("process", "none"):
-        unit.report("KillMode", "stopping a daemon always stops all of its processes")
     signal = unit.raw("KillSignal")
     if mode == "none" and not is_held:
         signal = "none"
     if signal:
         unit.daemon.set("stopsignal", signal)
+    return mode
+
+
+def _convert_leftovers(unit: Unit, kill_mode: str) -> None:
+    """Let a service's other processes outlive the main one, unless a converted key forbids it."""
+    daemon = unit.daemon
+    keys = {each.key for each in daemon.lines if isinstance(each, Setting)}
+    has_limits = any(key.startswith("cgroup_") for key in keys)
+    is_simple = daemon.get("type") != "oneshot" and keys.isdisjoint(KEEP_CONFLICTS)
+    if kill_mode == "process" and is_simple and not has_limits:
+        daemon.set("keep_children", "true")
+        daemon.announce("after a crash, workers can run twice or hold the port", "keep_children")
+    elif kill_mode in ("process", "none"):
+        unit.report("KillMode", "stopping this daemon stops all of its processes")

@@ -7,7 +7,7 @@ also ignores events that belong to a different run.
 from __future__ import annotations
 
 from lowsuper.core import events
-from lowsuper.core.daemon import lifecycle, plain, smart
+from lowsuper.core.daemon import kept, kill_request, lifecycle, plain, smart
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     Backoff,
@@ -82,7 +82,12 @@ def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
         or getattr(event, "run", state.run) != state.run
     ):
         return state, ()
-    new_state, actions = _dispatch(spec, state, event, now)
+    if _is_kill_request(state, event):
+        return kill_request.step(spec, state, event, now, _dispatch)
+    if spec.keep_children:
+        new_state, actions = kept.step(spec, state, event, now, _dispatch)
+    else:
+        new_state, actions = _dispatch(spec, state, event, now)
     if (
         spec.post_stop
         and isinstance(new_state, Stopping)
@@ -91,6 +96,13 @@ def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
         # A forced reload is Kill followed by Reload. Only a forced shutdown skips `post_stop`.
         new_state = new_state.replace(forced=isinstance(event, events.Kill))
     return new_state, actions
+
+
+def _is_kill_request(state: State, event: DaemonEvent) -> bool:
+    """Return whether an event is `stop --kill`, or belongs to a lookup on its behalf."""
+    if type(state) is CheckingPidfile:
+        return state.stop_reason == events.KILL_REQUEST
+    return type(event) is events.Terminate and event.reason == events.KILL_REQUEST
 
 
 def _dispatch(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:

@@ -244,6 +244,7 @@ class Stopping(Record):
     command: str = ""  # the key whose commands are running; see `lifecycle`
     empty: bool = False  # the last process exited during `stop_command`
     forced: bool = False  # skip `post_stop`
+    kills_all: bool = False  # despite `keep_children`
     first_attempt: bool = False  # a oneshot reports its success after `post_stop`
     is_hopeless: bool = False  # the start failed, and is not retried whatever the restart policy
     may_be_initializing: bool = (

@@ -17,6 +17,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import (
     dependencies,
+    kept,
     legion,
     overlap,
     recovery,
@@ -166,9 +167,10 @@ def _on_down(
     spec: MasterSpec, state: MasterState, name: str, *, was_stopped: bool = True
 ) -> Result:
     """Handle a stopped daemon: discard it if unconfigured, or restart it if required."""
-    state, actions = stop_order.mark_down(
-        spec, state.replace(active_count=state.active_count - 1), name
-    )
+    state = state.replace(active_count=state.active_count - 1)
+    if state.kept and kept.is_awaited(spec, state, name):
+        return kept.hold(state, (name,)), ()  # the notification is repeated when they have ended
+    state, actions = stop_order.mark_down(spec, state, name)
     if state.phase == STOPPING:
         return state, actions
     daemon = index_of(spec).by_name.get(name)

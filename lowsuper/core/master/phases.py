@@ -30,11 +30,13 @@ from lowsuper.core.events import (
     FifoCommand,
     HookFileTouched,
     HookFinished,
+    KeptRunEnded,
     LoadConfig,
     Log,
     LordChanged,
     ReloadFileTouched,
     RunFailed,
+    RunKept,
     RunLost,
     SignalReceived,
     SmartFateChanged,
@@ -46,6 +48,7 @@ from lowsuper.core.master import (
     apply,
     devices,
     disabled,
+    kept,
     legion,
     outcomes,
     reconfigure,
@@ -106,7 +109,11 @@ def step(
         daemons: The state of every daemon by name, in file order; not modified.
         now: CLOCK_MONOTONIC in nanoseconds.
     """
+    released: Actions = ()
+    if state.kept and isinstance(event, ConfigReloaded | ConfigApplied | ConfigRestored):
+        state, released = kept.follow_config(spec, state, daemons)
     state, actions = _handle_event(spec, state, event, daemons, now)
+    actions = (*released, *actions)
     if awaits_state_changes(state) and not has_dispatch(actions):
         state, more = _run_deferred(spec, state, daemons, now)
         actions = (*actions, *more)
@@ -120,6 +127,9 @@ def step(
         state = state.replace(code=outcomes.final_exit_code(spec, daemons))
         reason = "all daemons have finished"
         state, more = shut_down(spec, state, reason, daemons, now, requested=False)
+        actions = (*actions, *more)
+    if state.kept:
+        state, more = kept.advance(spec, state, event, daemons, now)
         actions = (*actions, *more)
     return state, actions
 
@@ -257,6 +267,11 @@ def _handle_event(  # noqa: C901, PLR0912
             state = throttle.refund(state, map(throttle.on_demand_start, event.progressed))
             names, lost = legion.jobs.admit(spec, state, names)
             return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), lost
+        case RunKept():
+            return kept.add(state, event), ()
+        case KeptRunEnded():
+            state, down = kept.remove(spec, state, event, daemons)
+            return _on_daemon_notification(spec, state, down, daemons, now) if down else (state, ())
         case RunLost():
             return legion.jobs.on_run_lost(spec, state, event, daemons, now)
         case _:
@@ -367,8 +382,10 @@ def _on_control_command(
     configured = index_of(spec).by_name
     known = daemons if event.command == "stop" else configured  # a removed daemon may still run
     names = tuple(name for name in event.names if name in known)
+    if event.is_final:
+        state = kept.hold_stopped(state.replace(is_closing=True), names, daemons)
     state, actions = requests.handle_command(
-        spec, state, event.command, names, daemons, spared=event.callers
+        spec, state, event.command, names, daemons, spared=event.callers, kill=event.kill
     )
     # A cancelled start may have been the last one that the current task was waiting for.
     state, more = advance_tasks(spec, state, daemons, now)

@@ -17,6 +17,7 @@ from lowsuper.core.master.states import (
     NONE,
     RELOADING,
     STARTED,
+    STOPPING,
     MasterState,
 )
 from lowsuper.core.spec.index import index_of
@@ -103,6 +104,8 @@ def is_replacing(state: MasterState) -> bool:
 
 def is_drained(state: MasterState, daemons: Daemons) -> bool:
     """Return whether every process that a reload or shutdown stops has exited."""
+    if state.kept and state.phase == STOPPING:
+        return False
     return state.active_count <= len(survivors.find_active(state, daemons))
 
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 def remove_unconfigured(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Actions:
     """Discard the inactive daemons that are no longer configured and cannot come back."""
-    kept = find_substituted(state)
+    kept = find_substituted(state).union(each.name for each in state.kept)
     return tuple(
         RemoveDaemon(name)
         for name, current in daemons.items()

@@ -7,10 +7,11 @@ a crash, and resets the failure counters.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Down, Finished
-from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
+from lowsuper.core.events import KILL_REQUEST, Dispatch, Log, ResetFailures, Restart, Terminate
 from lowsuper.core.master import (
     dependencies,
     disabled,
+    kept,
     legion,
     overlap,
     rollout,
@@ -53,6 +54,7 @@ def handle_command(
     *,
     reason: str = "restart",
     spared: Names = (),
+    kill: bool = False,
 ) -> Result:
     """Apply a command to the named daemons; return the new state and the actions.
 
@@ -64,10 +66,12 @@ def handle_command(
         reason: The reason for a restart, for the log.
         spared: Dependents that keep running. A oneshot that has sent the command would otherwise
             be interrupted, run again and repeat the command.
+        kill: With stop, kill all processes of the named daemons.
     """
     match command:
         case "stop":
-            return _stop(spec, state, names, daemons, spared)
+            mode = KILL_REQUEST if kill else TERMINATE
+            return _stop(spec, state, names, daemons, spared, mode=mode)
         case "allow":
             return _allow(spec, state, names), ()
         case "reset-failed":
@@ -255,11 +259,19 @@ def _bind_dependents(
 
 
 def _stop(
-    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, spared: Names
+    spec: MasterSpec,
+    state: MasterState,
+    names: Names,
+    daemons: Daemons,
+    spared: Names,
+    *,
+    mode: str,
 ) -> Result:
     if state.deployment.spared:
         state = _bind_dependents(spec, state, names, daemons)
-    state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons)
+    killed = names if mode == KILL_REQUEST else ()
+    state = kept.request_kill(state, killed) if state.kept else state
+    state, lookups = stop_order.stop_unsupervised(spec, state, names, daemons, killed=killed)
     stopped = frozenset(state.manually_stopped)
     newly_stopped = dict.fromkeys(name for name in names if name not in stopped)
     state, logs = rollout.on_stop(spec, state, names)
@@ -278,9 +290,9 @@ def _stop(
     aborted = {n for n in index_of(spec).oneshots & {*names} if not is_inactive(daemons.get(n))}
     others = tuple(name for name in names if name not in aborted)
     state, actions = stop_order.stop_with_dependents(
-        spec, state, others, TERMINATE, daemons, spared=spared
+        spec, state, others, mode, daemons, spared=spared
     )
-    state, aborts = stop_order.stop(spec, state, aborted, TERMINATE, daemons)
+    state, aborts = stop_order.stop(spec, state, aborted, mode, daemons)
     state, more = start_order.start_waiting(spec, state, daemons)
     return state, (*logs, *lookups, *resets, *actions, *aborts, *more)
 

@@ -10,12 +10,12 @@ smart daemon is often their database, and `attach-daemon` cannot declare that de
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.events import Dispatch, Log, Reload, Stop, StopIfRunning, Terminate
+from lowsuper.core.events import KILL_REQUEST, Dispatch, Log, Reload, Stop, StopIfRunning, Terminate
 from lowsuper.core.master import throttle
 from lowsuper.core.master.dependencies import with_dependents
 from lowsuper.core.master.pending import find_unsupervised, is_stopped, select_enabled
 from lowsuper.core.master.start_order import drop_waiting, find_stopped_smart
-from lowsuper.core.master.states import NONE, RELOAD, START, STOP
+from lowsuper.core.master.states import NONE, RELOAD, START, STOP, TERMINATE
 from lowsuper.core.report.log_events import SmartWaitExpired
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import outlives_master
@@ -68,7 +68,7 @@ def _find_requested_stops(spec: MasterSpec, state: MasterState, mode: str) -> se
 
 
 def stop_unsupervised(
-    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, *, killed: Names = ()
 ) -> Result:
     """Stop the smart daemons that may be running unsupervised, among these and their dependents."""
     found = tuple(each.name for each in find_stopped_smart(spec, state, names, daemons))
@@ -86,7 +86,8 @@ def stop_unsupervised(
         restarting=state.order.restarting | dependents,
         outdated=state.order.outdated.difference(found),
     )
-    return state, tuple(Dispatch(name, StopIfRunning("stop")) for name in reversed(found))
+    reasons = {name: KILL_REQUEST if name in killed else "stop" for name in reversed(found)}
+    return state, tuple(Dispatch(name, StopIfRunning(each)) for name, each in reasons.items())
 
 
 def stop_with_dependents(
@@ -109,6 +110,10 @@ def stop_with_dependents(
     if dependents and START not in state.tasks:  # otherwise the pending START task starts them
         restarting = state.order.restarting | dependents.difference(state.manually_stopped)
         state = state.with_order(restarting=restarting)
+    if mode == KILL_REQUEST:  # it applies only to the named daemons
+        state, stops = stop(spec, state, dependents, TERMINATE, daemons)
+        state, kills = stop(spec, state, names, mode, daemons)
+        return state, (*stops, *kills)
     return stop(spec, state, dependents.union(names), mode, daemons)
 
 

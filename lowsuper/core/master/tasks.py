@@ -29,6 +29,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import (
     hooks,
+    kept,
     legion,
     reconfigure,
     rollout,
@@ -311,6 +312,8 @@ def _begin_shutdown(
     if state.lord_of:
         cause: LossCause = "shutdown" if requested else "cut-off"
         state, lost = legion.jobs.cut_off(spec, state, state.lord_of, daemons, cause)
+    if state.kept:
+        state = kept.hold_stopped(state, daemons, daemons)
     state, timer = stop_order.begin_smart_wait(spec, state.replace(since=now), now)
     state, stops = _stop_daemons(spec, state, surviving, daemons)
     tasks = _shutdown_tasks(spec, state)

@@ -18,6 +18,7 @@ _WARNINGS = (
     *(events.DaemonInBackground, events.WatchLoopDetected, events.LeadershipLost),
     *(events.ActionThrottled, events.RequestIgnored, events.SmartWaitExpired),
     events.ScheduledRunLost,
+    events.MainProcessKilled,
     events.LegionLogLine,  # errors and changes of membership, which the agent does not tell apart
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.base.errors import KernelError
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.launch import FdReserve
@@ -37,6 +38,7 @@ class RunTable:
         self._on_release = on_release
         self.reserve = FdReserve()
         self.current: dict[str, DaemonRun | SmartDaemonRun] = {}
+        self.kept: dict[str, DaemonRun | SmartDaemonRun] = {}  # by alias; see `daemons.kept`
         self._finished: list[DaemonRun | SmartDaemonRun] = []
 
     def reserve_fds(self, name: str) -> None:
@@ -58,7 +60,11 @@ class RunTable:
 
     def count_stop_fds(self) -> int:
         """Return the number of descriptors needed to stop all runs: one or two each."""
-        return len(self.current) + self._count_smart()
+        return len(self.current) + len(self.kept) + self._count_smart()
+
+    def list_kept(self, name: str) -> list[DaemonRun | SmartDaemonRun]:
+        """Return a daemon's kept runs that still have processes."""
+        return [each for each in self.kept.values() if each.name == name and not each.over]
 
     def retire(self, spec: DaemonSpec, *, takes_leaf: bool) -> LeafCgroup | None:
         """Remove a daemon's previous run, and return its cgroup if that can be reused."""
@@ -91,6 +97,10 @@ class RunTable:
                 if not daemon_run.over:
                     continue  # the run has adopted a new process in the meantime
                 del self.current[daemon_run.name]
+            elif self.kept:
+                alias = make_alias(daemon_run.name, daemon_run.run)
+                if self.kept.get(alias) is daemon_run:
+                    del self.kept[alias]
             self._release(daemon_run)
 
     def release_all_finished(self) -> None:
@@ -110,7 +120,7 @@ class RunTable:
     def close(self) -> None:
         """Release every run."""
         self.release_all_finished()
-        for daemon_run in self.current.values():
+        for daemon_run in (*self.current.values(), *self.kept.values()):
             self._release(daemon_run)
 
     def _release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:

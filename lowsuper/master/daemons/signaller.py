@@ -56,6 +56,20 @@ class RunSignaller:
 
         self._apply_with_retry(name, run, "signal", send)
 
+    def signal_main(self, name: str, run: RunId, signal: int) -> None:
+        """Signal and continue a daemon's main process, unless it has exited."""
+
+        def send(daemon_run: DaemonRun | SmartDaemonRun) -> None:
+            if isinstance(daemon_run, DaemonRun):
+                has_exited = not daemon_run.main_pid
+            else:
+                has_exited = daemon_run.has_exited
+            if signal and not has_exited:
+                daemon_run.signal(signal, group=False)
+            daemon_run.wake()
+
+        self._apply_with_retry(name, run, "signal", send)
+
     def _hold(self, name: str, run: RunId, signal: int) -> bool:
         """Postpone a stop signal if it would interrupt an entry point; return whether it does."""
         state = self._context.supervisor.states.get(name)
@@ -197,7 +211,7 @@ class RunSignaller:
 
         An error is logged only if it differs from `last_error`.
         """
-        daemon_run = self._table.current.get(name)
+        daemon_run = self._table.current.get(name) or self._table.kept.get(name)
         if daemon_run is None or daemon_run.run != run or daemon_run.over:
             return
         try:

@@ -116,6 +116,7 @@ class Master:
     runs = SimpleNamespace(
         leaf_of=_ignore,
         keepers_of=_ignore,
+        describe_kept=lambda _name: (1, []),
         status_of=_ignore,
         starter=SimpleNamespace(require_sockets=_ignore),
     )

@@ -69,6 +69,24 @@ def test_losses_of_a_service(convert, lines, keys):
 
 
 @pytest.mark.parametrize(
+    ("lines", "is_kept"),
+    [
+        ("", True),
+        ("Type=notify\nTasksMax=infinity", True),
+        ("KillMode=mixed", False),
+        ("Type=oneshot", False),
+        ("Type=forking\nPIDFile=/run/a.pid", False),
+        ("MemoryMax=1G", False),
+        ("StandardInput=tty", False),
+    ],
+)
+def test_kill_mode_process_keeps_children_where_that_is_valid(convert, lines, is_kept):
+    [daemon], losses = convert("a.service", f"{SERVICE}KillMode=process\n{lines}")
+    assert daemon.keep_children == is_kept
+    assert ("KillMode" in losses) == (not is_kept and "mixed" not in lines)
+
+
+@pytest.mark.parametrize(
     ("lines", "seconds"),
     [
         ("ExecStop=/bin/b\nExecStop=/bin/c", 6),
