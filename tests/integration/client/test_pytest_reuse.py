@@ -163,7 +163,7 @@ def test_edited_daemons_are_refused_until_apply(shell):
 WATCHED = """\
 [lowsuper]
 edition = 2
-touch-settle = 3s
+touch-settle = 2s
 [daemon:api]
 command = sh api.sh
 ready = log:^up
@@ -171,7 +171,10 @@ watch = api.sh
 """
 API = "echo old >code.$$; trap 'rm code.$$; exit' TERM; echo up; sleep 1000 & wait\n"
 NEW_CODE = """\
+import os
 from pathlib import Path
+# Saved only now, because pytest can take longer to start than the daemon to restart.
+os.system("sed -i s/old/new/ api.sh; lowsuper status >/dev/null")
 def test(services): assert {each.read_text() for each in Path().glob("code.*")} == {"new\\n"}
 """
 SLOW_DEPENDENT = """\
@@ -196,7 +199,7 @@ def watch(directory, keys):
 def test_saved_file_is_tested_and_not_the_old_code(shell, tmp_path, keys):
     watch(tmp_path, keys)
     start = "lowsuper start -q api web;" * ("manual" in keys)
-    assert "warning" not in shell(f"{start} sed -i s/old/new/ api.sh; reuse")
+    assert "warning" not in shell(f"{start} reuse")
 
 
 def test_old_process_hides_no_failed_trial(shell, tmp_path):
