@@ -170,7 +170,7 @@ def _import_subcommand(subcommand: str) -> Callable[[Sequence[str]], int]:
         case "convert":
             from lowsuper.convert.command import main
         case "image":
-            from lowsuper.image.command import main
+            from lowsuper.commands.image import main
         case "example":
             from lowsuper.commands.example import main
         case "help":

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 
-from lowsuper.check.doctor.kernel_features import DEGRADED, OK, ReportRow
+from lowsuper.check.doctor import namespaces
+from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, WORKS, ReportRow, run_probe
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.image import requirements
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
+from lowsuper.linux import rootless
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from lowsuper.core.spec.model import MasterSpec
+
+ROOTLESS = "images without root"
+ROOTLESS_NETWORK = "networks without root"
 
 
 def apply_images(spec: MasterSpec) -> tuple[MasterSpec, Sequence[ConfigProblem]]:
@@ -24,6 +31,41 @@ def apply_images(spec: MasterSpec) -> tuple[MasterSpec, Sequence[ConfigProblem]]
     except ConfigError as error:
         return error.spec or spec, error.problems
     return resolved, resolved.notices[len(spec.notices) :]
+
+
+def check_rootless() -> Iterator[ReportRow]:
+    """Yield the `doctor` results for the images of an ordinary user."""
+    for name, key, find in (
+        (
+            (ROOTLESS, "image", _find_image_obstacle),
+            (ROOTLESS_NETWORK, "network", requirements.find_tun_obstacle),
+        )
+        if os.geteuid()
+        else ()
+    ):
+        if obstacle := find():
+            seen, _, advice = obstacle.partition("; ")
+            yield ReportRow(name, MISSING, seen, f"daemons with the {key} key cannot start", advice)
+        else:
+            yield ReportRow(name, OK, WORKS)
+
+
+def _find_image_obstacle() -> str:
+    if obstacle := requirements.find_namespace_obstacle():
+        return obstacle
+    try:
+        rootless.call(_try_mounts)
+    except OSError as error:
+        return (
+            f"{error.strerror}; use Linux 5.12 or later, with overlayfs and without masks in /proc"
+        )
+    return ""
+
+
+def _try_mounts() -> None:
+    for action in (namespaces.try_overlay, namespaces.try_setattr, namespaces.try_proc):
+        if errno := run_probe(action).errno:
+            raise OSError(errno, f"cannot mount in a user namespace: {os.strerror(errno)}")
 
 
 def check_tools() -> Iterator[ReportRow]:

@@ -83,7 +83,7 @@ class ControlConnection:
             self.socket: _socket.socket = discovery.connect(path)
         except OSError as error:
             raise _connect_error(error, path, name) from None
-        self.pid = unix.peer_credentials(self.socket)[0]
+        self.pid, self.uid = unix.peer_credentials(self.socket)[:2]
         self._peer_label = f"master {name}" + (f" (pid {self.pid})" if self.pid else "")
 
     def send(

@@ -12,12 +12,15 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from contextlib import suppress
 from errno import ENOENT
 from pathlib import Path, PurePosixPath
 from typing import IO
 
 from lowsuper.client import pack
 from lowsuper.client.connection import ClientError
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux import rootless
 from lowsuper.linux.safepath import canonical_path
 
 
@@ -39,13 +42,22 @@ def fetch(python: list[str], source: str, name: str) -> Path:
     is_local = python == [sys.executable]
     program = [pack.__file__] if is_local else ["-c", Path(pack.__file__).read_text("utf-8")]
     with tempfile.TemporaryFile() as archive:
-        done = subprocess.run(
-            [*python, "-I", "-S", *program, source],
-            stdin=subprocess.DEVNULL,
-            stdout=archive,
-            stderr=subprocess.PIPE,
-            check=False,
-        )
+
+        def run() -> subprocess.CompletedProcess[bytes]:
+            archive.seek(0)
+            archive.truncate()
+            return subprocess.run(
+                [*python, "-I", "-S", *program, source],
+                stdin=subprocess.DEVNULL,
+                stdout=archive,
+                stderr=subprocess.PIPE,
+                check=False,
+            )
+
+        done = run()
+        if done.returncode == os.EX_NOPERM and is_local and os.geteuid():
+            with suppress(KernelError):  # no namespace, and so no files of an image's users
+                done = rootless.call_once(run)
         if done.returncode == os.EX_NOINPUT:
             raise MissingFileError("failed", f"cannot fetch {name}: {os.strerror(ENOENT)}")
         if done.returncode:

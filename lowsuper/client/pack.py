@@ -105,6 +105,9 @@ def main(path: str) -> None:
             Packer(archive, path).add(path, TOP)
     except (FileNotFoundError, NotADirectoryError):
         sys.exit(os.EX_NOINPUT)
+    except PermissionError as error:
+        sys.stderr.write(f"{error}\n")
+        sys.exit(os.EX_NOPERM)
     except OSError as error:
         sys.exit(str(error))
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _DISK_ADVICE = "free some space (see lowsuper image prune), or set image-dir"
-_LOGIN_ADVICE = "run skopeo login REGISTRY as root, and check that the account may read this image"
+_LOGIN_ADVICE = "run skopeo login REGISTRY{}, and check that the account may read this image"
 _LOGIN_ERRORS = "unauthorized|authentication required|invalid username|resource is denied"
 
 
@@ -67,5 +67,6 @@ def run_tool(
         if re.search("no space left|quota exceeded", message, re.IGNORECASE):
             advice = _DISK_ADVICE
         elif argv[0] == "skopeo" and re.search(_LOGIN_ERRORS, message, re.IGNORECASE):
-            raise ImageError(f"login failed or required: {message}; {_LOGIN_ADVICE}")
+            advice = _LOGIN_ADVICE.format("" if os.geteuid() else " as root")
+            raise ImageError(f"login failed or required: {message}; {advice}")
         raise ImageError(f"{argv[0]}: {message or f'status {process.returncode}'}; {advice}")

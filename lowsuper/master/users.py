@@ -14,7 +14,7 @@ from lowsuper.core.base.errors import KernelError, SpawnPlanError
 from lowsuper.core.spec.model import master_of
 from lowsuper.linux import passwd
 from lowsuper.process.plan import UserIdentity
-from lowsuper.process.user import resolve, runs_as_instance_user
+from lowsuper.process.user import find_host_uid, resolve, runs_as_instance_user
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -66,9 +66,8 @@ class DaemonUsers:
         }
 
     def uid_of(self, spec: DaemonSpec) -> int:
-        """Return the user that a daemon runs as."""
-        identity = self.find(spec)
-        return os.geteuid() if identity is None else identity.uid
+        """Return the user that a daemon runs as, as the host knows it."""
+        return find_host_uid(spec, self.find(spec))
 
     def find(self, spec: DaemonSpec) -> UserIdentity | None:
         """Return the user and groups for a daemon, or None to inherit the master's.

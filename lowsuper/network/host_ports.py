@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from errno import EADDRINUSE, EADDRNOTAVAIL
+from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.primitives import _socket
@@ -15,6 +15,10 @@ _BACKLOG = 65535  # the kernel lowers it to net.core.somaxconn
 _ADVICE = {
     EADDRINUSE: "stop the program that uses the port, or publish another port",
     EADDRNOTAVAIL: "use an address of this host",
+    EACCES: (
+        "only root can publish a port below net.ipv4.ip_unprivileged_port_start, usually 1024; "
+        "publish a higher one"
+    ),
 }
 
 

@@ -22,6 +22,7 @@ from lowsuper.linux.listener import Listener, close_each, is_displaced, is_inher
 from lowsuper.linux.native import poll_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.socket_files import SocketFileGuard
+from lowsuper.process.user import is_rootless
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -183,7 +184,9 @@ class ListenSockets:
 
     def _owner_of(self, daemon: DaemonSpec) -> tuple[int, int]:
         identity = self._find_user(daemon)
-        return KEEP_OWNER if identity is None else (identity.uid, identity.gid)
+        if identity is None or is_rootless(daemon):
+            return KEEP_OWNER
+        return identity.uid, identity.gid
 
     def _find_mode(self) -> int:
         """Return the mode that a new socket file would get."""

@@ -19,7 +19,7 @@ from lowsuper.core.spec.model import has_private_mounts, uses_host_network
 from lowsuper.core.spec.protection import hides
 from lowsuper.linux import discard
 from lowsuper.linux.primitives import _socket
-from lowsuper.process.namespaces import visit_netns
+from lowsuper.process.namespaces import open_socket_in
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -126,8 +126,8 @@ class NotifySockets:
                 self._log_line(f"{error}; an abstract socket is used instead")
                 self._path = ""
         if spec.network is not None:
-            with visit_netns(netns):  # the socket keeps the namespace, and so its number, in use
-                return self._open(f"@lowsuper/notify/net-{os.stat(netns).st_ino}")
+            # The socket keeps the namespace, and so its number, in use.
+            return self._open(f"@lowsuper/notify/net-{os.stat(netns).st_ino}", netns)
         if has_net:
             advice = (
                 "a daemon in a separate network namespace needs access to the runtime directory"
@@ -139,11 +139,12 @@ class NotifySockets:
             self.random_address = self._open(f"@lowsuper/notify/{os.urandom(8).hex()}")
         return self.random_address
 
-    def _open(self, address: str) -> str:
+    def _open(self, address: str, netns: str = "") -> str:
         """Bind a socket unless it is already open; return its NOTIFY_SOCKET address."""
         if address in self.bound:
             return address
-        sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
+        kind = _socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK
+        sock = open_socket_in(netns, *kind) if netns else _socket.socket(*kind)
         try:
             sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
             if address.startswith("@"):

@@ -29,6 +29,7 @@ ALLOWED = [
     r"needs: idmapped mounts",
     r"needs: IPv6",
     r"needs: loop devices",
+    r"needs: user namespaces for ordinary users",
     # Debian's Linux 6.1 cloud kernel has no driver for QEMU's watchdog.
     r"needs: .*kernel module i6300esb not found in 6\.1\.",
     # Kernel threads are invisible in a PID namespace.

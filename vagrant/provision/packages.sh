@@ -20,7 +20,7 @@ first_test_packages='cmake make git'
 # A test that uses one of these need not check for it.
 basic_test_packages='procps curl iproute2 busybox-static e2fsprogs'
 test_tools='strace valgrind man-db mmdebstrap openssh-client iputils-arping zsh fish python3-pytest
-  sudo skopeo umoci docker-registry shellcheck zstd linux-libc-dev-armhf-cross
+  sudo skopeo umoci uidmap docker-registry shellcheck zstd linux-libc-dev-armhf-cross
   linux-libc-dev-arm64-cross nftables iptables'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 passt ruby-sidekiq haproxy nghttp2-proxy'

@@ -47,8 +47,9 @@ prepare_restricted_run() {
     tester=nobody
     return
   fi
+  # Unlike a system user, it gets the subordinate IDs that images need.
   run_step "creating the temporary user lowsuper-$$" 'run this as an ordinary user' \
-    useradd --system --user-group --home-dir "$scratch" "lowsuper-$$"
+    useradd --no-create-home --user-group --home-dir "$scratch" "lowsuper-$$"
   tester=lowsuper-$$
 }
 

@@ -63,19 +63,21 @@ def probe_mounts(rows: list[ReportRow]) -> Iterator[ReportRow]:
     """Probe the mount operations that jails use, given the results of `probe_namespaces`."""
     base = next(row for row in rows if row.name == "namespace mount")
     no_jails = "jails, and daemons with the root or mounts key, cannot start"
+    # For the images of an ordinary user, see `check.images`.
+    image, or_image = ("", "") if os.geteuid() else ("image, ", " or image")
     for name, action, effect, missing in (
         ("private mounts", _unshare_mounts, no_jails, "use a kernel with mount namespaces"),
         ("open_tree, move_mount", _try_move_mount, no_jails, "use Linux 5.2 or later"),
         (
             "mount_setattr",
-            _try_setattr,
-            "read-only mounts, credential, image, private_devices and protect_* cannot be used",
+            try_setattr,
+            f"read-only mounts, credential, {image}private_devices and protect_* cannot be used",
             "use Linux 5.12 or later",
         ),
         ("fsopen", _try_filesystem, no_jails, "use Linux 5.2 or later"),
         (
             "overlay",
-            _try_overlay,
+            try_overlay,
             "namespace-overlay is unavailable",
             "use a kernel with CONFIG_OVERLAY_FS",
         ),
@@ -83,10 +85,10 @@ def probe_mounts(rows: list[ReportRow]) -> Iterator[ReportRow]:
         (
             "root of a daemon",
             _try_daemon_root,
-            "daemons with the root or image key cannot start",
+            f"daemons with the root{or_image} key cannot start",
             "boot with a root file system other than the initramfs (switch_root)",
         ),
-        ("proc of a jail", _try_proc, no_jails, "run the container without masked paths in /proc"),
+        ("proc of a jail", try_proc, no_jails, "run the container without masked paths in /proc"),
     ):
         if base.state != OK:
             yield ReportRow(name, MISSING, "not tested", effect, f"see {base.name}")
@@ -108,7 +110,8 @@ def _try_move_mount() -> None:
     mount.attach_at(tree_fd, "/")
 
 
-def _try_setattr() -> None:
+def try_setattr() -> None:
+    """Make a mount read-only."""
     _unshare_mounts()
     mount.set_attributes(mount.clone_tree("/"), mount.ATTR_RDONLY, "test mount")
 
@@ -118,7 +121,7 @@ def _try_filesystem() -> None:
     mount.create_filesystem("tmpfs")
 
 
-def _try_overlay() -> None:
+def try_overlay() -> None:
     """Mount an overlay of two empty directories. A real jail adds an upper layer on tmpfs."""
     _unshare_mounts()
     tree_fd = mount.create_filesystem("tmpfs")
@@ -144,7 +147,8 @@ def _try_daemon_root() -> None:
     mount.pivot_keeping_old_root(".")
 
 
-def _try_proc() -> None:
+def try_proc() -> None:
+    """Create the /proc of a new PID namespace."""
     _unshare_mounts()
     mount.unshare(mount.NEWPID)
     outcome = run_probe(lambda: os.close(mount.create_filesystem("proc")))

@@ -1,0 +1,104 @@
+"""`lowsuper image`, with the check that keeps an ordinary user from pulling into the wrong cache.
+
+A pull that is meant for another user's master would succeed, and leave that master its old image.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from time import monotonic
+
+from lowsuper.client.connection import ClientError
+from lowsuper.client.discovery import QUERY_TIMEOUT, list_sockets
+from lowsuper.client.master import Client
+from lowsuper.config.read.files import load_config
+from lowsuper.core.base.errors import ConfigError, escape_unprintable
+from lowsuper.image import command
+from lowsuper.image.cache import ImageError, normalize
+from lowsuper.linux import proc
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+_ADVICE = (
+    "its cache is not this user's, so pull as that user, for example with sudo; "
+    "to update this user's own cache, name it with --image-dir"
+)
+_PROGRAMS = ("lowsuper", "lowsuper:")
+_NOT_MASTERS = ("check", "doctor", "image", "convert", "-n")
+
+
+def main(args: Sequence[str]) -> int:
+    """Run `lowsuper image` with the arguments after the subcommand; return the exit code."""
+    return command.main(args, require_own_masters)
+
+
+def require_own_masters(file: str, references: Collection[str]) -> None:
+    """Raise ImageError if another user's master runs a file, or is known to use a reference."""
+    wanted = set(map(normalize, references))
+    answered = set()
+    for pid, uid, files, images in _ask_foreign_masters():
+        answered.add(pid)
+        if file and any(_is_same_file(each, file) for each in files):
+            raise ImageError(f"a master of uid {uid} runs {file}; {_ADVICE}")
+        if shared := wanted.intersection(map(normalize, images)):
+            name = escape_unprintable(min(shared))
+            raise ImageError(f"a master of uid {uid} uses {name}; {_ADVICE}")
+    for pid, uid, words in _list_foreign_commands() if file else ():
+        if pid not in answered and any(_may_name(each, file) for each in words):
+            raise ImageError(f"a master of uid {uid} (pid {pid}) runs {file}; {_ADVICE}")
+
+
+def _ask_foreign_masters() -> Iterator[tuple[int, int, list[str], list[str]]]:
+    """Yield the PID, user, files and images of other users' masters that answer this user."""
+    for path in list_sockets():
+        with (
+            suppress(ClientError, OSError),
+            Client(path, end=monotonic() + QUERY_TIMEOUT) as master,
+        ):
+            if master.uid != os.geteuid():
+                answer = master.request("hello")
+                files = answer["instance"]["files"]
+                yield master.pid, master.uid, files, answer.get("images") or _read_images(files)
+
+
+def _read_images(files: list[str]) -> list[str]:
+    """Return the references of a master before 1.6.0, which does not report them."""
+    try:
+        spec = load_config(files[:1], os.environ, runs_commands=False, reads_streams=False)
+    except ConfigError as error:
+        if error.spec is None:
+            return []
+        spec = error.spec
+    return [each.image for each in (spec.jail, *spec.daemons) if each and each.image]
+
+
+def _list_foreign_commands() -> Iterator[tuple[int, int, list[str]]]:
+    """Yield the PID, user and arguments of other users' processes that may be masters."""
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError, KeyError):
+            words = proc.read_file(f"/proc/{name}/cmdline").split("\0")
+            starts = [i for i, x in enumerate(words[:4]) if os.path.basename(x) in _PROGRAMS]
+            if starts and (uid := int(proc.status(int(name))["Uid"].split()[1])) != os.geteuid():
+                arguments = words[starts[0] + 1 :]
+                arguments = arguments[: arguments.index("--")] if "--" in arguments else arguments
+                if set(arguments).isdisjoint(_NOT_MASTERS):
+                    yield int(name), uid, arguments
+
+
+def _may_name(argument: str, file: str) -> bool:
+    """Return whether an argument of a process whose working directory is hidden names a file."""
+    path = argument.rpartition("=")[2].partition(":")[0]
+    if path.startswith("/"):
+        return _is_same_file(path, file)
+    # Users have files of the same name, and rarely give their own to another user's master.
+    is_own = os.stat(file).st_uid == os.geteuid()
+    return not is_own and os.path.abspath(file).endswith(f"/{os.path.normpath(path)}")
+
+
+def _is_same_file(first: str, second: str) -> bool:
+    with suppress(OSError):
+        return os.path.samefile(first, second)
+    return False

@@ -1,0 +1,129 @@
+"""Adapt a spawn plan to the namespaces of `linux.rootless`.
+
+The helper would judge the host's paths by the owners that it sees in there. The master therefore
+opens the logs and the sources of the mounts, and the helper receives descriptors.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, closing, suppress
+from stat import S_ISFIFO
+
+from lowsuper.linux import mount, pathpolicy, subordinate_ids
+from lowsuper.linux.files import closing_fd
+from lowsuper.linux.host_paths import HostPath
+from lowsuper.linux.native import lib
+from lowsuper.linux.safepath import canonical_path
+from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG, FdSource
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.spec.paths import PathUse
+    from lowsuper.process.plan import SpawnMount, SpawnPlan
+
+_NOT_BIND = lib.LOWSUPER_MOUNT_NEW | lib.LOWSUPER_MOUNT_PROTECT | lib.LOWSUPER_MOUNT_SYMLINK
+
+
+def prepare(plan: SpawnPlan, stack: ExitStack) -> Callable[[], SpawnPlan]:
+    """Open a plan's paths, or raise OSError. Return the function that completes it inside.
+
+    `stack` receives the descriptors. The helper starts in the plan's network namespace.
+    """
+    streams = _list_streams(plan)
+    sources = _resolve_sources(plan, stack)
+    fds = _open_files(plan, stack)
+    root = plan.root
+    if root is not None:  # the cache is private, but a link of root's may lead to it
+        root = os.fsencode(canonical_path(os.fsdecode(root)))
+
+    def complete() -> SpawnPlan:
+        for fd in streams:
+            with suppress(OSError):
+                os.fchown(fd, -1, plan.gid or 0)
+                os.fchmod(fd, 0o660)
+        mounts = tuple(x if y is None else _clone(plan, x, y) for x, y in sources)
+        return plan.replace(fds=fds, log=None, mounts=mounts, root=root, netns=None)
+
+    return complete
+
+
+def _list_streams(plan: SpawnPlan) -> list[int]:
+    """Return the pipes and terminals that the daemon's user must be able to open as /dev/fd/N.
+
+    Root gives them to that user. Here they get the user's group, because the master must stay
+    their owner to open a FIFO again. The master's own streams are left alone.
+    """
+    own = []
+    for fd in (0, 1, 2):
+        with suppress(OSError):
+            own.append(os.fstat(fd))
+    streams = []
+    for fd in {each.fd for each in plan.fds if plan.uid and each.fd >= 0}:
+        with suppress(OSError):
+            status = os.fstat(fd)
+            is_stream = S_ISFIFO(status.st_mode) or (plan.has_pty and os.isatty(fd))
+            if is_stream and not any(os.path.samestat(status, each) for each in own):
+                if os.isatty(fd):
+                    os.fchown(fd, -1, os.getegid())  # the namespace does not map the group tty
+                streams.append(fd)
+    return streams
+
+
+def _open_files(plan: SpawnPlan, stack: ExitStack) -> tuple[FdSource, ...]:
+    """Return a plan's descriptors with its logs and its terminal opened, as descriptors.c would."""
+    uid = subordinate_ids.to_host(plan.uid or 0)
+
+    def open_source(source: FdSource) -> FdSource:
+        path = (plan.log or b"") if source.fd == LOG_FD else source.path
+        is_log = source.fd == LOG_FD or source.flags == OPEN_AS_LOG
+        name = os.fsdecode(path)
+        try:
+            if is_log:
+                fd = pathpolicy.open_log(name, "log", uid)
+            else:
+                flags = source.flags | os.O_NOCTTY
+                fd = pathpolicy.open_path(name, "modify", flags, source.mode, exposed=plan.exposed)
+        except OSError as error:
+            raise pathpolicy.wrap("log" if is_log else "open", name, error) from None
+        return FdSource(source.target, stack.enter_context(closing_fd(fd)))
+
+    return tuple(each if each.fd >= 0 else open_source(each) for each in plan.fds)
+
+
+def _resolve_sources(plan: SpawnPlan, stack: ExitStack) -> list[tuple[SpawnMount, HostPath | None]]:
+    """Return each mount with its source, if that is a path; see `step_sources` in mounts.c."""
+    has_caps = (plan.caps or 0) & lib.LOWSUPER_FILE_CAPS and not plan.caps_are_limit
+    is_unprivileged = bool(plan.uid) and not has_caps
+    found: list[tuple[SpawnMount, HostPath | None]] = []
+    for each in plan.mounts:
+        if each.fd >= 0 or each.flags & _NOT_BIND:
+            found.append((each, None))
+            continue
+        path = os.fsdecode(each.source)
+        is_standard = each.flags & lib.LOWSUPER_MOUNT_OPTIONAL
+        use: PathUse = "read" if is_unprivileged or each.read_only else "modify"
+        try:
+            source = HostPath(path, use, b"" if is_standard else plan.exposed)
+        except OSError as error:
+            if is_standard and isinstance(error, FileNotFoundError):
+                continue
+            raise pathpolicy.wrap("mounts", path, error) from None
+        found.append((each, stack.enter_context(closing(source))))
+    return found
+
+
+def _clone(plan: SpawnPlan, bind: SpawnMount, source: HostPath) -> SpawnMount:
+    """Return a bind mount with a detached copy of its source, which the next child inherits."""
+    subject = os.fsdecode(bind.source)
+    try:
+        with closing_fd(source.open_for_mount()) as fd:
+            tree_fd = mount.clone_tree(f"/proc/self/fd/{fd}")
+    except OSError as error:
+        raise pathpolicy.wrap("mounts", subject, error) from None
+    attributes = mount.ATTR_RDONLY if bind.read_only else 0
+    mount.set_attributes(tree_fd, attributes, subject, is_private=not plan.follows_mounts)
+    os.set_inheritable(tree_fd, True)
+    return bind.replace(fd=tree_fd)
