@@ -97,8 +97,8 @@ def follow_config(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Res
         else:
             runs.append(each.replace(signal=graceful_signal(daemon), timeout=stop_timeout(daemon)))
     state = hold_stopped(state.replace(kept=tuple(runs)), daemons.keys() - configured, daemons)
-    held = (x.name for x in runs if x.name in state.order.stopping and is_inactive(daemons[x.name]))
-    returned = [name for name in held if not _is_final(spec, state, name)]
+    held = state.order.stopping.intersection(each.name for each in runs)
+    returned = [x for x in held if is_inactive(daemons.get(x)) and not _is_final(spec, state, x)]
     return stop_order.cancel_stop(spec, state, returned) if returned else (state, ())
 
 

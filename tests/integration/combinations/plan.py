@@ -29,6 +29,7 @@ NEW_FEATURES = {
     "exponential-backoff",
     "image",
     "control-commands",
+    "keep-children",
     "log-direct",
     "log-stderr",
     "log-timestamps",

@@ -64,7 +64,7 @@ def root(tmp_path):
 def test_user_logs_into_the_jail_and_cannot_see_the_host(masters, root, tmp_path, more):
     port = free_port()
     text = read_example("sshd-jail", jail=f"{root}/:guests", port_of_sshd=f"-p {port}")
-    master = masters.start(text + more)
+    master = masters.start(text.replace("[daemon:", f"{more}[daemon:"))
     master.wait_output(f"Server listening on 0.0.0.0 port {port}")
     options = ("StrictHostKeyChecking=no", f"UserKnownHostsFile={tmp_path}/known", "LogLevel=error")
     ssh = [find_program("ssh"), "-F", "none", *(f"-o{option}" for option in options)]

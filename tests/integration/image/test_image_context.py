@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import tarfile
@@ -80,6 +81,14 @@ def test_main_pid_is_a_number_in_the_container(masters, tmp_path, number, main):
     with Client(socket_of(masters)) as client:
         client.wait("ready", "app")
         assert status_of(client.daemon("app")["pid"])["NSpid"].split()[-1] == main
+    assert master.stop() == 0
+
+
+def test_tree_omits_the_init_of_the_image(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Cmd=["sleep", "1000"])
+    master = start_image(masters, "")
+    (app,) = json.loads(run_client(masters, "tree", "--json"))["daemons"]
+    assert [each["command"] for each in app["processes"]] == ["sleep 1000"]
     assert master.stop() == 0
 
 
