@@ -124,7 +124,9 @@ def _to_ini(text: str, kind: str, selected: str) -> list[tuple[int, str]]:
     try:
         parsed = formats.parse_text(text.replace("%", _PERCENT), {}, kind, selected)
     except formats.FormatError as error:
-        raise ConvertError(f"invalid {kind}: {error}") from None
+        location = f"line {error.line}: " if error.line else ""
+        advice = f"; {error.advice}" if error.advice else ""
+        raise ConvertError(f"{location}{error.reason}{advice}") from None
     except LimitError as error:
         raise ConvertError(str(error)) from None
     size = sum(len(line.section) + len(line.key) + len(line.value) for line in parsed.lines)
@@ -144,7 +146,8 @@ def _to_ini(text: str, kind: str, selected: str) -> list[tuple[int, str]]:
         lines.append((line.number, key if line.bare else f"{key} = {line.value}"))
         if len((section + lines[-1][1]).splitlines()) > 1 or line.value != line.value.strip():
             raise ConvertError(
-                f"{key!r}: an INI value cannot contain a line break or surrounding spaces"
+                f"line {line.number}: {key!r}: an INI value cannot contain a line break or "
+                "surrounding spaces"
             )
     return [(number, line.replace(_PERCENT, "%")) for number, line in lines]
 

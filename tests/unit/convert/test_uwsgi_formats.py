@@ -25,3 +25,18 @@ def test_alias_expansion_is_limited(tmp_path, length, items):
     (tmp_path / "a.yaml").write_text(f"uwsgi:\n  a: &a [{values}]\n" + "  b: *a\n" * 1000)
     with pytest.raises(ConvertError):
         convert(str(tmp_path / "a.yaml"), "uwsgi")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.yaml", "uwsgi:\n  attach-daemon:\n    - a\n\t- b\n"),
+        ("a.yaml", "uwsgi:\n  master: true\n\n  attach-daemon: {a: b}\n"),
+        ("a.yaml", 'uwsgi:\n  master: true\n\n  attach-daemon: "a\\nb"\n'),
+        ("a.json", '{"uwsgi": {\n\n\n"a" 1}}'),
+    ],
+)
+def test_error_names_its_line(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ConvertError, match=r"^line 4: "):
+        convert(str(tmp_path / name))
