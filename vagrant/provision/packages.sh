@@ -29,9 +29,10 @@ test_packages="$basic_test_packages $test_tools $test_daemons $test_supervisors 
 # Unlike mariadb-server, these create no service or database. apt would remove MySQL for them.
 mariadb_packages='mariadb-server-core mariadb-client-core'
 [ ! -e /usr/bin/mysql ] || [ -e /usr/bin/mariadb ] || mariadb_packages=
-# Only the tests marked slow use virtual machines, other architectures, PHP, Ansible and MariaDB.
+# Only the tests marked slow use virtual machines, other architectures, PHP, Ansible, MariaDB,
+# runit and s6.
 slow_test_packages="$vm_packages $cross_packages qemu-utils qemu-user php-fpm ansible-core
-  $mariadb_packages"
+  $mariadb_packages runit s6"
 
 services='memcached redis-server nginx postgresql etcd docker-registry haproxy nghttpx'
 policy=/usr/sbin/policy-rc.d
