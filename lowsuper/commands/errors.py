@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from lowsuper.commands.subcommands import Invocation
     from lowsuper.core.base.errors import LowsuperError
 
+_OTHER_SUBJECTS = ("mount:", "link:", "legion:")
+_GROUP_ADVICE = "; unlike in supervisorctl, write GROUP for GROUP:*, and NAME for GROUP:NAME"
+
 FOREIGN_SUBCOMMANDS = {
     **dict.fromkeys(("tail", "log", "journal"), "logs"),
     **dict.fromkeys(("update", "daemon-reload"), "apply"),
@@ -115,7 +118,14 @@ def _suggest(call: Invocation, error: ClientError) -> str:
         return f"; did you mean {_command_for_all(call.subcommand)}?"
     nearest = [nearest_name(name, daemon_names) for name in call.names if name not in daemon_names]
     suggestions = " or ".join(name for name in nearest if name)
-    return f"; did you mean {suggestions}?" if suggestions else ""
+    question = f"; did you mean {suggestions}?" if suggestions else ""
+    unknown = next((name for name in call.names if f'"{name}"' in error.message), "")
+    has_group = ":" in unknown and not unknown.startswith(_OTHER_SUBJECTS)
+    # The nearest name to worker:* would be a single member, such as worker_01.
+    is_whole_group = unknown.endswith(":*") and not any(":" in name for name in daemon_names)
+    if has_group and (is_whole_group or not suggestions):
+        return _GROUP_ADVICE + question
+    return question
 
 
 def _command_for_all(subcommand: str) -> str:

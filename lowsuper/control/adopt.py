@@ -69,7 +69,7 @@ def adopt(
         runs.cancel_adoption(name)
     state = supervisor.states.get(name, Down())
     if not isinstance(state, Up) or state.pid != request.pid:
-        raise RequestError(FAILED, f"cannot adopt {name}: {describe.describe(state)}")
+        raise RequestError(FAILED, f"cannot adopt {name}: {context.describe_state(name)}")
     yield success_response()
 
 
@@ -84,7 +84,7 @@ def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -
     elif isinstance(state, CheckingPidfile) and state.locked:
         reason = f"{name}: another master manages its pidfile; send the request to that master"
     elif not isinstance(state, Down | Finished | Backoff):
-        reason = f"{name}: {describe.describe(state)}; run lowsuper stop {name} first"
+        reason = f"{name}: {describe.describe(state, None)}; run lowsuper stop {name} first"
     elif devices := find_unmet_devices(spec, master):
         reason = f"{name} is waiting for {', '.join(devices)}"
     else:

@@ -6,7 +6,6 @@ finds processes that can respond. A re-exec disconnects the client.
 
 from __future__ import annotations
 
-from lowsuper.control import describe
 from lowsuper.control.protocol import NOT_POSSIBLE, RequestError, success_response
 from lowsuper.control.server import HOLD, PARK
 from lowsuper.core.base.units import SECOND
@@ -65,7 +64,8 @@ class PauseHandler:
     def _require_ready(self, name: str) -> RunId:
         state = self._context.supervisor.states[name]
         if not isinstance(state, Up) or not state.ready:
-            raise RequestError(NOT_POSSIBLE, f"{name} is not ready: {describe.describe(state)}")
+            description = self._context.describe_state(name)
+            raise RequestError(NOT_POSSIBLE, f"{name} is not ready: {description}")
         return state.run
 
     def _held_by(self, connection: ClientConnection) -> list[str]:

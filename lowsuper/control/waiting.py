@@ -28,7 +28,7 @@ from lowsuper.linux import pidfd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Generator, Mapping
+    from collections.abc import Callable, Generator, Mapping
 
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
@@ -53,8 +53,11 @@ class WaitTimeout(Record):
 class WaitingClients:
     """Tracks waiting clients and wakes them when a daemon changes state."""
 
-    def __init__(self, loop: EventLoop, supervisor: Supervisor) -> None:
+    def __init__(
+        self, loop: EventLoop, supervisor: Supervisor, describe_state: Callable[[str], str]
+    ) -> None:
         self._loop = loop
+        self._describe_state = describe_state
         self._supervisor = supervisor
         self._waiters: dict[ClientConnection, tuple[dict[str, RunId], set[str]]] = {}
         """For each client, its pending daemons and those among them that have changed state."""
@@ -132,12 +135,12 @@ class WaitingClients:
         elif describe.has_reached(request.goal, state, past.get(name), pending[name]):
             del pending[name]
         elif describe.is_unreachable(request.goal, state):
-            raise RequestError(FAILED, f"{name}: {describe.describe(state)}")
+            raise RequestError(FAILED, f"{name}: {self._describe_state(process)}")
 
     def _timeout_error(self, request: ControlRequest, pending: list[str]) -> RequestError:
         states = self._supervisor.states
         details = "; ".join(
-            f"{name}: {describe.describe(states[name])}" for name in pending[:10] if name in states
+            f"{name}: {self._describe_state(name)}" for name in pending[:10] if name in states
         )
         details += f"; and {len(pending) - 10} more" if len(pending) > 10 else ""
         return RequestError(TIMEOUT, f"timed out waiting for state {request.goal}: {details}")
@@ -187,7 +190,7 @@ class WaitingClients:
                 {
                     "name": name,
                     "pid": pid or None,
-                    "state": _ENDING if name in ending else describe.describe(state),
+                    "state": _ENDING if name in ending else self._describe_state(name),
                     "seconds": seconds(now - since) or 0,
                     "process_state": (pidfd.read_state(pid) if pid else "") or None,
                 }

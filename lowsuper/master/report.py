@@ -117,8 +117,8 @@ class EventReporter:
 
         now = monotonic_ns()
         for name, state in states.items():
-            line = f"{name}: {messages.describe_state(state, now)}"
             entry = self.histories.get(name)
+            line = f"{name}: {messages.describe_state(state, now, entry)}"
             if entry is not None:
                 last = entry.exit
                 past = (None, None, "") if last is None else (last.status, now - last.at, last.oom)

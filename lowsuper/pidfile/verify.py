@@ -8,6 +8,7 @@ view of the process, lowsuper's own record and the configured program. This modu
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.report.log_events import PIDFILE_STALE
 from lowsuper.core.spec.identity import (
     NO_SCRIPT,
     ExpectedProgram,
@@ -340,7 +341,7 @@ def _describe(claim: PidfileClaim, named: ProcessInfo | None, rejection: str) ->
         return f"refers to pid {process}, which is not trusted: {rejection}"
     if claim.zombie_parent:
         return f"refers to pid {reading.pid}, a zombie not yet reaped by {claim.zombie_parent}"
-    return f"refers to pid {reading.pid}, which is not running"
+    return f"refers to pid {reading.pid}, {PIDFILE_STALE}"
 
 
 def describe_process(number: int, process: ProcessInfo) -> str:

@@ -198,7 +198,7 @@ LINES = [
         StartTimedOut("web", 77, 5 * SECOND, "nobody listens"),
         (
             "web: not ready after 5 s: nobody listens; stopping"
-            " (if it is only slow, set a longer start_timeout)"
+            " (if it is only slow, raise start_timeout)"
         ),
     ),
     (
@@ -261,7 +261,7 @@ LINES = [
         ReadinessOverdue("web", 7, 30 * SECOND, "refused"),
         (
             "web: warning: not ready after 30 s: refused; still waiting "
-            "(correct the ready key and run lowsuper apply, or set start_timeout)"
+            "(correct the ready key and run lowsuper apply; only start_timeout ends the wait)"
         ),
     ),
     (
@@ -356,7 +356,7 @@ LINES = [
         (
             "web: not ready after 10 s: the pidfile /x.pid is empty; the start command or a"
             " child process is still running; stopping its remaining processes"
-            " (if it is only slow, set a longer start_timeout)"
+            " (if it is only slow, raise start_timeout)"
         ),
     ),
     (

@@ -34,6 +34,8 @@ def parse_header(text: str) -> tuple[str]:
     if any(rest[:1].isalpha() or rest.startswith(("{", "_")) for rest in text.split("$")[1:]):
         raise ValueError("$NAME and ${NAME} are not expanded here; write $(NAME) or @(FILE)")
     name, _, value = _split(text)
+    if text.startswith(("'", '"')):
+        raise ValueError("expected NAME: VALUE; remove the quotes around it")
     if not name:
         raise ValueError("expected NAME: VALUE, such as Host: shop.example")
     _check_name(name)

@@ -89,6 +89,11 @@ class DaemonHistory:
         self.reset_at = 0  # `reset-failed` has acknowledged the kills until then
         self.events: list[tuple[Ns, LogEvent]] = []  # a deque would need ten times the memory
 
+    @property
+    def has_run(self) -> bool:
+        """Whether the daemon's program has ever been started or adopted."""
+        return bool(self.pid or self.first_ready_at) or self.exit is not None
+
     def split_off(self, name: str) -> DaemonHistory:
         """Return a new history for the running process, which becomes an old instance.
 

@@ -351,6 +351,15 @@ def ends_with_exec(command: Command) -> bool:
     return len(names) > 1 and names[0] == "exec"
 
 
+def ends_with_pipeline(command: Command) -> bool:
+    """Return whether the last command of a shell script is a pipeline."""
+    words = _ShellTokenizer(command.text).scan()
+    # Redirections and comments do not separate commands, and neither does a final semicolon.
+    parts = [x for x in words if not (x.operator and x.value[0] in "<>#")]
+    separators = [x.value for x in parts[:-1] if x.operator]
+    return separators[-1:] == ["|"]
+
+
 def stays_under_shell(command: Command) -> bool:
     """Return whether a shell remains the main process, also one that is written as `sh -c`."""
     if command.compound:

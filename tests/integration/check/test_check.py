@@ -339,3 +339,22 @@ def test_tilde_in_env_is_named(check, edition, section, value, warns):
 def test_listen_under_a_shell_needs_exec(check, command, warns):
     status, text = check(f"[lowsuper]\n[daemon:a]\ncommand = {command}\nlisten = @a\n")
     assert (status, text.count("warning:"), "exec" in text) == (0, warns, warns)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_pipeline"),
+    [
+        ("sleep 9 2>&1 | tee -a out >/dev/null", True),
+        ("cd /; tail -f in | sleep 9;", True),
+        ("sleep 9 || sleep 8", False),
+        ("grep -E 'a|b' in", False),
+        ("echo a | cat && sleep 9", False),
+        ("echo a | cat; exec sleep 9", False),
+        ("sleep $(echo 9 | cat)", False),
+        ("echo a | cat\ntype = oneshot", False),
+    ],
+)
+def test_server_in_a_pipeline_is_explained(check, command, is_pipeline):
+    status, text = check(f"[daemon:a]\ncommand = {command}\n")
+    assert status == 0
+    assert ("broken pipe" in text) == is_pipeline

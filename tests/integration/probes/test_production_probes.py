@@ -119,12 +119,13 @@ def test_redirect_is_healthy_and_never_explains_a_crash(masters, web, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("status", "key"), [(400, ""), (401, "probe_header = A: b")])
+@pytest.mark.parametrize(("status", "key"), [(400, ""), (401, ""), (401, "probe_header = A: b")])
 def test_refusal_is_explained_only_for_the_run_that_was_probed(masters, web, tmp_path, status, key):
     masters.begin(web(status) + key).wait_started("web")
     advice = wait_until(lambda: find_advice(masters))
     assert str(status) in advice
-    assert ("Host header" in advice) == (not key)
+    assert "probe_header" in advice
+    assert ("Host header" in advice) == (status == 400)
     (tmp_path / "server.py").unlink()
     assert masters.run("restart", "web").returncode == 1
     assert find_advice(masters) == ""
@@ -143,6 +144,14 @@ def test_refusal_is_still_explained_after_the_revert(masters, web, tmp_path):
     master.wait_event("StartTimedOut")
     master.wait_event("DaemonReady")
     assert "403" in find_advice(masters)
+
+
+@pytest.mark.slow
+def test_report_of_run_explains_a_refusal(masters, web):
+    path = masters.write(f"{web(401)}start_timeout = 3s\nrestart = never")
+    master = masters.launch("run", str(path), "--", "true")
+    master.wait_output(".*advice: .*401.*probe_header.*")
+    assert master.wait() == 125
 
 
 SLEEPER = f"{HEAD}command = sleep 1000\nhealth_fails = 1\nhealth_grace = 0\n"

@@ -188,7 +188,7 @@ class Master:
 
     def has_stopped(self, name: str) -> bool:
         """Return whether `stop` returns now."""
-        waiters = WaitingClients(LOOP, self.supervisor)
+        waiters = WaitingClients(LOOP, self.supervisor, str)
         queries = QueryHandler(self._context, "", WORKERS, None, waiters)
         job = queries.wait(ControlRequest("wait", (name,), goal=STOPPED), CONNECTION())
         return next(chunk for chunk in job if chunk != b"") != PARK

@@ -50,7 +50,7 @@ def status_of(state, rollout=None):
     ],
 )
 def test_state_begins_as_released_clients_expect(state, prefix):
-    assert describe(state).startswith(prefix)
+    assert describe(state, None).startswith(prefix)
 
 
 @pytest.mark.parametrize(

@@ -144,3 +144,14 @@ def test_only_check_warns_that_a_sibling_can_make_a_replica_ready(keys, count):
     assert world.load("main.ini").notices == ()
     notices = world.load("--strict", "--ini", "main.ini", is_check=True).notices
     assert [(x.daemon, x.origin.line, x.is_error) for x in notices] == [("web", 4, False)] * count
+
+
+@pytest.mark.parametrize("value", ['"X-Token: hunter2"', "'X-Token: hunter2'"])
+def test_header_in_quotes_is_explained(head, value):
+    assert "quotes" in find_error(f"{head}{WEB}probe_header = {value}\n")
+
+
+def test_misplaced_probe_timeout_does_not_advise_a_key_that_is_set(head):
+    text = f"{head}[daemon:a]\ncommand = a\nready = notify\nprobe_timeout = 5s\n"
+    assert "start_timeout" in find_error(text)
+    assert "start_timeout" not in find_error(f"{text}start_timeout = 9s\n")

@@ -1,0 +1,39 @@
+"""Find the cause of a failed probe in its standard error."""
+
+from __future__ import annotations
+
+MAX_LENGTH = 200
+_METER_HEADINGS = ("% Total", "Dload")
+_METER_CHARACTERS = " 0123456789.:-kMGTPdh"
+_CURL_ERROR = "curl: ("
+
+
+def find_cause(stderr: bytes) -> str:
+    """Return the first line, after curl's progress meter if there is one.
+
+    Later lines are never shown: the last one of a traceback can quote a password.
+    """
+    text = stderr.decode("utf-8", "replace").strip()
+    if text.startswith(_METER_HEADINGS[0]):
+        text = _remove_duration(_skip_meter(text))
+    line = text.partition("\n")[0].replace("\t", " ").rstrip("\r")[:MAX_LENGTH]
+    return "".join(char if char.isprintable() else "?" for char in line)
+
+
+def _skip_meter(text: str) -> str:
+    """Return the first line that is not part of the meter, or ""."""
+    for line in map(str.strip, text.splitlines()):
+        # Older versions of curl do not end the meter's line before an error.
+        head, marker, error = line.partition(_CURL_ERROR)
+        if not (head.startswith(_METER_HEADINGS) or not head.strip(_METER_CHARACTERS)):
+            return line
+        if marker:
+            return marker + error
+    return ""
+
+
+def _remove_duration(line: str) -> str:
+    """Remove " after 3 ms", which would make each attempt look like a new cause."""
+    head, _, rest = line.partition(" after ")
+    number, unit, tail = rest.partition(" ms")
+    return head + tail if unit and number.isdecimal() else line
