@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 import pytest
@@ -53,14 +54,14 @@ def test_apply_starts_a_daemon_as_a_new_user(masters, root):
     assert not master.has_event("DaemonStopping", name="app")
 
 
-def test_diff_accepts_a_new_user(masters, root):
+def test_diff_accepts_a_new_user_for_a_running_daemon(masters, root):
     masters.start(f"namespace = {root}\n{APP}")
     add_bob(root)
-    masters.write(f"namespace = {root}\n{APP}{JOB}")
-    done = masters.run("diff")
-    assert "job" in done.stdout
-    assert "bob" not in done.stderr
-    assert "unknown user" not in done.stdout
+    masters.write(f"namespace = {root}\n{APP.replace('web', 'bob')}")
+    done = masters.run("diff", "--json")
+    changes = json.loads(done.stdout)["changes"]
+    assert "app" in changes["changed"]
+    assert "problems" not in changes
 
 
 def test_deleted_user_keeps_its_ids_when_a_new_one_is_learned(masters, root):
