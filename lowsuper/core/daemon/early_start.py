@@ -18,7 +18,7 @@ SUPPORTED_FIELDS = frozenset(
     (
         *("name", "command", "origin", "stem", "groups", "start", "kind", "control", "notify_pid"),
         *("stop_signal", "reload_signal", "stop_group", "stop_timeout", "touch", "replica"),
-        *("watch", "watch_ignore"),
+        *("watch", "watch_ignore", "keep_children"),
         "devices",  # derived from fields that are reported themselves
         *("stop_command", "reload_command", "post_stop", "on_failure"),
         *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),

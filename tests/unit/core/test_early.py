@@ -48,3 +48,8 @@ def test_chdir_of_the_master_does_not_matter_to_an_early_daemon_with_its_own(chd
     early = daemon("start = early").replace(chdir=chdir)
     spec = MasterSpec("m", daemons=(early,), chdir="/srv")
     assert bool(refusal_reason(spec)) == is_refused
+
+
+def test_early_daemon_may_keep_its_children():
+    (daemon,) = load_text("[daemon:ssh]\ncommand = sshd\nkeep_children = true\n").daemons
+    assert not list(unsupported_fields(daemon))
