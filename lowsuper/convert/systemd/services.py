@@ -22,6 +22,7 @@ _NO_SYSLOG = (
     "nothing serves /dev/log, so the messages of a daemon that uses syslog(3) are lost; to get "
     "them in its log, add syslog-socket = /dev/log to [lowsuper]"
 )
+_DISCARDED = "log = null also discards the messages from syslog-socket; remove it to keep them"
 _NEEDS_BUS = (
     "the daemon needs the system bus; where none runs, convert dbus.service too, and add "
     "requires = dbus"
@@ -38,6 +39,9 @@ def announce_needs(unit: Unit, kind: str) -> None:
         unit.daemon.announce(_NEEDS_BUS, "D-Bus")
     if not is_syslog_served():
         unit.daemon.config.announce(_NO_SYSLOG, "syslog")
+        if unit.daemon.get("log") == "null":
+            unit.assignments("StandardOutput")
+            unit.daemon.announce(_DISCARDED, "StandardOutput")
 
 
 def is_syslog_served() -> bool:

@@ -194,6 +194,8 @@ def test_syslog_socket_is_suggested_but_not_set(convert, tmp_path, monkeypatch):
     assert line in result.errors
     assert f"\n{line}" not in result.text
     assert line not in convert(name="systemd/user/web.service").errors
+    assert "log = null" not in result.errors
+    assert re.search("note: .*log = null", convert(f"{SERVICE}StandardOutput=null").errors)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("log")
         assert line not in convert().errors
