@@ -9,14 +9,14 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import EAGAIN
-from functools import partial
+from functools import cache, partial
 from resource import RLIMIT_NOFILE, getrlimit
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import lib
 from lowsuper.log import smart_fifos
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.relay import OutputRelays, only_option, open_source
+from lowsuper.log.relay import UNSENT, OutputRelays, only_option, open_source
 from lowsuper.log.route import REQUIRED, log_of
 
 TYPE_CHECKING = False
@@ -82,6 +82,23 @@ class LogRelays(OutputRelays):
         os.close(
             self._open(plan, source, None, arguments, lambda *_: (os.dup(read_fd), os.dup(read_fd)))
         )
+
+    def review_receivers(self) -> None:
+        """Look at the syslog receivers that have failed. A relay does so only at its next line."""
+        names = [x for x, (_, text) in self.losses.ongoing.items() if f"{x}: {UNSENT} " in text]
+        if not names:
+            return
+        from lowsuper.log import receivers
+
+        is_listening = cache(receivers.is_listening)
+        for name in names:
+            addresses = [
+                x.arguments[2:] for x in self.by_name.get(name, ()) if any(x.arguments[2:])
+            ]
+            if addresses and all(is_listening(*each) for each in addresses):
+                self.losses.suspend(name, f"{name}: output lost while the receiver was unavailable")
+            else:
+                self.losses.reinstate(name)
 
     def wait_for_syslog(self, stop_requests: int) -> int:
         """Wait while the relays of exited daemons send to a receiver; they may die with the master.

@@ -123,6 +123,30 @@ def test_stream_socket_gets_one_record_for_each_line(masters, tmp_path):
     assert "".join(texts[2:]) == "x" * 20000 + "end"
 
 
+@pytest.mark.parametrize("kind", ["datagram", "stream", "udp"])
+def test_quiet_daemon_is_healthy_while_its_late_receiver_exists(masters, tmp_path, kind):
+    def list_problems():
+        with Client(socket_of(masters)) as client:
+            return [each["reason"] for each in client.done("status")["problems"]]
+
+    address = ("127.0.0.1", free_port()) if kind == "udp" else f"{tmp_path}/log"
+    log = "syslog:{}:{}".format(*address) if kind == "udp" else f"syslog:{address}"
+    master = masters.begin(config("echo early; exec sleep 1000", log))
+    master.wait_line("dropping lines")
+    assert list_problems() == ["output"]
+    family = socket.AF_INET if kind == "udp" else socket.AF_UNIX
+    style = socket.SOCK_STREAM if kind == "stream" else socket.SOCK_DGRAM
+    with socket.socket(family, style) as receiver:
+        receiver.bind(address)
+        if kind == "stream":
+            receiver.listen()
+        with Client(socket_of(masters)) as client:
+            (notice,) = client.done("why", name="web")["notices"]
+        assert "output lost" in notice
+        assert list_problems() == []
+    assert list_problems() == ["output"]
+
+
 def test_missing_and_restarted_receiver(masters, tmp_path):
     os.mkfifo(tmp_path / "input")
     with open(tmp_path / "input", "r+b", buffering=0) as lines:
