@@ -92,3 +92,13 @@ def test_report(steps):
     for step, expected in steps:
         seen = reader.play(step)
         assert seen == expected or not expected, f"{step} -> {seen}"
+
+
+def test_dhcp_client_without_a_lease_gets_no_advice_about_keys():
+    reader = Reader()
+    reader.play("boot dhcp: ready=file:/lease --ready=900 (100s)")
+    assert "start_timeout" in reader.advice("dhcp")
+    specs = reader.master.supervisor.table.specs
+    specs["dhcp"] = specs["dhcp"].replace(origin=specs["dhcp"].origin.replace(key="link"))
+    assert reader.ages("dhcp") == "dhcp stuck 100s"
+    assert reader.advice("dhcp") == ""

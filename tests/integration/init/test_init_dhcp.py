@@ -246,3 +246,18 @@ def test_own_client_does_not_wait_at_a_power_off(start):
     machine.wait_event("DaemonStopped", name="dhcp-eth0")
     machine.run("sh", "-c", "echo >/run/go")
     assert machine.wait() == 0
+
+
+@pytest.mark.slow
+def test_missing_lease_is_not_blamed_on_a_key(tmp_path):
+    (tmp_path / "etc/lowsuper").mkdir(parents=True)
+    (tmp_path / "etc/lowsuper/init.ini").write_text(
+        "[machine]\nlink = eth0,dhcp\n[daemon:idle]\ncommand = sleep 1000\n"
+    )
+    machine = Machine(tmp_path, env={"TEST_LINK": "eth0"})
+    try:
+        line = machine.wait_event("ReadinessOverdue", within=90, name="dhcp-eth0").string
+    finally:
+        machine.end()
+    assert "DHCP server" in line
+    assert "ready key" not in line
