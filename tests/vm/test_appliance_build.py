@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import grp
 import os
+import pwd
 import py_compile
 import re
 import shutil
@@ -225,6 +226,32 @@ def test_users_keep_their_supplementary_groups(monkeypatch):
     monkeypatch.setattr(grp, "getgrnam", {"serial": serial}.__getitem__)
     add_accounts(archive := Archive(), ["daemon"], [])
     assert archive.find("etc/group").data == b"serial:x:20:daemon\n"
+
+
+def test_further_system_users_are_locked_and_get_no_groups(monkeypatch):
+    ids = {"root": 0, "toor": 0, "sshd": 105, "app": 106, "alice": 1000, "qemu": 64055}
+    users = {
+        x: pwd.struct_passwd((x, "hash", n, n, "Name", "/h", "/bin/sh")) for x, n in ids.items()
+    }
+    members = {"disk": (6, ["sshd", "alice"]), "ssh": (105, []), "alice": (1000, [])}
+    groups = {x: grp.struct_group((x, "hash", *rest)) for x, rest in members.items()}
+    monkeypatch.setattr(pwd, "getpwall", users.values)
+    monkeypatch.setattr(pwd, "getpwnam", users.__getitem__)
+    monkeypatch.setattr(grp, "getgrall", groups.values)
+    monkeypatch.setattr(grp, "getgrnam", groups.__getitem__)
+    monkeypatch.setattr(grp, "getgrgid", {}.__getitem__)
+    add_accounts(archive := Archive(), ["app"], [])
+    assert archive.find("etc/passwd").data.decode().split() == [
+        "root:x:0:0:root:/root:/bin/sh",
+        "app:x:106:106::/h:/bin/false",
+        "sshd:*:105:105::/h:/bin/false",
+        "qemu:*:64055:64055::/h:/bin/false",
+    ]
+    assert archive.find("etc/group").data == b"disk:x:6:\nssh:x:105:\n"
+
+    (archive := Archive()).file("etc/passwd", b"own")
+    add_accounts(archive, [], [])
+    assert archive.find("etc/passwd").data == b"own"
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,8 @@ AUTHORIZED_KEYS = "root/.ssh/authorized_keys"
 def add_accounts(archive: Archive, users: Iterable[str], groups: Iterable[str]) -> None:
     """Copy users and groups from the host, unless /etc/passwd and /etc/group were added.
 
+    The named users get their groups. The other system accounts are for programs that change their
+    user themselves, and get no memberships. All keep their IDs, as the files of an added tree do.
     Unknown names are skipped here and reported by `lowsuper check`.
     """
     accounts = {"root": "root:x:0:0:root:/root:/bin/sh\n"}
@@ -43,6 +45,12 @@ def add_accounts(archive: Archive, users: Iterable[str], groups: Iterable[str]) 
         for group in grp.getgrall()
     }
     groups += filter(members.get, members)
+    further = [user for user in pwd.getpwall() if _is_system_id(user.pw_uid)]
+    for user in further:  # with "*" instead of "x", not even an added /etc/shadow unlocks them
+        line = f"{user.pw_name}:*:{user.pw_uid}:{user.pw_gid}::{user.pw_dir}:/bin/false\n"
+        accounts.setdefault(user.pw_name, line)
+    primary = {user.pw_gid for user in further}
+    groups += (x.gr_name for x in grp.getgrall() if _is_system_id(x.gr_gid) or x.gr_gid in primary)
     lines = []
     for name in dict.fromkeys(groups):
         with contextlib.suppress(KeyError):
@@ -51,6 +59,11 @@ def add_accounts(archive: Archive, users: Iterable[str], groups: Iterable[str]) 
             )
     archive.file("etc/passwd", "".join(accounts.values()).encode())
     archive.file("etc/group", "".join(lines).encode())
+
+
+def _is_system_id(number: int) -> bool:
+    """Return whether Debian Policy reserves a user or group ID for packages."""
+    return number in range(1, 1000) or number in range(60001, 65535)
 
 
 def add_key(archive: Archive, output: Path) -> None:
