@@ -46,9 +46,11 @@ syslog-socket = syslog
 
 [daemon:idle]
 command = sleep 100004
+log = ring
 
 [daemon:sender]
 command = {sys.executable} sender.py
+log = ring
 restart = never
 """
 PLAIN = f"""
