@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 import textwrap
 
+import pytest
 from built_appliances import CONFIG, build, call, run
 from guide_appliance import find_block, without_usb
 from machine import on_demand
@@ -126,3 +128,28 @@ def test_kernel_options_are_enabled_in_debians_kernel(images):
     table = GUIDE.read_text().partition("\n- Basic operation")[2].partition("\n\n")[0]
     options = set(re.findall(r"(?<= )[A-Z][A-Z0-9_]+\b(?!:)", table))
     assert options - set(re.findall(r"(?m)^CONFIG_(\w+)=[ym]", config)) == {"OABI_COMPAT"}
+
+
+@on_demand
+def test_dbus_avahi_openssh_and_a_local_override(images, tmp_path):
+    if not all(map(shutil.which, ("dbus-daemon", "avahi-daemon", "sshd"))):
+        pytest.skip("on demand: install dbus, avahi-daemon and openssh-server")
+    main = re.sub(r"(?s)\[daemon:(ssh|update)].*?\n\n", "", find_block("[daemon:sensor]"))
+    main = main.replace("/usr/bin/sensor", "sleep 1000")
+    head, separator, inclusion = main.rpartition("[lowsuper]")
+    config = head + find_block("[daemon:avahi]") + separator + inclusion
+    options = re.search(r"``(--add /usr/share/dbus-1.*?)``", GUIDE.read_text())[1].split()
+    build(tmp_path, config, "--roots", "--add=/usr/bin/dbus-send", *options)
+    script = r"""
+    lowsuper wait avahi sensor --timeout 200
+    dbus-send --system --print-reply --dest=org.freedesktop.Avahi / \
+      org.freedesktop.Avahi.Server.GetHostName | grep sensor
+    grep 'avahi-daemon.*Successfully dropped root' /data/log
+    lowsuper logs ssh | grep 'Accepted publickey for root'
+    printf '[daemon:sensor]\ncommand = sleep 2000\n' >/data/local.ini
+    lowsuper apply
+    lowsuper why sensor | grep 'sleep 2000'
+    lowsuper restart ssh
+    lowsuper is-healthy
+    """
+    run(tmp_path, script)

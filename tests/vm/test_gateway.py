@@ -79,7 +79,8 @@ def join_recipes():
     (jail,) = re.findall(r"(?m)^    \[daemon:jail]\n(?:    .*\n)+", GUIDE)
     fallback = Path(FALLBACK.partition("=")[2]).read_text()
     (getty,) = re.findall(r"\[daemon:console]\n(?:.+\n)+", fallback)
-    config = "\n".join((*list_blocks("ini"), textwrap.dedent(jail), getty, APPLICATION))
+    blocks = [each for each in list_blocks("ini") if "avahi" not in each]  # it replaces Dropbear
+    config = "\n".join((*blocks, textwrap.dedent(jail), getty, APPLICATION))
     config = without_usb(config)
     return re.sub(r"\[daemon:(sensor|app|upload)]\n", r"\g<0>requires = reset\n", config)
 
@@ -100,6 +101,7 @@ def build_gateway(directory, chronyc):
     write(directory / "app", "#!/bin/sh\necho app is running\nexec sleep 9999\n", 0o755)
     write(directory / "deps/gateway/__main__.py", PROGRAM)
     recipes = GUIDE.partition("\nWhat the image contains\n")[0]
+    recipes = re.sub(r"``--add [^`]*avahi``", "", recipes)
     additions = [*dict.fromkeys(re.findall(r"--add ([^\s`]+)", recipes))]
     additions += (
         "app:/usr/bin/app",
