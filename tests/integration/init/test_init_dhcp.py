@@ -256,7 +256,7 @@ def test_missing_lease_is_not_blamed_on_a_key(tmp_path):
     )
     machine = Machine(tmp_path, env={"TEST_LINK": "eth0"})
     try:
-        line = machine.wait_event("ReadinessOverdue", within=90, name="dhcp-eth0").string
+        line = machine.wait_line("dhcp-eth0: warning: not ready", timeout=90).string
     finally:
         machine.end()
     assert "DHCP server" in line
