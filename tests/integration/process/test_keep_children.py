@@ -109,6 +109,16 @@ def test_removal_ends_the_jobs_gracefully_with_a_warning(masters, change):
     wait_gone(job)
 
 
+def test_reload_that_adds_the_key_keeps_the_jobs(masters, options):
+    start(masters, options + SSH.replace("true", "false"))
+    wait_jobs(masters, 1)
+    masters.write(options + SSH)
+    reloaded = masters.run("reload")
+    assert (reloaded.returncode, reloaded.stderr) == (0, "")
+    assert list_tree(masters, "ssh") >= {*wait_jobs(masters, 2)[:1]}
+    assert not (masters.directory / "saved").exists()
+
+
 def test_kept_run_with_a_successor_survives_a_reexec(masters):
     start(masters, f"{SSH}ready = file:jobs\nnotify_access = all\nreload_command = true\n")
     (job,) = wait_jobs(masters, 1)
