@@ -66,12 +66,11 @@ DEFERRED = {
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.report": ("priorities",),
     "lowsuper.core.spec": ("hook", "template"),
-    "lowsuper.image": ("requirements",),
     "lowsuper.init": ("mkfs",),
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
     "lowsuper.linux": (
         *("blocking", "capabilities", "inotify", "listener"),
-        *("pathpolicy", "rootless", "statedir", "subordinate_ids", "systemd"),
+        *("pathpolicy", "statedir", "systemd"),
     ),
     "lowsuper.log": ("relay", "reopen", "smart_fifos", "streams"),
     "lowsuper.master": ("poweroff", "relays"),
