@@ -116,7 +116,7 @@ def read_and_check(
         return None, sort_problems(problems)
     found: list[ConfigProblem] = []
     if uses_images(spec):
-        from lowsuper.check.images import apply_images
+        from lowsuper.check.images import apply_images, release_namespaces
 
         spec, image_problems = apply_images(spec)
         found += image_problems
@@ -128,6 +128,8 @@ def read_and_check(
         from lowsuper.check.shared_inputs import find_shared_inputs
 
         found += find_shared_inputs(spec, inputs)
+    if uses_images(spec):
+        release_namespaces()
     invalid = {problem.origin for problem in problems if problem.is_error}
     problems += [each for each in deduplicate(found, spec.daemons) if each.origin not in invalid]
     if not spec.daemons and spec.machine is None:

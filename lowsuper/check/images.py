@@ -33,6 +33,11 @@ def apply_images(spec: MasterSpec) -> tuple[MasterSpec, Sequence[ConfigProblem]]
     return resolved, resolved.notices[len(spec.notices) :]
 
 
+def release_namespaces() -> None:
+    """Close what the checks of an ordinary user's images have opened."""
+    rootless.release()
+
+
 def check_rootless() -> Iterator[ReportRow]:
     """Yield the `doctor` results for the images of an ordinary user."""
     for name, key, find in (
@@ -48,6 +53,7 @@ def check_rootless() -> Iterator[ReportRow]:
             yield ReportRow(name, MISSING, seen, f"daemons with the {key} key cannot start", advice)
         else:
             yield ReportRow(name, OK, WORKS)
+    release_namespaces()
 
 
 def _find_image_obstacle() -> str:

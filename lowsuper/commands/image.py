@@ -55,7 +55,7 @@ def _ask_foreign_masters() -> Iterator[tuple[int, int, list[str], list[str]]]:
     """Yield the PID, user, files and images of other users' masters that answer this user."""
     for path in list_sockets():
         with (
-            suppress(ClientError, OSError),
+            suppress(ClientError, OSError, KeyError, TypeError),
             Client(path, end=monotonic() + QUERY_TIMEOUT) as master,
         ):
             if master.uid != os.geteuid():

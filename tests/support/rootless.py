@@ -39,16 +39,19 @@ as() {{
 }} &&
 ann() {{ as ann "$@"; }}
 """
+_TRY_CONTAINER = """unshare --map-auto --map-root-user --pid --fork --mount-proc sh -ec '
+mkdir try; trap "umount try/m; rm -r try" EXIT; mkdir try/l try/u try/w try/m
+mount -t overlay -o lowerdir=try/l,upperdir=try/u,workdir=try/w,userxattr overlay try/m'"""
 
 
 def need_user_namespaces(is_allowed: bool) -> None:
     need(is_allowed, "user namespaces for ordinary users, with subordinate IDs")
 
 
-def can_map_ids(*prefix: str) -> bool:
+def can_contain(directory: Path) -> bool:
     """Ask unshare(1), so that a fault of lowsuper cannot cause a skip."""
-    command = [*prefix, "unshare", "--map-auto", "--map-root-user", "--mount", "true"]
-    return not subprocess.call(command, stderr=subprocess.DEVNULL)
+    command = ["sh", "-c", _TRY_CONTAINER]
+    return not subprocess.call(command, cwd=directory, stderr=subprocess.DEVNULL)
 
 
 def build(path: Path, version: str = "1", **files: str | dict) -> None:
@@ -66,7 +69,7 @@ class UserHost(IsolatedShell):
 
     def set_up(self) -> None:
         self.output(_SETUP)
-        need_user_namespaces(not self.run("ann unshare --map-auto -rm true")[0])
+        need_user_namespaces(not self.run(f"ann {_TRY_CONTAINER}")[0])
         need(not self.run("ann lowsuper --version")[0], "sources that nobody may read")
         self.build()
 

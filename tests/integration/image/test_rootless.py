@@ -47,7 +47,7 @@ def test_run_has_an_image_with_its_own_users_and_leaves_nothing(request, tmp_pat
         assert host.output(f"ls {CACHE}/scratch; ls /run/tmp") == ""
     else:
         require("newuidmap")
-        rootless.need_user_namespaces(rootless.can_map_ids())
+        rootless.need_user_namespaces(rootless.can_contain(tmp_path))
         rootless.build(tmp_path / "app.tar")
         (tmp_path / "app.ini").write_text(
             "\n".join(("[lowsuper]", "edition = 2", *SERVICE, "image = oci-archive:app.tar"))
@@ -85,6 +85,23 @@ def test_message_about_a_new_volume_has_a_command_that_deletes_only_that(host):
     assert host.output("stat -c %u it*/inner") == f"{APP_ON_HOST}\n"
     host.output(f"ann {commands[0]}")
     assert host.output("ls") == "app.ini\nbound\n"
+
+
+@pytest.mark.slow
+def test_new_volume_is_reported_unless_this_run_has_created_its_directory(host):
+    host.write("[daemon:app]", IMAGE, IDLE, "mounts = %(run-dir)/data:/etc:copy")
+    script = (
+        "import lowsuper, shutil\n"
+        "from lowsuper.client.launcher import active_launchers\n"
+        'with lowsuper.launch("app.ini") as services:\n'
+        '    shutil.rmtree(f"{services.directory}/data")\n'
+        '    print("first", "new volume" in active_launchers[0].read_log())\n'
+        "    services.reboot()\n"
+        '    print("second", "new volume" in active_launchers[0].read_log())'
+    )
+    assert "first False\nsecond True\n" in host.output(f"ann python -c '{script}'")
+    run = "ann lowsuper run app.ini --set-placeholder run-dir=$PWD/kept -- true"
+    assert "new volume" in host.output(run)
 
 
 @pytest.mark.slow
