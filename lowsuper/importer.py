@@ -60,9 +60,10 @@ DEFERRED = {
     "lowsuper.control": ("default_file", "explanations", "permissions", "socket"),
     "lowsuper.core.daemon": ("commands", "kept", "kill_request", "lifecycle", "smart"),
     "lowsuper.core.master": (
-        *("devices", "disabled", "kept", "legion", "overlap", "requests", "watched_files"),
-        *("apply", "plan", "recovery", "reloading", "rollout", "summary", "trials"),
+        *("devices", "disabled", "kept", "legion"),
+        *("requests", "watched_files", "reloading", "summary"),
     ),
+    "lowsuper.core.master.deploy": ("overlap", "apply", "plan", "recovery", "rollout", "trials"),
     "lowsuper.core.reload": ("changes", "succession"),
     "lowsuper.core.report": ("priorities",),
     "lowsuper.core.spec": ("hook", "template"),

@@ -34,8 +34,8 @@ from lowsuper.core.events import (
     Terminate,
     WriteDaemonPidfile,
 )
-from lowsuper.core.master import trials
 from lowsuper.core.master.conditions import is_accompanied
+from lowsuper.core.master.deploy import trials
 from lowsuper.core.master.states import STOP, STOPPING
 from lowsuper.core.spec.model import master_of
 from lowsuper.core.spec.replicas import is_surplus

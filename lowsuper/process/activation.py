@@ -16,7 +16,7 @@ from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.daemon import Down, Finished, Up, idleness
 from lowsuper.core.daemon.states import FAILED
 from lowsuper.core.events import RunFailed, StartTriggered, Terminate
-from lowsuper.core.master import trials
+from lowsuper.core.master.deploy import trials
 from lowsuper.core.spec.model import ON_DEMAND
 from lowsuper.linux import sockdiag
 from lowsuper.linux.latch import ReadabilityLatches

@@ -59,7 +59,7 @@ from lowsuper.core.master import (
     dependencies,
     step,
 )
-from lowsuper.core.master.plan import make_plan
+from lowsuper.core.master.deploy.plan import make_plan
 from lowsuper.core.master.states import Ordering, Reloading
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.reload.succession import resources_of

@@ -4,8 +4,8 @@
 defined in `phases`. `states` defines the state, and `pending` tells what it holds for one daemon.
 `tasks` performs the steps of a startup, reload or shutdown. `start_order` and `stop_order` follow
 the dependencies, and `requests` handles commands for individual daemons. `reloading` restarts them
-all. `plan` decides on a deployment, which `apply`, `rollout` and `recovery` carry out. `decode`,
-`hooks` and `throttle` also serve a jail's supervisor.
+all, and the package `deploy` only those that have changed. `decode`, `hooks` and `throttle` also
+serve a jail's supervisor.
 """
 
 from __future__ import annotations

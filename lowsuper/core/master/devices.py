@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from lowsuper.core.master import overlap, start_order, stop_order
+from lowsuper.core.master import start_order, stop_order
 from lowsuper.core.master.conditions import is_going_down
+from lowsuper.core.master.deploy import overlap
 from lowsuper.core.master.pending import is_stopped
 from lowsuper.core.master.states import ENDED, START, STOPPING
 

@@ -19,15 +19,13 @@ from lowsuper.core.master import (
     dependencies,
     kept,
     legion,
-    overlap,
-    recovery,
-    rollout,
     selection,
     start_order,
     stop_order,
     survivors,
 )
 from lowsuper.core.master.conditions import has_failed, is_inactive, is_serving
+from lowsuper.core.master.deploy import overlap, recovery, rollout
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,

@@ -45,17 +45,14 @@ from lowsuper.core.events import (
     TimerExpired,
 )
 from lowsuper.core.master import (
-    apply,
     devices,
     disabled,
     kept,
     legion,
     outcomes,
     reconfigure,
-    recovery,
     reloading,
     requests,
-    rollout,
     selection,
     start_order,
     stop_order,
@@ -63,6 +60,7 @@ from lowsuper.core.master import (
     watched_files,
 )
 from lowsuper.core.master.decode import ReloadRequest, ShutdownRequest, decode_request
+from lowsuper.core.master.deploy import apply, recovery, rollout
 from lowsuper.core.master.outcomes import NOTIFICATIONS
 from lowsuper.core.master.states import (
     BOOTING,

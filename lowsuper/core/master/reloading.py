@@ -6,8 +6,9 @@ Steps that have to wait are added to the state as tasks; see `tasks`.
 from __future__ import annotations
 
 from lowsuper.core.events import Broadcast, Dispatch, Kill, Reload, RemoveDaemon
-from lowsuper.core.master import overlap, rollout, start_order, stop_order, survivors
+from lowsuper.core.master import start_order, stop_order, survivors
 from lowsuper.core.master.conditions import is_inactive, is_start_pending
+from lowsuper.core.master.deploy import overlap, rollout
 from lowsuper.core.master.pending import find_substituted, is_stopped, select_autostart
 from lowsuper.core.master.reconfigure import forget_removed_stops, stop_disallowed
 from lowsuper.core.master.states import (

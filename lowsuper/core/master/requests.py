@@ -13,14 +13,13 @@ from lowsuper.core.master import (
     disabled,
     kept,
     legion,
-    overlap,
-    rollout,
     selection,
     start_order,
     stop_order,
     throttle,
 )
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_stopping_for_reload
+from lowsuper.core.master.deploy import overlap, rollout
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,

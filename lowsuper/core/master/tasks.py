@@ -27,16 +27,9 @@ from lowsuper.core.events import (
     Stop,
     WritePidfiles,
 )
-from lowsuper.core.master import (
-    hooks,
-    kept,
-    legion,
-    reconfigure,
-    rollout,
-    stop_order,
-    throttle,
-)
+from lowsuper.core.master import hooks, kept, legion, reconfigure, stop_order, throttle
 from lowsuper.core.master.conditions import is_going_down, is_ready
+from lowsuper.core.master.deploy import rollout
 from lowsuper.core.master.hooks import EXIT_HOOK
 from lowsuper.core.master.pending import is_stopped, select_autostart
 from lowsuper.core.master.states import (

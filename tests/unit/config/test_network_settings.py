@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import MasterState
-from lowsuper.core.master.plan import make_plan
+from lowsuper.core.master.deploy.plan import make_plan
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.container import list_host_entries, list_peers
 from lowsuper.core.spec.model import apply_defaults

@@ -13,14 +13,13 @@ from lowsuper.core.master import (
     MasterState,
     legion,
     outcomes,
-    overlap,
     pending,
     selection,
     start_order,
     stop_order,
     survivors,
-    trials,
 )
+from lowsuper.core.master.deploy import overlap, trials
 from lowsuper.core.master.states import START, Trial
 from lowsuper.core.reload.changes import Replacement
 from tests.support.master_play import UP, config, daemon

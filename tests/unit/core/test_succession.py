@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.core.daemon import Up
 from lowsuper.core.master import MasterState
-from lowsuper.core.master.plan import make_plan
+from lowsuper.core.master.deploy.plan import make_plan
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.reload.succession import find_port_waits, find_successors
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec, connector_name

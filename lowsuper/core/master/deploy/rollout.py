@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Up
 from lowsuper.core.events import Log
-from lowsuper.core.master import legion, overlap, start_order, stop_order, throttle, trials
+from lowsuper.core.master import legion, start_order, stop_order, throttle
 from lowsuper.core.master.conditions import (
     has_finished,
     is_broken,
@@ -23,6 +23,7 @@ from lowsuper.core.master.conditions import (
     is_start_pending,
 )
 from lowsuper.core.master.dependencies import Availability, applies, select_first, with_dependencies
+from lowsuper.core.master.deploy import overlap, trials
 from lowsuper.core.master.pending import (
     find_pending,
     find_previous,

@@ -9,9 +9,10 @@ from __future__ import annotations
 from lowsuper.core.base.aliases import is_alias_of
 from lowsuper.core.base.record import Record
 from lowsuper.core.events import Dispatch, Log, RemoveDaemon, Start
-from lowsuper.core.master import overlap, rejected, reloading, rollout, stop_order, trials
+from lowsuper.core.master import reloading, stop_order
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.master.deploy import overlap, rejected, rollout, trials
 from lowsuper.core.master.pending import (
     find_deployed,
     find_previous,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.master import trials
 from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.deploy import trials
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
 MILLISECOND = SECOND // 1000

@@ -7,8 +7,8 @@ import pytest
 from lowsuper.control.describe import describe_rejection
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import HealthCheckResult
-from lowsuper.core.master import rejected
 from lowsuper.core.master.conditions import is_serving
+from lowsuper.core.master.deploy import rejected
 from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.values import Endpoint, ListenSocket, ProbeSpec
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon

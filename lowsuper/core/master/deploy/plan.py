@@ -7,16 +7,17 @@ The numbers refer to the rules under DEPLOYMENTS in lowsuper-startup(5). `diff` 
 from __future__ import annotations
 
 from lowsuper.core.daemon import Down
-from lowsuper.core.master import selection, substitutes, trials
+from lowsuper.core.master import selection
 from lowsuper.core.master.conditions import has_finished, is_broken, is_inactive, is_serving
 from lowsuper.core.master.dependencies import Availability, with_dependencies
+from lowsuper.core.master.deploy import substitutes, trials
+from lowsuper.core.master.deploy.retries import find_retries
 from lowsuper.core.master.pending import (
     find_deployed,
     find_pending,
     replacements_of,
     select_enabled,
 )
-from lowsuper.core.master.retries import find_retries
 from lowsuper.core.reload import succession
 from lowsuper.core.reload.changes import (
     ADD,

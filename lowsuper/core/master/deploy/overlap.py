@@ -13,9 +13,10 @@ from __future__ import annotations
 from lowsuper.core.base.aliases import is_alias_of, make_alias, strip_alias
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
-from lowsuper.core.master import start_order, stop_order, trials
+from lowsuper.core.master import start_order, stop_order
 from lowsuper.core.master.conditions import is_healthy, is_serving
 from lowsuper.core.master.dependencies import find_unmet
+from lowsuper.core.master.deploy import trials
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,

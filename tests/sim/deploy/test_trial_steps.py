@@ -7,7 +7,7 @@ import pytest
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, HealthCheckResult
-from lowsuper.core.master import trials
+from lowsuper.core.master.deploy import trials
 from lowsuper.core.master.states import Rollout, Trial
 from tests.sim.scenario import Master, Operator
 

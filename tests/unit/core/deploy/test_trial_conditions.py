@@ -7,7 +7,8 @@ import pytest
 from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Starting, Up
-from lowsuper.core.master import MasterState, conditions, plan, trials
+from lowsuper.core.master import MasterState, conditions
+from lowsuper.core.master.deploy import plan, trials
 from lowsuper.core.master.states import Trial
 from tests.support.config_world import load_text
 from tests.support.master_play import UP, config, daemon, going

@@ -9,7 +9,7 @@ import pytest
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, HealthCheckResult
 from lowsuper.core.report.log_events import HealthCheckFailed
-from tests.sim.test_shared_socket_trials import replicas
+from tests.sim.deploy.test_shared_socket_trials import replicas
 from tests.sim.trials import serving
 from tests.sim.world import SimulatedMaster
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.master import trials
+from lowsuper.core.master.deploy import trials
 from lowsuper.core.master.restart_guard import RestartGuard
 from lowsuper.core.master.watched_files import retry_refused
 from lowsuper.core.report.log_events import RequestIgnored

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from lowsuper.core.daemon.states import UNREADY, Stopping, Up
 from lowsuper.core.events import CheckHealth, Dispatch, Log
-from lowsuper.core.master import overlap, start_order, stop_order, trials
+from lowsuper.core.master import start_order, stop_order
 from lowsuper.core.master.conditions import can_share_check, is_coming_up, is_inactive, is_serving
+from lowsuper.core.master.deploy import overlap, trials
 from lowsuper.core.master.pending import find_pending
 from lowsuper.core.master.states import FAILED, TERMINATE, Inquiry
 from lowsuper.core.report.log_events import RecoveryStarted

@@ -5,19 +5,11 @@ from __future__ import annotations
 from lowsuper.core.base.aliases import is_alias_name
 from lowsuper.core.daemon import Down
 from lowsuper.core.events import Dispatch, Log, SkipDelay
-from lowsuper.core.master import (
-    legion,
-    overlap,
-    reconfigure,
-    recovery,
-    reloading,
-    rollout,
-    start_order,
-    stop_order,
-    trials,
-)
+from lowsuper.core.master import legion, reconfigure, reloading, start_order, stop_order
 from lowsuper.core.master.conditions import is_broken, is_inactive, is_serving
 from lowsuper.core.master.dependencies import find_manual_needs, find_unfinished_oneshots
+from lowsuper.core.master.deploy import overlap, recovery, rollout, trials
+from lowsuper.core.master.deploy.retries import list_planned
 from lowsuper.core.master.pending import (
     find_pending,
     find_predecessors,
@@ -27,7 +19,6 @@ from lowsuper.core.master.pending import (
     select_autostart,
     select_enabled,
 )
-from lowsuper.core.master.retries import list_planned
 from lowsuper.core.master.states import FAILED, STOP, TERMINATE, UNCONFIRMED
 from lowsuper.core.reload.changes import ADD, IN_PLACE, ONE_BY_ONE
 from lowsuper.core.report.log_events import ApplyStarted
@@ -47,7 +38,7 @@ if TYPE_CHECKING:
 
 
 def begin(spec: MasterSpec, state: MasterState, event: ConfigApplied, daemons: Daemons) -> Result:
-    """Begin to carry out a plan; see `core.master.plan`."""
+    """Begin to carry out a plan; see `core.master.deploy.plan`."""
     event, retries = _split_retries(event, daemons)
     plan = {each.name: each for each in event.replacements}
     removed = tuple(each.name for each in event.removals)
