@@ -69,10 +69,8 @@ DEFERRED = {
     "lowsuper.core.spec": ("hook", "template"),
     "lowsuper.init": ("mkfs",),
     "lowsuper.jail": ("cgroups", "chroot", "ids", "resolver", "setns"),
-    "lowsuper.linux": (
-        *("blocking", "capabilities", "inotify", "listener"),
-        *("pathpolicy", "statedir", "systemd"),
-    ),
+    "lowsuper.linux": ("blocking", "capabilities", "inotify", "listener", "systemd"),
+    "lowsuper.linux.paths": ("pathpolicy", "statedir"),
     "lowsuper.log": ("relay", "reopen", "smart_fifos", "streams"),
     "lowsuper.master": ("poweroff", "relays"),
     "lowsuper.master.daemons": ("exec_commands", "oom_watch"),

@@ -37,9 +37,10 @@ from lowsuper.cgroup.paths import (
     parse_leaf,
 )
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
-from lowsuper.linux import locks, safepath
+from lowsuper.linux import locks
 from lowsuper.linux.files import close_all
 from lowsuper.linux.native import move_high, poll_fd
+from lowsuper.linux.paths import safepath
 from lowsuper.linux.pidfd import is_running
 
 TYPE_CHECKING = False

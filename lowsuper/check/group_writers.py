@@ -11,7 +11,7 @@ from contextlib import suppress
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process import envfile, user
 
 TYPE_CHECKING = False
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from lowsuper.config.read.requests import ReadFile
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.linux.writers import GroupAccess
+    from lowsuper.linux.paths.writers import GroupAccess
     from lowsuper.process.plan import UserIdentity
 
 

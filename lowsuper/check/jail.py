@@ -23,7 +23,7 @@ from lowsuper.core.spec.model import (
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail.lifecycle import build_inner_spec
 from lowsuper.linux.mount import list_mounts
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.network.namespace import has_link
 from lowsuper.network.pasta_command import check_replacement, find_pasta
 from lowsuper.network.pasta_faults import list_jail_faults

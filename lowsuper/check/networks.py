@@ -19,8 +19,8 @@ from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail import resolver
 from lowsuper.linux import proc, process_identity, sockdiag
 from lowsuper.linux.holders import search_holders
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.linux.primitives import _socket
-from lowsuper.linux.safepath import canonical_path
 from lowsuper.network import host_ports, pasta_command, pasta_faults
 from lowsuper.probes.address_conflicts import query_sockets
 

@@ -16,9 +16,9 @@ from lowsuper.config.paths import (
 from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError
 from lowsuper.core.spec.model import find_hooks, master_log_use
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.linux import pathpolicy
 from lowsuper.linux.native import lib
-from lowsuper.linux.safepath import locate_file
+from lowsuper.linux.paths import pathpolicy
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.process import envfile, exposure
 from lowsuper.process.envfile import EXPOSED, IN_CONTAINER, require_protected
 from lowsuper.process.user import reload_phases

@@ -9,7 +9,7 @@ from contextlib import suppress
 from lowsuper.check.conditions import find_directory, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
 from lowsuper.check.programs import read_head
-from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.linux.process_identity import ELF
 
 TYPE_CHECKING = False

@@ -7,7 +7,7 @@ import os
 from lowsuper.check.privileges import read_privileges
 from lowsuper.core.base.units import MAX_SOCKET_PATH
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.paths import pathpolicy, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

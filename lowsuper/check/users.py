@@ -14,7 +14,7 @@ from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail import ids, users
 from lowsuper.linux import mount
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from lowsuper.client import pack
 from lowsuper.client.connection import ClientError
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import rootless
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 
 class MissingFileError(ClientError, FileNotFoundError):

@@ -11,8 +11,9 @@ from shlex import quote
 
 from lowsuper.control import discovery
 from lowsuper.core.base.errors import escape_unprintable
-from lowsuper.linux import proc, statedir
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux import proc
+from lowsuper.linux.paths import statedir
+from lowsuper.linux.paths.safepath import canonical_path
 
 MAX_LISTED = 20
 

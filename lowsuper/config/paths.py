@@ -77,7 +77,7 @@ def list_master_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
 
 
 def list_private_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
-    """Yield the directories that `linux.safepath` protects instead of the path policy."""
+    """Yield the directories that `linux.paths.safepath` protects instead of the path policy."""
     for option in OPTIONS:
         if option.path == "private" and (path := getattr(spec, option.field)):
             directory = path.rpartition("/")[0] if option.field == "control_socket" else path

@@ -12,7 +12,8 @@ from stat import S_ISREG
 from lowsuper.config.values import parse_name
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
-from lowsuper.linux import files, safepath, statedir
+from lowsuper.linux import files
+from lowsuper.linux.paths import safepath, statedir
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

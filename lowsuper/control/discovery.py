@@ -54,7 +54,8 @@ def list_directories(environ: Mapping[str, str], configured: str | None = None) 
         return [directory]
     if os.geteuid() == 0:
         return [ROOT_RUNTIME_DIR]
-    from lowsuper.linux import statedir  # the build imports the client before the extension exists
+    # the build imports the client before the extension exists
+    from lowsuper.linux.paths import statedir
 
     return statedir.user_directories(environ)
 
@@ -83,7 +84,7 @@ def is_reserved(directory: str) -> bool:
 
 def _is_own(directory: str) -> bool:
     """Return whether a master of this user would accept an existing runtime directory."""
-    from lowsuper.linux import statedir
+    from lowsuper.linux.paths import statedir
 
     return statedir.is_private(directory)
 

@@ -11,11 +11,11 @@ import stat
 from errno import EPERM
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.listener import is_displaced
 from lowsuper.linux.loop import READ
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -29,12 +29,13 @@ from lowsuper.core.spec.hook import (
     mount_source_use,
 )
 from lowsuper.core.spec.model import find_hooks
-from lowsuper.linux import mount, passwd, pathpolicy, proc
+from lowsuper.linux import mount, passwd, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
-from lowsuper.linux.pathpolicy import ResolvedPath
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths import pathpolicy
+from lowsuper.linux.paths.pathpolicy import ResolvedPath
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.user import reload_phases, resolve_gid, resolve_uid
 
 TYPE_CHECKING = False

@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 from errno import ENOENT
 
 from lowsuper.linux.native import WITHIN_ROOT, openat2
-from lowsuper.linux.safepath import make_directory
+from lowsuper.linux.paths.safepath import make_directory
 
 _PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 

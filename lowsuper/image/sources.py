@@ -9,7 +9,7 @@ import stat
 from lowsuper.config.daemon.images import split_file_reference
 from lowsuper.core.base.errors import KernelError
 from lowsuper.image.cache import ImageError
-from lowsuper.linux import pathpolicy
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

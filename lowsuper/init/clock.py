@@ -8,8 +8,8 @@ from errno import EINVAL, ENODATA, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import closing_fd, unlink_if_exists
+from lowsuper.linux.paths import pathpolicy
 
 DEVICES = "/sys/class/rtc"
 READ_TIME = 0x80247009  # RTC_RD_TIME, see rtc(4)

@@ -9,7 +9,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import MEMORY_LOG
-from lowsuper.linux import pathpolicy
+from lowsuper.linux.paths import pathpolicy
 from lowsuper.log.directories import create_for_master
 from lowsuper.log.master import open_log
 

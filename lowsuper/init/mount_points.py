@@ -16,8 +16,9 @@ from lowsuper.core.spec.hook import MakeDirectories
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.hooks.file_actions import make_directories
 from lowsuper.init.steps import DONE, MountedFileSystem
-from lowsuper.linux import devices, pathpolicy, proc
+from lowsuper.linux import devices, proc
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

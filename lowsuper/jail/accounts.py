@@ -32,7 +32,7 @@ def learn_users(jail: JailSpec | None) -> None:
 def _is_root_only(path: str) -> bool:
     """Return whether only root can modify, replace or create a file.
 
-    Unlike `linux.safepath`, this trusts no private group, because these files define them.
+    Unlike `linux.paths.safepath`, this trusts no private group, because these files define them.
     """
     visited = ["/"]
 

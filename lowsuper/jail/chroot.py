@@ -16,8 +16,9 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.jail import CHROOT, PIVOT
 from lowsuper.jail import root, standard_mounts
-from lowsuper.linux import mount, pathpolicy
+from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

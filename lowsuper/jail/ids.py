@@ -17,8 +17,9 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.jail import users
 from lowsuper.jail.chroot import NamespaceFd
-from lowsuper.linux import mount, safepath
+from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths import safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -21,9 +21,10 @@ from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.model import POST_JAIL_PHASES
 from lowsuper.jail import chroot, root
 from lowsuper.jail.lifecycle import build_inner_spec
-from lowsuper.linux import mount, native, null_device, passwd, pathpolicy
+from lowsuper.linux import mount, native, null_device, passwd
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.loop import format_traceback
+from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.primitives import _signal
 from lowsuper.log.master import MasterLog
 from lowsuper.network import namespace

@@ -14,9 +14,10 @@ from errno import EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EROFS
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.linux import locks, mount, native, pathpolicy, proc, safepath
+from lowsuper.linux import locks, mount, native, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import WITHOUT_LINKS
+from lowsuper.linux.paths import pathpolicy, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

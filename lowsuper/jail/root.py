@@ -20,8 +20,9 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use
 from lowsuper.jail import standard_mounts, users
 from lowsuper.jail.mount_points import MountPoints, read_mount_ids
-from lowsuper.linux import mount, pathpolicy, safepath
+from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd, kernel_errors
+from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.linux.primitives import _socket
 from lowsuper.log import reopen
 from lowsuper.network import namespace

@@ -19,10 +19,11 @@ from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.jail.chroot import NamespaceFd, unshare_flags
-from lowsuper.linux import discard, mount, pathpolicy, unix
+from lowsuper.linux import discard, mount, unix
 from lowsuper.linux.acceptor import ConnectionAcceptor
 from lowsuper.linux.listener import Listener
 from lowsuper.linux.loop import READ
+from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False

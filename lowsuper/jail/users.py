@@ -23,7 +23,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import WITHOUT_LINKS
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

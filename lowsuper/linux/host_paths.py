@@ -12,9 +12,10 @@ from errno import EACCES, ELOOP, ESTALE
 from stat import S_ISLNK
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import pathpolicy, subordinate_ids
+from lowsuper.linux import subordinate_ids
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import RESOLVE_NO_SYMLINKS, openat2
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import os
 from contextlib import ExitStack, suppress
 from errno import EIO
 
-from lowsuper.linux import pathpolicy, safepath
+from lowsuper.linux.paths import pathpolicy, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from errno import ENOENT
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.protection import is_below
-from lowsuper.linux import pathpolicy
-from lowsuper.linux.safepath import canonical_path, locate_file
+from lowsuper.linux.paths import pathpolicy
+from lowsuper.linux.paths.safepath import canonical_path, locate_file
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False

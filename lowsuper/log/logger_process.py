@@ -15,10 +15,11 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 from select import POLLOUT, poll
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import safepath, statedir, unix
+from lowsuper.linux import unix
 from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
+from lowsuper.linux.paths import safepath, statedir
 from lowsuper.linux.primitives import _socket
 from lowsuper.log.drain import EXIT_TIMEOUT_MS, STALL_SECONDS
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan

@@ -8,10 +8,11 @@ from contextlib import closing, suppress
 from errno import EPROTOTYPE
 from select import POLLOUT
 
-from lowsuper.linux import discard, pathpolicy
+from lowsuper.linux import discard
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.native import poll_fd
+from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.primitives import _socket
 
 

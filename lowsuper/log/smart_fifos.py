@@ -11,9 +11,9 @@ import os
 from contextlib import ExitStack, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 
-from lowsuper.linux import statedir
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.safepath import locate_file
+from lowsuper.linux.paths import statedir
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.log.streams import FIFO_FLAGS, UNBREAKABLE_FLAGS, state_directory
 from lowsuper.pidfile.records import make_key
 

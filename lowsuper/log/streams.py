@@ -10,9 +10,9 @@ from lowsuper.core.base.aliases import strip_alias
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.model import is_rotated
-from lowsuper.linux import pathpolicy, safepath, statedir
 from lowsuper.linux.native import lib
-from lowsuper.linux.safepath import locate_file
+from lowsuper.linux.paths import pathpolicy, safepath, statedir
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.log.route import has_stamps
 from lowsuper.process.killdomain import instance_id
 

@@ -10,7 +10,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master import disabled
 from lowsuper.linux import proc
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
 

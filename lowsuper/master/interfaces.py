@@ -20,7 +20,7 @@ from lowsuper.core.events import (
     SmartFateChanged,
 )
 from lowsuper.core.master.states import STOP
-from lowsuper.linux.safepath import absolute_path
+from lowsuper.linux.paths.safepath import absolute_path
 from lowsuper.master import poweroff
 from lowsuper.process.user import resolve_master
 from lowsuper.sdnotify import send

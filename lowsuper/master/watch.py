@@ -10,7 +10,7 @@ from lowsuper.core.master.watch_loops import Streak, add_change, is_early
 from lowsuper.core.report.log_events import WatchLoopDetected
 from lowsuper.core.spec.patterns import select, split_lists
 from lowsuper.linux import blocking
-from lowsuper.linux.safepath import absolute_path, canonical_path
+from lowsuper.linux.paths.safepath import absolute_path, canonical_path
 from lowsuper.linux.tree_watcher import TreeWatcher
 from lowsuper.log.streams import logger_directory, state_directory
 

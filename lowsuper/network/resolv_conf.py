@@ -14,8 +14,8 @@ from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.linux.primitives import _socket
-from lowsuper.linux.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ import os
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.core.spec.model import script_shell_of
 from lowsuper.linux import process_identity
-from lowsuper.linux.safepath import locate_file
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches
 from lowsuper.process import program

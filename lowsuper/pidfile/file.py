@@ -8,8 +8,9 @@ and follows no link. Only a regular file with a single hard link is then reopene
 descriptor. A user therefore cannot block the master or make it read another user's file. File
 contents never appear in messages, because they could be secret.
 
-The directory is resolved by `linux.pathpolicy`. Limitation: a hung network or FUSE file system can
-block the master. Root can only enter a user's FUSE mount if fuse.conf has `user_allow_other`.
+The directory is resolved by `linux.paths.pathpolicy`. Limitation: a hung network or FUSE file
+system can block the master. Root can only enter a user's FUSE mount if fuse.conf has
+`user_allow_other`.
 """
 
 from __future__ import annotations
@@ -34,8 +35,9 @@ from errno import (
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.report.log_events import PIDFILE_MISSING
-from lowsuper.linux import native, pathpolicy, safepath
+from lowsuper.linux import native
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno, write_and_rename
+from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.pidfile.verify import PidfileContents
 
 TYPE_CHECKING = False
@@ -89,7 +91,7 @@ def read_pidfile(path: str) -> PidfileContents:
     number without a newline may be partly written; see `PidfileContents.complete`.
 
     `owner` is set whenever the file exists, even for a link or FIFO. `safe` is only evaluated if
-    there is a pid; see `linux.safepath`.
+    there is a pid; see `linux.paths.safepath`.
 
     Takes about 0.05 ms. Uses openat2(2) (Linux 5.6) if available.
     """

@@ -8,8 +8,8 @@ from errno import EPERM
 from lowsuper.core.base.errors import AdoptionError, KernelError
 from lowsuper.linux import process_identity
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches, refusal_reason
 

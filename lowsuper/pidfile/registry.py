@@ -7,12 +7,12 @@ from errno import ESRCH
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import PidfileLocked, PidfileUnlocked
-from lowsuper.linux import statedir
 from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.inotify import IN_CLOSE_WRITE
 from lowsuper.linux.loop import READ
+from lowsuper.linux.paths import statedir
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.linux.pidfd import open_pidfd
-from lowsuper.linux.safepath import locate_file
 from lowsuper.pidfile import records
 
 TYPE_CHECKING = False

@@ -14,8 +14,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.fork import CHANNEL_FD, set_name
 from lowsuper.linux.inotify import file_signature
+from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.linux.primitives import _socket
-from lowsuper.linux.safepath import locate_file
 from lowsuper.log.relay import OutputRelays
 from lowsuper.log.streams import read_ring
 from lowsuper.probes.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve

@@ -15,10 +15,10 @@ from zlib import crc32
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
-from lowsuper.linux.safepath import absolute_path, locate_file
+from lowsuper.linux.paths import pathpolicy, safepath
+from lowsuper.linux.paths.safepath import absolute_path, locate_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ def _read(fd: int, path: str, uid: int) -> bytes:
         advice += safepath.ON_A_SHARE
         raise KernelError(CALL, EPERM, path, advice)
     if safepath.has_other_writers(fd, status, uid):
-        from lowsuper.linux.replacers import read_acl  # only a refusal needs it
+        from lowsuper.linux.paths.replacers import read_acl  # only a refusal needs it
 
         advice = _ACL_WRITERS if read_acl(fd) else safepath.OTHER_WRITERS
         raise KernelError(CALL, EPERM, path, advice)

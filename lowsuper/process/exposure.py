@@ -18,9 +18,9 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib
-from lowsuper.linux.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
+from lowsuper.linux.paths import pathpolicy, safepath
+from lowsuper.linux.paths.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
 from lowsuper.process import envfile
 
 TYPE_CHECKING = False

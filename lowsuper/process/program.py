@@ -7,6 +7,7 @@ from stat import S_ISREG
 
 from lowsuper.core.spec.command import static_argv
 from lowsuper.core.spec.identity import NO_SCRIPT, ExpectedProgram
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.linux.process_identity import (
     ELF,
     ENV_FLAGS,
@@ -16,7 +17,6 @@ from lowsuper.linux.process_identity import (
     READ,
     decode,
 )
-from lowsuper.linux.safepath import canonical_path
 from lowsuper.process.script import find_script, needs_script
 
 TYPE_CHECKING = False

@@ -15,7 +15,7 @@ from lowsuper.core.spec.devices import MOUNT
 from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import HOOK_PHASES, find_hooks, uses_images
-from lowsuper.linux import pathpolicy
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -10,11 +10,12 @@ import os
 from contextlib import ExitStack, closing, suppress
 from stat import S_ISFIFO
 
-from lowsuper.linux import mount, pathpolicy, subordinate_ids
+from lowsuper.linux import mount, subordinate_ids
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.host_paths import HostPath
 from lowsuper.linux.native import lib
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths import pathpolicy
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG, FdSource
 
 TYPE_CHECKING = False

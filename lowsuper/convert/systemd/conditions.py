@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from lowsuper.convert.systemd import mounts as systemd_mounts
 from lowsuper.convert.systemd.syntax import BOOLEANS, split_words, unquote
 from lowsuper.convert.systemd.unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

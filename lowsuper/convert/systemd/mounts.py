@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from lowsuper.convert.systemd.syntax import split_words, unquote
 from lowsuper.convert.systemd.unit import SYSTEM_SPECIFIERS, is_installed
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.protection import is_below
-from lowsuper.linux.safepath import canonical_path
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The ways in which lowsuper uses a configured path.
 
-The tables of keys, options and hook actions declare one for each path. `linux.pathpolicy` derives
-from it what a user must be able to do before root follows that user's link.
+The tables of keys, options and hook actions declare one for each path. `linux.paths.pathpolicy`
+derives from it what a user must be able to do before root follows that user's link.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
             "",  # the value contains no path
             "mount",  # a source, whose use depends on the kind of mount, and a target
             "hook",  # each action declares its own `path_use`
-            "private",  # no other user may control any part; see `linux.safepath`
+            "private",  # no other user may control any part; see `linux.paths.safepath`
             "watch",  # never opened; a file whose changes cause an action is used as "stat"
             "trusted",  # a program, a cgroup, or a name in a directory that is checked already
         ]

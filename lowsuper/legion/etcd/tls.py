@@ -8,7 +8,7 @@ from errno import EINVAL, EISDIR
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.linux import pathpolicy
+from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

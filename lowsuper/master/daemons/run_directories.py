@@ -11,9 +11,9 @@ import os
 from contextlib import suppress
 
 from lowsuper.core.daemon import Backoff, Down, Finished, Stopping, Up
-from lowsuper.linux import pathpolicy
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
+from lowsuper.linux.paths import pathpolicy
 from lowsuper.process.namespaces import current_directory, has_own_root
 from lowsuper.process.plan import encode
 

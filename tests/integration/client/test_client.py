@@ -66,9 +66,9 @@ loaded = {name for name in sys.modules if name.startswith("lowsuper")}
 loaded -= {name for name in loaded if name.startswith("lowsuper.client.")}
 assert loaded <= {"lowsuper", "lowsuper.client", "lowsuper.core.base.errors",
     "lowsuper.core.base", "lowsuper.core.base.jsonline",
-    "lowsuper.core", "lowsuper.core.base.record", "lowsuper.linux",
+    "lowsuper.core", "lowsuper.core.base.record", "lowsuper.linux", "lowsuper.linux.paths",
     "lowsuper.control", "lowsuper.control.instance_lock", "lowsuper.control.discovery",
-    "lowsuper.linux.proc", "lowsuper.linux.unix", "lowsuper.linux.safepath",
+    "lowsuper.linux.proc", "lowsuper.linux.unix", "lowsuper.linux.paths.safepath",
     "lowsuper.linux.primitives", "lowsuper.core.base.units"}, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()

@@ -17,7 +17,7 @@ IN_USER_NAMESPACE = """
 import ctypes, os, sys, encodings.ascii, prctl
 from lowsuper.control.instance_lock import lock_instance
 from lowsuper.config.read.files import load_config
-from lowsuper.linux import statedir
+from lowsuper.linux.paths import statedir
 
 spec = load_config(["--attach-daemon=true", f"--runtime-dir={sys.argv[1]}"], {})
 uid = os.geteuid() or 65534

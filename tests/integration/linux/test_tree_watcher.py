@@ -17,7 +17,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.patterns import select
 from lowsuper.linux import native, tree_watcher
 from lowsuper.linux.loop import EventLoop
-from lowsuper.linux.safepath import absolute_path
+from lowsuper.linux.paths.safepath import absolute_path
 from tests.support.masters import DEADLINE
 from tests.support.polling import attempts
 

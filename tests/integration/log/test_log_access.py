@@ -11,8 +11,8 @@ import pytest
 
 from lowsuper.check.command import read_and_check
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.native import lib
+from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process import envfile
 from tests.support.control import Client, socket_of, wait_listening

@@ -229,7 +229,8 @@ def test_log_below_a_mount_in_a_sticky_directory_is_shared(sticky):
     (sticky / "mount").mkdir()
     script = f"""
 import os
-from lowsuper.linux import mount, pathpolicy
+from lowsuper.linux import mount
+from lowsuper.linux.paths import pathpolicy
 
 mount.unshare(mount.NEWNS)
 mount.make_private("/")

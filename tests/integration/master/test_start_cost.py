@@ -95,7 +95,7 @@ def test_start_of_a_jail_imports_no_deferred_modules(file, tmp_path):
     file.write_text(f"[uwsgi]\nnamespace = {tmp_path}/root\nattach-daemon = /bin/true\n")
     env = ENV | {"JAIL": "1", "LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
     done = subprocess.run([*START, file], env=env, capture_output=True, text=True, check=True)
-    assert DEFERRED_MODULES.intersection(done.stdout.split()) == {"lowsuper.linux.pathpolicy"}
+    assert DEFERRED_MODULES.intersection(done.stdout.split()) == {"lowsuper.linux.paths.pathpolicy"}
 
 
 @pytest.mark.parametrize("is_pid_1", [False, pytest.param(True, marks=needs_root)])

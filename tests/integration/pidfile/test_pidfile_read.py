@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import native, safepath
+from lowsuper.linux import native
+from lowsuper.linux.paths import safepath
 from lowsuper.pidfile import file as pidfile
 from lowsuper.pidfile.file import _open_entry, read_pidfile, write_pidfile
 from lowsuper.pidfile.verify import PidfileContents

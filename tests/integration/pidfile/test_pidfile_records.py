@@ -19,7 +19,7 @@ import pytest
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import native
-from lowsuper.linux.statedir import default_directory, prepare_for
+from lowsuper.linux.paths.statedir import default_directory, prepare_for
 from lowsuper.pidfile import records
 from lowsuper.pidfile.records import (
     InvalidRecordError,

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.socket_name import bind_by_name
 from tests.support.masters import DEADLINE, NOBODY, PROGRAM, needs_root
 

@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.config.daemon.keys import parse_pattern
 from lowsuper.core.spec.patterns import select, split_lists
-from lowsuper.linux.safepath import absolute_path
+from lowsuper.linux.paths.safepath import absolute_path
 
 
 def is_selected(path: str, pattern: str, *ignored: str) -> bool:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.linux import pathpolicy, safepath
-from lowsuper.linux.pathpolicy import PathRefusedError, ResolvedPath
+from lowsuper.linux.paths import pathpolicy, safepath
+from lowsuper.linux.paths.pathpolicy import PathRefusedError, ResolvedPath
 from tests.support.masters import needs_root
 from tests.support.spawning import in_child
 

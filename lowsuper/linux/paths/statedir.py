@@ -12,8 +12,8 @@ from errno import EINVAL, EPERM
 from stat import S_ISVTX, S_IWOTH
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import safepath
 from lowsuper.linux.files import closing_fd
+from lowsuper.linux.paths import safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ from contextlib import suppress
 from errno import ELOOP, ENOTDIR
 
 from lowsuper.core.base.errors import LowsuperError
-from lowsuper.linux import pathpolicy
 from lowsuper.linux.files import MAX_LINKS, closing_fd
 from lowsuper.linux.native import lib
+from lowsuper.linux.paths import pathpolicy
 
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 CREATE_MODE = 0o755

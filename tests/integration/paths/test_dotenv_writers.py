@@ -12,9 +12,10 @@ import pytest
 from lowsuper.check.command import read_and_check
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.linux import pathpolicy, proc
+from lowsuper.linux import proc
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.safepath import list_log_writers
+from lowsuper.linux.paths import pathpolicy
+from lowsuper.linux.paths.safepath import list_log_writers
 from tests.support.masters import need, needs_root, wait_text
 
 pytestmark = needs_root

@@ -11,10 +11,11 @@ import stat
 from contextlib import suppress
 
 from lowsuper.core.base.record import Record
-from lowsuper.linux import passwd, pathpolicy, proc, replacers
+from lowsuper.linux import passwd, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import lib
-from lowsuper.linux.safepath import OTHER_WRITERS, list_log_writers
+from lowsuper.linux.paths import pathpolicy, replacers
+from lowsuper.linux.paths.safepath import OTHER_WRITERS, list_log_writers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

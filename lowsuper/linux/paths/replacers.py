@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import MAX_LINKS, closing_fd
-from lowsuper.linux.safepath import PATH_FLAGS, absolute_path, describe_fd, has_other_writers
+from lowsuper.linux.paths.safepath import PATH_FLAGS, absolute_path, describe_fd, has_other_writers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ import pytest
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import Endpoint
-from lowsuper.linux import pathpolicy, safepath
 from lowsuper.linux.listener import Listener
 from lowsuper.linux.native import reap
-from lowsuper.linux.pathpolicy import PathRefusedError, ResolvedPath
+from lowsuper.linux.paths import pathpolicy, safepath
+from lowsuper.linux.paths.pathpolicy import PathRefusedError, ResolvedPath
 from lowsuper.process import spawn
 from lowsuper.process.plan import EXEC, LOG_FD, NAMESPACES, FdSource, SpawnMount, SpawnPlan
 from tests.support.masters import needs_root
