@@ -1,6 +1,6 @@
-"""An empty module, whose .pyc file `linux.bytecode_archive` replaces with the bytecode archive.
+"""An empty module, whose .pyc file is replaced with the bytecode archive.
 
-Installers therefore remove the archive with the package.
+Installers therefore remove the archive with the package. See `linux.loading.bytecode_archive`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from typing import Never
 
     from lowsuper.core.saved_state import SavedInit
-    from lowsuper.linux.bytecode_archive import Archive
+    from lowsuper.linux.loading.bytecode_archive import Archive
     from lowsuper.master.start import ControllerChannel
 
 
@@ -245,7 +245,7 @@ def _prepare_many_imports() -> Archive:
     method renews that archive for later starts.
     """
     gc.set_threshold(_GC_THRESHOLD)
-    from lowsuper.linux.bytecode_archive import ARCHIVE
+    from lowsuper.linux.loading.bytecode_archive import ARCHIVE
 
     ARCHIVE.open()
     return ARCHIVE

@@ -1,8 +1,8 @@
 """The import hook: loads pinned modules from memory, and lowsuper's other modules quickly.
 
-`linux.pinning` provides the pinned modules, whose import needs no access to the file system. For
-the others, the finder compares the source file with its .pyc file. In any unexpected case it defers
-to the default finder.
+`linux.loading.pinning` provides the pinned modules, whose import needs no access to the file
+system. For the others, the finder compares the source file with its .pyc file. In any unexpected
+case it defers to the default finder.
 
 The modules in `DEFERRED` are executed only when they are first used.
 """
@@ -178,7 +178,7 @@ class Finder:
         self.find_archived: Callable[[str], BytecodeLoader | None] = lambda _: None
         self.before_search: Callable[[], None] | None = None
         self.is_sealed = False
-        self.has_loaded = False  # since `linux.pinning` last released the pages of bytecode
+        self.has_loaded = False  # since `linux.loading.pinning` last released the pages of bytecode
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None

@@ -10,7 +10,7 @@ from lowsuper.jail.lifecycle import JailExited
 from lowsuper.jail.mount_points import remove_mount_points
 from lowsuper.linux import mount, native, pidfd
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.pinning import pin_modules
+from lowsuper.linux.loading.pinning import pin_modules
 from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False

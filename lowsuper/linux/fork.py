@@ -13,8 +13,8 @@ from errno import EAGAIN
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native
+from lowsuper.linux.loading.pinning import pin_modules
 from lowsuper.linux.loop import format_traceback
-from lowsuper.linux.pinning import pin_modules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from lowsuper.linux.bytecode_archive import PACKAGE, STANDARD_LIBRARY
+from lowsuper.linux.loading.bytecode_archive import PACKAGE, STANDARD_LIBRARY
 
 _PROGRAM = (
     "import __future__, runpy, sys; sys.path[:] = [{parent!a}]; import lowsuper; "

@@ -25,7 +25,8 @@ if __name__ == "__main__":
     from lowsuper.cli import main
 
     importer.install()
-    from lowsuper.linux import native, pinning
+    from lowsuper.linux import native
+    from lowsuper.linux.loading import pinning
 
     pinning.ARCHIVE.open()
     pinning.ARCHIVE.open = lambda: None

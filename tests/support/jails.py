@@ -78,7 +78,7 @@ def own_mounts() -> Iterator[None]:
 RECORD = """
 import sys
 from lowsuper import importer
-from lowsuper.linux.module_files import LIBRARY_MODULES
+from lowsuper.linux.loading.module_files import LIBRARY_MODULES
 
 OPTIONAL = {*LIBRARY_MODULES.split(), "_hashlib", "_wmi", "msvcrt", "org"}
 

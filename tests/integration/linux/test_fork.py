@@ -32,7 +32,7 @@ finally:
 def test_worker_without_a_pidfd_is_killed():
     script = """
 import resource
-from lowsuper.linux.pinning import pin_modules
+from lowsuper.linux.loading.pinning import pin_modules
 pin_modules()
 fd = os.pipe()[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (4, 4))

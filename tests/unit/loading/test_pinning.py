@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.linux.module_files import CLIENT_PACKAGES
+from lowsuper.linux.loading.module_files import CLIENT_PACKAGES
 from tests.support.imports import MODULES, ROOT, foreign, layer, reach, read_imports
 from tests.support.masters import need
 
@@ -36,7 +36,7 @@ PROLOGUE = """
 import os, sys
 sys.path += sys.argv[1:3]
 from lowsuper import importer
-from lowsuper.linux import pinning
+from lowsuper.linux.loading import pinning
 """
 OPEN = "importer.install(); pinning.ARCHIVE.open()\n"
 UPDATE = f"{OPEN}pinning.ARCHIVE.update()\n"

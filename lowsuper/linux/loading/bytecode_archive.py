@@ -126,7 +126,7 @@ def _replace(path: str, source: os.stat_result) -> None:
 
 def _write_modules(file: BinaryIO) -> None:
     """Append the bytecode, the index and the end of an archive to a file."""
-    from lowsuper.linux.module_files import find_modules  # not for the first spawn
+    from lowsuper.linux.loading.module_files import find_modules  # not for the first spawn
 
     files = find_modules(PACKAGE, "lowsuper") | find_modules(STANDARD_LIBRARY)
     watched = {*files.values(), *map(os.path.dirname, files.values())}

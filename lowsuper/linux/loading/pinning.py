@@ -15,8 +15,8 @@ import sys
 
 from lowsuper.importer import FINDER
 from lowsuper.linux import native
-from lowsuper.linux.bytecode_archive import ARCHIVE, PACKAGE, STANDARD_LIBRARY
 from lowsuper.linux.files import kernel_errors
+from lowsuper.linux.loading.bytecode_archive import ARCHIVE, PACKAGE, STANDARD_LIBRARY
 
 
 class _Pinner:
@@ -56,7 +56,8 @@ class _Pinner:
 
 
 def _map_unarchived() -> None:
-    from lowsuper.linux.module_files import find_modules, map_modules  # not for the first spawn
+    # not for the first spawn
+    from lowsuper.linux.loading.module_files import find_modules, map_modules
 
     files = dict(ARCHIVE.uncompiled) if ARCHIVE.data else find_modules(PACKAGE, "lowsuper")
     for directory in sys.path:

@@ -1,4 +1,7 @@
-"""Find the modules that a master can need, and map them into memory; see `linux.pinning`."""
+"""Find the modules that a master can need, and map them into memory.
+
+See `linux.loading.pinning`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 
-# tests/unit/project/test_pinning.py checks these lists against the code.
+# tests/unit/loading/test_pinning.py checks these lists against the code.
 CLIENT_PACKAGES = (
     *("client", "commands", "convert"),
     *("pytest_export", "pytest_plugin", "pytest_remote"),
