@@ -75,10 +75,8 @@ DEFERRED = {
     "lowsuper.master": ("poweroff", "relays"),
     "lowsuper.master.daemons": ("exec_commands", "oom_watch"),
     "lowsuper.sdnotify": ("send",),
-    "lowsuper.process": (
-        *("secret_files", "entry_point", "envfile"),
-        *("input_pipes", "listen", "release", "variables"),
-    ),
+    "lowsuper.process": ("secret_files", "entry_point", "input_pipes", "listen", "release"),
+    "lowsuper.process.env": ("envfile", "variables"),
 }
 """The modules of each package that a master does not need to start a plain daemon.
 

@@ -28,7 +28,8 @@ from lowsuper.core.base.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.model import find_hooks, has_releases, uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import capabilities, stdio
-from lowsuper.process import exposure, variables
+from lowsuper.process import exposure
+from lowsuper.process.env import variables
 from lowsuper.process.namespaces import current_directory
 from lowsuper.process.plan import build_environment
 from lowsuper.process.release import resolve_releases

@@ -12,7 +12,8 @@ from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux.paths.safepath import canonical_path
-from lowsuper.process import envfile, user
+from lowsuper.process import user
+from lowsuper.process.env import envfile
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

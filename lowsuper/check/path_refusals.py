@@ -19,8 +19,9 @@ from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.paths.safepath import locate_file
-from lowsuper.process import envfile, exposure
-from lowsuper.process.envfile import EXPOSED, IN_CONTAINER, require_protected
+from lowsuper.process import exposure
+from lowsuper.process.env import envfile
+from lowsuper.process.env.envfile import EXPOSED, IN_CONTAINER, require_protected
 from lowsuper.process.user import reload_phases
 
 TYPE_CHECKING = False

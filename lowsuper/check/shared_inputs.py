@@ -15,7 +15,7 @@ from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
 from lowsuper.linux.paths import replacers, writers
-from lowsuper.process.envfile import has_privileged_command
+from lowsuper.process.env.envfile import has_privileged_command
 from lowsuper.process.user import resolve_uid
 
 TYPE_CHECKING = False

@@ -9,8 +9,8 @@ from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.convert.quoting import keep_shell
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.command import parse_command
-from lowsuper.process import envfile
-from lowsuper.process.variables import parse_honcho
+from lowsuper.process.env import envfile
+from lowsuper.process.env.variables import parse_honcho
 
 _LINE = re.compile(r"([A-Za-z0-9_-]+):\s*(.+)")
 _NOT_FOR_HONCHO = re.compile(r"""\s*export\s|\w+=[^\s"'#\\]+[ \t]+[^\s#]""")

@@ -24,7 +24,7 @@ from lowsuper.master.daemons.early import PLAN_PATH, RECORD, pack_early
 from lowsuper.master.daemons.prepare import StartPreparer
 from lowsuper.master.reexec.execute import find_program
 from lowsuper.master.users import DaemonUsers
-from lowsuper.process.environment import ExecContext
+from lowsuper.process.env.environment import ExecContext
 from lowsuper.process.killdomain import instance_id
 from lowsuper.process.plan import DEFAULT_PATH, EXEC, SpawnLimit
 from lowsuper.process.spawn import HELPER

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.process.children import Children
-from lowsuper.process.environment import ExecContext
+from lowsuper.process.env.environment import ExecContext
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

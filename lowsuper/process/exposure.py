@@ -21,7 +21,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.linux.paths.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
-from lowsuper.process import envfile
+from lowsuper.process.env import envfile
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

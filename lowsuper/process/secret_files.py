@@ -19,7 +19,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import RESOLVE_IN_ROOT, lib, openat2
-from lowsuper.process import envfile
+from lowsuper.process.env import envfile
 from lowsuper.process.plan import SpawnMount
 
 TYPE_CHECKING = False

@@ -43,7 +43,8 @@ from lowsuper.legion import messages, promises
 from lowsuper.legion.udp import packet
 from lowsuper.linux.passwd import UserDatabase
 from lowsuper.pidfile import records
-from lowsuper.process import envfile, spawn
+from lowsuper.process import spawn
+from lowsuper.process.env import envfile
 from lowsuper.sdnotify.peers import NotifyPeer
 from lowsuper.sdnotify.receive import NotifyServer
 from tests.property.corpus import ODD, SAMPLES

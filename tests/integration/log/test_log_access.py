@@ -14,7 +14,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.pidfile.file import read_pidfile
-from lowsuper.process import envfile
+from lowsuper.process.env import envfile
 from tests.support.control import Client, socket_of, wait_listening
 from tests.support.masters import needs_root, wait_text
 from tests.support.polling import attempts

@@ -9,8 +9,8 @@ from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.control.describe_changes import format_value
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.process.env.variables import expand_command
 from lowsuper.process.plan import EXEC, SpawnPlan, describe_step
-from lowsuper.process.variables import expand_command
 from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_lines, problems_of
 
 S = "hunter2"

@@ -19,7 +19,7 @@ from lowsuper.convert.systemd import timer as timers
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.crontab import parse_schedule
 from lowsuper.core.spec.template import expand
-from lowsuper.process.variables import expand_arguments
+from lowsuper.process.env.variables import expand_arguments
 from tests.support.config_world import load_text
 from tests.support.effort import times
 

@@ -15,7 +15,7 @@ from lowsuper.convert.systemd import exec as systemd_exec
 from lowsuper.convert.systemd import unit as systemd_unit
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.hook import MakeDirectories, WriteFile
-from lowsuper.process.variables import read_dotenvs
+from lowsuper.process.env.variables import read_dotenvs
 from tests.support.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"

@@ -292,9 +292,9 @@ def test_deferred_module_is_executed_on_first_use_without_its_files(source, has_
 def test_package_without_bytecode_defers_its_modules(source):
     (source.parent / "process").mkdir()
     (source.parent / "process/__init__.py").touch()
-    (source.parent / "process/envfile.py").write_text("print('executed')")
-    script = "importer.install(); from lowsuper.process import envfile; print('before')"
-    assert run(f"{script}; vars(envfile)", source.parents[1]) == "before\nexecuted\n"
+    (source.parent / "process/release.py").write_text("print('executed')")
+    script = "importer.install(); from lowsuper.process import release; print('before')"
+    assert run(f"{script}; vars(release)", source.parents[1]) == "before\nexecuted\n"
 
 
 def test_deferred_module_that_fails_is_executed_again(source):

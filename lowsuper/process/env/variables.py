@@ -12,7 +12,7 @@ from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.dotenv import parse_dotenv
 from lowsuper.core.spec.template import expand, split_compose, split_value
 from lowsuper.core.spec.values import EnvChange
-from lowsuper.process import envfile, systemd_envfile
+from lowsuper.process.env import envfile, systemd_envfile
 from lowsuper.process.plan import Environment, build_environment, encode
 from lowsuper.process.user import resolve_uid
 

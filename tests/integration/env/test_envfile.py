@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.process.envfile import find_comments, parse
+from lowsuper.process.env.envfile import find_comments, parse
 
 KEY = "-----BEGIN KEY-----\nMIIB+/=\n-----END KEY-----"
 

@@ -1,0 +1,1 @@
+"""The environment of daemons: what they inherit, environment files and templates."""
