@@ -136,7 +136,7 @@ populate_tree() {
   run_step "installing lowsuper into $tree" 'see the output above' pip_install "$tree" "$@"
   # Write the bytecode archive, which masters without root privileges cannot do.
   "$tree/bin/python" -I \
-    -c 'from lowsuper.linux.loading.bytecode_archive import ARCHIVE; ARCHIVE.open(); ARCHIVE.update()'
+    -c 'from lowsuper.linux.bytecode_archive import ARCHIVE; ARCHIVE.open(); ARCHIVE.update()'
 }
 
 # report_extra_packages OLD NEW: report Python packages that only the old tree has.

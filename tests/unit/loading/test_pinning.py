@@ -404,3 +404,10 @@ def test_archive_is_used_only_if_it_is_whole_and_trusted(source, change):
     ARCHIVE_CHANGES[change](archive)
     expected = "other\n" if change in TRUSTED_ARCHIVES else "first\n"
     assert run(f"{OPEN}import lowsuper.late", source.parents[1]) == expected
+
+
+def test_installer_of_an_earlier_release_writes_the_archive(source):
+    archive = Path(cache_from_source(source.with_name("archive.py")))
+    script = "from lowsuper.linux.bytecode_archive import ARCHIVE\n"
+    run(f"{script}ARCHIVE.open(); ARCHIVE.update()", source.parents[1])
+    assert b"first" in archive.read_bytes()
