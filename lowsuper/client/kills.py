@@ -30,9 +30,11 @@ class _Recorder:
         self._send = send
         self._pids = pids
 
-    def __call__(self, pid: int, signal: int, /) -> None:
+    def __call__(self, *args: int) -> None:
+        """Accept any arguments, or an autospec of `os` would take the pid for `self`."""
         __tracebackhide__ = True
-        self._send(pid, signal)
+        self._send(*args)
+        pid, signal = args
         if signal in STOP_SIGNALS:
             self._pids.add(abs(index(pid)))
 

@@ -675,6 +675,9 @@ def test(services):
     with mock.patch("os.kill", autospec=True) as kill:
         os.kill(0, 0)
     kill.assert_called_once_with(0, 0)
+    with mock.patch("subprocess.os", autospec=True) as module:
+        module.kill(0, 0)
+    module.kill.assert_called_once_with(0, 0)
 """
     conftest = "import sys\ndel sys.addaudithook  # a hook would slow down each call of id()"
     files = {"services.ini": SERVICES, "conftest.py": conftest, "test_a.py": test}
