@@ -222,6 +222,28 @@ def test_long_restart_causes_only_a_warning(shell, tmp_path, keys, options):
     assert "1 passed, 1 warning" in shell(f"echo >>api.sh; reuse {options}")
 
 
+def test_old_process_of_a_failed_trial_is_not_awaited(shell, tmp_path):
+    """A later run works, but only another restart would stop the old process."""
+    watch(tmp_path, "overlap = true\nmin_uptime = 1s\nhealth = exec:sleep 0.5")
+    file = tmp_path / "services.ini"
+    file.write_text(file.read_text().replace("log:^up", "exec:true"))  # proves no retry
+    (tmp_path / "test_a.py").write_text("def test(services): pass")
+    fail = "sed -i '1i test -e failed || { touch failed; exit 1; }' api.sh"
+    recover = "until test $(ls code.* | wc -l) = 2; do sleep 0.1; done"
+    output = shell(
+        f"{fail}; {recover}; reuse -o lowsuper_timeout=1000; echo >>api.sh; echo SAVED; reuse"
+    )
+    before, after = output.split("SAVED")
+    assert "1 passed, 1 warning" in before
+    assert "warning" not in after
+
+
+def test_warning_does_not_fail_a_run_without_daemons(shell, tmp_path):
+    (tmp_path / "services.ini").write_text("[lowsuper]\nedition = 2\nrun-env = A=$(VERSION:-16)\n")
+    (tmp_path / "test_a.py").write_text("def test(services): pass")
+    assert "1 passed, 1 warning" in shell("export VERSION=17; reuse")
+
+
 def test_other_value_of_a_used_variable_causes_a_warning(shell, tmp_path):
     lines = "[daemon:other]\ncommand = sleep 1000\nenv = A=$(VERSION:-16)$(DB)$(PATH)\n"
     (tmp_path / "services.ini").write_text(
