@@ -12,7 +12,7 @@ from lowsuper.core.daemon import (
 )
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.master.pending import find_retry_command
-from lowsuper.core.spec.model import is_alias
+from lowsuper.core.spec.model import is_alias, matches_codes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -92,8 +92,14 @@ def _explain_state(  # noqa: PLR0911  # one case per state
         case Finished(outcome="failed"):
             advice = "use lowsuper reset-failed or lowsuper start to clear this state"
             return f"failed{legion_note}; {advice}"
-        case Finished():
-            return f"will not restart automatically (restart = {spec.restart}){legion_note}"
+        case Finished(status=status):
+            is_listed = matches_codes(status, spec.no_restart_codes)
+            rule = (
+                "its exit status is in no_restart_codes"
+                if is_listed
+                else f"restart = {spec.restart}"
+            )
+            return f"will not restart automatically ({rule}){legion_note}"
         case Down() if held:
             return f"stopped by an operator; use lowsuper start to start it again{legion_note}"
         case Down() if waiting:

@@ -244,3 +244,15 @@ def test_dropbear_reports_its_start_and_its_failure(masters, tmp_path):
     masters.begin(text, prefix=("unshare", "--net", *with_mounts(script))).wait_started("app")
     assert any("Address already in use" in line for line in explain_failure(masters)["lines"])
     assert not any("in use" in line for line in read_lines(masters, "ssh"))
+
+
+@needs_root
+@pytest.mark.parametrize(("key", "value"), [("no_restart_codes", "0"), ("restart", "on-failure")])
+def test_why_does_not_suspect_a_daemon_that_is_switched_off(masters, key, value):
+    text = config(f"{IDLE}[daemon:app]\ncommand = true\n{key} = {value}").replace("syslog-", "; ")
+    masters.begin(text, prefix=with_mounts(PRIVATE_DEV)).wait_started("idle")
+    wait_until(lambda: ask(masters, "why", name="app")["clean_exit"], "the exit")
+    wait_until(lambda: ask(masters, "why", name="app")["state"] == "stopped", "the decision")
+    found = ask(masters, "why", name="app")
+    assert (found["no_lines"] is None) == (key == "no_restart_codes")
+    assert ("no_restart_codes" in found["decision"]) == (key == "no_restart_codes")
