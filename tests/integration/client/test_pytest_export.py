@@ -144,3 +144,8 @@ def test_failed_launch_leaves_no_directory(project, tmp_path):
     failing = SERVICES.replace("touch %(db) began", "echo %(run-dir) >directory; false")
     project({"services.ini": failing}, code=1)
     assert not Path((tmp_path / "directory").read_text().strip()).exists()
+
+
+def test_reserved_address_causes_no_warning_at_exit(project):
+    conftest = "import atexit, warnings\natexit.register(warnings.simplefilter, 'always')\n"
+    assert "ResourceWarning" not in project({"conftest.py": conftest})
