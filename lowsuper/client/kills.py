@@ -1,12 +1,13 @@
 """Notice the processes that a test tells to exit, for `lowsuper_isolate`.
 
 /proc shows nothing if a daemon, like Redis, handles the signal and sleeps before it exits. This is
-the only place in which lowsuper patches the standard library. The alternative, an audit hook, also
-runs for each call of `id`, which nearly doubles the time of code such as `copy.deepcopy`.
+the only place in which lowsuper patches the standard library. An audit hook is the last resort: it
+also runs for each call of `id`, which nearly doubles the time of code such as `copy.deepcopy`.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from functools import cache, update_wrapper
@@ -18,6 +19,20 @@ from lowsuper.client.crashes import STOP_SIGNALS
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from typing import Any
+
+
+_pids: set[int] = set()
+
+
+def _record(pid: int, signal: int) -> None:
+    if signal in STOP_SIGNALS:
+        _pids.add(abs(index(pid)))
+
+
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if event in ("os.kill", "os.killpg"):
+        _record(*arguments)
 
 
 class _Recorder:
@@ -25,18 +40,15 @@ class _Recorder:
 
     __name__: str
 
-    def __init__(self, send: Callable[[int, int], None], pids: set[int]) -> None:
+    def __init__(self, send: Callable[[int, int], None]) -> None:
         update_wrapper(self, send)
         self._send = send
-        self._pids = pids
 
     def __call__(self, *args: int) -> None:
         """Accept any arguments, or an autospec of `os` would take the pid for `self`."""
         __tracebackhide__ = True
         self._send(*args)
-        pid, signal = args
-        if signal in STOP_SIGNALS:
-            self._pids.add(abs(index(pid)))
+        _record(*args)
 
     def __reduce__(self) -> str:
         """Let pickle and copy refer to the function by its name."""
@@ -46,13 +58,17 @@ class _Recorder:
 @cache  # modules keep what they import, so the functions cannot be restored
 def track_kills() -> set[int]:
     """Return a set that receives each pid to which `os.kill` or `os.killpg` sends a stop signal."""
-    pids: set[int] = set()
-    recorders = {id(each): _Recorder(each, pids) for each in (os.kill, os.killpg)}
-    # Besides `os`, an earlier plugin may have imported the functions.
-    for module in list(sys.modules.values()):
-        if issubclass(type(module), ModuleType):
-            names = ModuleType.__getattribute__(module, "__dict__")  # `vars` loads a lazy module
-            for name, value in list(names.items()):
-                if id(value) in recorders:
-                    names[name] = recorders[id(value)]
-    return pids
+    namespaces = [
+        ModuleType.__getattribute__(each, "__dict__")  # `vars` would load a lazy module
+        for each in list(sys.modules.values())
+        if issubclass(type(each), ModuleType)
+    ]
+    # An earlier plugin may have imported the functions. Only a module's names can be replaced.
+    holders = gc.get_referrers(os.kill, os.killpg)
+    if not set(map(id, holders)).issubset(map(id, namespaces)):
+        sys.addaudithook(_audit)
+        return _pids
+    recorders = {id(each): _Recorder(each) for each in (os.kill, os.killpg)}
+    for names in namespaces:
+        names.update({k: recorders[id(v)] for k, v in list(names.items()) if id(v) in recorders})
+    return _pids

@@ -642,8 +642,17 @@ def test_count(): assert len(set(faults)) < 8
 
 @pytest.mark.slow
 @pytest.mark.timing
-@pytest.mark.parametrize("kill", ["os.kill", "os.killpg", "chaos.send"])
-def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project, kill):
+@pytest.mark.parametrize(
+    ("kill", "plugin"),
+    [
+        ("os.kill", ""),
+        ("os.killpg", ""),
+        ("chaos.send", "from os import kill as send"),
+        ("chaos.send", "import os\ndef send(*args, kill=os.kill): kill(*args)"),
+    ],
+    ids=["kill", "killpg", "imported", "default"],
+)
+def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project, kill, plugin):
     test = f"""
 import chaos, os, pytest
 
@@ -656,7 +665,7 @@ def test(services, run):
     script = "trap 'sleep 0.1; exit' TERM; sleep 1000 & echo up; wait"
     services = "[daemon:app]\ncommand = exec sh app\nready = log:up\n"
     files = {"services.ini": services, "app": script, "test_a.py": test}
-    files["chaos.py"] = "from os import kill as send"
+    files["chaos.py"] = plugin
     project(files, "-p", "chaos", "-olowsuper_isolate=true")
 
 
@@ -679,9 +688,9 @@ def test(services):
         module.kill(0, 0)
     module.kill.assert_called_once_with(0, 0)
 """
-    conftest = "import sys\ndel sys.addaudithook  # a hook would slow down each call of id()"
-    files = {"services.ini": SERVICES, "conftest.py": conftest, "test_a.py": test}
-    project(files, "-olowsuper_isolate=true")
+    early = "import sys\ndel sys.addaudithook  # a hook would slow down each call of id()"
+    files = {"services.ini": SERVICES, "early.py": early, "test_a.py": test}
+    project(files, "-p", "early", "-olowsuper_isolate=true")
 
 
 @pytest.mark.slow
