@@ -228,7 +228,7 @@ def test_every_key_means_the_same_in_a_line_and_in_a_section(key):
         more = f"pidfile=/p{more}"
         if name in ("at", "every", "timezone", "jitter"):  # which contradict a pidfile
             more = "umask=022" if name in ("at", "every") else "at=@daily"
-        if name in ("start", "overlap", "idle_stop"):  # and so do these
+        if name in ("start", "overlap", "idle_stop", "keep_children"):  # and so do these
             more = "umask=022"
         if name in ("image", "entrypoint", "hosts"):
             more = "image=oci-archive:/a.tar"
