@@ -202,6 +202,11 @@ def test_saved_file_is_tested_and_not_the_old_code(shell, tmp_path, keys):
     assert "warning" not in shell(f"{start} reuse")
 
 
+def test_touch_reload_is_awaited_while_the_master_reads_its_file(shell, tmp_path):
+    watch(tmp_path, "env = A=@(exec://sleep 0.5)\n[lowsuper]\ntouch-reload = api.sh")
+    assert "warning" not in shell("reuse")
+
+
 def test_old_process_hides_no_failed_trial(shell, tmp_path):
     watch(tmp_path, "overlap = true\nmin_uptime = 5s")
     (tmp_path / "test_a.py").write_text("def test(services): pass")

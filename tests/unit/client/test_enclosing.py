@@ -14,6 +14,7 @@ from lowsuper.client.enclosing import (
     EnclosingRun,
     explain_changes,
     has_failed,
+    is_awaiting,
     is_due,
     is_returning,
     list_outdated,
@@ -106,6 +107,20 @@ def test_trial_is_not_awaited_in_vain(rollout, until, expected):
 )
 def test_restart_is_awaited_until_it_has_a_result(fields, expected):
     assert is_returning(Daemon(fields)) == expected
+
+
+@pytest.mark.parametrize(
+    ("instance", "touched", "expected"),
+    [
+        ({}, None, False),
+        ({"touched": 1.0}, 1.0, True),
+        ({"touched": 2.0}, 1.0, False),
+        ({"touched": 2.0}, None, False),
+        ({"reloading": True}, 1.0, True),
+    ],
+)
+def test_only_the_first_change_and_its_reload_are_awaited(instance, touched, expected):
+    assert is_awaiting(instance, touched) == expected
 
 
 def test_values_stay_those_of_the_command(monkeypatch):
