@@ -706,6 +706,15 @@ def test_fixture_can_have_another_name_beside_that_of_another_plugin(project):
 
 
 @pytest.mark.slow
+def test_file_can_name_a_section(project):
+    files = {
+        "services.ini": f"[lowsuper]\nrun-env = STAGE=dev\n[test]\nrun-env = STAGE=test{SERVICES}",
+        "test_a.py": "def test(services): assert services.environ['STAGE'] == 'test'",
+    }
+    project(files, "-olowsuper_file=services.ini:test")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["missing.ini", "broken.ini:test"])
 def test_only_a_missing_file_suggests_another_plugin(project, file):
     files = {"broken.ini": "[test]\nedition = 99\n", "test_a.py": "def test(services): pass"}

@@ -61,6 +61,9 @@ reuse() { private --lowsuper-reuse "$@"; }
 refused() { status=0; reuse "$@" || status=$?; test $status = 4; }
 """
 RUN = ("lowsuper", "run", "-q", "services.ini", "--")
+INHERITED = ("PATH", "LOWSUPER_RUNTIME_DIR", "PYTEST_DISABLE_PLUGIN_AUTOLOAD")
+ASSIGNMENTS = " ".join(f'{name}="${name}"' for name in INHERITED)
+OTHER_TERMINAL = ("sh", "-c", f'exec env -i {ASSIGNMENTS} "$@"', "sh")
 
 
 @pytest.fixture
@@ -125,8 +128,13 @@ def test_failed_start_is_an_error_with_the_output_until_it_is_repaired(shell):
 
 @pytest.mark.parametrize(
     ("prefix", "before"),
-    [((), ""), (("lowsuper", "run", "-q", "other.ini", "--"), ""), (RUN, "lowsuper shutdown -q;")],
-    ids=["no run", "other file", "ended"],
+    [
+        ((), ""),
+        (("lowsuper", "run", "-q", "other.ini", "--"), ""),
+        (RUN, "lowsuper shutdown -q;"),
+        ((*RUN, *OTHER_TERMINAL), ""),  # that run may have a developer's data
+    ],
+    ids=["no run", "other file", "ended", "other terminal"],
 )
 def test_nothing_is_imported_without_a_run_of_the_file(shell, tmp_path, prefix, before):
     (tmp_path / "other.ini").write_text(SERVICES)

@@ -65,4 +65,6 @@ def test_group_syntax_of_supervisorctl_is_explained_but_refused(masters):
         done = masters.run("stop", name)
         assert done.returncode != 0
         assert ("supervisorctl" in done.stderr) == has_advice, done.stderr
+        if name == "web:1":
+            assert "web-1" in done.stderr
     assert masters.run("is-active", "web").returncode == 0

@@ -31,8 +31,9 @@ def host(tmp_path):
 
 @in_both_layouts
 def test_image_provides_the_defaults(host, layout):
+    """HOSTNAME stays unset, because servers such as Next.js would listen only on that name."""
     script = """trap 'touch /out/stopped; exit' USR1
-        echo $0 $(id -G) $PWD $HOME $COLOR ${SECRET-unset} \
+        echo $0 $(id -G) $PWD $HOME $COLOR ${SECRET-unset} $(env | grep ^HOSTNAME=) \
             $(grep -E 'Cap(Eff|Bnd)' /proc/self/status) >/out/result
         sleep 1000 & wait"""
     host.build(

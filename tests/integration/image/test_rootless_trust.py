@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.support.masters import IS_ROOT, need
-from tests.support.rootless import ARCHIVE, CACHE, IMAGE, UserHost
+from tests.support.rootless import ANN, ARCHIVE, CACHE, FIRST_SUBORDINATE, IMAGE, UserHost
 
 FAILED_RUN = 125
 IDLE = "command = sleep 1000"
@@ -59,6 +59,35 @@ def test_files_of_a_host_user_with_the_number_of_the_images_user_are_not_trusted
     text = host.run_once("uid = app", "envfile = /run/tmp/env", "command = env", status=FAILED_RUN)
     assert "planted" not in text
     assert "4321" in text
+
+
+def test_link_in_a_private_directory_of_a_container_is_not_followed(host):
+    """The master cannot see this link, so the path policy has not checked it."""
+    host.output("install -d -m 700 -o ann -g ann secrets; echo classified >secrets/file")
+    host.output("mkdir -m 700 volume; ln -s ../secrets volume/link")
+    host.output(f"chown -hR {FIRST_SUBORDINATE}:{FIRST_SUBORDINATE} volume")
+    mount = "mounts = %(here)/volume/link:/mnt"
+    text = host.run_once(mount, "command = cat /mnt/file", status=FAILED_RUN)
+    assert "volume/link" in text
+    assert "classified" not in text
+
+
+# Clients.
+
+
+def test_root_master_has_no_user_namespace_and_lets_no_client_choose_a_user(host):
+    host.write(
+        *("control-owner = ann", "image-dir = /run/images", "state-dir = /run/state"),
+        *("[daemon:app]", IMAGE, IDLE, f"uid = {ANN}", f"gid = {ANN}", "caps = none"),
+        *("log = /run/app.log", "log_maxsize = 1M", "min_uptime = 0"),
+        owner="root",
+    )
+    host.output("chown root: . && lowsuper app.ini --daemonize2 log && lowsuper wait --all")
+    assert host.output("find /run/state -type p")
+    assert host.output("find /run/state -type p -perm /o=rw") == ""
+    read_map = "cat /proc/self/uid_map"
+    assert host.output(f"ann lowsuper exec app -- {read_map}") == host.output(read_map)
+    assert "only root" in host.run("ann lowsuper exec --user root app -- true")[1]
 
 
 # The cache.

@@ -77,6 +77,20 @@ def test_deleted_user_keeps_its_ids_when_a_new_one_is_learned(masters, root):
     assert read_ids(masters, "app") == (1234, {1235, 77})
 
 
+def test_deleted_group_is_gone_from_the_next_run_after_an_unrelated_apply(masters, root):
+    master = masters.start(f"namespace = {root}\n{APP}")
+    assert read_ids(masters, "app") == (1234, {1235, 77})
+    (root / "etc/group").write_text("root:x:0:\nweb:x:1235:\n")
+    add_bob(root)
+    masters.write(f"namespace = {root}\n{APP}{JOB}")
+    done = masters.run("apply")
+    assert done.returncode == 0, done.stderr
+    master.wait_started("job")
+    assert not master.has_event("DaemonStopping", name="app")
+    assert masters.run("restart", "app").returncode == 0
+    assert read_ids(masters, "app") == (1234, {1235})
+
+
 def share_through_link(root):
     (root / "tmp").chmod(0o777)
     (root / "etc/passwd").rename(root / "tmp/passwd")

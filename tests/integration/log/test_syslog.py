@@ -21,6 +21,7 @@ from tests.support.guides import Step
 from tests.support.jails import BUSYBOX, make_root
 from tests.support.masters import (
     DEADLINE,
+    find_children,
     need,
     needs_root,
     wait_child,
@@ -144,7 +145,22 @@ def test_quiet_daemon_is_healthy_while_its_late_receiver_exists(masters, tmp_pat
             (notice,) = client.done("why", name="web")["notices"]
         assert "output lost" in notice
         assert list_problems() == []
+        if kind != "stream":
+            with pytest.raises(BlockingIOError):  # the check has sent nothing
+                receiver.recv(1, socket.MSG_DONTWAIT)
     assert list_problems() == ["output"]
+
+
+def test_missing_receiver_stays_a_problem_and_is_not_polled(masters):
+    master = masters.begin(config("echo early; exec sleep 1000", "syslog:{T}/log"))
+    master.wait_line("dropping lines")
+    with Client(socket_of(masters)) as client:
+        client.done("reset-failed", "web")
+        assert [each["reason"] for each in client.done("status")["problems"]] == ["output"]
+    relays = wait_until(lambda: find_children(master.pid, "lowsuper-relay"))
+    master.expect_no_wakeup(1.2, [master.pid, *relays])
+    master.drain()
+    assert master.text.count("dropping lines") == 1
 
 
 def test_missing_and_restarted_receiver(masters, tmp_path):

@@ -100,6 +100,19 @@ def test_start_waits_for_its_share(masters, share):
 
 
 @slow
+def test_cache_of_the_client_hides_no_outage_from_a_start(masters, share):
+    """Like rclone, this client needs its server for statfs(2), but not to find a directory."""
+    share.cache_seconds = 600
+    master = masters.start(configuration(app=CHDIR))
+    crash_in_outage(masters, share, "app")
+    assert status(masters)["app"]["pid"] is None
+    share.requests.clear()
+    share.is_hung = False
+    master.wait_started("app")
+    assert STATFS in dict(share.requests)
+
+
+@slow
 def test_outage_is_reported_and_ends_by_itself(masters, share):
     masters.allow_survivors(lambda: masters.run("stop", "smart"))
     keys = {name: f"{text}\nmax_restarts = 1/1h" for name, text in START_KEYS.items()}
@@ -238,6 +251,15 @@ def test_timeout_of_a_soft_mount_is_no_response(masters, share):
     assert status(masters)["app"]["state"] == "starting"
     share.errors = {}
     master.wait_started("app")
+
+
+@slow
+def test_quick_error_is_a_response_and_fails_the_start(masters, share):
+    master = masters.start(configuration(app=CHDIR))
+    share.errors = dict.fromkeys((STATFS, LOOKUP, GETATTR), errno.EIO)
+    time.sleep(0.2)  # a response counts for a moment
+    os.kill(master.pid_of("app"), signal.SIGKILL)
+    master.wait_event("StartFailed", name="app", errno=errno.EIO)
 
 
 @slow

@@ -217,6 +217,8 @@ def test_daemon_with_ns_pid_is_not_the_init_of_its_namespace(masters):
     with open(f"/proc/{pid}/status") as file:
         (line,) = [line for line in file if line.startswith("NSpid:")]
     assert line.split()[-1] == "2"
+    # It keeps the outer /proc, and sees later mounts.
+    assert os.path.samefile(f"/proc/{pid}/ns/mnt", f"/proc/{master.pid}/ns/mnt")
     assert master.stop() == 0
     assert master.has_event("DaemonStopped", name="web", pid=pid, status=killed(signal.SIGTERM))
 

@@ -173,13 +173,14 @@ def test_check_refuses_what_cannot_work(masters, key):
 
 # `tree` and MEMORY start from the kill domain, with or without the key.
 
-DETACHING = "sh -c '(setsid sleep 1001 &); exec sleep 1000'"
+DETACHING = "[daemon:a]\ncommand = sh -c '(setsid sleep 1001 &); exec sleep 1000'\n"
+NEIGHBOR = "[daemon:b]\ncommand = sleep 1002\n"  # must not appear in the tree of a
 
 
 @pytest.mark.parametrize("domain_type", ["shim", "pidns"])
 def test_tree_shows_detached_processes_but_no_helper(masters, domain_type):
     keys = "ns_pid = true\n" if domain_type == "pidns" else ""
-    masters.start(f"{domain_type_options(domain_type)}[daemon:a]\ncommand = {DETACHING}\n{keys}")
+    masters.start(f"{domain_type_options(domain_type)}{NEIGHBOR}{keys}{DETACHING}{keys}")
     wait_until(lambda: list_commands(masters) == ["sleep 1000", "sleep 1001"])
 
 
@@ -189,13 +190,13 @@ def test_tree_shows_detached_processes_but_no_helper(masters, domain_type):
 )
 def test_tree_shows_detached_processes_in_a_jail(masters, namespace, domain_type):
     options = domain_type_options(domain_type)
-    masters.start(f"unshare = {namespace}\n{options}[daemon:a]\ncommand = {DETACHING}\n")
+    masters.start(f"unshare = {namespace}\n{options}{NEIGHBOR}{DETACHING}")
     wait_until(lambda: list_commands(masters) == ["sleep 1000", "sleep 1001"])
-    (daemon,) = json.loads(masters.run("status", "--json", "--memory").stdout)["daemons"]
-    (tree,) = json.loads(masters.run("tree", "--json").stdout)["daemons"]
+    (daemon,) = json.loads(masters.run("status", "--json", "--memory", "a").stdout)["daemons"]
+    (tree,) = json.loads(masters.run("tree", "--json", "a").stdout)["daemons"]
     assert daemon["memory"] > max(each["memory"] for each in tree["processes"])
 
 
 def list_commands(masters):
-    (daemon,) = json.loads(masters.run("tree", "--json").stdout)["daemons"]
+    (daemon,) = json.loads(masters.run("tree", "--json", "a").stdout)["daemons"]
     return sorted(each["command"] for each in daemon["processes"])

@@ -55,6 +55,20 @@ def test_each_process_is_signaled_once(masters, domain_type, way):
 
 
 @each_domain_type
+def test_server_gets_to_stop_a_worker_in_another_session(masters, domain_type, tmp_path):
+    """PostgreSQL does so. The worker's exit status shows which signal came first."""
+    (tmp_path / "server.sh").write_text(
+        "trap 'kill -VTALRM $!; wait $!; echo worker $?; exit' TERM\n"
+        "setsid sh -c 'echo one settled; exec sleep 1000' &\n"
+        "while :; do sleep 0.1; done\n"
+    )
+    master = start(masters, domain_type, "sh server.sh one")
+    master.wait_started("web")
+    assert master.stop() == 0
+    assert master.has_line(f"worker {128 + signal.SIGVTALRM}"), master.text
+
+
+@each_domain_type
 def test_script_without_exec_stops_like_its_program(masters, domain_type, tmp_path):
     script = tmp_path / "start.sh"
     script.write_text(f"#!/bin/sh\n{GENTLE} one\necho never\n")

@@ -8,7 +8,7 @@ from lowsuper.control.probe_advice import explain_unproven
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.report.history import DaemonHistory
-from lowsuper.core.report.log_events import DaemonReady, StartFailed, StartTimedOut
+from lowsuper.core.report.log_events import DaemonDied, DaemonReady, StartFailed, StartTimedOut
 from lowsuper.probes.cause import MAX_LENGTH, find_cause
 from tests.support.config_world import load_text
 
@@ -58,3 +58,5 @@ def test_probe_that_has_never_passed_is_questioned(probe, word):
 def test_probe_is_not_questioned_after_a_pass_or_another_failure():
     assert not advise("tcp:80", Down(), DaemonReady("a", 7, 0), TIMEOUT)
     assert not advise("tcp:80", Down(), TIMEOUT, StartFailed("a", "pre_start", 0, "", None))
+    crash = DaemonDied("a", 7, 1 << 8, 0, False, None, False)
+    assert not advise("tcp:80", Down(), TIMEOUT, crash)
