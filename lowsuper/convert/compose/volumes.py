@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 _BINDS = {"bind", "rbind"}
 _NOT_FILLED = (
-    "this directory is mounted as it is; to fill an empty one from the image, as Compose does, "
-    "append :copy to its mounts line"
+    "this directory is mounted; an empty one is filled from the image, as with Compose, only if "
+    "its mounts line has :copy"
 )
 
 

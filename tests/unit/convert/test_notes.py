@@ -192,6 +192,19 @@ def test_plain_bind_of_a_volume_is_used(convert, tmp_path, entry, flags, suffix)
     assert "./mine" in convert("a: {command: x}", definition, ()).errors
 
 
+def test_bound_volume_is_filled_from_the_image_only_if_it_is_empty(convert, tmp_path):
+    def is_filled(entry):
+        definition = "volumes: {v: {driver_opts: {type: none, o: bind, device: ./mine}}}"
+        return "/mine:/a:copy\n" in convert(f"a: {{image: x, volumes: [{entry}]}}", definition).text
+
+    (tmp_path / "mine").mkdir()
+    assert is_filled("'v:/a'")
+    assert not is_filled("'v:/a:nocopy'")
+    assert not is_filled("'./mine:/a'")
+    (tmp_path / "mine/data").touch()
+    assert not is_filled("'v:/a'")
+
+
 def test_device_of_a_share_is_named_without_its_options(convert):
     options = "{type: cifs, o: 'username=a,password=hidden', device: //nas/media}"
     result = convert(
