@@ -68,6 +68,20 @@ def apply(unit: Unit) -> None:
     own = _select_paths(unit, lines) - {"/run", _LOCKS, *owned}
     pending = [declared[path] for path in sorted(own) if _may_be_missing(declared[path])]
     declared |= owned
+    commands = _plan_commands(unit, pending, declared)
+    early = [*hooks, _normalize(unit.daemon.get("chdir"))]  # needed before any `pre_start` command
+    # A privileged command cannot use an environment file that another user can modify.
+    files = (_normalize(each.value.removeprefix("-")) for each in unit.daemon.find("envfile"))
+    needs_hook = any(_is_shared(each, declared) for each in files if each.startswith("/"))
+    needs_hook |= any(is_below(each, [top.path]) for each in early for top, _ in commands)
+    for top, command in reversed(commands):
+        _prepend(unit.daemon, command, f"{top.file}:{top.number}", as_hook=needs_hook)
+
+
+def _plan_commands(
+    unit: Unit, pending: list[_Line], declared: Mapping[str, _Line]
+) -> list[tuple[_Line, str]]:
+    """Return the top and the command of each tree of directories, and note those left out."""
     commands = []
     while pending:
         top = pending[0]
@@ -84,13 +98,7 @@ def apply(unit: Unit) -> None:
                 _announce(unit.daemon, line)
         if created:
             commands.append((top, _build_command(unit, created)))
-    early = [*hooks, _normalize(unit.daemon.get("chdir"))]  # needed before any `pre_start` command
-    # A privileged command cannot use an environment file that another user can modify.
-    files = (_normalize(each.value.removeprefix("-")) for each in unit.daemon.find("envfile"))
-    needs_hook = any(_is_shared(each, declared) for each in files if each.startswith("/"))
-    needs_hook |= any(is_below(each, [top.path]) for each in early for top, _ in commands)
-    for top, command in reversed(commands):
-        _prepend(unit.daemon, command, f"{top.file}:{top.number}", as_hook=needs_hook)
+    return commands
 
 
 def _select_paths(unit: Unit, lines: list[_Line]) -> set[str]:
