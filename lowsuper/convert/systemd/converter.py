@@ -110,8 +110,7 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     kind = unit.choice("Type", "dbus" if unit.raw("BusName") else "simple", _TYPES)
     is_held = _needs_holder(unit, kind) and not triggers.timers and not unit.raw("RootDirectory")
     commands = _collect_commands(unit, kind, is_held=is_held)
-    if all(os.path.basename(each.words[0]) == "true" for each in _list_starts(commands)):
-        systemd_services.report_group(unit)
+    _report_group(unit, commands)
     ignores_failure = "-" in commands["command"][0].prefixes
     success = [ANY_CODE] if ignores_failure else read_statuses(unit, "SuccessExitStatus")
     if unit.raw("SuccessExitStatus") and any(x.key == "ExecStart" for x in commands["pre_start"]):
@@ -125,7 +124,7 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     kill_mode = _convert_kill(unit, is_held=is_held)
     systemd_exec.apply(unit, bypass)
     triggers.apply()
-    _convert_leftovers(unit, kill_mode)
+    _convert_leftovers(unit, kind, kill_mode)
     stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
     systemd_restart.apply(unit, kind, success, stop_steps)
     systemd_tmpfiles.apply(unit)
@@ -254,9 +253,17 @@ def _collect_commands(unit: Unit, kind: str, *, is_held: bool) -> dict[str, list
     }
 
 
-def _list_starts(commands: dict[str, list[_Command]]) -> list[_Command]:
-    """Return the commands of ExecStart, which a oneshot can have among its `pre_start` commands."""
-    return [x for x in (*commands["pre_start"], *commands["command"]) if x.key == "ExecStart"]
+def _report_group(unit: Unit, commands: dict[str, list[_Command]]) -> None:
+    """Name the units for which one without a program of its own stands."""
+    every = (each for group in commands.values() for each in group)
+    working = {each.key for each in every if os.path.basename(each.words[0]) != "true"}
+    if "ExecStart" in working or not (members := " or ".join(systemd_services.list_members(unit))):
+        return
+    if working <= {"ExecReload"}:
+        unit.report("ExecStart", f"runs nothing; convert {members} instead")
+    else:
+        unit.assignments("ExecStart")
+        unit.daemon.announce(f"runs no server; convert {members} too", "ExecStart")
 
 
 def _needs_holder(unit: Unit, kind: str) -> bool:
@@ -377,13 +384,14 @@ def _convert_kill(unit: Unit, *, is_held: bool) -> str:
     return mode
 
 
-def _convert_leftovers(unit: Unit, kill_mode: str) -> None:
+def _convert_leftovers(unit: Unit, kind: str, kill_mode: str) -> None:
     """Let a service's other processes outlive the main one, unless a converted key forbids it."""
     daemon = unit.daemon
     keys = {each.key for each in daemon.lines if isinstance(each, Setting)}
     has_limits = any(key.startswith("cgroup_") for key in keys)
     is_simple = daemon.get("type") != "oneshot" and keys.isdisjoint(KEEP_CONFLICTS)
-    if kill_mode == "process" and is_simple and not has_limits:
+    # A server that has forked is not the main process, so it would outlive every stop.
+    if kill_mode == "process" and kind != "forking" and is_simple and not has_limits:
         daemon.set("keep_children", "true")
         daemon.announce("after a crash, workers can run twice or hold the port", "keep_children")
     elif kill_mode in ("process", "none"):

@@ -50,8 +50,8 @@ def is_syslog_served() -> bool:
         return sock.connect_ex(SYSLOG_SOCKET) not in (errno.ENOENT, errno.ECONNREFUSED)
 
 
-def report_group(unit: Unit) -> None:
-    """Report a unit without a program of its own, if it only stands for other units."""
+def list_members(unit: Unit) -> list[str]:
+    """Return the template of the same name as a unit, and the services that are part of it."""
     directory = os.path.dirname(unit.path)
     template = unit.name.removesuffix(".service") + "@.service"
     names = {
@@ -68,5 +68,4 @@ def report_group(unit: Unit) -> None:
             )
             if text and (name == template or any(unit.name in each for each in parents)):
                 members.append(name)
-    if members:
-        unit.report("ExecStart", f"runs nothing; convert {' or '.join(members)} instead")
+    return members

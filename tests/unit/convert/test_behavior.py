@@ -76,6 +76,7 @@ def test_losses_of_a_service(convert, lines, keys):
         ("KillMode=mixed", False),
         ("Type=oneshot", False),
         ("Type=forking\nPIDFile=/run/a.pid", False),
+        ("Type=forking", False),
         ("MemoryMax=1G", False),
         ("StandardInput=tty", False),
     ],

@@ -155,6 +155,9 @@ def test_unit_that_only_stands_for_others(install, convert, member):
     assert result.code == 1
     assert member in result.errors
     assert convert("[Service]\nType=oneshot\nExecStart=/bin/a\nExecStart=/bin/true").code == 0
+    for key in ("ExecStartPre", "ExecStartPost", "ExecStop"):
+        result = convert(f"{text}{key}=/bin/a")
+        assert (result.code, member in result.errors) == (0, True)
 
 
 def test_inherited_output_is_kept(convert):
