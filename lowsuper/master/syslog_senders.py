@@ -36,6 +36,7 @@ class SenderFinder:
         if pid <= 0:  # the sender is outside of our pid namespace
             return ""
         runs: list[tuple[str, TrackedRun]] = [*self._runner.table.current.items()]
+        runs += ((run.name, run) for run in self._runner.table.kept.values())
         if self._runner.commands is not None:
             runs += self._runner.commands.list_runs()
         info = exit_info(pidfd) if pidfd >= 0 else None

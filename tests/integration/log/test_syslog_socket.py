@@ -122,6 +122,17 @@ def test_socket_and_tags_survive_a_reexec(masters, tmp_path):
     assert (tmp_path / "log").stat().st_ino == inode
 
 
+def test_kept_process_still_writes_to_the_log_of_its_daemon(masters, tmp_path):
+    os.mkfifo(tmp_path / "session")
+    script = f"{LOGGER} -t other -f session & exec sleep 1000"
+    daemon = f"[daemon:app]\ncommand = sh -c '{script}'\nkeep_children = true"
+    masters.start(config(IDLE + daemon))
+    with (tmp_path / "session").open("w", buffering=1) as session:
+        assert masters.run("stop", "-n", "test", "app").returncode == 0
+        session.write("logout\n")
+        wait_lines(masters, "app", ["other: logout"])
+
+
 def test_null_log_discards_messages_and_why_says_so(masters):
     command = f"sh -c '{LOGGER} -t app secret; exit 2'"
     daemon = f"[daemon:app]\ncommand = {command}\nlog = null\nrestart = never"
