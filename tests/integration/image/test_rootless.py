@@ -111,6 +111,14 @@ def test_own_number_as_uid_is_explained(host):
 
 
 @pytest.mark.slow
+def test_check_accepts_a_mount_that_only_root_can_reach(host):
+    host.output("mkdir -m 700 /run/private && mkdir /run/private/data")
+    host.write("[daemon:app]", IMAGE, "command = true", "mounts = /run/private/data:/data")
+    host.output("ann lowsuper image pull app.ini")
+    assert "/run/private/data" in host.output("ann lowsuper check app.ini")
+
+
+@pytest.mark.slow
 def test_fetch_reads_the_private_files_of_the_images_user(host):
     host.write(*SERVICE, IMAGE)
     script = (
