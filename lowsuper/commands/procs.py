@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _READ = os.O_RDONLY | os.O_CLOEXEC
 _BYTES = 65536
+_LEAF_DEPTH = 3  # the directories that identify a leaf: the instance, the kind and the run
 
 
 def read_head(path: str, dir_fd: int | None = None) -> bytes:
@@ -48,14 +49,17 @@ class JailView:
     def __init__(self, outer_pid: int) -> None:
         """Read the processes below the jail's outer process. With 0, none are visible."""
         self.pids = map_jail_pids(outer_pid) if outer_pid else {}
-        self._cgroups: dict[int, str] | None = None
+        self._members: dict[tuple[str, ...], list[int]] | None = None
 
     def list_members(self, leaf: str) -> list[int]:
         """Return the processes in or below a leaf, wherever the jail has mounted the cgroups."""
-        if self._cgroups is None:
-            self._cgroups = {pid: _read_cgroup(pid) for pid in self.pids.values()}
-        tail = "/".join(("", *leaf.split("/")[-3:], ""))  # the instance, the kind and the run
-        return [pid for pid, path in self._cgroups.items() if tail in f"{path}/"]
+        if self._members is None:
+            self._members = {}
+            for pid in self.pids.values():
+                names = tuple(_read_cgroup(pid).split("/"))
+                for end in range(_LEAF_DEPTH, len(names) + 1):
+                    self._members.setdefault(names[end - _LEAF_DEPTH : end], []).append(pid)
+        return self._members.get(tuple(leaf.split("/")[-_LEAF_DEPTH:]), [])
 
 
 def _read_cgroup(pid: int) -> str:
