@@ -101,6 +101,14 @@ def test_exited_stranger_does_not_count_as_the_only_daemon_of_its_user(masters):
     assert masters.run("is-ready", "-n", "test", "idle").returncode != 0
 
 
+def test_running_stranger_cannot_use_the_name_of_a_daemon(masters, tmp_path):
+    master = masters.start(config(IDLE))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.sendto(b"<30>idle: forged", f"{tmp_path}/log")
+    master.wait_line(f"syslog from pid {os.getpid()} .*idle: forged")
+    assert read_lines(masters, "idle") == []
+
+
 def test_socket_and_tags_survive_a_reexec(masters, tmp_path):
     os.mkfifo(tmp_path / "gate")
     script = (
@@ -203,6 +211,12 @@ def test_syslog_daemon_keeps_the_path(masters, tmp_path, is_first):
         assert receiver.recv(999).endswith(b"later")
 
 
+def test_link_to_a_stopped_journal_is_kept(masters, tmp_path):
+    (tmp_path / "log").symlink_to("journal")
+    assert masters.start(config(IDLE)).stop() == 0
+    assert os.readlink(tmp_path / "log") == "journal"
+
+
 def test_socket_of_a_killed_master_is_replaced(masters, tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as stale:
         stale.bind(f"{tmp_path}/log")
@@ -225,7 +239,9 @@ def test_socket_of_a_killed_master_is_replaced(masters, tmp_path):
 def test_why_names_the_option_if_nothing_serves_dev_log(masters, command, has_socket, is_advised):
     text = config(f"{IDLE}[daemon:app]\ncommand = {command}\nrestart = never")
     text = text.replace("{T}/log", "/dev/log") if has_socket else text.replace("syslog-", "; ")
-    masters.begin(text, prefix=with_mounts(PRIVATE_DEV)).wait_started("idle")
+    master = masters.begin(text, prefix=with_mounts(PRIVATE_DEV))
+    master.wait_started("idle")
+    assert os.path.lexists(f"/proc/{master.pid}/root/dev/log") == has_socket
     assert ("syslog-socket" in (explain_failure(masters)["no_lines"] or "")) == is_advised
     assert ask(masters, "why", name="idle")["no_lines"] is None
 

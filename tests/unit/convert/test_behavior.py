@@ -47,6 +47,19 @@ def test_losses_of_a_supervisord_program(convert, lines, keys):
     assert convert("a.conf", f"[program:a]\ncommand={lines}")[1] == keys
 
 
+@pytest.mark.parametrize("lines", ["", "killasgroup=false"])
+def test_supervisord_program_keeps_no_orphans(convert, lines):
+    """An orphan could hold the port of the next run."""
+    [daemon], _ = convert("a.conf", f"[program:a]\ncommand=a\n{lines}")
+    assert not daemon.keep_children
+
+
+def test_autorestart_hides_no_exit_in_a_shell_loop(convert):
+    [daemon], _ = convert("a.conf", "[program:a]\ncommand=a --max-requests 9\nautorestart=true")
+    assert daemon.command.argv == ("a", "--max-requests", "9")
+    assert daemon.min_uptime == 10**9
+
+
 def test_launcher_of_celery_workers_is_kept_running(convert):
     [daemon], _ = convert("a.conf", "[program:a]\ncommand=/v/celery -A a multi start w")
     assert "sleep infinity" in daemon.command.argv[2]

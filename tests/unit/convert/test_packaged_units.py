@@ -168,6 +168,8 @@ def test_inherited_output_is_kept(convert):
 def test_forking_daemon_gets_notes(convert):
     text = f"{SERVICE}Type=forking\nPIDFile=/run/a.pid\n"
     result = convert(text)
+    assert result.code == 0
+    assert not re.search("(?m)^log =", result.text)  # docker logs would lose the output
     assert "log = ring" in result.errors
     assert "ready key" in result.errors
     assert all("note:" in line for line in result.errors.splitlines() if "PIDFile" in line)
