@@ -41,8 +41,13 @@ dpkg -i lowsuper_*.deb
 grep 'now running' app.log
 needrestart -v -b -l -r l >with 2>&1
 rm /etc/needrestart/conf.d/lowsuper.conf
-needrestart -v -b -l -r l 2>&1 | grep -A1 'obsolete script' | grep /usr/bin/lowsuper
-if grep -A1 obsolete with | grep lowsuper; then exit 1; fi
+needrestart -v -b -l -r l >without 2>&1
+# It calls even an ignored program obsolete, but looks up the parent only for a restart.
+for program in /usr/bin/lowsuper /lowsuper-helper; do
+  pid=$(grep -A1 obsolete without | grep -m1 "$program$" | grep -o '#[0-9]*')
+  grep "$pid is .*a child" without
+  if grep "$pid is .*a child" with; then exit 1; fi
+done
 [ "$(pidof -s sleep)" = "$before" ]
 lowsuper shutdown
 apt-get -qq purge lowsuper lowsuper-init
