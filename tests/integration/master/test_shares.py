@@ -229,6 +229,22 @@ def test_touch_does_not_wait_for_the_scan_of_a_tree(masters, share):
 
 
 @slow
+@pytest.mark.timing
+def test_short_scan_includes_the_single_files(masters, share):
+    """Separate scans would restart a daemon twice for one deployment."""
+    master = masters.start(configuration(app="watch = nas/app\ntouch = nas/env"))
+
+    def list_workers(operation):
+        return [*dict.fromkeys(p for x, p in share.requests if x == operation and p != master.pid)]
+
+    wait_until(lambda: len(list_workers(OPENDIR)) >= 3)
+    first, _, last = list_workers(OPENDIR)[:3]
+    workers = list_workers(LOOKUP)
+    assert workers.index(last) - workers.index(first) == 2
+    assert last in list_workers(STATFS)
+
+
+@slow
 def test_polled_share_is_asked_for_a_response_at_each_scan(masters, share):
     """A client that caches attributes would otherwise hide an outage until someone asks."""
     share.cache_seconds = 600
@@ -251,6 +267,21 @@ def test_timeout_of_a_soft_mount_is_no_response(masters, share):
     assert status(masters)["app"]["state"] == "starting"
     share.errors = {}
     master.wait_started("app")
+
+
+@slow
+@pytest.mark.timing
+def test_soft_mount_is_left_alone_until_someone_asks(masters, share):
+    """A worker that went on trying would make umount fail."""
+    master = masters.start(configuration(app=CHDIR))
+    share.delays[STATFS] = 1.1
+    share.errors[STATFS] = errno.EHOSTDOWN
+    wait_stuck(masters, share, {"app"})
+    wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
+    master.expect_no_wakeup(1.5)
+    share.delays.clear()
+    share.errors = {}
+    succeed(masters, "is-healthy")
 
 
 @slow
