@@ -12,7 +12,7 @@ import os
 import sys
 from functools import cache, update_wrapper
 from operator import index
-from types import ModuleType
+from types import BuiltinFunctionType
 
 from lowsuper.client.crashes import STOP_SIGNALS
 
@@ -50,25 +50,34 @@ class _Recorder:
         self._send(*args)
         _record(*args)
 
+    def __get__(self, instance: object, owner: type | None = None) -> _Recorder:
+        """Let `inspect.isroutine` accept it."""
+        return self
+
     def __reduce__(self) -> str:
         """Let pickle and copy refer to the function by its name."""
         return self.__name__
 
 
 @cache  # modules keep what they import, so the functions cannot be restored
+def wrap_kills() -> bool:
+    """Replace `os.kill` and `os.killpg` wherever they are imported; return whether that worked."""
+    holders = gc.get_referrers(os.kill, os.killpg)
+    # Only a module's names can be replaced. coverage.py has a copy of os outside of sys.modules.
+    are_modules = all(type(each) is dict and "__spec__" in each for each in holders)
+    are_complete = any(each is vars(os) for each in holders)  # not after `gc.freeze`
+    are_original = type(os.kill) is type(os.killpg) is BuiltinFunctionType
+    if not (are_modules and are_complete and are_original):
+        return False
+    recorders = {id(each): _Recorder(each) for each in (os.kill, os.killpg)}
+    for names in holders:
+        names.update({k: recorders[id(v)] for k, v in list(names.items()) if id(v) in recorders})
+    return True
+
+
+@cache  # an audit hook cannot be removed
 def track_kills() -> set[int]:
     """Return a set that receives each pid to which `os.kill` or `os.killpg` sends a stop signal."""
-    namespaces = [
-        ModuleType.__getattribute__(each, "__dict__")  # `vars` would load a lazy module
-        for each in list(sys.modules.values())
-        if issubclass(type(each), ModuleType)
-    ]
-    # An earlier plugin may have imported the functions. Only a module's names can be replaced.
-    holders = gc.get_referrers(os.kill, os.killpg)
-    if not set(map(id, holders)).issubset(map(id, namespaces)):
+    if not wrap_kills():
         sys.addaudithook(_audit)
-        return _pids
-    recorders = {id(each): _Recorder(each) for each in (os.kill, os.killpg)}
-    for names in namespaces:
-        names.update({k: recorders[id(v)] for k, v in list(names.items()) if id(v) in recorders})
     return _pids

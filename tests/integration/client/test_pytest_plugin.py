@@ -649,8 +649,10 @@ def test_count(): assert len(set(faults)) < 8
         ("os.killpg", ""),
         ("chaos.send", "from os import kill as send"),
         ("chaos.send", "import os\ndef send(*args, kill=os.kill): kill(*args)"),
+        ("chaos.send", "import gc, os\ndef send(*args, kill=os.kill): kill(*args)\ngc.freeze()"),
+        ("chaos.send", "import os\nsend = os.kill\nos.kill = lambda *args: send(*args)"),
     ],
-    ids=["kill", "killpg", "imported", "default"],
+    ids=["kill", "killpg", "imported", "default", "frozen", "wrapped"],
 )
 def test_isolation_awaits_a_daemon_that_sleeps_after_os_kill(project, kill, plugin):
     test = f"""
@@ -669,9 +671,12 @@ def test(services, run):
     project(files, "-p", "chaos", "-olowsuper_isolate=true")
 
 
+FORBID_HOOK = "import sys\ndel sys.addaudithook"  # a hook would slow down each call of id()
+
+
 def test_isolation_leaves_the_code_under_test_alone(project):
     test = """
-import copy, os, pickle
+import copy, inspect, os, pickle
 from unittest import mock
 
 class Helper:
@@ -680,6 +685,7 @@ class Helper:
 def test(services):
     assert (os.kill.__name__, os.killpg.__name__) == ("kill", "killpg")
     Helper().kill(os.getpid(), 0)
+    assert inspect.isroutine(os.kill)
     assert pickle.loads(pickle.dumps(os.kill)) is copy.deepcopy(os.kill) is os.kill
     with mock.patch("os.kill", autospec=True) as kill:
         os.kill(0, 0)
@@ -688,8 +694,15 @@ def test(services):
         module.kill(0, 0)
     module.kill.assert_called_once_with(0, 0)
 """
-    early = "import sys\ndel sys.addaudithook  # a hook would slow down each call of id()"
+    early = f"import coverage  # keeps a copy of os\n{FORBID_HOOK}"
     files = {"services.ini": SERVICES, "early.py": early, "test_a.py": test}
+    project(files, "-p", "early", "-olowsuper_isolate=true")
+
+
+@pytest.mark.slow
+def test_isolation_adds_no_hook_before_a_test_needs_daemons(project):
+    early = f"import os\ndef send(kill=os.kill): pass\n{FORBID_HOOK}"
+    files = {"services.ini": SERVICES, "early.py": early, "test_a.py": "def test(): pass"}
     project(files, "-p", "early", "-olowsuper_isolate=true")
 
 
