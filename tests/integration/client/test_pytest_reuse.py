@@ -235,6 +235,25 @@ def test_long_restart_causes_only_a_warning(shell, tmp_path, keys, options):
     assert "1 passed, 1 warning" in shell(f"echo >>api.sh; reuse {options}")
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    ("keys", "code"),
+    [("overlap = true\nmin_uptime = 0.1s", "exit 1"), ("", "exec sleep 1000")],
+    ids=["fails", "hangs"],
+)
+def test_broken_manual_daemon_causes_only_a_warning(shell, tmp_path, keys, code):
+    watch(tmp_path, f"start = manual\n{keys}")
+    save = f"from pathlib import Path\nPath('api.sh').write_text('{code}')\n"
+    (tmp_path / "test_a.py").write_text(f"{save}def test(services): pass")
+    assert "1 passed, 1 warning" in shell("lowsuper start -q api; reuse -o lowsuper_timeout=3")
+
+
+def test_change_that_restarts_nothing_is_not_awaited(shell, tmp_path):
+    watch(tmp_path, "start = manual\n[lowsuper]\ntouch-settle = 1h")
+    (tmp_path / "test_a.py").write_text("def test(services): pass")
+    assert "warning" not in shell("echo >>api.sh; reuse -o lowsuper_timeout=1")
+
+
 def test_old_process_of_a_failed_trial_is_not_awaited(shell, tmp_path):
     """A later run works, but only another restart would stop the old process."""
     watch(tmp_path, "overlap = true\nmin_uptime = 1s\nhealth = exec:sleep 0.5")
