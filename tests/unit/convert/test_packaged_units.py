@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import subprocess
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from lowsuper.convert.command import main
 from lowsuper.convert.systemd import packages, services, tmpfiles, unit
 from lowsuper.convert.systemd.services import is_syslog_served
 from tests.support.config_world import load_text
+from tests.support.masters import need
 
 SERVICE = "[Service]\nExecStart=/bin/sleep 9\n"
 RUN = "/run/lowsuper-test"  # never created
@@ -89,6 +91,7 @@ def test_only_directories_of_the_unit_are_created(install, convert, tmp_path):
 
 
 def test_command_creates_only_what_is_missing(install, convert, tmp_path):
+    need(shutil.which("install"), "install(1), which Debian's BusyBox lacks")
     install("lib/web.conf", f"d {RUN} 0770 {os.geteuid()} {os.getegid()}", f"d {RUN}/sub 0710")
     result = convert()
     assert [each.split()[-1] for each in result.created] == [f"{RUN}/sub", RUN]  # handed over last
