@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _BINDS = {"bind", "rbind"}
 _NOT_FILLED = (
     "this directory is mounted; an empty one is filled from the image, as with Compose, only if "
-    "its mounts line has :copy"
+    "it belongs to the master's user and its mounts line has :copy"
 )
 
 
