@@ -233,15 +233,15 @@ def test_touch_does_not_wait_for_the_scan_of_a_tree(masters, share):
 def test_short_scan_includes_the_single_files(masters, share):
     """Separate scans would restart a daemon twice for one deployment."""
     master = masters.start(configuration(app="watch = nas/app\ntouch = nas/env"))
+    share.delays[OPENDIR] = 0.3
 
     def list_workers(operation):
         return [*dict.fromkeys(p for x, p in share.requests if x == operation and p != master.pid)]
 
     wait_until(lambda: len(list_workers(OPENDIR)) >= 3)
     first, _, last = list_workers(OPENDIR)[:3]
-    workers = list_workers(LOOKUP)
-    assert workers.index(last) - workers.index(first) == 2
-    assert last in list_workers(STATFS)
+    for workers in map(list_workers, (LOOKUP, STATFS)):
+        assert workers.index(last) - workers.index(first) == 2
 
 
 @slow
@@ -270,17 +270,17 @@ def test_timeout_of_a_soft_mount_is_no_response(masters, share):
 
 
 @slow
-@pytest.mark.timing
-def test_soft_mount_is_left_alone_until_someone_asks(masters, share):
-    """A worker that went on trying would make umount fail."""
+def test_soft_mount_is_tried_again_after_a_pause(masters, share):
+    """Without the pause, umount would fail. Without the retry, a past outage would be reported."""
     master = masters.start(configuration(app=CHDIR))
     share.delays[STATFS] = 1.1
     share.errors[STATFS] = errno.EHOSTDOWN
     wait_stuck(masters, share, {"app"})
     wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
-    master.expect_no_wakeup(1.5)
-    share.delays.clear()
+    share.requests.clear()
     share.errors = {}
+    wait_until(lambda: STATFS in dict(share.requests))
+    wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
     succeed(masters, "is-healthy")
 
 
