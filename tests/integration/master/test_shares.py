@@ -270,7 +270,9 @@ def test_timeout_of_a_soft_mount_is_no_response(masters, share):
 
 
 @slow
-def test_soft_mount_is_tried_again_after_a_pause(masters, share):
+@pytest.mark.timing
+@pytest.mark.parametrize("asks_at_once", [False, True])
+def test_soft_mount_is_tried_again_after_a_pause(masters, share, asks_at_once):
     """Without the pause, umount would fail. Without the retry, a past outage would be reported."""
     master = masters.start(configuration(app=CHDIR))
     share.delays[STATFS] = 1.1
@@ -279,8 +281,11 @@ def test_soft_mount_is_tried_again_after_a_pause(masters, share):
     wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
     share.requests.clear()
     share.errors = {}
-    wait_until(lambda: STATFS in dict(share.requests))
-    wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
+    if asks_at_once:
+        share.delays[STATFS] = 0.02
+    else:
+        wait_until(lambda: STATFS in dict(share.requests))
+        wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
     succeed(masters, "is-healthy")
 
 
