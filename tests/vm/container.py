@@ -12,6 +12,7 @@ import select
 import signal
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
 from image import MissingError
@@ -82,7 +83,8 @@ class Container(Host):
         if base is None:
             raise MissingError("cgroup v2 that can be written")
         self.name = "container"
-        self._cgroup = base / f"test-container-{os.getpid()}"
+        # This process may also have the container of the session's fixture.
+        self._cgroup = base / f"test-container-{uuid.uuid4().hex}"
         self._cgroup.mkdir()
         enter = f'echo $$ >{self._cgroup}/cgroup.procs; exec "$@"'
         command = ("setpriv", "--pdeathsig", "KILL", "sh", "-c", enter, "sh")
