@@ -67,6 +67,8 @@ def directory(masters):
     (masters.directory / "tasks.py").write_text(TASKS)
     for name in ("queue", "made", "control"):
         (masters.directory / name).mkdir()
+    # Kombu creates this table before it locks it, so the client or the worker could find it empty.
+    (masters.directory / "control/celery.exchange").write_text("[]")
     return masters.directory
 
 
