@@ -245,7 +245,8 @@ def test_broken_manual_daemon_causes_only_a_warning(shell, tmp_path, keys, code)
     watch(tmp_path, f"start = manual\n{keys}")
     save = f"from pathlib import Path\nPath('api.sh').write_text('{code}')\n"
     (tmp_path / "test_a.py").write_text(f"{save}def test(services): pass")
-    assert "1 passed, 1 warning" in shell("lowsuper start -q api; reuse -o lowsuper_timeout=3")
+    options = "-o lowsuper_timeout=3 -o lowsuper_on_crash=ignore"  # a retry can exit at any time
+    assert "1 passed, 1 warning" in shell(f"lowsuper start -q api; reuse {options}")
 
 
 def test_change_that_restarts_nothing_is_not_awaited(shell, tmp_path):
