@@ -47,6 +47,21 @@ unshare = net
 namespace-net-link = veth:eth0,address=10.5.0.2/24,peer-address=10.5.0.1/24
 attach-control-daemon = sh -c 'ip address show eth0 | grep -q 10.5.0.2 && exit 44'
 """
+LEGION = """
+[uwsgi]
+legion = old 127.0.0.1:4242 90 aes-256-cbc:secret
+legion-node = old 127.0.0.1:4243
+legion = new 127.0.0.1:4244 90 aes-256-gcm:0123456789abcdef0123456789abcdef
+legion-node = new 127.0.0.1:4245
+legion-freq = 1
+legion-tolerance = 5
+[daemon:old]
+command = sleep 999
+legion = old
+[daemon:new]
+command = sleep 999
+legion = new
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -185,6 +200,22 @@ def test_nested_master_has_the_prerequisites_of_its_jail():
     result = build("--add=jail.ini:/jail.ini", "init.ini")
     assert result.returncode == 0, result.stderr
     assert run_inside(unpack_image(), "mknod /dev/null c 1 3; lowsuper /jail.ini") == 44
+
+
+@pytest.mark.slow
+def test_legions_with_secrets_start_from_the_files_of_the_image():
+    write("init.ini", "[daemon:legions]\ncommand = lowsuper /legion.ini\n")
+    write("legion.ini", LEGION, 0o644)
+    result = build("--add=legion.ini:/legion.ini", "init.ini")
+    assert result.returncode == 0, result.stderr
+    script = """
+    set -e
+    mknod /dev/null c 1 3
+    ip link set lo up
+    lowsuper /legion.ini --daemonize2 /log
+    lowsuper wait -n /legion.ini old new --timeout 120 || { cat /log; exit 1; }
+    """
+    assert run_inside(unpack_image(), script) == 0
 
 
 @pytest.mark.slow
