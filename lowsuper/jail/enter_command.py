@@ -45,9 +45,8 @@ It is 125 if the jail cannot be entered, 126 if COMMAND cannot be executed,
 and 127 if COMMAND is not found.
 """
 QUERY_TIMEOUT = 5.0  # seconds
-JAIL_EXIT_TIMEOUT_MS = (
-    200  # after the command is killed, wait this long to see if the jail exits too
-)
+# After the command is killed, wait this long to see if the jail exits too.
+JAIL_EXIT_TIMEOUT_MS = 200
 
 
 def main(args: Sequence[str]) -> int:

@@ -73,7 +73,7 @@ class LegionEvent(Record):
     wire_name = "Occurred"
 
     legion: str
-    event: str  # one of model.LEGION_EVENTS
+    event: str  # one of `core.spec.legion.LEGION_EVENTS`
     node: NodeInfo
 
 

@@ -24,10 +24,6 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import EventLoop
 
 BOOTING = "booting"
-READY = "ready"
-RELOADING = "reloading"
-STOPPING = "stopping"
-
 
 # Timer keys.
 KEY = "parent"

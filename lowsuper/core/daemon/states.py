@@ -118,9 +118,8 @@ class Starting(Record):
     run: RunId
     since: Ns
     spawns: int  # starts since the last stable run, including this one
-    first_attempt: bool = (
-        False  # the outcome of the first attempt after Start is reported to the master
-    )
+    # The outcome of the first attempt after Start is reported to the master.
+    first_attempt: bool = False
     restart_times: tuple[Ns, ...] = ()
     command: str = ""  # "pre_start" while that runs; the process does not exist yet
 
@@ -247,9 +246,8 @@ class Stopping(Record):
     kills_all: bool = False  # despite `keep_children`
     first_attempt: bool = False  # a oneshot reports its success after `post_stop`
     is_hopeless: bool = False  # the start failed, and is not retried whatever the restart policy
-    may_be_initializing: bool = (
-        False  # an image, not known to be ready; see `master.daemons.signaller`
-    )
+    # An image, not known to be ready; see `master.daemons.signaller`.
+    may_be_initializing: bool = False
 
 
 class Backoff(Record):

@@ -228,9 +228,8 @@ def _handle_event(  # noqa: C901, PLR0912
             state, actions = advance_tasks(spec, state, daemons, now)
             return state, (*reloading.remove_unconfigured(spec, state, daemons), *actions)
         case ConfigRejected():
-            return state.with_reload(
-                loading=False
-            ), ()  # a deferred reload still runs and may succeed
+            # A deferred reload still runs and may succeed.
+            return state.with_reload(loading=False), ()
         case HookFinished():
             return on_hook_finished(spec, state, event, daemons, now)
         case HookFileTouched():

@@ -83,9 +83,8 @@ class DaemonHistory:
         self.uid = self.gid = -1  # of the last main process; -1: unknown
         self.domain_type: DomainType = ""
         self.pid = 0
-        self.first_started_at = self.first_ready_at = (
-            0  # 0: not yet; a completed oneshot counts as ready
-        )
+        # 0: not yet; a completed oneshot counts as ready.
+        self.first_started_at = self.first_ready_at = 0
         self.reset_at = 0  # `reset-failed` has acknowledged the kills until then
         self.events: list[tuple[Ns, LogEvent]] = []  # a deque would need ten times the memory
 

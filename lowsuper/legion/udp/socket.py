@@ -118,9 +118,8 @@ class LegionSocket:
                 sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, hops)
                 sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
             if sock is not self._main:
-                native.attach_filter(
-                    sock.fileno(), bpf.assemble([(bpf.RETURN, 0, 0, 0)])
-                )  # send-only socket: drop all input
+                # Send-only socket: drop all input.
+                native.attach_filter(sock.fileno(), bpf.assemble([(bpf.RETURN, 0, 0, 0)]))
         if self._legion.multicast:
             self._main.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -171,7 +171,7 @@ class ExtendLease(Record):
 class TriggerHooks(Record):
     """Action: report a legion event to the master, which runs the matching hooks."""
 
-    event: str  # one of model.LEGION_EVENTS
+    event: str  # one of `core.spec.legion.LEGION_EVENTS`
     member: Member | None = None  # None means this node
 
 

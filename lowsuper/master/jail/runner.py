@@ -102,9 +102,8 @@ class JailRunner:
         """Create the jail, first waiting for any namespaces that it joins."""
         jail_spec = self._configs.current.jail
         assert jail_spec is not None, "a reload cannot remove the jail"
-        exposure.guard(
-            self._configs.current
-        )  # the new process keeps this until it has entered the jail
+        # The new process keeps this until it has entered the jail.
+        exposure.guard(self._configs.current)
         if jail_spec.joins is None:
             self._fork_jail(jail_spec, [])
             return

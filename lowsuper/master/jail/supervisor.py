@@ -399,9 +399,8 @@ class JailSupervisor:
     def record_verdict(self, kept: MasterSpec | None) -> None:
         """Tell this jail and the next ones of a failed change; see `ConfigReloader`."""
         if kept is None:
-            self.inherited.rejected_at = (
-                None  # the jail has applied the change, or is being replaced
-            )
+            # The jail has applied the change, or is being replaced.
+            self.inherited.rejected_at = None
             return
         self.inherited.rejected_at = self.inherited.rejected_at or self._loop.now()
         if self._runner.process is not None:
