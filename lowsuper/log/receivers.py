@@ -8,12 +8,16 @@ from contextlib import closing, suppress
 from errno import EPROTOTYPE
 from select import POLLOUT
 
-from lowsuper.linux import discard
+from lowsuper.linux import discard, sockdiag
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.native import poll_fd
 from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.backlog import open_sock_diag
+
+_ANY4 = bytes(4)
+_ANY6 = bytes(16)
 
 
 def is_listening(address: str, port: str) -> bool:
@@ -42,18 +46,28 @@ def _is_bound(host: str, port: int) -> bool:
     """Look for a socket on a loopback address. Only a line could test another host."""
     host = "127.0.0.1" if host == "localhost" else host  # the relay prefers IPv4
     if host == "::1":
-        wanted = {_socket.inet_pton(_socket.AF_INET6, host), bytes(16)}
-    elif host.startswith("127."):
-        wanted = {_socket.inet_pton(_socket.AF_INET, host), bytes(4), bytes(16)}
-    else:
+        wanted = {_socket.inet_pton(_socket.AF_INET6, host), _ANY6}
+        return bool(_list_addresses("udp6", port) & wanted)
+    if not host.startswith("127."):
         return False
-    for table in ("udp", "udp6"):
-        with open(f"/proc/self/net/{table}", encoding="ascii") as file:
-            file.readline()
-            for line in file:
-                address, _, number = line.split()[1].partition(":")
-                if int(number, 16) == port and _decode(address) in wanted:
-                    return True
+    if _list_addresses("udp", port) & {_socket.inet_pton(_socket.AF_INET, host), _ANY4}:
+        return True
+    return _ANY6 in _list_addresses("udp6", port) and not _is_ipv6_only(port)
+
+
+def _list_addresses(table: str, port: int) -> set[bytes]:
+    """Return the local addresses with this port in a table of proc_net(5)."""
+    with open(f"/proc/self/net/{table}", encoding="ascii") as file:
+        file.readline()
+        pairs = [line.split()[1].split(":") for line in file]
+    return {_decode(address) for address, number in pairs if int(number, 16) == port}
+
+
+def _is_ipv6_only(port: int) -> bool:
+    """Return whether the socket on [::] is known to refuse IPv4. A sandbox may forbid the query."""
+    with suppress(OSError), open_sock_diag() as netlink:
+        found = sockdiag.list_bound(netlink, _socket.AF_INET6, port, "udp")
+        return {is_v6_only for address, is_v6_only, _ in found if address == _ANY6} == {True}
     return False
 
 

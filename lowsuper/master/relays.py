@@ -16,7 +16,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import lib
 from lowsuper.log import smart_fifos
 from lowsuper.log.drain import DrainTimeout
-from lowsuper.log.relay import UNSENT, OutputRelays, only_option, open_source
+from lowsuper.log.relay import TOO_SLOW, UNSENT, OutputRelays, only_option, open_source
 from lowsuper.log.route import REQUIRED, log_of
 
 TYPE_CHECKING = False
@@ -84,8 +84,16 @@ class LogRelays(OutputRelays):
         )
 
     def review_receivers(self) -> None:
-        """Look at the syslog receivers that have failed. A relay does so only at its next line."""
-        names = [x for x, (_, text) in self.losses.ongoing.items() if f"{x}: {UNSENT} " in text]
+        """Look for the syslog receivers that were absent. A relay does so only at its next line.
+
+        The kernel also accepts connections for a receiver that hangs, so only the relay can tell
+        that a slow one has recovered.
+        """
+        names = [
+            name
+            for name, (_, text) in self.losses.ongoing.items()
+            if f"{name}: {UNSENT} " in text and TOO_SLOW not in text
+        ]
         if not names:
             return
         from lowsuper.log import receivers

@@ -66,6 +66,11 @@ def wait_recent(masters, expected, **fields):
         )
 
 
+def list_problems(masters):
+    with Client(socket_of(masters)) as client:
+        return [each["reason"] for each in client.done("status")["problems"]]
+
+
 @contextmanager
 def run(*command, **keywords):
     with subprocess.Popen(command, **keywords) as process:
@@ -126,15 +131,11 @@ def test_stream_socket_gets_one_record_for_each_line(masters, tmp_path):
 
 @pytest.mark.parametrize("kind", ["datagram", "stream", "udp"])
 def test_quiet_daemon_is_healthy_while_its_late_receiver_exists(masters, tmp_path, kind):
-    def list_problems():
-        with Client(socket_of(masters)) as client:
-            return [each["reason"] for each in client.done("status")["problems"]]
-
     address = ("127.0.0.1", free_port()) if kind == "udp" else f"{tmp_path}/log"
     log = "syslog:{}:{}".format(*address) if kind == "udp" else f"syslog:{address}"
     master = masters.begin(config("echo early; exec sleep 1000", log))
     master.wait_line("dropping lines")
-    assert list_problems() == ["output"]
+    assert list_problems(masters) == ["output"]
     family = socket.AF_INET if kind == "udp" else socket.AF_UNIX
     style = socket.SOCK_STREAM if kind == "stream" else socket.SOCK_DGRAM
     with socket.socket(family, style) as receiver:
@@ -144,11 +145,51 @@ def test_quiet_daemon_is_healthy_while_its_late_receiver_exists(masters, tmp_pat
         with Client(socket_of(masters)) as client:
             (notice,) = client.done("why", name="web")["notices"]
         assert "output lost" in notice
-        assert list_problems() == []
+        assert list_problems(masters) == []
         if kind != "stream":
             with pytest.raises(BlockingIOError):  # the check has sent nothing
                 receiver.recv(1, socket.MSG_DONTWAIT)
-    assert list_problems() == ["output"]
+    assert list_problems(masters) == ["output"]
+
+
+@pytest.mark.parametrize(("is_v6_only", "problems"), [(0, []), (1, ["output"])])
+def test_receiver_on_ipv6_counts_only_if_it_takes_ipv4(masters, is_v6_only, problems):
+    need(os.path.exists("/proc/net/udp6"), "IPv6")
+    port = free_port()
+    master = masters.begin(config("echo early; exec sleep 1000", f"syslog:127.0.0.1:{port}"))
+    master.wait_line("dropping lines")
+    with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as receiver:
+        receiver.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, is_v6_only)
+        receiver.bind(("::", port))
+        assert list_problems(masters) == problems
+
+
+@pytest.mark.parametrize("style", [socket.SOCK_STREAM, socket.SOCK_DGRAM], ids=["stream", "dgram"])
+def test_hung_receiver_is_a_problem_until_it_is_replaced(masters, tmp_path, style):
+    @contextmanager
+    def bind():
+        with socket.socket(socket.AF_UNIX, style) as receiver:
+            receiver.bind(f"{tmp_path}/log")
+            if style == socket.SOCK_STREAM:
+                receiver.listen()
+            yield
+        (tmp_path / "log").unlink()
+
+    os.mkfifo(tmp_path / "gate")
+    flood = f"yes {'x' * 900} | head -n 12000"
+    command = f"echo early; read x <{{T}}/gate; {flood}; echo end; exec sleep 1000"
+    master = masters.begin(config(command, "syslog:{T}/log"))
+    master.wait_line("dropping lines")
+    with bind():
+        assert list_problems(masters) == []
+        (tmp_path / "gate").write_text("\n")
+        wait_recent(masters, ["end"], lines=1)
+        master.wait_line("too slow; dropping lines")
+        assert list_problems(masters) == ["output"]
+    master.wait_line("dropping lines")
+    assert list_problems(masters) == ["output"]
+    with bind():
+        assert list_problems(masters) == []
 
 
 def test_missing_receiver_stays_a_problem_and_is_not_polled(masters):
