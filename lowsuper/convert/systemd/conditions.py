@@ -23,12 +23,25 @@ _TESTS: dict[str, tuple[str, Callable[[str], bool]]] = {  # the operator of test
 _CONDITION = re.compile(r"(!?)(/[\w@+=:,./-]*)", re.ASCII)
 
 
-def apply(unit: Unit) -> None:
-    """Test paths in `pre_start` commands, and wait for mounts with `requires`."""
+def apply(unit: Unit, *, has_pidfile: bool, uses_template: bool) -> None:
+    """Test paths in `pre_start` commands, and wait for mounts with `requires`.
+
+    The options describe the daemon's command, for the advice on a condition that is not met.
+    """
+    # Without a shell, as with expand_command, the command needs one of its own.
+    form = (
+        """/bin/sh -c '{} || exit 99; exec "$@"' sh""" if uses_template else "{} || exit 99; exec"
+    )
+    # A start command that leaves no pidfile has failed, whatever its exit status.
+    first = "run it in the foreground without pidfile, " if has_pidfile else ""
+    remedy = (
+        f"to skip it, {first}remove that pre_start test, add 99 to no_restart_codes and "
+        f"success_codes, and write command = {form} PROGRAM"
+    )
     for name in _TESTS:
         for kind in ("Condition", "Assert"):
             for value in unit.values(kind + name):
-                _convert_test(unit, kind, name, value)
+                _convert_test(unit, kind, name, value, remedy)
     for path in unit.words("RequiresMountsFor"):
         point = canonical_path(path)
         while not os.path.ismount(point):
@@ -40,7 +53,8 @@ def apply(unit: Unit) -> None:
             unit.daemon.set("requires", f"mount:{point}")
 
 
-def _convert_test(unit: Unit, kind: str, name: str, value: str) -> None:
+def _convert_test(unit: Unit, kind: str, name: str, value: str, remedy: str) -> None:
+    """Add a test. In `remedy`, {} stands for the same test in shell syntax."""
     condition = _CONDITION.fullmatch(unit.expand(value))
     if condition is None:
         unit.daemon.comment_on(kind + name, value, "not checked; test this in a pre_start command")
@@ -53,9 +67,11 @@ def _convert_test(unit: Unit, kind: str, name: str, value: str) -> None:
     prefix = "" if any(os.path.exists(each) and os.stat(each).st_uid for each in files) else "+"
     unit.daemon.config.location = location
     test = unit.find_program("test")
-    unit.daemon.set("pre_start", f"{prefix}{test} {'! ' * len(negation)}{operator} {path}")
+    operator = f"! {operator}" if negation else operator
+    unit.daemon.set("pre_start", f"{prefix}{test} {operator} {path}")
     if not prefix:
         unit.daemon.comment_on(kind + name, value, "tested with the daemon's privileges")
     if kind == "Condition" and is_true(path) == bool(negation):
         reason = "currently not met; the daemon fails to start instead of being skipped"
-        unit.daemon.comment_on(kind + name, value, reason)
+        advice = remedy.format(f"[ {operator} PATH ]")
+        unit.daemon.comment_on(kind + name, value, f"{reason}; {advice}")

@@ -15,6 +15,7 @@ from lowsuper.convert.model import (
 )
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd import conditions as systemd_conditions
+from lowsuper.convert.systemd import dependencies as systemd_dependencies
 from lowsuper.convert.systemd import exec as systemd_exec
 from lowsuper.convert.systemd import restart as systemd_restart
 from lowsuper.convert.systemd import services as systemd_services
@@ -39,6 +40,7 @@ _HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec /bin/sleep infinity; esa
 """Runs a start command, reports readiness if its exit code matches, and stays until the stop."""
 _SET_LISTEN_PID = 'LISTEN_PID=$$ exec "$@"'
 """Passes the sockets of the holding shell to its child; see sd_listen_fds(3)."""
+_RUN_DIRECTORIES = ("/run/", "/var/run/")
 _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
     "ExecReload": "the command is not run after a oneshot daemon has completed",
@@ -66,6 +68,30 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
     Raises:
         ConvertError: The unit is invalid or does not define a service.
     """
+    units = _convert_units(text, path, read)
+    service = units[0]
+    config = service.daemon.config
+    try:
+        systemd_dependencies.report(units, lambda name: _convert_other(service, name))
+        service.report_unread(_REASONS)
+    except ConvertError as error:
+        raise ConvertError(f"{config.location}: {error}") from None
+    return config
+
+
+def _convert_other(service: Unit, name: str) -> list[Unit]:
+    """Convert a unit that a service names; return [] if it is missing or invalid."""
+    name = os.path.basename(name)
+    try:
+        text, path = find_unit(os.path.dirname(service.path), name, service.read)
+        path = os.path.join(os.path.dirname(path), name)  # an instance, rather than its template
+        return _convert_units(text, path, service.read) if text else []
+    except ConvertError:
+        return []
+
+
+def _convert_units(text: str, path: str, read: Callable[[str], str]) -> list[Unit]:
+    """Convert the daemon of a unit, and return its service, followed by its sockets and timer."""
     text, path, name = resolve_link(text, path, read)
     directory = os.path.dirname(path)
     config = ConvertedConfig()
@@ -96,10 +122,9 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Co
             service.raw("NonBlocking")  # applies only to passed sockets
         if service.raw("Type") != "oneshot":
             _convert_post_start(service)
-        service.report_unread(_REASONS)
     except ConvertError as error:
         raise ConvertError(f"{config.location}: {error}") from None
-    return config
+    return [service, *triggers.sockets, *triggers.timers[:1]]
 
 
 def _convert_service(unit: Unit, triggers: Triggers) -> None:
@@ -117,7 +142,11 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
         unit.report("SuccessExitStatus", "applies only to the last command")
     if is_held:
         _hold(unit, kind, commands, success, has_sockets=bool(triggers.sockets))
-    systemd_conditions.apply(unit)
+    systemd_conditions.apply(
+        unit,
+        has_pidfile=kind == "forking" and not is_held,
+        uses_template=any(_needs_template(x) for group in commands.values() for x in group),
+    )
     bypass = _convert_commands(unit, commands)
     _convert_type(unit, kind, is_held=is_held)
     _convert_notifications(unit, kind)
@@ -356,6 +385,10 @@ def _announce_smart_daemon(unit: Unit) -> None:
     if not daemon.find("log", "tty"):
         text = "the output goes to that of the master, so lowsuper logs and why cannot show it"
         daemon.announce(f"{text}; to see it there instead, add log = ring", "PIDFile")
+    # Removing the file before a start is no remedy: it may be the lock of a running server.
+    if daemon.get("restart") == "never" and daemon.get("pidfile").startswith(_RUN_DIRECTORIES):
+        text = "a stale pidfile from a killed container can fail the start, which is not retried"
+        daemon.announce(f"{text}; give a container a tmpfs on /run", "PIDFile")
 
 
 def _convert_notifications(unit: Unit, kind: str) -> None:

@@ -95,8 +95,20 @@ def _convert_user(unit: Unit, *, is_bypassed: bool) -> str:
     else:
         if user and not is_bypassed:
             daemon.set("uid", user)
+            _announce_user_name(unit, user)
         return user
     return UNDETERMINED_USER
+
+
+def _announce_user_name(unit: Unit, user: str) -> None:
+    """Note a number that became a name, which another host may lack or change."""
+    number = unit.text("User")
+    if user not in (number, "root"):
+        text = (
+            "replaced by its name on this host, because a numeric uid gets no supplementary "
+            "groups; if the name can differ, set uid and gid to numbers"
+        )
+        unit.daemon.announce(text, f"User = {number}")
 
 
 def _convert_working_directory(unit: Unit, user: str, created: list[str]) -> None:

@@ -20,12 +20,17 @@ SYSLOG_SOCKET = "/dev/log"
 _BUS_UNITS = {"dbus.service", "dbus.socket"}
 _NO_SYSLOG = (
     "nothing serves /dev/log, so the messages of a daemon that uses syslog(3) are lost; to get "
-    "them in its log, add syslog-socket = /dev/log to [lowsuper]"
+    "them in its log, add syslog-socket = /dev/log to [lowsuper] (a program that logs only to the "
+    "journal must be set to use standard error or syslog)"
 )
 _DISCARDED = "log = null also discards the messages from syslog-socket; remove it to keep them"
 _NEEDS_BUS = (
     "the daemon needs the system bus; where none runs, convert dbus.service too, and add "
     "requires = dbus"
+)
+_IS_BUS = (
+    "remove any --systemd-activation from the command, or a call to a service that is not running "
+    "waits for systemd until it times out"
 )
 
 
@@ -35,7 +40,9 @@ def announce_needs(unit: Unit, kind: str) -> None:
         return
     unit.daemon.config.at(1, unit.path)
     is_bus = _BUS_UNITS.intersection((unit.name, *unit.related(("Alias",))))
-    if not is_bus and (kind == "dbus" or _BUS_UNITS.intersection(unit.related(REQUIRING_KEYS))):
+    if is_bus:
+        unit.daemon.announce(_IS_BUS, "D-Bus")
+    elif kind == "dbus" or _BUS_UNITS.intersection(unit.related(REQUIRING_KEYS)):
         unit.daemon.announce(_NEEDS_BUS, "D-Bus")
     if not is_syslog_served():
         unit.daemon.config.announce(_NO_SYSLOG, "syslog")

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from lowsuper.convert.systemd.unit import Unit
 
 _REASONS = {
-    "ListenDatagram": "only stream sockets are supported",
+    "ListenDatagram": (
+        "only stream sockets are supported, so the program must bind this one; for a port below "
+        "1024, a daemon that is not root needs caps = net_bind_service"
+    ),
     "ListenSequentialPacket": "only stream sockets are supported",
     "ListenFIFO": "only stream sockets are supported",
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import re
 import shutil
 import socket
@@ -200,6 +201,7 @@ def test_syslog_socket_is_suggested_but_not_set(convert, tmp_path, monkeypatch):
     result = convert()
     assert result.code == 0
     assert line in result.errors
+    assert "journal" in result.errors
     assert f"\n{line}" not in result.text
     assert line not in convert(name="systemd/user/web.service").errors
     assert "log = null" not in result.errors
@@ -232,6 +234,142 @@ def test_advice_for_a_dependency_can_be_followed(convert):
     other = convert(name="systemd/system/db@a.service").text.partition("[daemon")
     web, db = load_text(f"{result.text}{line}\n{other[1]}{other[2]}").daemons
     assert db.name in web.requires
+
+
+def follow_advice(convert, install, units):
+    """Convert units, add the lines that the messages give, and return the loaded dependencies."""
+    for name, text in units.items():
+        install(f"systemd/system/{name}", text)
+    sections, added = {}, []
+    for name in (each for each in units if each.endswith(".service")):
+        result = convert(units[name], f"systemd/system/{name}")
+        daemon = name.removesuffix(".service")
+        sections[daemon] = "".join(result.text.partition("[daemon:")[1:])
+        added += [(daemon, each) for each in re.findall(r"and add (\w+ = \S+)", result.errors)]
+        added += re.findall(r"Before = (\w+).*give it (after = \S+)", result.errors)
+    for daemon, line in added:
+        sections[daemon] += f"{line}\n"
+    return {
+        f"{each.name} {key} {other}"
+        for each in load_text("".join(sections.values())).daemons
+        for key in ("requires", "wants", "after")
+        for other in getattr(each, key)
+    }
+
+
+def related(keys, other):
+    return f"{SERVICE}[Unit]\n" + "".join(f"{key}={other}\n" for key in keys.split())
+
+
+@pytest.mark.parametrize(
+    ("web", "db", "expected"),
+    [
+        ("Requires After", "BindsTo", {"web requires db", "web after db"}),
+        ("Wants After", "Requires", {"web wants db", "web after db"}),
+        ("Wants", "Requires Before", {"web wants db", "web after db"}),
+        ("Requires", "Wants", {"web requires db"}),
+        ("Requires", "BindsTo", {"web requires db"}),
+        ("BindsTo", "Wants", {"web requires db"}),
+        ("Requires", "Requires", set()),
+        ("Wants", "Wants", set()),
+        ("After", "After", set()),
+        ("Before", "Before", set()),
+        ("Wants Before", "", {"db after web"}),
+        ("Wants", "PartOf", {"web wants db"}),
+    ],
+)
+def test_only_one_of_two_units_waits(convert, install, web, db, expected):
+    units = {"web.service": related(web, "db.service"), "db.service": related(db, "web.service")}
+    assert follow_advice(convert, install, units) == expected
+
+
+def test_alias_stands_for_its_unit(convert, install):
+    install("systemd/system/db.service").with_name("sql.service").symlink_to("db.service")
+    units = {
+        "web.service": related("Requires", "sql.service"),
+        "db.service": related("Wants", "web.service"),
+    }
+    assert follow_advice(convert, install, units) == {"web requires db"}
+
+
+def test_instances_of_templates_name_each_other(convert, install):
+    install("systemd/system/db@.service", related("Requires After", "web@%i.service"))
+    errors = convert(related("Wants", "db@%i.service"), "systemd/system/web@a.service").errors
+    assert "db@a.service" in errors
+    assert "wants =" not in errors
+
+
+ON_DEMAND = {"db.socket": "[Socket]\nListenStream=/run/db"}
+
+
+@pytest.mark.parametrize(
+    ("web", "db", "trigger", "expected"),
+    [
+        (related("Requires After", "db.socket"), "Requires=db.socket", ON_DEMAND, set()),
+        (related("After", "db.service"), "Requires=db.socket", ON_DEMAND, set()),
+        (SERVICE, "Requires=db.socket\nBefore=web.service", ON_DEMAND, set()),
+        (
+            related("Requires After", "db.socket"),
+            "Requires=db.socket web.service",
+            ON_DEMAND,
+            {"db requires web"},
+        ),
+        (
+            related("Wants After", "db.service"),
+            "Wants=db.timer",
+            {"db.timer": "[Timer]\nOnCalendar=daily"},
+            set(),
+        ),
+        (
+            related("Wants After", "db.service"),
+            "",
+            {"db.timer": "[Timer]\nOnCalendar=daily"},  # disabled, so the job is manual
+            {"web after db"},
+        ),
+    ],
+    ids=["socket", "service", "before", "reverse", "scheduled", "manual"],
+)
+def test_advice_names_no_daemon_that_starts_later(convert, install, web, db, trigger, expected):
+    units = {"web.service": web, "db.service": f"{SERVICE}[Unit]\n{db}", **trigger}
+    assert follow_advice(convert, install, units) == expected
+
+
+def test_invalid_unit_keeps_the_advice_for_it(convert, install):
+    install("systemd/system/db.service", "[Service]", "Type=nonsense")
+    assert "requires = db" in convert(related("Requires", "db.service")).errors
+
+
+def test_bus_must_not_wait_for_systemd(convert):
+    result = convert(name="systemd/system/dbus.service")
+    assert result.code == 0
+    assert "--systemd-activation" in result.errors
+    assert "--systemd-activation" not in convert(f"{SERVICE}BusName=a.b").errors
+
+
+def test_datagram_socket_gets_a_remedy_but_no_capability(convert, install):
+    install("systemd/system/web.socket", "[Socket]", "ListenDatagram=162")
+    result = convert(f"{SERVICE}User=nobody\n[Unit]\nRequires=web.socket")
+    assert "caps = net_bind_service" in result.errors
+    assert not re.search("(?m)^caps", result.text)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_noted"),
+    [("PIDFile=a.pid", True), ("PIDFile=a.pid\nRestart=always", False), ("PIDFile=/a.pid", False)],
+)
+def test_stale_pidfile_is_noted_but_not_removed_first(convert, keys, is_noted):
+    result = convert(f"{SERVICE}Type=forking\n{keys}")
+    assert (result.code, "tmpfs" in result.errors) == (0, is_noted)
+    assert "pre_start" not in result.text
+
+
+def test_number_of_a_user_is_noted(convert):
+    number = pwd.getpwnam("nobody").pw_uid
+    result = convert(f"{SERVICE}User={number}")
+    assert result.code == 0
+    assert "\nuid = nobody\n" in result.text  # a number would lose the supplementary groups
+    assert re.search(f"note: .*{number}", result.errors)
+    assert not convert(f"{SERVICE}User=nobody").errors
 
 
 @pytest.mark.parametrize("command", ["", "ExecStartPre=/bin/true"])
