@@ -69,3 +69,17 @@ def test_other_listener_gets_no_advice_on_giving_up(convert):
     text, _, notes = convert(f"{WEB}[eventlistener:a]\ncommand = a\nevents = TICK_60\n")
     assert not notes
     assert "on_give_up" not in text
+
+
+@pytest.mark.parametrize(
+    ("events", "key"),
+    [
+        ("PROCESS_LOG", "log = stdout"),
+        ("PROCESS_LOG_STDOUT,PROCESS_LOG_STDERR", "log = stdout"),
+        ("PROCESS_LOG,PROCESS_STATE_FATAL", "control = true"),
+    ],
+)
+def test_listener_for_output_gets_advice_on_the_log_key(convert, events, key):
+    text, [loss], _ = convert(f"{WEB}[eventlistener:a]\ncommand = a\nevents = {events}\n")
+    assert key in loss
+    assert "\nlog = stdout" not in text  # the listener may have kept the output private
