@@ -13,6 +13,7 @@ import os
 import re
 from contextlib import suppress
 
+from lowsuper.config.advice.uwsgi_options import POST_APP_HOOKS, PRE_APP_HOOKS, SETUP
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
 from lowsuper.config.instance import options
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.keyval import KeyValueItem
 
+_TRUE = ("", "1", "true", "yes", "on")
 _DEFAULTS = ("master", "die-on-term")
 """Options that are true by default in lowsuper."""
 _SERVER_OPTIONS = frozenset(
@@ -58,6 +60,10 @@ _SERVER_OPTIONS = frozenset(
 _OWNED = "omitted because uWSGI uses the file or address; choose another one for lowsuper"
 _RUNS_TWICE = "uWSGI and lowsuper would both run this command; keep it in only one of the files"
 _INCLUDED = "not converted; uWSGI and lowsuper would both run the daemons and hooks in this file"
+_NOT_AWAITED = (
+    "stays with uWSGI, so the daemons no longer wait for it; if they must, run uWSGI under "
+    "lowsuper and give them requires = uwsgi; see lowsuper-uwsgi(7)"
+)
 _DEBIAN_DIRECTORIES = (
     "/etc/uwsgi/apps-available",
     "/etc/uwsgi/apps-enabled",
@@ -86,7 +92,11 @@ _REASONS = {
     "master-as-root": "the daemons run as uid, whereas uWSGI runs them as root",
     **dict.fromkeys(("if-plugin", "if-not-plugin", "ifplugin"), "lowsuper has no plugins"),
     **dict.fromkeys(("legion", "legion-mcast"), "binds an address; remove it from uWSGI first"),
-    **dict.fromkeys(("hook-pre-app", "exec-pre-app"), "not run; see exec-as-user"),
+    **dict.fromkeys(SETUP, _NOT_AWAITED),
+}
+_LAZY_REASONS = {
+    **{key: reason for key, reason in _REASONS.items() if key not in POST_APP_HOOKS},
+    **dict.fromkeys(PRE_APP_HOOKS, "not run; it stays with uWSGI's workers"),
 }
 _KEEP_QUOTES = ("command", "touch", "mounts")
 
@@ -174,6 +184,27 @@ def _warns_only_about_cron(text: str) -> bool:
     return has_cron and not any(options.needs_compat_warning(row, key) for row, key in rows)
 
 
+def _is_lazy(lines: list[tuple[int, str]]) -> bool:
+    """Return whether the main section, or one that it includes, always sets `lazy-apps`."""
+    by_section: dict[str, list[tuple[str, str]]] = {}
+    section = ""
+    in_block = False
+    for _, line in lines:
+        key, _, value = (part.strip() for part in line.partition("="))
+        reader = options.find_reader_option(key)
+        if line.startswith("["):
+            section = line[1:].partition("]")[0].strip()
+        elif reader in blocks.END_MARKERS or blocks.is_opener(reader):
+            in_block = blocks.is_opener(reader)
+        elif not in_block:
+            by_section.setdefault(section, []).append((key, value))
+    main = by_section.get("uwsgi", [])
+    included = {value[1:] for key, value in main if key == "ini" and value.startswith(":")}
+    settings = (each for name in {"uwsgi", *included} for each in by_section.get(name, ()))
+    values = {value.lower() for key, value in settings if key in ("lazy", "lazy-apps")}
+    return bool(values) and values.issubset(_TRUE)
+
+
 def _server_option(line: str) -> str:
     """Return which of `_SERVER_OPTIONS` a line sets, or ""."""
     key, _, value = (part.strip() for part in line.partition("="))
@@ -200,6 +231,7 @@ class _UwsgiConverter:
         self._magic |= dict.fromkeys("xX", section) if section else {}
         self._config = ConvertedConfig(self._base_dir)
         self._used = _find_used(text)
+        self._reasons = _LAZY_REASONS if _is_lazy(lines) else _REASONS
         self._keeps_all = _has_unseen_options(text)
         self._ignored: set[str] = set()  # server options that remain in the result
         self._comments: list[Setting] = []  # precede the next option, and are removed with it
@@ -267,8 +299,8 @@ class _UwsgiConverter:
         """Report a line that also stays in effect in the running uWSGI, or has another effect."""
         key, _, value = (part.strip() for part in line.partition("="))
         row = options.find_row(value.partition("=")[0] if key == "set" else key)
-        if key in _REASONS:
-            self._config.comment_on(key, None, _REASONS[key])
+        if key in self._reasons:
+            self._config.comment_on(key, None, self._reasons[key])
         elif row is not None and row.target in (options.HOOK, options.CRON):
             if row.names[0] not in ("print", "chdir2", "cron-harakiri"):
                 self._config.comment_on(key, None, _RUNS_TWICE)
@@ -362,7 +394,7 @@ class _UwsgiConverter:
             self._ignored.add(name)
         elif name:
             self._config.note(_OWNED, key)
-        is_default = key in _DEFAULTS and value.lower() in ("", "1", "true", "yes", "on")
+        is_default = key in _DEFAULTS and value.lower() in _TRUE
         is_request_log = key == "log-format" and value not in ("text", "json")
         return not is_kept and (bool(name) or is_default or is_request_log)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from lowsuper.config import secrets
 from lowsuper.config.advice.hints import advise_on_file
 from lowsuper.config.advice.unknown_names import suggest_option
+from lowsuper.config.advice.uwsgi_options import SETUP
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options
@@ -26,7 +27,9 @@ _MAX_NAMES = 50
 _UNKNOWN = "unknown option or unused placeholder"
 _UNKNOWN_ALL = "unknown options or unused placeholders"
 
+_SETUP = "setup"
 _REASONS = {
+    _SETUP: "starting the daemons without these steps of uWSGI (see lowsuper-uwsgi(7))",
     options.IGNORED_APPLICATION: "ignoring uWSGI application server options",
     options.IGNORED_LOCK: "ignoring uWSGI lock options (lowsuper does its own locking)",
     options.IGNORED_LOG: "ignoring unsupported uWSGI logging options (use logto or log instead)",
@@ -58,7 +61,8 @@ class IgnoredOptions:
             reason = "ignored because lowsuper does not fetch URLs"
             self._warn(option, reason, "use cron with a command such as curl")
         elif kind:
-            self.add(options.normalize(option.name), option.origin, kind)
+            name = options.normalize(option.name)
+            self.add(name, option.origin, _SETUP if name in SETUP else kind)
         elif option.name not in self._used and option.origin.file != "environment":
             self._warn_unused(option)
 
@@ -142,7 +146,8 @@ class IgnoredOptions:
     def warn_about_exit_hooks(self, hooks: Sequence[Hook]) -> None:
         """Warn that exit hooks also run on reload, if the file may be shared with uWSGI."""
         hook = next((each for each in hooks if each.phase == "as-user-atexit"), None)
-        if hook is not None and options.IGNORED_APPLICATION in self._ignored:
+        is_shared = options.IGNORED_APPLICATION in self._ignored or _SETUP in self._ignored
+        if hook is not None and is_shared:
             reason = "this hook also runs on every reload, as in uWSGI"
             advice = f"if it is for uWSGI only, add ignore-options = {hook.origin.key}"
             advice += "; otherwise add an empty ignore-options line to silence this warning"

@@ -200,6 +200,14 @@ LOGS = frozenset(_LOGS.split())
 LOCKS = frozenset(("flock", "flock2", "flock-wait", "flock-wait2"))
 """Options that use a lock file to prevent a second master."""
 
+POST_APP_HOOKS = ("exec-post-app", "hook-post-app")
+PRE_APP_HOOKS = ("exec-pre-app", "hook-pre-app")
+SETUP = (*PRE_APP_HOOKS, *POST_APP_HOOKS, "wait-for-socket")
+"""Application options that uWSGI completes before it starts its daemons.
+
+With `lazy-apps`, each worker runs the hooks, and the daemons do not wait for them.
+"""
+
 UNSUPPORTED = {
     "exit": ("this option aborts startup", ""),
     "immediate-gid": ("unsupported option", "use gid"),

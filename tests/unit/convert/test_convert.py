@@ -558,6 +558,28 @@ def test_include_of_the_main_section_is_preserved():
     assert "; hook-pre-app: " in new
 
 
+@pytest.mark.parametrize(
+    ("lines", "is_lazy"),
+    [
+        ("", False),
+        ("lazy-apps = true", True),
+        ("lazy", True),
+        ("ini = :base\n[base]\nlazy-apps = 1", True),
+        ("lazy-apps = false", False),
+        ("if-env = A\nlazy-apps = true\nendif =", False),
+        ("[other]\nlazy-apps = true", False),
+    ],
+)
+def test_steps_that_the_daemons_waited_for_are_losses(lines, is_lazy):
+    post_app = {"hook-post-app", "exec-post-app"}
+    steps = {"hook-pre-app", "exec-pre-app", "wait-for-socket", *post_app}
+    text = "".join(f"{each} = exec:a\n" for each in steps)
+    config = uwsgi.parse(f"[uwsgi]\nattach-daemon = sleep 1\n{text}{lines}\n", f"{HERE}/a.ini")
+    lost = {each.subject for each in config.lines if getattr(each, "is_loss", False)}
+    assert lost == (steps - post_app if is_lazy else steps)
+    assert not read_back(config)[0].hooks
+
+
 SERVER_LINES = """\
 pidfile = /server/pid
 safe-pidfile2 = /server/safe
