@@ -43,8 +43,7 @@ def prepare(plan: SpawnPlan, stack: ExitStack) -> Callable[[], SpawnPlan]:
     def complete() -> SpawnPlan:
         for fd in streams:
             with suppress(OSError):
-                os.fchown(fd, -1, plan.gid or 0)
-                os.fchmod(fd, 0o660)
+                _share_stream(fd, plan)
         mounts = tuple(x if y is None else _clone(plan, x, y) for x, y in sources)
         return plan.replace(fds=fds, log=None, mounts=mounts, root=root, netns=None)
 
@@ -54,8 +53,7 @@ def prepare(plan: SpawnPlan, stack: ExitStack) -> Callable[[], SpawnPlan]:
 def _list_streams(plan: SpawnPlan) -> list[int]:
     """Return the pipes and terminals that the daemon's user must be able to open as /dev/fd/N.
 
-    Root gives them to that user. Here they get the user's group, because the master must stay
-    their owner to open a FIFO again. The master's own streams are left alone.
+    The master's own streams are left alone. Any other terminal is one that it has created.
     """
     own = []
     for fd in (0, 1, 2):
@@ -65,12 +63,27 @@ def _list_streams(plan: SpawnPlan) -> list[int]:
     for fd in {each.fd for each in plan.fds if plan.uid and each.fd >= 0}:
         with suppress(OSError):
             status = os.fstat(fd)
-            is_stream = S_ISFIFO(status.st_mode) or (plan.has_pty and os.isatty(fd))
+            is_stream = S_ISFIFO(status.st_mode) or os.isatty(fd)
             if is_stream and not any(os.path.samestat(status, each) for each in own):
-                if os.isatty(fd):
+                if os.isatty(fd) and status.st_uid == os.geteuid():
+                    os.fchmod(fd, 0o600)
                     os.fchown(fd, -1, os.getegid())  # the namespace does not map the group tty
                 streams.append(fd)
     return streams
+
+
+def _share_stream(fd: int, plan: SpawnPlan) -> None:
+    """Let the daemon's user open a stream.
+
+    Root gives it to that user. Here it gets the user's group, because the master must stay the
+    owner to open a FIFO again. But group 0 is the master's own, which other users may share.
+    """
+    if os.isatty(fd) and not plan.gid:
+        os.fchmod(fd, 0o600)
+        os.fchown(fd, plan.uid or 0, -1)
+    else:
+        os.fchown(fd, -1, plan.gid or 0)
+        os.fchmod(fd, 0o660)
 
 
 def _open_files(plan: SpawnPlan, stack: ExitStack) -> tuple[FdSource, ...]:
