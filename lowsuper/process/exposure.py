@@ -129,6 +129,7 @@ def check_files(spec: MasterSpec) -> list[ConfigProblem]:
         for each in paths.list_private_paths(spec)
         if envfile.is_in_container(f"{each.path}/.", exposed)
     )
+    found += _check_default_cache(spec, exposed)
     untrusted = pack_for_daemons(spec)
     found += (
         (daemon.origin.of_key(key, path), _CONFIGURES_HOST)
@@ -140,6 +141,17 @@ def check_files(spec: MasterSpec) -> list[ConfigProblem]:
         )
     )
     return [ConfigProblem(*each, advice=_MOVE_ADVICE, is_error=False) for each in found]
+
+
+def _check_default_cache(spec: MasterSpec, exposed: bytes) -> Iterator[tuple[ConfigOrigin, str]]:
+    """An `image-dir` that is set is among the private paths. The default is in ~/.cache."""
+    origin = next((each for each in spec.origins if each.key in ("image", "namespace-image")), None)
+    if spec.image_dir is None and origin is not None:
+        from lowsuper.image.cache import ImageCache
+
+        directory = ImageCache(None).directory
+        if envfile.is_in_container(f"{directory}/.", exposed):
+            yield origin, f"root in a container can modify all images in {directory}, the image-dir"
 
 
 def check_daemons(spec: MasterSpec, daemons: Iterable[DaemonSpec]) -> list[ConfigProblem]:
