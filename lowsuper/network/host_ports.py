@@ -53,5 +53,8 @@ def _bind(port: PublishedPort, *, listens: bool) -> _socket.socket:
             sock.close()
         errno = error.errno or 0
         subject = f"{port.address} port {port.host_port}/{port.protocol}"
-        raise KernelError("bind", errno, subject, _ADVICE.get(errno, "")) from None
+        advice = _ADVICE.get(errno, "")
+        if errno == EADDRINUSE and port.is_tcp:
+            advice += ", such as %(free-port:NAME); a server on 0.0.0.0 holds it on all addresses"
+        raise KernelError("bind", errno, subject, advice) from None
     return sock
