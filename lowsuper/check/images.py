@@ -12,7 +12,7 @@ from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.image import requirements
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
-from lowsuper.linux import rootless
+from lowsuper.linux import rootless, subordinate_ids
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,6 +51,9 @@ def check_rootless() -> Iterator[ReportRow]:
         if obstacle := find():
             seen, _, advice = obstacle.partition("; ")
             yield ReportRow(name, MISSING, seen, f"daemons with the {key} key cannot start", advice)
+        elif key == "image" and (shortage := subordinate_ids.describe_shortage()):
+            # Not DEGRADED, which would fail the doctor of a user whose images need no more.
+            yield ReportRow(name, OK, f"{WORKS}, but {shortage}")
         else:
             yield ReportRow(name, OK, WORKS)
     release_namespaces()

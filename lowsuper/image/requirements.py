@@ -63,7 +63,7 @@ def find_excess(daemon: DaemonSpec, uid: int, *gids: int) -> Iterator[ConfigProb
     for kind, number, value in (("uid", uid, daemon.user), ("gid", max(gids), daemon.group)):
         if number > subordinate_ids.find_range(kind)[1]:
             key = (kind, value) if value else ("image", daemon.image or "")
-            reason = subordinate_ids.describe_excess(kind, f"{kind} {number}")
+            reason = subordinate_ids.describe_excess(f"{kind} {number}", kind)
             yield ConfigProblem(daemon.origin.of_key(*key), reason, daemon.name)
 
 
