@@ -7,18 +7,21 @@ import re
 import shutil
 import signal
 import subprocess
+from select import POLLIN, poll
 
+from lowsuper.image import activity, logins
 from lowsuper.image.cache import ImageError
 from lowsuper.linux.fork import die_with
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Mapping
 
 _DISK_ADVICE = "free some space (see lowsuper image prune), or set image-dir"
-_LOGIN_ADVICE = "run skopeo login REGISTRY{}, and check that the account may read this image"
 _LOGIN_ERRORS = "unauthorized|authentication required|invalid username|resource is denied"
+_POLL_INTERVAL_MS = 500
+_MIN_ADVANCE = 4096  # bytes; an idle Go program writes a few to wake itself
 
 
 def run_file_tool(name: str, *args: str) -> None:
@@ -33,6 +36,7 @@ def run_tool(
     *,
     on_blob: Callable[[str], None] | None = None,
     output: int = -1,
+    env: Mapping[str, str] | None = None,
 ) -> None:
     """Run a program that dies with this process; raise ImageError with its last message.
 
@@ -49,14 +53,14 @@ def run_tool(
     with subprocess.Popen(
         argv,
         cwd=directory,
+        env=env,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE if output < 0 else output,
         stderr=subprocess.STDOUT if output < 0 else subprocess.PIPE,
-        errors="replace",
         umask=0o022,
         preexec_fn=prepare,  # noqa: PLW1509  # lowsuper has no threads
     ) as process:
-        for raw in process.stdout or process.stderr or ():
+        for raw in _read_lines(process):
             line = "".join(filter(str.isprintable, raw)).strip()
             if on_blob and line.startswith("Copying blob "):
                 on_blob(line.split()[2].removeprefix("sha256:"))
@@ -67,6 +71,26 @@ def run_tool(
         if re.search("no space left|quota exceeded", message, re.IGNORECASE):
             advice = _DISK_ADVICE
         elif argv[0] == "skopeo" and re.search(_LOGIN_ERRORS, message, re.IGNORECASE):
-            advice = _LOGIN_ADVICE.format("" if os.geteuid() else " as root")
-            raise ImageError(f"login failed or required: {message}; {advice}")
+            raise ImageError(f"login failed or required: {message}; {logins.advise_login()}")
         raise ImageError(f"{argv[0]}: {message or f'status {process.returncode}'}; {advice}")
+
+
+def _read_lines(process: subprocess.Popen[bytes]) -> Iterator[str]:
+    """Yield the lines of a tool's output, and meanwhile report whenever it advances."""
+    pipe = process.stdout or process.stderr
+    assert pipe is not None
+    poller = poll()
+    poller.register(pipe, POLLIN)
+    rest = b""
+    reported = 0
+    while True:
+        if poller.poll(_POLL_INTERVAL_MS):
+            if not (data := os.read(pipe.fileno(), 65536)):
+                break
+            *lines, rest = (rest + data).split(b"\n")
+            yield from (each.decode(errors="replace") for each in lines)
+        if (count := activity.count_bytes(process.pid)) >= reported + _MIN_ADVANCE:
+            reported = count
+            activity.report()
+    yield rest.decode(errors="replace")
+    activity.report()

@@ -18,6 +18,7 @@ import pytest
 
 from lowsuper.client.connection import ClientError
 from lowsuper.client.launch import LaunchError, list_launched
+from lowsuper.client.launcher import DEFAULT_TIMEOUT
 from lowsuper.client.overrides import Overrides
 from lowsuper.client.program import find_package
 from lowsuper.pytest_remote.channel import Channel, MachineError
@@ -162,7 +163,8 @@ class MachinePlugin:
         attributes = self._call(
             "start", file=os.path.abspath(file), cwd=os.getcwd(), environ=environ, options=options
         )
-        overrides = Overrides(lambda x: self._call("write_overrides", text=x), options["timeout"])
+        timeout = options.get("timeout", DEFAULT_TIMEOUT)
+        overrides = Overrides(lambda x: self._call("write_overrides", text=x), timeout)
         is_shared = getattr(self._config, "workerinput", {}).get("workercount", 1) > 1
         master = None
         try:
