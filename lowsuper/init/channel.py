@@ -246,6 +246,9 @@ class InitChannel:
         log.put(line)
         log.drain()
 
+    def report_fetch(self, reference: str) -> None:
+        """Do nothing, because a boot has no time limit for a pull to extend."""
+
     def report_jailed(self) -> None:
         """Fail, because the boot master never runs in a jail."""
         raise AssertionError("the boot master cannot run in a jail")

@@ -52,6 +52,9 @@ class InitChannelStub:
     is_quiet = False
     extra_files = ()
 
+    def report_fetch(self, reference: str) -> None:
+        """Do nothing, because a boot has no time limit for a pull to extend."""
+
     def adapt(self, spec: MasterSpec) -> MasterSpec:
         """Return the configuration unchanged."""
         return spec
