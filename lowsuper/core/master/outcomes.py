@@ -172,34 +172,47 @@ def _on_down(
     if state.phase == STOPPING:
         return state, actions
     daemon = index_of(spec).by_name.get(name)
-    this = {name}
     if daemon is None:
-        deployment = state.deployment
-        if was_stopped and name in find_substituted(state):
-            return state, actions  # it may have to come back; see `recovery`
-        others = tuple(pair for pair in deployment.old_instances if pair[1] != name)
-        state = state.with_deployment(old_instances=others, pinned=deployment.pinned - this)
-        return state, (*actions, RemoveDaemon(name))
+        state, more = _remove_unconfigured(state, name, was_stopped=was_stopped)
+    else:
+        state = _record_interruption(state, name, was_stopped=was_stopped)
+        state, more = _restart_if_required(state, daemon, was_stopped=was_stopped)
+    return state, (*actions, *more)
+
+
+def _remove_unconfigured(state: MasterState, name: str, *, was_stopped: bool) -> Result:
+    """Forget a stopped daemon that is an old instance or is no longer configured."""
+    if was_stopped and name in find_substituted(state):
+        return state, ()  # it may have to come back; see `recovery`
+    deployment = state.deployment
+    others = tuple(pair for pair in deployment.old_instances if pair[1] != name)
+    state = state.with_deployment(old_instances=others, pinned=deployment.pinned - {name})
+    return state, (RemoveDaemon(name),)
+
+
+def _record_interruption(state: MasterState, name: str, *, was_stopped: bool) -> MasterState:
+    """Make a run due again if a reload has cut it short; after any other end, clear its marks."""
+    interrupted, repeated = state.reload.interrupted, state.reload.repeated
+    if name in interrupted and was_stopped:
+        state = state.replace(due=tuple(dict.fromkeys((*state.due, name))))
+        return state.with_reload(interrupted=interrupted - {name}, repeated=repeated | {name})
+    if name in interrupted or name in repeated:
+        return state.with_reload(interrupted=interrupted - {name}, repeated=repeated - {name})
+    return state
+
+
+def _restart_if_required(state: MasterState, daemon: DaemonSpec, *, was_stopped: bool) -> Result:
+    """Start a daemon again if it went down for a restart or a reload."""
+    name = daemon.name
     is_restarting = name in state.order.restarting and state.phase != ENDED
     if is_restarting:
-        state = state.with_order(restarting=state.order.restarting - this)
-    reload = state.reload
-    if name in reload.interrupted and was_stopped:
-        state = state.replace(due=tuple(dict.fromkeys((*state.due, name))))
-        state = state.with_reload(
-            interrupted=reload.interrupted - this, repeated=reload.repeated | this
-        )
-    elif name in reload.interrupted or name in reload.repeated:
-        state = state.with_reload(
-            interrupted=reload.interrupted - this, repeated=reload.repeated - this
-        )
+        state = state.with_order(restarting=state.order.restarting - {name})
     is_reloading = was_stopped and state.phase == RELOADING and START not in state.tasks
     is_wanted = starts_with_master(daemon) and name not in state.deployment.rejected
     should_start = is_restarting or (is_reloading and is_wanted)
     if should_start and select_enabled(state, (daemon,)):
-        state, more = start_order.start(state, (daemon,), is_counted=not is_restarting)
-        actions = (*actions, *more)
-    return state, actions
+        return start_order.start(state, (daemon,), is_counted=not is_restarting)
+    return state, ()
 
 
 def _on_finished(
