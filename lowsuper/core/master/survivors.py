@@ -22,7 +22,7 @@ from lowsuper.core.spec.model import is_scheduled, outlives_master, starts_with_
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from lowsuper.core.daemon import State
     from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
@@ -33,35 +33,52 @@ def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemon
     """Set `survivors` and `postponed` for a reload that affects the `changed` daemons."""
     if state.reload.forced:
         return state.with_reload(survivors=NONE, postponed=NONE)
-    index = index_of(spec)
-    serving = find_serving_old_instances(state, daemons)
     excluded = state.order.stopping | state.order.stop_queue | find_predecessors(state)
     enabled = {each.name: each for each in select_enabled(state, spec.daemons)}
-    survivors = set[str]()
-    postponed = set[str]()
-    is_changed = frozenset(changed).__contains__
-    for name, each in enabled.items():
-        current = daemons.get(name)
-        if name in serving and each.overlap and not is_scheduled(each):
-            survivors.add(serving[name])
-        elif name in index.oneshots and _is_in_progress(current) and name not in excluded:
-            needed = dependencies.with_dependencies(spec, (name,))
-            if not any(map(is_changed, needed)):
-                postponed.update(needed)
-            elif name in state.reload.repeated and not starts_with_master(each):
-                survivors.add(name)  # the job itself may be requesting the reloads
-        elif _is_unfit_for_adoption(each, current):
-            # Exit hooks may stop it, however.
-            survivors.update(() if is_changed(name) or state.reload.old_exit_hooks else (name,))
-    postponed = {
-        name
-        for name in postponed - excluded
-        if name in enabled and _is_stopped_by_reload(enabled[name], daemons.get(name))
+    changes = frozenset(changed)
+    running = _find_running_oneshots(spec, enabled.keys() - excluded, daemons)
+    outdated = {
+        n for n in running if not changes.isdisjoint(dependencies.with_dependencies(spec, (n,)))
     }
-    survivors = (survivors | postponed) - excluded
+    needed = _find_needed(spec, running - outdated, enabled, daemons) - excluded
+    exempt = _find_exempt(state, enabled, changes, outdated, daemons) - excluded
     # A job is not repeated for a reload.
-    postponed -= {n for n in index.oneshots & postponed if not starts_with_master(enabled[n])}
-    return state.with_reload(survivors=frozenset(survivors), postponed=frozenset(postponed))
+    jobs = {n for n in index_of(spec).oneshots & needed if not starts_with_master(enabled[n])}
+    return state.with_reload(survivors=exempt | needed, postponed=needed - jobs)
+
+
+def _find_needed(
+    spec: MasterSpec, oneshots: NameSet, enabled: Mapping[str, DaemonSpec], daemons: Daemons
+) -> NameSet:
+    """Return those of the oneshots and their dependencies that the reload would stop."""
+    return frozenset(
+        name
+        for name in dependencies.with_dependencies(spec, oneshots)
+        if name in enabled and _is_stopped_by_reload(enabled[name], daemons.get(name))
+    )
+
+
+def _find_exempt(
+    state: MasterState,
+    enabled: Mapping[str, DaemonSpec],
+    changed: NameSet,
+    outdated_oneshots: set[str],
+    daemons: Daemons,
+) -> NameSet:
+    """Return the processes that the reload leaves alone, and does not restart later either."""
+    serving = find_serving_old_instances(state, daemons)
+    exempt = set[str]()
+    for name, each in enabled.items():
+        if name in serving and each.overlap and not is_scheduled(each):
+            exempt.add(serving[name])
+        elif name in outdated_oneshots:
+            if name in state.reload.repeated and not starts_with_master(each):
+                exempt.add(name)  # the job itself may be requesting the reloads
+        elif _is_unfit_for_adoption(each, daemons.get(name)):
+            may_be_stopped = name in changed or state.reload.old_exit_hooks
+            if not may_be_stopped:
+                exempt.add(name)
+    return frozenset(exempt)
 
 
 def _is_stopped_by_reload(daemon: DaemonSpec, current: State | None) -> bool:
