@@ -379,27 +379,46 @@ def _replace_serving(
     # If the stop had to wait, the rule might forbid it by then.
     if stop_order.must_wait(spec, state, name) or not _are_fit(state, rollout.updated, daemons):
         return state, ()
-    index = index_of(spec)
-    change = replacements_of(state).get(name)
-    # A daemon that returns to its previous settings does not need the new dependencies.
-    if name in index.cohort_of and not find_previous(state, name):
-        nodes = Availability(spec, state, daemons)
-        for node in nodes.find_start_obstacles(index.cohort_of[name]):
-            if not nodes.is_abandoned(node):
-                return state, ()  # such as a migration that is still running
+    if node := _find_start_obstacle(spec, state, name, daemons):
+        if Availability(spec, state, daemons).is_abandoned(node):
             return _cancel(state, rollout, name, f"{node}, which is not ready")
-    # A queue that a rolling restart has mixed with other daemons could wait in a circle.
-    if change and change.awaited and index.siblings(name).issuperset(rollout.queue):
+        return state, ()  # such as a migration that is still running
+    if awaited := _list_awaited(spec, state, rollout, name):
         refused = state.deployment.find(FAILED, SKIPPED, REVERTED)
-        for node in change.awaited:
-            if not refused.isdisjoint(index.members(node)):
+        for node in awaited:
+            if not refused.isdisjoint(index_of(spec).members(node)):
                 return _cancel(state, rollout, name, f"{node}, whose deployment has failed")
-        awaited = {n for n in index.expand(change.awaited) if not has_finished(daemons.get(n))}
-        others = (x for x in state.deployment.rollouts if x is not rollout) if awaited else ()
-        moving = (n for x in others for n in (*x.queue, *x.updated))
-        if not (awaited.isdisjoint(trials.find_names(state)) and awaited.isdisjoint(moving)):
-            return state, ()  # a dependency is on trial, or some of its replicas have yet to be
+        if _are_being_deployed(spec, state, rollout, awaited, daemons):
+            return state, ()
     return _replace(spec, state, rollout, name, daemons)
+
+
+def _find_start_obstacle(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> str:
+    """Return the first node that would keep a daemon from starting again now, or ""."""
+    cohort = index_of(spec).cohort_of.get(name)
+    # A daemon that returns to its previous settings does not need the new dependencies.
+    if cohort is None or find_previous(state, name):
+        return ""
+    return next(iter(Availability(spec, state, daemons).find_start_obstacles(cohort)), "")
+
+
+def _list_awaited(spec: MasterSpec, state: MasterState, rollout: Rollout, name: str) -> Names:
+    """Return the nodes whose deployment must be complete before a daemon's turn."""
+    change = replacements_of(state).get(name)
+    # A queue that a rolling restart has mixed with other daemons could wait in a circle.
+    if change and change.awaited and index_of(spec).siblings(name).issuperset(rollout.queue):
+        return change.awaited
+    return ()
+
+
+def _are_being_deployed(
+    spec: MasterSpec, state: MasterState, rollout: Rollout, nodes: Names, daemons: Daemons
+) -> bool:
+    """Return whether an unfinished daemon of these nodes is on trial or in another rollout."""
+    names = {n for n in index_of(spec).expand(nodes) if not has_finished(daemons.get(n))}
+    others = (each for each in state.deployment.rollouts if each is not rollout) if names else ()
+    moving = (n for each in others for n in (*each.queue, *each.updated))
+    return bool(names & trials.find_names(state)) or any(n in names for n in moving)
 
 
 def _cancel(state: MasterState, rollout: Rollout, name: str, obstacle: str) -> Result:
