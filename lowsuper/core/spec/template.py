@@ -132,31 +132,48 @@ def split_compose(text: str) -> tuple[list[str], bool]:
         ValueError: A quote or escape is unterminated.
     """
     words: list[str] = []
-    word: str | None = None
+    word = ""
+    in_word = False  # an empty quotation is a word too
     closer = ""  # ends the current quotation or command substitution, which is not executed
     chars = iter(text)
     for char in chars:
         if char == "\\" and closer != "'":
-            if not (escaped := next(chars, "")):
-                raise ValueError("the command ends with a backslash")
-            word = (word or "") + {"n": "\n", "t": "\t"}.get(escaped, escaped)
+            word += _unescape(next(chars, ""))
+        elif char == closer:
+            word += _unless_quote(char)
+            closer = ""
         elif closer:
-            word = (word or "") + ("" if char == closer and char in "'\"" else char)
-            closer = "" if char == closer else closer
-        elif char in "'\"`" or (char == "(" and (word or "").endswith("$")):
-            word = (word or "") + ("" if char in "'\"" else char)
+            word += char
+        elif char in "'\"`" or (char == "(" and word.endswith("$")):
+            word += _unless_quote(char)
             closer = ")" if char == "(" else char
         elif char in " \t\r\n":
-            words += [] if word is None else [word]
-            word = None
+            if in_word:
+                words.append(word)
+            word = ""
+            in_word = False
+            continue
         elif char in ";&|<>":
-            is_descriptor = char == ">" and (word or "").isdecimal()
-            return words if word is None or is_descriptor else [*words, word], False
+            is_descriptor = char == ">" and word.isdecimal()
+            return [*words, word] if in_word and not is_descriptor else words, False
         else:
-            word = (word or "") + char
+            word += char
+        in_word = True
     if closer:
         raise ValueError(f"missing closing {closer}")
-    return words if word is None else [*words, word], True
+    return [*words, word] if in_word else words, True
+
+
+def _unescape(char: str) -> str:
+    """Return what a backslash and this character stand for in a command of Compose."""
+    if not char:
+        raise ValueError("the command ends with a backslash")
+    return {"n": "\n", "t": "\t"}.get(char, char)
+
+
+def _unless_quote(delimiter: str) -> str:
+    """Return what remains of a delimiter: quotes vanish, but those of a substitution stay."""
+    return "" if delimiter in "'\"" else delimiter
 
 
 def split_value(text: str) -> list[str]:
