@@ -5,12 +5,13 @@ from __future__ import annotations
 import functools
 import json
 import os
+import re
 import textwrap
 
 import lowsuper
-from lowsuper.commands import screen
-from lowsuper.commands.guides import describe_guide
-from lowsuper.commands.help_search import HelpEntry, format_matches, search, split_words
+from lowsuper.commands import help_search, help_terms, screen
+from lowsuper.commands.guides import describe_guide, locate_guide
+from lowsuper.commands.help_search import HelpEntry, Match, split_words
 from lowsuper.commands.main import format_help
 from lowsuper.commands.subcommands import (
     FAILED,
@@ -18,7 +19,7 @@ from lowsuper.commands.subcommands import (
     SEE_ALSO,
     print_error,
 )
-from lowsuper.config.advice.hints import ADVICE, find_name
+from lowsuper.config.advice.hints import ADVICE, EQUIVALENT_KEYS
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.base.suggest import nearest_name
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 _MAX_SUGGESTIONS = 12
+_WIDTH = 79
 _SOCKET_OPTIONS = ("socket", "http-socket")
 _IGNORED_REASONS = {
     options.IGNORED_APPLICATION: "application server option, ignored by lowsuper",
@@ -58,9 +60,11 @@ def main(args: Sequence[str]) -> int:
     separator = ""
     for word in args:
         text = "\n".join(describe(word)) or describe_guide(word)
-        if not text:
+        if text:
+            text = _list_other_meanings(word) + text
+        else:
             status = FAILED  # even with related settings, because scripts test names this way
-            text = _list_related(word)
+            text = _name_guides(word) + _list_related(word)
         if text:
             screen.write(separator + text)
             separator = "\n"
@@ -104,22 +108,61 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
         yield text
 
 
+def _list_other_meanings(name: str) -> str:
+    """Return a paragraph about what else an exact name may mean, or "". It precedes the entry."""
+    lines = (
+        textwrap.shorten(f"See also {each.name}: {each.summary}", _WIDTH, placeholder=" ...") + "\n"
+        for each in help_search.select(help_terms.find_names(name), _load_searchable())
+    )
+    text = _name_guides(name) + "".join(lines)
+    return text and text + "\n"
+
+
+def _name_guides(word: str) -> str:
+    """Return a line for each guide that a word may mean."""
+    guides = help_terms.find_guides(word)
+    return "".join(f"{purpose}, see {locate_guide(name)}\n" for name, purpose in guides)
+
+
 def _list_related(word: str) -> str:
     """Return a list of the settings and commands that concern an everyday word, or ""."""
-    commands = [
-        each.replace(names=[f"lowsuper {each.names[0]}"]) for each in load_entries("commands")
-    ]
-    matches = search(word, [*load_entries(), *commands], find_name(word, keys.NAMES))
-    if not matches:
+    entries = _load_searchable()
+    found = [*_translate(word, entries), *help_search.search(word, entries)]
+    if not found and not _is_misspelled(word, entries):
+        found = help_search.search_parts(word, entries)
+    if not found:
         return ""
     advice = _find_advice(word)
     lines = [
-        *textwrap.wrap(f"{word}: {advice}" if advice else "", 79),
+        *textwrap.wrap(f"{word}: {advice}" if advice else "", _WIDTH),
         f"Settings and commands about {word}:",
-        *format_matches(matches),
+        *help_search.format_matches(help_search.remove_repeats(found)),
         "For a whole entry, run lowsuper help NAME.",
     ]
     return "\n".join(lines) + "\n"
+
+
+def _load_searchable() -> list[HelpEntry]:
+    """Return the entries of the settings, and those of the commands as "lowsuper NAME"."""
+    commands = (x.replace(names=[f"lowsuper {x.names[0]}"]) for x in load_entries("commands"))
+    return [*load_entries(), *commands]
+
+
+def _translate(word: str, entries: Sequence[HelpEntry]) -> list[Match]:
+    """Return lowsuper's equivalents of a word, or of a line from another supervisor's file."""
+    key = re.split("[=:]", word)[0]
+    # Compose's keys are nested, as in deploy.replicas.
+    for form in (word, key, key.rpartition(".")[2]):
+        folded = help_terms.fold(form)
+        names = [name for each in entries for name in each.names if help_terms.fold(name) == folded]
+        names += [v for k, v in EQUIVALENT_KEYS.items() if help_terms.fold(k) == folded]
+        if matches := help_search.select((*names, *help_terms.find_names(form)), entries):
+            return matches
+    return []
+
+
+def _is_misspelled(word: str, entries: Sequence[HelpEntry]) -> bool:
+    return bool(nearest_name(word, (name for each in entries for name in each.names), 0.85))
 
 
 def _find_advice(word: str) -> str:

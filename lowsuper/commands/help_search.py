@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import textwrap
+from collections import Counter
 
+from lowsuper.commands.help_terms import SETTINGS
 from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
@@ -13,9 +15,10 @@ if TYPE_CHECKING:
 
 MAX_MATCHES = 15
 _WIDTH = 79
-_ENDING = re.compile(r"(?<=\w{3})(?:ies|ied|ions?|ing|ments?|ed|es|(?<!s)s|e|y)+$")
+_ENDING = re.compile(r"(?<=\w{3})(?:enc(?=y|ies)|ies|ied|ions?|ing|ments?|ed|es|(?<!s)s|e|y)+$")
 _DOUBLED_LETTER = re.compile(r"(.)\1$")  # as in "logging"
-# Everyday words, and the terms that the manual has for them.
+_NEXT_WORD = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z]{2})")  # in "CPUQuotaSec"
+# Everyday words, and the terms that the manual has for them. See also `help_terms`.
 _SYNONYMS = {
     "email": "alert",
     "folder": "directory",
@@ -23,7 +26,6 @@ _SYNONYMS = {
     "password": "secret",
     "ram": "memory",
     "respawn": "restart",
-    "workers": "replicas",
 }
 
 
@@ -46,31 +48,66 @@ def split_words(text: str) -> set[str]:
     return set(re.findall(r"[a-z0-9]+", text.lower()))
 
 
-def search(query: str, entries: Iterable[HelpEntry], preferred: str = "") -> list[Match]:
+def search(query: str, entries: Iterable[HelpEntry]) -> list[Match]:
     """Return the entries that use every word of the query, the most relevant first.
 
-    A match in a name ranks first, then one in the first sentence, the first paragraph and the
-    rest. The entry with the `preferred` name precedes them all, and need not match.
+    A match in a name ranks first, then one in the first sentence, another supervisor's name, the
+    first paragraph and the rest.
     """
     wanted = _find_stems(_SYNONYMS.get(query.lower(), query))
     ranked: list[tuple[int, Match]] = []
     for entry in entries if wanted else ():
-        body = "\n".join(line for line in entry.lines if not line[:1].strip())
-        paragraph = " ".join(body.partition("\n\n")[0].split())
-        sentence = re.split(r"(?<=\.) ", paragraph)[0]
+        body, paragraph, sentence = _split_entry(entry)
         name = next((each for each in entry.names if wanted <= _find_stems(each)), entry.names[0])
         # The name of a page, such as lowsuper-startup(5), says little about the entry.
-        places = (name, sentence, paragraph, re.sub(r"lowsuper\S*\(\d\)", "", body))
-        ranks = [rank for rank, text in enumerate(places) if wanted <= _find_stems(text)]
-        if preferred in entry.names:
-            ranked.append((-1, Match(preferred, sentence)))
-        elif ranks:
+        rest = re.sub(r"lowsuper\S*\(\d\)", "", body)
+        places = (name, sentence, _list_terms(entry), paragraph, rest)
+        if ranks := [rank for rank, text in enumerate(places) if wanted <= _find_stems(text)]:
             ranked.append((ranks[0], Match(name, sentence)))
-    # A daemon key precedes the option of the same name, and stands for both.
-    matches: dict[str, Match] = {}
-    for _, match in sorted(ranked, key=lambda each: each[0]):
-        matches.setdefault(match.name, match)
-    return list(matches.values())
+    return remove_repeats(match for _, match in sorted(ranked, key=lambda each: each[0]))
+
+
+def search_parts(query: str, entries: Iterable[HelpEntry]) -> list[Match]:
+    """Return the entries whose names, here or elsewhere, have half the parts of a compound name.
+
+    The most similar is first. A rare part counts more than a common one.
+    """
+    wanted = _find_stems(_NEXT_WORD.sub(" ", query))
+    shared = [(x, wanted & _find_stems(" ".join((*x.names, _list_terms(x))))) for x in entries]
+    counts = Counter(part for _, parts in shared for part in parts)
+    shared.sort(key=lambda each: -sum(1 / counts[part] for part in each[1]))
+    similar = (entry for entry, parts in shared if parts and 2 * len(parts) >= len(wanted))
+    return remove_repeats(Match(entry.names[0], _split_entry(entry)[2]) for entry in similar)
+
+
+def select(names: Iterable[str], entries: Sequence[HelpEntry]) -> list[Match]:
+    """Return the entries with these names, in that order."""
+    return remove_repeats(
+        Match(name, _split_entry(entry)[2])
+        for name in names
+        for entry in entries
+        if name in entry.names
+    )
+
+
+def remove_repeats(matches: Iterable[Match]) -> list[Match]:
+    """Return the first match of each name. A daemon key thus stands for its option too."""
+    first: dict[str, Match] = {}
+    for match in matches:
+        first.setdefault(match.name, match)
+    return list(first.values())
+
+
+def _list_terms(entry: HelpEntry) -> str:
+    """Return the parts of the names that an entry's settings have elsewhere."""
+    return _NEXT_WORD.sub(" ", " ".join(SETTINGS.get(name, "") for name in entry.names))
+
+
+def _split_entry(entry: HelpEntry) -> tuple[str, str, str]:
+    """Return the text below the heading, its first paragraph and its first sentence."""
+    body = "\n".join(line for line in entry.lines if not line[:1].strip())
+    paragraph = " ".join(body.partition("\n\n")[0].split())
+    return body, paragraph, re.split(r"(?<=\.) ", paragraph)[0]
 
 
 def format_matches(matches: Sequence[Match]) -> Iterator[str]:

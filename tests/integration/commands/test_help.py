@@ -9,7 +9,7 @@ import pytest
 
 import lowsuper
 from lowsuper import cli
-from lowsuper.commands import guides, help_search, usage
+from lowsuper.commands import guides, help_search, help_terms, usage
 from lowsuper.commands import help as entry
 from lowsuper.config.advice.hints import ADVICE
 from lowsuper.config.daemon import keys
@@ -146,6 +146,17 @@ def read_list(text):
         ("failover", "legion"),
         ("MemoryMax", "cgroup_memory_max"),
         ("upgrade", "lowsuper reexec"),
+        ("depends", "requires"),
+        ("ulimit", "rlimit_nofile"),
+        ("oneshot", "type"),
+        ("ListenStream", "listen"),
+        ("--kill-timeout", "stop_timeout"),
+        ("reread", "lowsuper diff"),
+        ("ProtectHome=yes", "protect_home"),
+        ("Type=notify", "ready"),
+        ("deploy.replicas", "replicas"),
+        ("affinity", "cgroup_cpuset_cpus"),
+        ("InaccessibleDirectories", "mounts"),
     ],
 )
 def test_everyday_word_lists_the_best_match_first_and_still_fails(capfd, word, best):
@@ -169,13 +180,40 @@ def test_everyday_word_that_uwsgi_has_too_gets_the_list_and_still_succeeds(capfd
     assert "replicas" in read_list(text.partition("uWSGI option")[2])
 
 
+@pytest.mark.parametrize(
+    ("word", "other"), [("directory", "chdir"), ("instances", "replicas"), ("boot", "server.rst")]
+)
+def test_exact_name_begins_with_its_everyday_meaning_and_still_succeeds(capfd, word, other):
+    status, text, _ = run_cli(capfd, "help", word)
+    assert status == 0
+    assert other in text.splitlines()[0]
+    assert text.endswith("\n".join(entry.describe(word)))
+
+
+def test_word_that_leads_to_a_guide_still_fails(capfd):
+    status, text, _ = run_cli(capfd, "help", "resurrect")
+    assert status == 1
+    assert "server.rst" in text
+
+
+def test_words_of_other_supervisors_lead_to_something_that_exists():
+    assert help_terms.SETTINGS.keys() <= {name for x in entry.load_entries() for name in x.names}
+    assert help_terms.COMMANDS.keys() <= {x.names[0] for x in entry.load_entries("commands")}
+    assert {name for name, _ in help_terms.GUIDES} <= set(guides.TOPICS.values())
+
+
+def test_verb_finds_its_noun():
+    entries = [help_search.HelpEntry(["key"], ["key", "    Hard dependencies."])]
+    assert help_search.search("depending", entries)
+
+
 def test_long_list_is_cut_and_says_so(capfd):
     text = run_cli(capfd, "help", "logging")[1]
     assert len(read_list(text)) == help_search.MAX_MATCHES
     assert re.search(r"\d+ more", text)
 
 
-@pytest.mark.parametrize("word", ["", "?", "qqqq"])
+@pytest.mark.parametrize("word", ["", "?", "qqqq", "no_such_key"])
 def test_word_without_a_match_is_an_error(capfd, word):
     status, text, error = run_cli(capfd, "help", word)
     assert (status, text) == (1, "")
