@@ -213,7 +213,7 @@ def test_long_list_is_cut_and_says_so(capfd):
     assert re.search(r"\d+ more", text)
 
 
-@pytest.mark.parametrize("word", ["", "?", "qqqq", "no_such_key"])
+@pytest.mark.parametrize("word", ["", "?", "qqqq", "no-such-thing"])
 def test_word_without_a_match_is_an_error(capfd, word):
     status, text, error = run_cli(capfd, "help", word)
     assert (status, text) == (1, "")
