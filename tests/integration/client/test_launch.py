@@ -266,3 +266,12 @@ def test_only_the_master_can_read_the_saved_configuration(uid):
         status = Path(master.directory, "services.ini").stat()
         assert (status.st_uid, status.st_mode & 0o777) == (uid, 0o600)
         master.reload(wait=True)
+
+
+@pytest.mark.slow
+def test_missing_probe_is_printed_and_ends_the_launch(capsys):
+    text = f"{WEB}ready = exec:/no/such\nstart_timeout = 100ms\n"
+    with pytest.raises(lowsuper.LaunchError) as caught, lowsuper.launch(text, timeout=None):
+        pass
+    assert "/no/such" in caught.value.daemons["web"]
+    assert capsys.readouterr().err.count("/no/such") == 1

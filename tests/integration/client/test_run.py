@@ -302,6 +302,34 @@ def test_start_timeout_of_a_daemon_counts(run):
     assert re.search(r"web is not ready: not ready after ([1-9]\d\d ms|[\d.]+ s)", result.stderr)
 
 
+UNPROBED = "[daemon:db]\ncommand = sleep 1000\nready = exec:{T}/check\n"
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("probe", ["", "ready = exec:true && {T}/check\n"], ids=["direct", "shell"])
+def test_missing_probe_fails_the_run_after_start_timeout(run, tmp_path, probe):
+    migration = "[daemon:migrate]\ncommand = true\ntype = oneshot\nrequires = db\n"
+    result = run(f"{UNPROBED}{probe}start_timeout = 100ms\n{migration}", "echo", "ran")
+    assert (result.returncode, result.stdout) == (125, "")
+    assert re.search(f"db is not ready: .*{tmp_path}/check", result.stderr)
+
+
+@pytest.mark.slow
+def test_missing_probe_is_printed_once_despite_quiet(begin, tmp_path):
+    front = begin(UNPROBED, "true", options=["-q"])
+    front.wait_line(f"db: .*{tmp_path}/check")
+    time.sleep(0.3)  # several more attempts
+    (tmp_path / "check").symlink_to("/bin/true")
+    assert front.wait() == 0
+    assert front.text.count(f"{tmp_path}/check") == 1
+
+
+@pytest.mark.slow
+def test_oneshot_may_build_a_probe_after_start_timeout(run):
+    build = "[daemon:build]\ntype = oneshot\ncommand = sleep 1; ln -s /bin/true {T}/check\n"
+    assert run(f"{UNPROBED}start_timeout = 100ms\n{build}", "true").returncode == 0
+
+
 def test_signal_during_startup_lists_unready_daemons(begin):
     text = "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\n"
     front = begin(text + "[daemon:db]\ncommand = sleep 1000\n", "echo", "hi")
