@@ -14,8 +14,8 @@ an entry in one of the section 5 manual pages:
 This script fills in the aliases and type in each heading, rebuilds the index in lowsuper.conf(5),
 and exports the entries as plain text for `lowsuper help`, with the first paragraph of each command
 in lowsuper(8). The tests check each example, and each default written in bold, against the parser.
-It also adds new requests to the protocol's schema, and lists the keys that change in place and the
-modules and programs that an appliance needs.
+It also adds new requests to the protocol's schema, lists the keys that change in place and the
+modules and programs that an appliance needs, and builds the map of the packages in design.rst.
 
 With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
@@ -24,6 +24,7 @@ With `--check`, write nothing and exit with status 1 if a file is out of date.
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import sys
@@ -51,10 +52,19 @@ SCHEMA_FILE = ROOT / "lowsuper/schema/control-1.json"
 INDEX_PAGE = ROOT / "docs/lowsuper.conf.5.rst"
 COMMAND_PAGE = ROOT / "docs/lowsuper.8.rst"
 APPLIANCE_GUIDE = ROOT / "docs/appliance.rst"
+DESIGN_PAGE = ROOT / "docs/design.rst"
 HELP_FILE = ROOT / "lowsuper/commands/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
 INDENT = "    "
 MIN_FAMILY = 5  # the number of names with one prefix that the index gives as a pattern
+
+# In the order in which they may import each other; see tests/unit/project/test_layers.py.
+PACKAGES = (
+    *("core", "config", "linux", "cgroup", "process", "pidfile", "log", "hooks", "sdnotify"),
+    *("probes", "timers", "network", "legion", "control", "stats", "image", "jail", "check"),
+    *("convert", "master", "session", "init", "client", "pytest_remote", "commands"),
+)
+ESSENTIAL_PACKAGES = {"core", "config", "linux", "cgroup", "process", "log", "control", "master"}
 
 TABLES: dict[str, Mapping[str, keys.KeyDefinition | options.OptionDefinition]] = {
     "daemon key": keys.NAMES,
@@ -217,6 +227,19 @@ def update_appliance_guide() -> str:
     return replace_blocks(APPLIANCE_GUIDE.read_text(encoding="utf-8"), blocks)
 
 
+def format_package_map() -> Iterator[str]:
+    """Yield the lines of a table with the first line of each package's docstring."""
+    rows = []
+    for name in PACKAGES:
+        source = (ROOT / "lowsuper" / name / "__init__.py").read_text(encoding="utf-8")
+        summary = (ast.get_docstring(ast.parse(source)) or "").partition("\n")[0]
+        label = f"**{name}**" if name in ESSENTIAL_PACKAGES else name
+        rows.append((label, summary.replace("`", "``")))
+    left, right = (max(map(len, column)) for column in zip(*rows, strict=True))
+    border = f"{'=' * left}  {'=' * right}"
+    yield from (border, *(f"{label:<{left}}  {summary}" for label, summary in rows), border, "")
+
+
 def generate() -> dict[Path, str]:
     """Return the up-to-date contents of every file that this script maintains."""
     pages = {path: ENTRY.sub(update_heading, path.read_text(encoding="utf-8")) for path in PAGES}
@@ -232,9 +255,11 @@ def generate() -> dict[Path, str]:
         "entries": [{"names": each.names, "lines": [*format_help(each)]} for each in entries],
         "commands": [*read_commands()],
     }
+    design = DESIGN_PAGE.read_text(encoding="utf-8")
     return {
         **{path: replace_blocks(text, blocks) for path, text in pages.items()},
         APPLIANCE_GUIDE: update_appliance_guide(),
+        DESIGN_PAGE: replace_blocks(design, {"packages": format_package_map()}),
         HELP_FILE: json.dumps(help_data, indent=1) + "\n",
         SCHEMA_FILE: update_schema(),
     }
