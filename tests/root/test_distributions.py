@@ -1,4 +1,4 @@
-"""The Debian packages, the wheels and the README's first command work in a minimal Debian."""
+"""The Debian packages, the wheels and `provision.sh run` work in a minimal Debian."""
 
 from __future__ import annotations
 
