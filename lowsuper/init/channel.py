@@ -312,8 +312,19 @@ class InitChannel:
             master.context.attempt(lambda: follow_mounts(master, wanted, changed))
 
     def _send_buttons(self, machine: MachineSpec) -> None:
-        """Pass the power button descriptors to lowsuper-init."""
-        for fd in open_buttons() if machine.power_button in SHUTDOWN_MODES else ():
+        """Pass the power button descriptors to lowsuper-init.
+
+        Later devices are ignored, or any keyboard that is plugged in could power the system off.
+        """
+        if machine.power_button not in SHUTDOWN_MODES:
+            return
+        fds = open_buttons()
+        if not fds and self._master is not None:
+            self._master.log_line(
+                "boot: no power button found; add its drivers, such as button and evdev, to "
+                "modules in [machine], or set power_button = none"
+            )
+        for fd in fds:
             self.send(BUTTON, SHUTDOWN_MODES[machine.power_button], fd=fd)
             os.close(fd)
 

@@ -29,8 +29,10 @@ class World:
 
 
 @pytest.fixture
-def init():
+def init(monkeypatch):
     """Return a channel attached to a world without a master, and the test's end of it."""
+    button = "lowsuper.init.channel.open_buttons"  # without one, the channel logs a line
+    monkeypatch.setattr(button, lambda: [os.open(os.devnull, os.O_RDONLY)])
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     channel = open_channel({VARIABLE: str(theirs.detach())})
     world = World()

@@ -39,6 +39,21 @@ def test_shutdown_finishes_if_the_seed_and_the_log_are_unwritable(connection, tm
     assert MESSAGE.unpack(init.recv(MESSAGE.size)) == (DOWN, REBOOT, 0)
 
 
+@pytest.mark.parametrize(
+    ("action", "buttons", "lines"),
+    [("poweroff", 0, 1), ("reboot", 0, 1), ("none", 0, 0), ("poweroff", 1, 0)],
+)
+def test_missing_power_button_is_logged(connection, monkeypatch, action, buttons, lines):
+    channel, _ = connection
+    monkeypatch.setattr(
+        "lowsuper.init.channel.open_buttons",
+        lambda: [os.open(os.devnull, os.O_RDONLY) for _ in range(buttons)],
+    )
+    configure(channel, power_button=action)
+    channel.attach(master := Mock(**{"loop.now.return_value": 0}), None)
+    assert master.log_line.call_count == lines
+
+
 def test_watchdog_starts_if_a_power_button_cannot_be_opened(connection, monkeypatch):
     channel, init = connection
     error = OSError(errno.ENODEV, "unplugged")
