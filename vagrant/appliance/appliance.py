@@ -75,7 +75,10 @@ def main() -> int:
         "--port", action="append", default=[], type=parse_port, metavar="HOST:GUEST"
     )
     subparser.add_argument(
-        "--data", type=Path, help="data disk, created if missing (default: OUTPUT/data)"
+        "--data",
+        type=Path,
+        help="data disk, created and formatted as ext4 if missing; to try the mkfs key, create a "
+        "blank one with truncate -s 64M FILE (default: OUTPUT/data)",
     )
     subparser.add_argument(
         "--no-data", dest="data", action="store_const", const=NO_DISK, help="omit the data disk"
