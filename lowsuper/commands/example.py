@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _SUFFIX = ".ini"  # a file that a configuration needs keeps its suffix in its name
-_COMMENTS = {_SUFFIX: "; ", ".cjs": "// "}
+_COMMENTS = {_SUFFIX: "; ", ".cjs": "// ", ".sh": "# "}
 _HELP = """\
 usage: lowsuper example [NAME]
 
@@ -62,6 +62,8 @@ def _summarize(text: str) -> str:
     """Return the first sentence of the file's leading comment."""
     lines: list[str] = []
     for line in text.splitlines():
+        if line.startswith("#!"):
+            continue
         if not line.startswith(tuple(_COMMENTS.values())):
             break
         lines.append(line.partition(" ")[2])

@@ -268,7 +268,7 @@ check_scripts() {
     omissions=$(printf '%s\n' "$omissions" 'shellcheck, which is not installed')
     return
   fi
-  find .ci vagrant tests -type f \( -name '*.sh' -o -path '.ci/*' -o -name 'lowsuper.p*' \) \
+  find .ci lowsuper vagrant tests -type f \( -name '*.sh' -o -path '.ci/*' -o -name 'lowsuper.p*' \) \
     -exec shellcheck {} + || die 'shellcheck found problems'
 }
 

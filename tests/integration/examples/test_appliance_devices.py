@@ -1,6 +1,6 @@
-"""The recipes of "Building an appliance" for USB, with BusyBox and stand-ins for the devices.
+"""The recipes of "Building an appliance" for USB and power, with BusyBox and stand-ins.
 
-tests/vm/test_appliance_usb.py runs them with QEMU's devices, but only on demand.
+test_appliance_usb.py and test_debian_root.py in tests/vm run them in QEMU, but only on demand.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import select
+import shlex
 import subprocess
 
 import pytest
@@ -77,3 +78,50 @@ def test_serial_port_does_not_echo(tmp_path):
         instrument.write(b"12.5 kg\n")
         assert port.readline() == b"12.5 kg\n"
         assert not select.select([instrument], [], [], 0.1)[0]
+
+
+def run_power_script(directory, line):
+    """Run power.sh under a name. Its lowsuper only prints the arguments."""
+    name, *arguments = shlex.split(line)
+    (directory / name).symlink_to(DOCS.parent / "lowsuper/examples/power.sh")
+    (directory / "lowsuper").write_text('#!/bin/sh\necho "$@"\n')
+    (directory / "lowsuper").chmod(0o755)
+    command = ["/bin/sh", directory / name, *arguments]
+    env = {"PATH": str(directory)}
+    return subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(
+    ("line", "action"),
+    [
+        ("shutdown -h now", "poweroff"),
+        ("shutdown now", "poweroff"),
+        ("shutdown -P +0", "poweroff"),
+        ("shutdown now -r", "reboot"),
+        ("shutdown -r 0 'Reboot initiated by Ansible'", "reboot"),
+        ("shutdown -H -h now", "halt"),
+        ("halt", "halt"),
+        ("halt -fp", "poweroff"),
+        ("halt --poweroff", "poweroff"),
+        ("poweroff --force", "poweroff"),
+        ("reboot -d -f -i", "reboot"),
+        ("reboot now", "reboot"),
+    ],
+)
+def test_power_script_requests_the_action(tmp_path, line, action):
+    done = run_power_script(tmp_path, line)
+    assert (done.returncode, done.stdout) == (0, f"{action}\n"), done.stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("shutdown", "shutdown -r", "shutdown -h +5", "shutdown -r 23:00 now", "shutdown -c"),
+        *("shutdown -k now", "reboot -w", "halt -fw", "poweroff --help", "reboot --when=+5m"),
+        "power.sh",
+    ],
+)
+def test_power_script_refuses_anything_but_an_immediate_shutdown(tmp_path, line):
+    done = run_power_script(tmp_path, line)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert len(done.stderr.splitlines()) == 1
