@@ -10,7 +10,8 @@
 #   platforms   musl with BusyBox, 32-bit compilers, 16K pages, qemu-user, Linux 5.10 and Docker,
 #               which are kept in DIRECTORY/platforms.
 #   machines    Virtual machines with Debian 12 and 13.
-#   appliance   The appliance on ARM, RAUC, a gateway, USB devices, and ten power cuts.
+#   appliance   The appliance on ARM, RAUC, a gateway, USB devices, a Debian root with udev, and ten
+#               power cuts.
 #   vagrant     The Vagrantfile and the project template, with real Vagrant.
 #
 # A stage writes DIRECTORY/STAGE.log, and then STAGE.passed with the commit. Default: the stages
@@ -22,7 +23,7 @@ root=$(cd "$(dirname "$0")/.." && pwd -P)
 stages='suite guides upgrades packages platforms machines appliance vagrant'
 python=${LOWSUPER_VENV:-$root/.venv}/bin/python
 appliance_tests='tests/vm/test_appliance_arm.py tests/vm/test_rauc.py tests/vm/test_gateway.py
-  tests/vm/test_appliance_usb.py tests/vm/test_power_cuts.py'
+  tests/vm/test_appliance_usb.py tests/vm/test_debian_root.py tests/vm/test_power_cuts.py'
 export PYTHON="${PYTHON:-/usr/bin/python3}"
 
 usage() {

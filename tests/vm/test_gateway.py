@@ -79,7 +79,8 @@ def join_recipes():
     (jail,) = re.findall(r"(?m)^    \[daemon:jail]\n(?:    .*\n)+", GUIDE)
     fallback = Path(FALLBACK.partition("=")[2]).read_text()
     (getty,) = re.findall(r"\[daemon:console]\n(?:.+\n)+", fallback)
-    blocks = [each for each in list_blocks("ini") if "avahi" not in each]  # it replaces Dropbear
+    # The recipes with OpenSSH replace Dropbear.
+    blocks = [each for each in list_blocks("ini") if "sshd" not in each]
     config = "\n".join((*blocks, textwrap.dedent(jail), getty, APPLICATION))
     config = without_usb(config)
     return re.sub(r"\[daemon:(sensor|app|upload)]\n", r"\g<0>requires = reset\n", config)
