@@ -365,6 +365,20 @@ def test_missing_login_and_log_directory_cause_warnings():
     assert "--password-hash" in login
 
 
+@pytest.mark.slow
+def test_log_directory_that_log_mkdir_creates_causes_no_warning():
+    head = "[lowsuper]\nedition = 2\nlogto = /data/master/log\n"
+    machine = "[machine]\nmount = /dev/vda:/data:ext4\n"
+    daemons = "".join(
+        f"[daemon:{name}]\ncommand = sleep 1000\nchdir = {chdir}\nlog = /data/{name}/logs/out\n"
+        for name, chdir in (("created", "/data"), ("reserved", "/data/reserved"))
+    )
+    write("init.ini", head + machine + daemons)
+    result = build("init.ini")
+    assert result.returncode == 0, result.stderr
+    assert re.findall(r"add directory = (\S+)", result.stderr) == ["/data/reserved"]
+
+
 @pytest.mark.parametrize(
     ("password", "typed", "is_accepted"),
     [("horse", "horse", True), ("horse", "wrong", False), ("horse", "", False), ("", "", False)],

@@ -233,8 +233,8 @@ def test_examples_are_listed_and_printed(capfd):
     assert [line.split()[0] for line in names.splitlines()] == files
     assert all(len(line.split()) > 3 for line in names.splitlines()), "each says what it is"
     assert run_cli(capfd, "example", "celery")[1] == (directory / "celery.ini").read_text()
-    preload = "node-preload.cjs"
-    assert run_cli(capfd, "example", preload)[1] == (directory / preload).read_text()
+    for name in ("node-preload.cjs", "power.sh"):
+        assert run_cli(capfd, "example", name)[1] == (directory / name).read_text()
     assert run_cli(capfd, "example", "celary")[::2] == (
         1,
         "lowsuper: example: unknown example celary; did you mean celery?\n",
