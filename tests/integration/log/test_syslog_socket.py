@@ -211,6 +211,25 @@ def test_syslog_daemon_keeps_the_path(masters, tmp_path, is_first):
         assert receiver.recv(999).endswith(b"later")
 
 
+def test_removal_does_not_follow_a_directory_that_has_become_a_link(masters, tmp_path):
+    """An audit hook replaces the directory at the last moment, as its owner could."""
+    for name in ("dev", "private", "site"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "private/log").touch()
+    (tmp_path / "site/sitecustomize.py").write_text(f"""
+import os, sys
+def replace(event, arguments):
+    if event == "os.remove" and os.path.basename(arguments[0]) == "log":
+        os.rename("{tmp_path}/dev", "{tmp_path}/moved")
+        os.symlink("private", "{tmp_path}/dev")
+sys.addaudithook(replace)
+""")
+    text = config(IDLE).replace("{T}/log", "{T}/dev/log")
+    assert masters.start(text, env={"PYTHONPATH": f"{tmp_path}/site"}).stop() == 0
+    assert (tmp_path / "private/log").exists()
+    assert os.listdir(tmp_path / "moved") == []
+
+
 def test_link_to_a_stopped_journal_is_kept(masters, tmp_path):
     (tmp_path / "log").symlink_to("journal")
     assert masters.start(config(IDLE)).stop() == 0
