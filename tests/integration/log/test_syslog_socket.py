@@ -211,6 +211,27 @@ def test_syslog_daemon_keeps_the_path(masters, tmp_path, is_first):
         assert receiver.recv(999).endswith(b"later")
 
 
+@pytest.mark.parametrize("verb", ["apply", "reload"])
+def test_path_that_cannot_be_served_is_reported_and_keeps_the_socket(masters, tmp_path, verb):
+    def change(path):
+        masters.write(config(IDLE).replace("{T}/log", f"{{T}}/{path}"))
+        done = masters.run(verb, "-q", "-n", "test")
+        assert done.returncode == 0
+        return done.stderr
+
+    master = masters.start(config(IDLE))
+    assert f"{tmp_path}/typo/log" in change("typo/log")
+    log_as_stranger(masters, "backup", "kept")
+    master.wait_line("backup: kept")
+    assert change("typo/log") == ""
+    assert masters.run("is-healthy", "-n", "test").returncode == 0
+    (tmp_path / "alias").symlink_to(".")
+    assert change("alias/log") == ""
+    assert change("other") == ""
+    assert (tmp_path / "other").is_socket()
+    assert not (tmp_path / "log").exists()
+
+
 def test_removal_does_not_follow_a_directory_that_has_become_a_link(masters, tmp_path):
     """An audit hook replaces the directory at the last moment, as its owner could."""
     for name in ("dev", "private", "site"):
