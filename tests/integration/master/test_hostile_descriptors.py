@@ -23,6 +23,7 @@ CONFIG = """
 stats = {T}/stats
 metrics = {T}/metrics
 setns-socket = {T}/setns
+syslog-socket = {T}/syslog
 [daemon:web]
 command = sleep 1000
 notify_access = main
@@ -37,7 +38,7 @@ def master(masters):
     environ = wait_until(lambda: read_environ(str(master.pid_of("web"))))  # empty during execve(2)
     master.paths = {name: f"{masters.directory}/{name}" for name in ("stats", "metrics", "setns")}
     master.paths["control"] = socket_of(masters)
-    master.paths["listen"] = f"{masters.directory}/listen"
+    master.paths |= {name: f"{masters.directory}/{name}" for name in ("listen", "syslog")}
     master.paths["notify"] = environ.partition(b"NOTIFY_SOCKET=")[2].partition(b"\0")[0]
     return master
 
@@ -98,7 +99,7 @@ def pass_fd(sock, fd, data=b"X=1", flags=0):
 
 
 def connect(master, name, stack):
-    kind = socket.SOCK_DGRAM if name == "notify" else socket.SOCK_STREAM
+    kind = socket.SOCK_DGRAM if name in ("notify", "syslog") else socket.SOCK_STREAM
     sock = stack.enter_context(socket.socket(socket.AF_UNIX, kind))
     sock.settimeout(DEADLINE)
     sock.connect(master.paths[name])
@@ -185,6 +186,23 @@ def test_blocked_processes_are_limited(masters, master, stack):
         with Client(socket_of(masters)) as client:
             client.done("reexec")  # while connections are waiting to be closed
     expect_barrier(master, stack)
+
+
+def test_syslog_message_is_logged_once_at_the_limit(masters, master, stack):
+    with ExitStack() as pipes:
+        for number in range(MAX_CHILDREN + 1):
+            with suspended(master.pid):
+                pass_fd(connect(master, "syslog", stack), locked_pipe(pipes), b"number %d" % number)
+            master.wait_line(f"number {number}$")
+        master.wait_line("senders are delayed")
+        connect(master, "syslog", stack).send(b"behind")
+        with Client(socket_of(masters)) as client:
+            client.done("restart", "web")  # which reads the socket again
+        master.wait_started("web")
+    master.wait_line("behind")
+    assert master.text.count(f"number {MAX_CHILDREN}") == 1
+    assert master.text.count("senders are delayed") == 1
+    assert master.stop() == 0
 
 
 @needs_root
