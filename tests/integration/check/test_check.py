@@ -55,6 +55,24 @@ def test_log_that_bypasses_the_prefix_is_named(check, option, log, warns):
     assert (status, "a.ini:5: warning" in text) == (0, warns)
 
 
+@pytest.mark.parametrize(
+    ("served", "used", "warns"),
+    [
+        ("log", "log", False),
+        ("log", "alias/log", False),
+        ("log", "other", True),
+        ("missing/log", "missing/log", True),
+        ("dangling", "dangling", True),
+    ],
+)
+def test_missing_receiver_is_fine_if_the_master_serves_it(check, tmp_path, served, used, warns):
+    (tmp_path / "alias").symlink_to(".")
+    (tmp_path / "dangling").symlink_to("journal")
+    daemon = f"[daemon:a]\ncommand = sleep 1\nlog = syslog:./{used}\n"
+    status, text = check(f"[lowsuper]\nedition = 2\nsyslog-socket = {served}\n{daemon}")
+    assert (status, "a.ini:6: warning" in text) == (0, warns)
+
+
 def test_warnings_alone_exit_with_0(check):
     status, text = check("[uwsgi]\nprocesses = 4\nattach-daemon = sleep 1\n")
     assert status == 0
