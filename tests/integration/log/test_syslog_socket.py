@@ -141,6 +141,21 @@ def test_kept_process_still_writes_to_the_log_of_its_daemon(masters, tmp_path):
         wait_lines(masters, "app", ["other: logout"])
 
 
+def test_old_instance_does_not_make_its_successor_ready(masters, tmp_path):
+    os.mkfifo(tmp_path / "input")
+    daemon = "[daemon:app]\noverlap = true\nready = log:serving\nmin_uptime = 0\ncommand ="
+    master = masters.begin(config(f"{daemon} {LOGGER} -t app -f input", options=""))
+    with (tmp_path / "input").open("w", buffering=1) as lines:
+        lines.write("serving\n")
+        master.wait_ready()
+        masters.write(config(f"{daemon} sleep 1000", options=""))
+        ask(masters, "apply")
+        master.wait_started("app")
+        lines.write("serving still\n")
+        master.wait_output("serving still")
+        assert not ask(masters, "why", name="app")["ready"]
+
+
 def test_null_log_discards_messages_and_why_says_so(masters):
     command = f"sh -c '{LOGGER} -t app secret; exit 2'"
     daemon = f"[daemon:app]\ncommand = {command}\nlog = null\nrestart = never"
@@ -215,19 +230,18 @@ def test_syslog_daemon_keeps_the_path(masters, tmp_path, is_first):
 def test_path_that_cannot_be_served_is_reported_and_keeps_the_socket(masters, tmp_path, verb):
     def change(path):
         masters.write(config(IDLE).replace("{T}/log", f"{{T}}/{path}"))
-        done = masters.run(verb, "-q", "-n", "test")
-        assert done.returncode == 0
-        return done.stderr
+        return ask(masters, verb).get("warnings", [])
 
     master = masters.start(config(IDLE))
-    assert f"{tmp_path}/typo/log" in change("typo/log")
+    (warning,) = change("typo/log")
+    assert f"{tmp_path}/typo/log" in warning
     log_as_stranger(masters, "backup", "kept")
     master.wait_line("backup: kept")
-    assert change("typo/log") == ""
-    assert masters.run("is-healthy", "-n", "test").returncode == 0
+    assert change("typo/log") == []
+    assert ask(masters, "status")["problems"] == []
     (tmp_path / "alias").symlink_to(".")
-    assert change("alias/log") == ""
-    assert change("other") == ""
+    assert change("alias/log") == []
+    assert change("other") == []
     assert (tmp_path / "other").is_socket()
     assert not (tmp_path / "log").exists()
 

@@ -1,10 +1,14 @@
-"""The line that `syslog-socket` makes of a message, and the rules by tag."""
+"""The line that `syslog-socket` makes of a message, and the search for its sender."""
 
 from __future__ import annotations
+
+import os
+from types import SimpleNamespace
 
 import pytest
 
 from lowsuper.log.syslog_messages import MAX_TAGS, TagTable, format_message
+from lowsuper.master.syslog_senders import SenderFinder
 
 UIDS = {"db": 0, "ssh": 0, "web": 33}
 
@@ -66,3 +70,42 @@ def test_shared_tag_tells_nothing_until_one_daemon_is_removed():
     assert guess(tags, 0, "sshd[9]: text") == ""
     tags.keep({"db"})
     assert guess(tags, 0, "sshd[9]: text") == "db"
+
+
+class FakeRun:
+    """A run without a cgroup or keeper, which counts how often it is examined."""
+
+    known_pidfd, keeper_pid, leaf = -1, 0, None
+
+    def __init__(self, pid, run=1):
+        self.pid = pid
+        self.run = run
+        self.examined = 0
+
+    @property
+    def known_pid(self):
+        self.examined += 1
+        return self.pid
+
+
+def make_finder(current):
+    runner = SimpleNamespace(table=SimpleNamespace(current=current, kept={}), commands=None)
+    context = SimpleNamespace(domains=SimpleNamespace(instance="test"))
+    return SenderFinder(context, runner)
+
+
+def test_further_message_of_a_sender_examines_no_other_daemon():
+    idle = FakeRun(os.getpid() + 1)
+    finder = make_finder({"idle": idle, "app": FakeRun(os.getpid())})
+    assert finder.identify(os.getpid(), 0, -1, "first") == "app"
+    idle.examined = 0
+    assert finder.identify(os.getpid(), 0, -1, "second") == "app"
+    assert idle.examined == 0
+
+
+def test_reused_pid_does_not_count_for_the_daemon_that_had_it():
+    first, second = FakeRun(os.getpid()), FakeRun(os.getpid() + 1)
+    finder = make_finder({"first": first, "second": second})
+    assert finder.identify(os.getpid(), 0, -1, "text") == "first"
+    first.pid, second.pid = second.pid, first.pid
+    assert finder.identify(os.getpid(), 0, -1, "text") == "second"
