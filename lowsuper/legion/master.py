@@ -121,6 +121,7 @@ class LegionManager:
         # The legions whose lord hooks have run, and whose unlord hooks have not.
         self._lord_nodes: dict[str, messages.NodeInfo] = {}
         self._unlord_pending: set[str] = set()  # the agent exited without the unlord event
+        self._inherited: frozenset[str] = frozenset()  # the leases that a re-exec has passed on
         self._hooks = LegionHooks(context, self._on_lord_hook_exit)
         self._commands = CommandFences(context.children, self.on_daemon_changed)
         context.command_fences = self._commands
@@ -218,6 +219,7 @@ class LegionManager:
         self._joined = self._legions
         self._stop_timeouts = {name: max_stop_timeout(spec.daemons, name) for name in self._legions}
         self._leases = {lease.legion: lease for lease in snapshot.leases}
+        self._inherited = frozenset(self._leases)
         self._lord, self._hook_failed = {*snapshot.lord}, {*snapshot.refused}
         self._received_expiry, self._busy = dict(snapshot.read), dict(snapshot.busy)
         self._statuses = {view.legion: view for view in snapshot.views}
@@ -252,6 +254,13 @@ class LegionManager:
             self._owner.fence(name, until)
         for name in self._legions.keys() - self._deadlines.keys():
             self._owner.stop_listening(name)  # inherited sockets are listening again
+
+    def catch_up(self) -> list[str]:
+        """Handle the events of a re-exec's pause; return the legions whose leases were lost."""
+        self.drop_expired_leases()
+        lost = self._inherited.difference(self._leases)  # a queued message may grant a new lease
+        self._agent.receive()  # the agent may have resigned shortly before the expiry
+        return sorted(lost | self._inherited.difference(self._leases))
 
     def on_master_phase(self, phase: str) -> None:
         """Let this node stand for election once daemons can start; stop the agent in a shutdown.

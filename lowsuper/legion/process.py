@@ -115,7 +115,7 @@ class AgentProcess:
         if saved["channel"] >= 0:
             self._channel = _socket.socket(fileno=saved["channel"])
             self._channel.setblocking(False)
-            self._loop.watch(saved["channel"], READ, self._on_channel)
+            self._loop.watch(saved["channel"], READ, self.receive)
 
     def _spawn(
         self, spec: MasterSpec, stop_timeouts: Mapping[str, Ns]
@@ -167,7 +167,7 @@ class AgentProcess:
             if promise_fd >= 0:
                 os.close(promise_fd)
         self._channel = master_end
-        self._loop.watch(master_end.fileno(), READ, self._on_channel)
+        self._loop.watch(master_end.fileno(), READ, self.receive)
         return plan, child
 
     def _on_run_event(self, event: DaemonEvent) -> None:
@@ -213,7 +213,8 @@ class AgentProcess:
             self._loop.unwatch(channel.fileno())
             channel.close()
 
-    def _on_channel(self) -> None:
+    def receive(self) -> None:
+        """Dispatch a batch of the queued messages."""
         for _ in range(MESSAGE_BATCH):
             if self._channel is None or not self._receive_one():
                 break

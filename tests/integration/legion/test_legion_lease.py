@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.events import REEXECUTED
 from tests.support.legion_faults import start_etcd
 from tests.support.legions import POLL, TOLERANCE, freeze, thaw
 from tests.support.masters import PROGRAM, RUNTIME, needs_root, wait_gone, wait_text
@@ -149,6 +151,32 @@ def test_exec_commands_end_with_the_lease_that_a_reexec_keeps_renewing(legion, t
     for client in clients:
         client.communicate(timeout=TAKEOVER)
         assert client.returncode == 128 + signal.SIGKILL
+
+
+@pytest.mark.slow
+def test_reexec_that_outlasts_the_lease_succeeds_with_a_warning(legion, tmp_path, monkeypatch):
+    gate = tmp_path / "gate"
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os\n"
+        f"if os.getenv('LOWSUPER_REEXEC', '').startswith('resume') and os.path.exists('{gate}'):\n"
+        f"    open('{gate}').read()\n"
+    )
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(tmp_path))
+        lord = legion.start(1, quorum=1, more=job("", hanging(tmp_path / "pid")))
+    pid = int(wait_text(tmp_path / "pid", r"\d+")[0])
+    assert "lost_leases" not in ask(legion, 1, "reexec")["instance"]
+    lord.wait_line(REEXECUTED)
+    os.mkfifo(gate)
+    client = run_client(legion, "reexec", "-q")
+    with gate.open("w"):
+        gate.unlink()
+        wait_gone(pid)
+    assert "legion l " in client.communicate(timeout=TAKEOVER)[0]
+    assert client.returncode == 0
+    assert ask(legion, 1, "hello")["instance"]["lost_leases"] == ["l"]
+    assert not re.search(REEXECUTED, lord.wait_line("now running .*")[0])
+    lord.kill()
 
 
 def test_graceful_handover_ends_an_exec_command(legion, tmp_path):
