@@ -12,6 +12,7 @@ from lowsuper.core.daemon import (
 )
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.master.pending import find_retry_command
+from lowsuper.core.spec.command import stays_under_shell
 from lowsuper.core.spec.model import is_alias, matches_codes
 
 TYPE_CHECKING = False
@@ -167,6 +168,19 @@ def explain_silence(
     if syslog_socket == SYSLOG_PATH:
         advice = "the master's log says why syslog-socket has failed"
     return f"none; the daemon may log through syslog, but {SYSLOG_PATH} does not exist; {advice}"
+
+
+def explain_session_error(spec: DaemonSpec, lines: Sequence[str]) -> str:
+    """Return advice if the output shows a call that a session leader may not make, or else ""."""
+    text = "\n".join(lines).lower()  # a traceback has the call and the error on separate lines
+    has_call = any(call in text for call in ("setpgid", "setpgrp", "setsid"))
+    if not (has_call and "not permitted" in text) or stays_under_shell(spec.command):
+        return ""
+    command = "sh -c 'PROGRAM; exit'" if spec.expand_command else "PROGRAM; exit $?"
+    return (
+        "each daemon leads a session, as under systemd, so setpgid(2) and setsid(2) fail; "
+        f"to run it below a shell, write command = {command} (without keep_children)"
+    )
 
 
 def _explain_after_stop(spec: DaemonSpec, state: State, now: Ns) -> str:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import signal
+import sys
 
 import pytest
 
+from tests.support.masters import wait_file
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
 
@@ -68,3 +71,23 @@ def test_group_syntax_of_supervisorctl_is_explained_but_refused(masters):
         if name == "web:1":
             assert "web-1" in done.stderr
     assert masters.run("is-active", "web").returncode == 0
+
+
+def test_advice_for_a_refused_setpgid_works(masters, tmp_path):
+    (tmp_path / "cron.py").write_text(
+        "import os, signal\n"
+        "os.setpgrp()\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])\n"
+        "open('up', 'w')\n"
+        "signal.sigwait([signal.SIGTERM])\n"
+        "open('stopped', 'w')\n"
+    )
+    program = f"{sys.executable} -IS cron.py"
+    master = masters.begin(f"{HEAD}command = {program}\nrestart = never")
+    master.wait_event("DaemonFailed")
+    recipe = why(masters)["advice"].partition("write ")[2].partition(" (")[0]
+    masters.write(HEAD + recipe.replace("PROGRAM", program))
+    master.signal(signal.SIGHUP)
+    wait_file(tmp_path / "up")
+    assert master.stop() == 0
+    assert (tmp_path / "stopped").exists()

@@ -1,10 +1,11 @@
-"""The advice for a program that binds the port of its own `listen` key."""
+"""The advice for a program that binds its own `listen` port, or tries to leave its session."""
 
 from __future__ import annotations
 
 import pytest
 
 from lowsuper.control.bind_errors import explain_own_bind
+from lowsuper.control.explanations import explain_session_error
 from tests.support.config_world import load_text
 
 
@@ -45,3 +46,19 @@ def test_only_an_error_that_names_the_port_gets_advice(line):
 )
 def test_other_numbers_and_errors_get_none(port, lines):
     assert not advise(port, *lines)
+
+
+@pytest.mark.parametrize(
+    ("command", "lines", "is_advised"),
+    [
+        ("crond -f", ["setpgid: Operation not permitted"], True),
+        ("app", ["    os.setsid()", "PermissionError: [Errno 1] Operation not permitted"], True),
+        ("cd /; exec app", ["setpgrp failed: operation not permitted"], True),
+        ("crond -f; exit $?", ["setpgid: Operation not permitted"], False),
+        ("app", ["setuid: Operation not permitted"], False),
+        ("app", ["setpgid: No such process"], False),
+    ],
+)
+def test_only_a_session_leader_gets_advice_on_a_refused_group(command, lines, is_advised):
+    spec = load_text(f"[lowsuper]\n[daemon:cron]\ncommand = {command}\n")
+    assert bool(explain_session_error(spec.daemons[0], lines)) == is_advised
