@@ -19,6 +19,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import wait_until
+from tests.support.shell import Shell
 
 # Each run leaves a job in the server's own process group. It needs a moment to save its work.
 SERVER = """
@@ -200,3 +201,13 @@ def test_tree_shows_detached_processes_in_a_jail(masters, namespace, domain_type
 def list_commands(masters):
     (daemon,) = json.loads(masters.run("tree", "--json", "a").stdout)["daemons"]
     return sorted(each["command"] for each in daemon["processes"])
+
+
+def test_restart_names_the_kept_processes_only_on_a_terminal(masters):
+    start(masters, SSH)
+    wait_jobs(masters, 1)
+    piped = masters.run("restart", "ssh")
+    assert (piped.returncode, piped.stderr) == (0, "")
+    status, text = Shell(masters.runtime).show("restart", "ssh")
+    assert status == 0
+    assert "keep_children" in text

@@ -71,3 +71,18 @@ def test_old_etcd3gw(monkeypatch, tmp_path, version, count):
 def test_concurrent_containers_with_a_writable_mount(keys, count):
     found = shared_mount_warnings(load_text(f"[daemon:db]\ncommand = db\n{keys}\n"))
     assert [(x.origin.key, x.is_error) for x in found] == [("mounts", False)] * count
+
+
+@pytest.mark.parametrize(
+    ("command", "keeps", "is_named"),
+    [
+        ("sleep 9; exit $?", "true", True),
+        ("sleep 9 | cat", "true", True),
+        ("sleep 9; exit $?", "false", False),
+        ("cd /; exec sleep 9", "true", False),
+    ],
+)
+def test_check_says_that_a_restart_would_stop_only_the_shell(command, keeps, is_named):
+    spec = load_text(f"[lowsuper]\n[daemon:a]\ncommand = {command}\nkeep_children = {keeps}\n")
+    found = effect_warnings(SimpleNamespace(spec=spec, base="/"), spec.daemons[0])
+    assert any("keep_children" in each.reason for each in found) == is_named
