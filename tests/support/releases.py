@@ -39,6 +39,7 @@ RELEASES = {
     "1.3.0": "db0e73d5",
     "1.4.0": "f3084df6",
     "1.5.0": "157c277a",
+    "1.6.0": "78e9aef1",
 }
 """The commit of each supported release, oldest first."""
 
