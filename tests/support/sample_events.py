@@ -129,7 +129,7 @@ LINES = [
         DaemonDied("web", 77, 0, 0, True, SECOND, False),
         (
             "web: pid 77 exited with 0 after 0 ms and left processes behind; stopping them "
-            "(a successor needs a pidfile or MAINPID=)"
+            "(a successor needs a pidfile or MAINPID=, or see lowsuper help type for scripts)"
         ),
     ),
     (
