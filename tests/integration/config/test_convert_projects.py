@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import shlex
 import subprocess
 import sys
@@ -17,8 +18,9 @@ from tests.support.effort import times
 from tests.support.guides import IsolatedShell, Step
 from tests.support.image_host import Host
 from tests.support.images import build_image, require
-from tests.support.masters import DAEMONS, DEADLINE, needs_root, wait_text
+from tests.support.masters import DAEMONS, DEADLINE, cmdline_of, needs_root, wait_text
 from tests.support.other_supervisors import find_other, running, take
+from tests.support.polling import wait_until
 
 SHOW = DAEMONS / "show.py"
 COMPOSE = os.environ.get("TEST_DOCKER_COMPOSE")
@@ -193,3 +195,34 @@ services:
         host.output("touch /run/out/go")
         host.wait("lowsuper is-ready db")
         host.stop()
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    ("condition", "argument"),
+    [("{T}/flag", ""), ("!{T}/flag", ""), ("{T}/flag", "$MORE")],
+    ids=["exists", "negated", "template"],
+)
+def test_advice_on_an_unmet_condition_skips_the_daemon(masters, condition, argument):
+    flag = masters.directory / "flag"
+    if is_negated := condition.startswith("!"):
+        flag.touch()
+    unit = masters.directory / "web.service"
+    unit.write_text(
+        f"[Unit]\nConditionPathExists={condition.format(T=masters.directory)}\n"
+        f"[Service]\nRestart=always\nExecStart=/bin/sleep 1000 {argument}\n"
+    )
+    text, [loss] = convert_with_losses(str(unit))
+    form = re.search("command = .*PROGRAM", loss)[0].replace("PATH", str(flag))
+    text = re.sub("(?m)^pre_start = .*", "no_restart_codes = 99", text)
+    text = re.sub("(?m)^success_codes = ", r"\g<0>99 ", text)
+    master = masters.begin(re.sub("(?m)^command = ", form.removesuffix("PROGRAM"), text))
+    master.wait_event("DaemonCompleted", name="web")
+    assert masters.run("is-healthy").returncode == 0
+    if is_negated:
+        flag.unlink()
+    else:
+        flag.touch()
+    assert masters.run("start", "web").returncode == 0
+    pid = master.wait_started("web")
+    wait_until(lambda: cmdline_of(pid).startswith("/bin/sleep"), "the program is not executed")
