@@ -112,3 +112,29 @@ lowsuper emperor.ini --daemonize emperor.log
     shell.check(Step(identity, before, retry=True))
     assert_no_request_failed(shell)
     shell.check(Step("lowsuper -n emperor.ini stop emperor && ! request", "..."))
+
+
+@pytest.mark.slow
+def test_daemon_that_requires_uwsgi_waits_for_its_migration(shell):
+    guide = (DOCS / "lowsuper-uwsgi.7.rst").read_text()
+    append, *_ = parse_guide(guide.partition("RUNNING UWSGI UNDER")[2])
+    setup = """
+cat >site.ini <<END
+[uwsgi]
+master = true
+http-socket = 127.0.0.1:8080
+plugin = 0:notfound
+hook-pre-app = exec:sleep 0.5; echo migration >>order
+attach-daemon = echo worker >>order; exec sleep 1000
+END
+uwsgi site.ini 2>site.log & uwsgi=$!
+"""
+    in_order = Step("cat order", "migration worker", retry=True)
+    shell.check(Step(setup))
+    shell.check(in_order)
+    shell.check(Step("kill -INT $uwsgi; wait $uwsgi; rm order"))
+    shell.check(Step("lowsuper convert site.ini 2>&1 >daemons.ini", "...requires = uwsgi..."))
+    shell.check(Step("sed -i /^attach/d site.ini; echo 'requires = uwsgi' >>daemons.ini"))
+    shell.check(append)
+    shell.check(Step("lowsuper daemons.ini --daemonize daemons.log", "..."))
+    shell.check(in_order)
