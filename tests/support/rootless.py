@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.support.guides import IsolatedShell, Step
 from tests.support.images import build_image, require
-from tests.support.masters import need
+from tests.support.masters import ROOT, need
 
 ANN = 61001
 FIRST_SUBORDINATE = 2000000
@@ -22,6 +22,8 @@ FILES = {
     "/var/lib/app/seed": "seed\n",
     "/version": "1\n",
 }
+ON_TERMINAL = "python -c 'import pty, sys; sys.exit(pty.spawn(sys.argv[1:]) != 0)'"
+_MIRROR = '[[registry]]\nprefix = "docker.io"\nlocation = "127.0.0.1:5000"\ninsecure = true\n'
 
 # The users and the mode of /dev/net/tun exist only in the shell's mount namespace. Only ann has
 # subordinate IDs. The shell stays root, and `ann COMMAND` runs a command as that user.
@@ -84,6 +86,18 @@ class UserHost(IsolatedShell):
     def build(self, version: str = "1", **files: str | dict) -> None:
         build(self.directory / "app.tar", version, **files)
         self.output(f"install -m 644 ~/app.tar {ARCHIVE}")
+
+    def start_registry(self) -> None:
+        """Give ann the archives in ~/registry as docker.io; see tests/daemons/registry.py."""
+        (self.directory / "registries.conf").write_text(_MIRROR)
+        self.output("mkdir -p ~/registry && ann mkdir -p /run/ann/.config/containers")
+        self.output("install -m 644 ~/registries.conf /run/ann/.config/containers")
+        self.output(f"python {ROOT}/tests/daemons/registry.py ~/registry >~/registry.log 2>&1 &")
+        self.wait("curl -s http://127.0.0.1:5000/v2/")
+
+    def count_downloads(self) -> int:
+        """Return the number of requests for layers that the registry has received."""
+        return len((self.directory / "registry/layers").read_text().splitlines())
 
     def write(self, *lines: str, owner: str = "ann") -> None:
         """Write app.ini."""
