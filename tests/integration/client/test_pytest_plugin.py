@@ -210,6 +210,18 @@ def test_crash_can_fail_the_test(project, tmp_path, option):
 
 
 @pytest.mark.slow
+def test_filter_hides_only_its_notice_and_no_notice_fails_a_test(project):
+    files = {
+        "services.ini": f"[uwsgi]\nalpha = 1\nharakiri = 1\n{SERVICES}",
+        "pytest.ini": "[pytest]\nfilterwarnings =\n    error\n    ignore:.*alpha\n",
+        "test_a.py": "def test_a(services): assert len(services.warnings) == 2",
+    }
+    output = project(files)
+    assert "1 passed, 1 warning" in output
+    assert "harakiri" in output
+
+
+@pytest.mark.slow
 def test_crash_is_not_hidden_by_skip_stop_or_custom_fixture(project, tmp_path):
     (tmp_path / "fault.sh").write_text(
         "ulimit -c 0; trap 'kill -SEGV $$' TERM; sleep 1000 & echo up; while :; do wait; done"

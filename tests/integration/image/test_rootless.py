@@ -12,7 +12,16 @@ import pytest
 from tests.support import rootless
 from tests.support.images import require
 from tests.support.masters import IS_ROOT, PROGRAM, need
-from tests.support.rootless import ANN, ARCHIVE, CACHE, FIRST_SUBORDINATE, IMAGE, PROJECT, UserHost
+from tests.support.rootless import (
+    ANN,
+    ARCHIVE,
+    CACHE,
+    FIRST_SUBORDINATE,
+    IMAGE,
+    ON_TERMINAL,
+    PROJECT,
+    UserHost,
+)
 
 APP_ON_HOST = FIRST_SUBORDINATE + 4321 - 1
 IDLE = "command = sleep 1000"
@@ -129,6 +138,61 @@ def test_fetch_reads_the_private_files_of_the_images_user(host):
     assert "4321\n" in host.output(f"ann python -c '{script}'")
 
 
+@pytest.mark.slow
+def test_volume_in_a_teams_directory(host):
+    host.output("install -d -o ann -g bob -m 2775 team team/used; touch team/used/notes")
+    host.run_once(
+        *("uid = app", "command = touch /var/lib/app/copy"),
+        "mounts = %(here)/team/new:/var/lib/app:copy",
+        "mounts = %(here)/team/used:/data:copy",
+    )
+    assert host.output("ls team/new") == "copy\nseed\n"
+    assert host.output("stat -c %G:%a team/used") == "bob:2775\n"
+
+
+@pytest.mark.slow
+def test_volume_whose_parent_cannot_be_created_is_denied(host):
+    host.output("mkdir roots")
+    text = host.run_once("command = true", "mounts = %(here)/roots/a/b:/data:copy", status=125)
+    assert "Permission denied" in text
+
+
+@pytest.mark.slow
+def test_default_cache_in_a_writable_mount_causes_a_warning(host):
+    host.output(f"ann lowsuper image pull oci-archive:{ARCHIVE}")
+    for suffix, count in (("", 1), (":ro", 0)):
+        host.write("[daemon:app]", IMAGE, IDLE, f"mounts = /run/ann/.cache:/cache{suffix}")
+        assert host.output("ann lowsuper check --strict app.ini").count(CACHE) == count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("probe", ["true", "false\nstart_timeout = 1s"], ids=["test", "launch"])
+def test_kept_run_directory_gets_a_command_that_deletes_it(host, probe):
+    host.write(*SERVICE[:-1], IMAGE, f"ready = exec:test -s /out/out && {probe}")
+    host.output("echo 'def test_a(services): assert 0' >test_a.py")
+    text = host.output("ann python -m pytest -o lowsuper_file=app.ini --lowsuper-keep-failed", 1)
+    command = re.search("unshare .*", text)[0]
+    assert command in host.output("ann lowsuper image prune --all")
+    host.output("test -e /run/tmp/lowsuper-*/data/uid")
+    host.output(f"ann {command} && ! test -e /run/tmp/lowsuper-*")
+
+
+# Terminals.
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("gid", [0, 4322])
+def test_images_user_can_open_a_terminal_that_the_users_group_cannot(host, gid):
+    command = "command = stat -Lc 'group %g mode %a' /dev/stdout >/dev/stdout"
+    host.write("[daemon:app]", IMAGE, "type = oneshot", "uid = app", f"gid = {gid}", command)
+    own = "stat -Lc own=%u:%g:%a /dev/stdin"
+    script = f"{own}; lowsuper run app.ini -- true && {own}"
+    text = host.output(f"ann {ON_TERMINAL} sh -c '{script}'")
+    assert (f"group {gid} mode 660" if gid else "group 0 mode 600") in text
+    before, after = re.findall(r"own=\S+", text)
+    assert before == after
+
+
 # A running master.
 
 
@@ -144,9 +208,8 @@ def test_probes_and_commands_reach_the_private_files_of_the_images_user(host):
     host.wait("ann lowsuper logs app", "...spoken...")
     host.output("ann lowsuper check app.ini && ann lowsuper reexec")
     assert host.output("ann lowsuper exec --user root app -- stat -c %U up") == "app\n"
-    terminal = "import pty, sys; pty.spawn(sys.argv[1:])"
     reopen = "lowsuper exec app -- sh -c 'test -t 1 && echo typed >/dev/stdout'"
-    assert "typed" in host.output(f"ann python -c '{terminal}' {reopen}")
+    assert "typed" in host.output(f"ann {ON_TERMINAL} {reopen}")
     host.output("ann lowsuper restart app")
     host.output("kill -9 $(cat pid)")
     host.wait(f"! pgrep -u ann,{APP_ON_HOST} -r R,S,D")
@@ -167,6 +230,27 @@ def test_network_publishes_a_port(host):
     assert "ip_unprivileged_port_start" in host.output("ann lowsuper check app.ini")
 
 
+@pytest.mark.slow
+def test_busy_port_names_the_placeholder_for_a_free_one(host):
+    require("pasta")
+    host.output("busybox httpd -p 0.0.0.0:8080")
+    host.write("[daemon:web]", IMAGE, IDLE, "network = n", "publish = %(run-address):8080:80")
+    assert "%(free-port:NAME)" in host.output("ann lowsuper run app.ini -- true", 125)
+
+
+@pytest.mark.slow
+def test_two_servers_behind_one_port_fail_a_run_but_not_a_reload(host):
+    require("pasta")
+    servers = ("[daemon:a, b]", IMAGE, "network = n", "command = httpd -f -p 80 || sleep 1000")
+    servers += ("ready = exec:true", "stop_group = true", "[daemon:a]", "publish = 8080:80")
+    host.write(*servers, "[daemon:b]", "publish = 8081:80")
+    assert "80/tcp" in host.output("ann lowsuper run -q app.ini -- true", 78)
+    assert "80/tcp" in host.output("ann lowsuper check --strict app.ini")
+    host.output("sed -i s/8081:80/8081:81/ app.ini")
+    apply = "sed -i s/8081:81/8081:80/ app.ini && lowsuper apply -q"
+    assert "80/tcp" in host.output(f"ann lowsuper run -q app.ini -- sh -c '{apply}'")
+
+
 # Obstacles.
 
 
@@ -179,6 +263,13 @@ def test_network_publishes_a_port(host):
         ("ann setpriv --no-new-privs", ":", "", "no_new_privs"),
         ("ann", "chmod 600 /dev/net/tun", "network = n", "chmod 666 /dev/net/tun"),
         ("ann", ":", "uid = 70000", "/etc/subuid"),
+        (
+            "ann",
+            "echo ann:3000000:10 >/run/etc/subgid",
+            "gid = 11",
+            "range in /etc/subgid is too short",
+        ),
+        ("ann", f"echo ann:{ANN}:1 >/run/etc/subuid", "", f"{ANN}:1, is too short"),
         (  # the kernel refuses a user namespace under chroot(2)
             "chroot /run/new bash -c 'cd $0; as ann \"$@\"' $PWD",
             "export -f as; mkdir /run/new; mount --rbind / /run/new",
@@ -186,7 +277,7 @@ def test_network_publishes_a_port(host):
             "kernel.apparmor_restrict_unprivileged_userns",
         ),
     ],
-    ids=["subuid", "newuidmap", "no_new_privs", "tun", "range", "forbidden"],
+    ids=["subuid", "newuidmap", "no_new_privs", "tun", "range", "gids", "own", "forbidden"],
 )
 def test_obstacle_has_one_error_with_its_remedy(host, user, setup, setting, remedy):
     host.write("[daemon:a, b]", IMAGE, IDLE, setting, "[daemon:a]", "[daemon:b]")
@@ -203,6 +294,14 @@ def test_owner_above_the_range_is_explained(host):
     host.build(**{"/far": {"uid": 70000}})
     assert "/etc/subuid" in host.output(f"ann lowsuper image pull oci-archive:{ARCHIVE}", 1)
     assert host.output(f"find {CACHE}/roots {CACHE}/scratch -mindepth 1") == ""
+
+
+@pytest.mark.slow
+def test_short_first_range_stays_in_use_and_doctor_names_it(host):
+    host.output("printf 'ann:%s\\n' 3000000:5000 4000000:65536 >/run/etc/subuid")
+    host.run_once("command = true", "mounts = %(here)/data:/data:copy")
+    assert host.output("stat -c %u data") == "3004320\n"
+    assert "/etc/subuid is too short" in " ".join(host.run("ann lowsuper doctor")[1].split())
 
 
 @pytest.mark.slow

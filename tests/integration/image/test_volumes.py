@@ -96,6 +96,15 @@ def test_images_that_expose_the_same_port_cause_a_warning(host):
 
 
 @pytest.mark.slow
+def test_quiet_run_warns_of_a_shared_port_unless_the_file_names_another(host):
+    host.build_cached(Cmd=["sleep", "1000"], ExposedPorts={"5432/tcp": {}}, Volumes={"/data": {}})
+    for keys, lines in (("", 1), ("start = manual\nready = tcp:5433", 0)):
+        host.write(f"{LAYOUTS['daemon']}[daemon:other]\nimage = {IMAGE}\n{keys}")
+        text = host.output("lowsuper run -q app.ini --reload-mercy 1 -- true")
+        assert text.count("5432") == len(text.splitlines()) == lines
+
+
+@pytest.mark.slow
 def test_apply_does_not_refill_a_volume_that_its_daemon_has_emptied(host):
     host.build_cached(files={"/data/job": "sample"}, Cmd=["sleep", "1000"])
     host.start(VOLUME)

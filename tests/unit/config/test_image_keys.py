@@ -7,6 +7,7 @@ import pytest
 from lowsuper.config.daemon.images import parse_entrypoint
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.image.shared_ports import check_ports
 
 DAEMON = "[daemon:a]\nimage = docker://example.org/a\n"
 
@@ -49,3 +50,39 @@ def test_entrypoint_may_be_named_like_a_shell_builtin(text, argv):
 def test_daemon_is_named_after_its_image(reference):
     spec = load_config(["--attach-daemon2", f"image={reference},cmd=--verbose"], {})
     assert [each.name for each in spec.daemons] == ["web"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ("", "publish = 81:80", ["error"]),
+        ("", "publish = 81:80\ncommand = b\nready = tcp:80", ["error"]),
+        ("command = a\nready = exec:a", "publish = 81:80\ncommand = b\nready = exec:b", ["error"]),
+        (
+            "publish = 90:90\nready = exec:a",
+            "publish = 91:90\nready = exec:a",
+            ["warning", "error"],
+        ),
+        ("publish = 90:90", "publish = 91:90", ["warning"]),
+        ("", "", ["warning"]),
+        ("", "publish = 81:81", ["warning"]),
+        ("", "publish = 81:80\nstart = manual", ["warning"]),
+        ("", "publish = 81:80\ntype = oneshot", ["warning"]),
+        ("", "publish = 81:80\n; left out", ["warning"]),
+        ("", "publish = 81:80\ncommand = worker", []),
+        ("", "publish = 81:80/udp\ncommand = b\nready = exec:b", []),
+        ("", "publish = 81:80\nnetwork = other", []),
+    ],
+)
+def test_only_servers_that_certainly_share_a_port_are_an_error(tmp_path, first, second, expected):
+    path = tmp_path / "test.ini"
+    network = "" if "network" in second else "network = n"
+    path.write_text(
+        "[lowsuper]\nedition = 2\n"
+        f"[daemon:a]\nimage = oci:/a\nnetwork = n\npublish = 80:80\n{first}\n"
+        f"[daemon:b]\nimage = oci:/a\n{network}\n{second}\n"
+    )
+    spec = load_config([str(path), *(["--only", "a"] if "left out" in second else [])], {})
+    problems = check_ports(spec, {"oci:/a": ["80/tcp"]}, is_error=True)
+    assert ["error" if each.is_error else "warning" for each in problems] == expected
+    assert not any(x.is_error for x in check_ports(spec, {"oci:/a": ["80/tcp"]}, is_error=False))
