@@ -136,6 +136,7 @@ def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
             return boot(rest, _run_controlled_master)
         # Any other `run` is an ordinary start of a master, and falls to the last case.
         case ["run", *rest] if _has_command_or_help(rest):
+            _prepare_many_imports()  # the front process loads half of the master's modules
             from lowsuper.session.command import main as run
 
             return run(rest, _run_controlled_master)

@@ -43,6 +43,8 @@ class Archive:
 
     def open(self) -> None:
         """Let the finder use the archive, if it is valid."""
+        if self.data:  # inherited from the front process of `run`
+            return
         with suppress(OSError):  # a missing archive only costs time
             source = os.stat(_SOURCE)
             if not self._map(importer.cache_path(_SOURCE), source):
