@@ -128,6 +128,12 @@ def test_socket_and_tags_survive_a_reexec(masters, tmp_path):
     master.signal(signal.SIGCONT)
     wait_until(lambda: read_lines(masters, "app")[-1].endswith("second"), "the second message")
     assert (tmp_path / "log").stat().st_ino == inode
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.connect(f"{tmp_path}/log")
+        ask(masters, "apply")
+        sender.send(b"still connected")
+    assert master.stop() == 0
+    assert not (tmp_path / "log").exists()
 
 
 def test_kept_process_still_writes_to_the_log_of_its_daemon(masters, tmp_path):
