@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from lowsuper.linux.local_files import Share
     from lowsuper.log.master import MasterLog
     from lowsuper.log.relay import OutputRelays
-    from lowsuper.master.config_loader import ConfigSource
+    from lowsuper.master.config_reloader import ConfigSource
     from lowsuper.pidfile.smart_run import ExitStatusSource
     from lowsuper.probes.readiness import ReadinessMonitor
     from lowsuper.process.activation import SocketActivation

@@ -39,7 +39,7 @@ from lowsuper.jail import ids, lifecycle
 from lowsuper.jail.carryover import InheritedState, JailConfigs
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.paths.safepath import absolute_path
-from lowsuper.master.config_loader import ConfigReloader
+from lowsuper.master.config_reloader import ConfigReloader
 from lowsuper.master.disabled import UNDER_RUN, NoRecordError, RecordMover
 from lowsuper.master.interfaces import MasterInterfaces, watch_for_power_off
 from lowsuper.master.jail.runner import JailRunner
