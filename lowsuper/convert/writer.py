@@ -59,6 +59,8 @@ def write(
             hooks.add(line.value)
         elif isinstance(line, Setting) and _needs_template(line):
             defaults.append(line.replace(key="env_default", value=template(line.value)))
+        elif isinstance(line, Setting) and line.is_disabled and _is_representable(line):
+            writer.add_text(f";{line.key} = {escape_value(line.value)}")
         else:
             writer.add(line)
     for daemon in config.daemons:

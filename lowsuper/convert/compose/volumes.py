@@ -24,8 +24,9 @@ _NOT_FILLED = (
 class ProjectVolumes:
     """What the services of a project need to know about each other's volumes."""
 
-    def __init__(self, config: ConvertedConfig) -> None:
+    def __init__(self, config: ConvertedConfig, *, is_for_one_run: bool) -> None:
         self._config = config
+        self.is_for_one_run = is_for_one_run
         self.binds: dict[str, tuple[str, bool]] = {}  # volume -> device, and whether read-only
         self.owners: dict[str, str] = {}  # name of a directory in .volumes -> volume
         self.directories: set[str] = set()  # the paths of those directories
@@ -39,6 +40,8 @@ class ProjectVolumes:
         """
         pairs = as_mapping(definition.get("driver_opts")).items()
         options = {key: value for key, value in pairs if isinstance(value, str)}
+        if self.is_for_one_run and options.get("type") == "tmpfs":
+            return
         device = options.get("device", "")
         flags = {each.strip() for each in options.get("o", "").split(",")}
         is_local = definition.get("driver") in (None, "local")
@@ -46,6 +49,8 @@ class ProjectVolumes:
         subject = f"{name} ({device})" if device else name
         if is_bind and device:
             self.binds[name] = device, "ro" in flags
+            if self.is_for_one_run:  # each of its mounts gets a note
+                return
             if is_mounted:
                 self._config.announce(_NOT_FILLED, f"volumes = {subject}")
                 return

@@ -11,6 +11,7 @@ from lowsuper.check import command
 from lowsuper.check.privileges import Privileges
 from lowsuper.convert import command as convert_command
 from lowsuper.convert import edition, refusals, writer
+from lowsuper.convert.compose import container, publish
 from lowsuper.core.base.capabilities import CAPABILITIES
 from tests.support.convert_editions import assert_same_daemons
 
@@ -23,6 +24,8 @@ def capable_host(monkeypatch):
     monkeypatch.setattr(limits, "explain_absent", lambda _: "")
     monkeypatch.setattr("lowsuper.linux.capabilities.find_unavailable", lambda _: [])
     monkeypatch.setattr(refusals, "read_privileges", lambda: privileges)
+    monkeypatch.setattr(publish, "read_privileges", lambda: privileges)
+    monkeypatch.setattr(container, "read_privileges", lambda: privileges)
     monkeypatch.setattr(command, "read_privileges", lambda: privileges)
     monkeypatch.setattr("lowsuper.convert.systemd.services.is_syslog_served", lambda: True)
     return privileges

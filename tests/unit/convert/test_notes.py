@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from lowsuper.convert.command import main
+from lowsuper.convert.compose import container
 from tests.support.config_world import load_text
 
 
@@ -59,7 +60,7 @@ def test_note_is_printed_and_is_no_loss(convert, tmp_path, services, word):
 def test_unaffected_project_gets_no_note(convert, tmp_path):
     (tmp_path / ".env").write_text("TAG=one\n")
     keys = "ports: ['127.0.0.1:8080:80', '81:81', '[::]:81:81'], networks: [back]"
-    keys += ", environment: ['A=${TAG}']"
+    keys += ", environment: ['A=${TAG}'], healthcheck: {test: check}"
     assert not convert(f"a: {{image: x, {keys}}}").errors
 
 
@@ -227,3 +228,34 @@ def test_loss_names_the_paths_of_the_long_syntax(convert, keys, options):
     entry = f"{{{keys}, source: ./certs, target: /tls}}"
     result = convert(f"a: {{image: x, command: y, volumes: [{entry}]}}", options=options)
     assert "./certs:/tls" in result.errors
+
+
+@pytest.mark.parametrize(
+    ("service", "probe"),
+    [
+        ("image: x, ports: ['81:80']", "tcp:127.0.0.2:80"),
+        ("image: postgres, expose: [5432]", "exec:pg_isready -h 127.0.0.2 -p 5432 -U postgres"),
+        ("image: x, ports: ['81:80'], healthcheck: {test: check}", None),
+        ("image: x", None),
+    ],
+)
+def test_port_without_a_health_check_gets_a_ready_line(convert, service, probe):
+    result = convert(f"a: {{{service}}}")
+    assert result.code == 0
+    assert re.findall(r"note: .* ready = (.*) \[a\]", result.errors) == ([probe] if probe else [])
+    assert ("\nready = " in result.text) == ("healthcheck" in service)
+
+
+@pytest.mark.parametrize(
+    ("uid", "limit", "is_noted"),
+    [(1000, "-1", True), (1000, "65", True), (1000, "64", False), (0, "-1", False)],
+)
+def test_limit_above_the_users_own_is_noted(
+    convert, monkeypatch, capable_host, uid, limit, is_noted
+):
+    privileges = capable_host.replace(uid=uid, caps=frozenset(), hard_limits={"memlock": 64})
+    monkeypatch.setattr(container, "read_privileges", lambda: privileges)
+    result = convert(f"a: {{image: x, ulimits: {{memlock: {{soft: 1, hard: {limit}}}}}}}")
+    assert result.code == 0
+    assert ("note: rlimit_memlock" in result.errors) == is_noted
+    assert "\nrlimit_memlock = " in result.text

@@ -281,6 +281,11 @@ def test_host_port_has_one_owner(convert):
         ("image: postgres, environment: [POSTGRES_INITDB_ARGS=--data-checksums]", True),
         ("image: postgres, environment: {POSTGRES_INITDB_ARGS: --auth-host=md5}", False),
         ("image: postgres, network_mode: host", False),
+        ("image: 'postgis/postgis:17-3.5'", True),
+        ("image: 'mirror.example/pgvector/pgvector:pg17'", True),
+        ("image: own, expose: [5432], environment: [POSTGRES_PASSWORD=x]", True),
+        ("image: client, environment: [POSTGRES_PASSWORD=x]", False),
+        ("image: bitnami/postgresql", False),
         ("image: postgrest, command: postgres", False),
     ],
 )
