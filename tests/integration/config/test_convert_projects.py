@@ -226,3 +226,27 @@ def test_advice_on_an_unmet_condition_skips_the_daemon(masters, condition, argum
     assert masters.run("start", "web").returncode == 0
     pid = master.wait_started("web")
     wait_until(lambda: cmdline_of(pid).startswith("/bin/sleep"), "the program is not executed")
+
+
+@pytest.mark.slow
+@needs_root
+def test_suite_gets_fresh_data_that_survives_a_restart(tmp_path):
+    script = "echo >>/data/starts; wc -l </data/starts >>/out/counts; touch /tmp/up; exec sleep 99"
+    (tmp_path / "data").mkdir()
+    (tmp_path / "compose.yaml").write_text("""
+services:
+  cache:
+    image: redis
+    network_mode: none
+    volumes: ["./data:/data", "/run/out:/out"]
+    tmpfs: /scratch
+    healthcheck: {test: "test -e /tmp/up && test -k /scratch"}
+""")
+    with Host(tmp_path) as host:
+        host.build_cached("wc", Cmd=["sh", "-c", script])
+        use_archive = USE_ARCHIVE.replace("library/app", "library/redis")
+        host.output(f"lowsuper convert --tests compose.yaml | {use_archive} >app.ini")
+        host.output("lowsuper run app.ini -- sh -c 'lowsuper restart cache && lowsuper wait cache'")
+        host.output("lowsuper run app.ini -- true")
+        assert host.output("cat /run/out/counts").split() == ["1", "2", "1"]
+    assert not list((tmp_path / "data").iterdir())
