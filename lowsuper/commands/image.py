@@ -16,7 +16,10 @@ from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError, escape_unprintable
 from lowsuper.image import command
 from lowsuper.image.cache import ImageError, normalize
+from lowsuper.image.pull import print_progress
 from lowsuper.linux import proc
+from lowsuper.linux.subordinate_ids import describe_deletion, has_container_files
+from lowsuper.session.resources import list_run_directories
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,7 +35,15 @@ _NOT_MASTERS = ("check", "doctor", "image", "convert", "-n")
 
 def main(args: Sequence[str]) -> int:
     """Run `lowsuper image` with the arguments after the subcommand; return the exit code."""
-    return command.main(args, require_own_masters)
+    return command.main(args, require_own_masters, _name_run_directories)
+
+
+def _name_run_directories() -> None:
+    """Name the run directories that rm(1) cannot delete. They may be in use, or wanted."""
+    for path in list_run_directories():
+        if has_container_files(path):
+            deletion = describe_deletion(path)
+            print_progress(f"a run has files in {path}; if it has ended, run {deletion}")
 
 
 def require_own_masters(file: str, references: Collection[str]) -> None:

@@ -18,6 +18,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 INODE_LAYER = "inodes"
+SYSTEM_CACHE = "/var/lib/lowsuper/images"
+
+
+def find_default_cache() -> str:
+    """Return this user's default `image-dir`."""
+    if not os.geteuid():
+        return SYSTEM_CACHE
+    base = os.environ.get("XDG_CACHE_HOME", "")
+    return f"{base if base.startswith('/') else os.path.expanduser('~/.cache')}/lowsuper/images"
 
 
 def find_inode_layer(root: str) -> str | None:

@@ -21,6 +21,7 @@ from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.linux.paths.pathpolicy import LEADS_OUT, LEADS_OUT_ADVICE
+from lowsuper.process.container import find_default_cache
 from lowsuper.process.env import envfile
 
 TYPE_CHECKING = False
@@ -147,9 +148,7 @@ def _check_default_cache(spec: MasterSpec, exposed: bytes) -> Iterator[tuple[Con
     """An `image-dir` that is set is among the private paths. The default is in ~/.cache."""
     origin = next((each for each in spec.origins if each.key in ("image", "namespace-image")), None)
     if spec.image_dir is None and origin is not None:
-        from lowsuper.image.cache import ImageCache
-
-        directory = ImageCache(None).directory
+        directory = find_default_cache()
         if envfile.is_in_container(f"{directory}/.", exposed):
             yield origin, f"root in a container can modify all images in {directory}, the image-dir"
 

@@ -171,6 +171,7 @@ def test_kept_run_directory_gets_a_command_that_deletes_it(host, probe):
     host.write(*SERVICE[:-1], IMAGE, f"ready = exec:test -s /out/out && {probe}")
     host.output("echo 'def test_a(services): assert 0' >test_a.py")
     text = host.output("ann python -m pytest -o lowsuper_file=app.ini --lowsuper-keep-failed", 1)
+    assert "unshare" in text
     command = re.search("unshare .*", text)[0]
     assert command in host.output("ann lowsuper image prune --all")
     host.output("test -e /run/tmp/lowsuper-*/data/uid")
