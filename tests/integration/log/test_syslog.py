@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.log import receivers
 from tests.support.bash_masters import SLEEP, start_master
 from tests.support.control import Client, socket_of
 from tests.support.guides import Step
@@ -162,6 +164,21 @@ def test_receiver_on_ipv6_counts_only_if_it_takes_ipv4(masters, is_v6_only, prob
         receiver.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, is_v6_only)
         receiver.bind(("::", port))
         assert list_problems(masters) == problems
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::"])
+def test_udp_receiver_is_found_without_netlink(monkeypatch, host):
+    def refuse():
+        raise OSError(errno.EAFNOSUPPORT, "as under RestrictAddressFamilies=")
+
+    need(os.path.exists("/proc/net/udp6"), "IPv6")
+    monkeypatch.setattr(receivers, "open_sock_diag", refuse)
+    port = free_port()
+    assert not receivers.is_listening("127.0.0.1", str(port))
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as receiver:
+        receiver.bind((host, port))
+        assert receivers.is_listening("127.0.0.1", str(port))
 
 
 @pytest.mark.parametrize("style", [socket.SOCK_STREAM, socket.SOCK_DGRAM], ids=["stream", "dgram"])
