@@ -18,10 +18,11 @@ if TYPE_CHECKING:
     from lowsuper.convert.compose.network import PortRange
 
 _HOST_VARIABLE = re.compile(r"(HOST(NAME)?|SERVER|ADDR(ESS)?|NODE|SEED)S?$", re.IGNORECASE)
+_ACCOUNT_VARIABLE = re.compile(r"USER|PASS|(DB|DATABASE|NAME|SCHEMA)$", re.IGNORECASE)
 _WORD = re.compile(r"[\w.-]+")
 _HOST = re.compile(
     r"(?:@|//)([\w.-]+)(?![\w.-]|[^\s/,]*@)"  # in a URL, but not as its user
-    r"|(?<![\w.-])([\w.-]+):\d+(?![\w@.])"
+    r"|(?<![\w.-])([\w.-]+)[: ]\d+(?![\w@.])"
     r"|(?<![\w-])(?:-h ?|-{0,2}host[ =]|--bind(?:_ip)?[ =])([\w.-]+)",
     re.IGNORECASE,
 )
@@ -42,6 +43,12 @@ def find_hosts(texts: Iterable[str], environment: Mapping[str, str]) -> set[str]
     searched = (*texts, *environment.values())
     found = {host for text in searched for hosts in _HOST.findall(text) for host in hosts if host}
     return found | find_words(x for key, x in environment.items() if _HOST_VARIABLE.search(key))
+
+
+def find_arguments(command: str, environment: Mapping[str, str]) -> set[str]:
+    """Return the whole arguments and values that may be hosts, unlike a user or a database."""
+    values = (value for key, value in environment.items() if not _ACCOUNT_VARIABLE.search(key))
+    return {word for text in (command, *values) for word in re.split(r"""[\s,;='"]+""", text)}
 
 
 def find_words(texts: Iterable[str]) -> set[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config.daemon.keys import sanitize_name
-from lowsuper.convert.compose import network, partition, readiness
+from lowsuper.convert.compose import network, partition, readiness, servers
 from lowsuper.convert.compose.project import as_mapping
 from lowsuper.convert.compose.run_data import RunData
 from lowsuper.convert.compose.values import locate
@@ -154,6 +154,9 @@ def _describe_member(
 
     used = list_services(partition.find_hosts(texts, outline.environment))
     used += (each for each in dependencies if each in running)
+    # A word such as postgres is more often a program than the service of that name.
+    arguments = partition.find_arguments(" ".join(texts[:2]), outline.environment)
+    used += list_services({x for x in arguments & owners.keys() if not servers.find_by_image(x)})
     mentioned = list_services(partition.find_words((*texts, *outline.environment.values())))
     shared = outline.expand(service.get("network_mode")).partition("service:")[2]
     ports = network.list_ports(service, outline.values.variables)

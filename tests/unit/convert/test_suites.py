@@ -239,6 +239,24 @@ def test_client_of_two_servers_with_one_port_is_a_loss(convert):
     assert "two" not in result.lines("client", "hosts")[0]
 
 
+@pytest.mark.parametrize(
+    ("name", "keys", "is_lost"),
+    [
+        ("redis", "command: --replicaof redis 80", True),
+        ("first", "command: '--join=first,second'", True),
+        ("first", "environment: [LEADER=first]", True),
+        ("first", "environment: [POSTGRES_DB=first]", False),
+        ("postgres", "command: postgres -c fsync=off", False),
+    ],
+)
+def test_server_that_names_one_with_its_port_is_a_loss(convert, name, keys, is_lost):
+    result = convert(
+        f"{name}: {{image: x, expose: [80]}}", f"second: {{image: x, expose: [80], {keys}}}"
+    )
+    assert result.lines(name, "network") != result.lines("second", "network")
+    assert bool(result.losses) == is_lost
+
+
 def test_likely_port_separates_only_unrelated_services():
     likely = Member(likely_ports=frozenset({("tcp", 6379, 6379)}))
     members = {"a": likely, "b": likely, "replica": likely.replace(uses=("a",))}
@@ -253,7 +271,7 @@ def test_likely_port_separates_only_unrelated_services():
         ("mongodb://a:1,b:2/name", {"a", "b"}),
         ("psql -h db -U postgres", {"db"}),
         ("host=db user=postgres", {"db"}),
-        ("redis-server --save 60", set()),
+        ("mysql -u root shop", set()),
     ],
 )
 def test_hosts_in_a_text(text, hosts):
