@@ -22,6 +22,7 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail.lifecycle import build_inner_spec
+from lowsuper.linux.installation import advise_on_extra
 from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.network.namespace import has_link
@@ -181,7 +182,8 @@ def find_network_problems(
     origins = {origin.key: origin for origin in spec.origins}
     if spec.jail.links and not can_import("pyroute2"):
         reason = "pyroute2 is required to create network interfaces, but is not installed"
-        found.append(ConfigProblem(origins[LINK_OPTION], reason, "", "pip install pyroute2"))
+        advice = advise_on_extra("pip install pyroute2")
+        found.append(ConfigProblem(origins[LINK_OPTION], reason, "", advice))
     if spec.jail.published:
         found += _check_pasta(spec, origins["namespace-publish"], exists)
     path = spec.jail.netns

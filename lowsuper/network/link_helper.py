@@ -15,6 +15,7 @@ from time import monotonic, sleep
 
 from lowsuper.config.instance.network import MACVLAN, VETH, parse_link
 from lowsuper.linux import mount, proc, unix
+from lowsuper.linux.installation import advise_on_extra
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -339,7 +340,7 @@ def main(argv: Sequence[str]) -> int:
         from pyroute2 import IPRoute  # type: ignore[attr-defined,unused-ignore]
         from pyroute2.netlink.exceptions import NetlinkError
     except ImportError as error:
-        text = f"pyroute2 is missing ({error}); run pip install pyroute2"
+        text = f"pyroute2 is missing ({error}); {advise_on_extra('run pip install pyroute2')}"
         report("failed", "import pyroute2", arguments[0].partition(",")[0], "0", text)
         return 1
     links = list(read_links(arguments))

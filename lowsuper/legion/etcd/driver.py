@@ -23,6 +23,7 @@ from lowsuper.legion.etcd import election, responses, status
 from lowsuper.legion.etcd import states as etcd_states
 from lowsuper.legion.etcd.states import WATCH_LANE, LordKeyHolder
 from lowsuper.legion.no_lord_warning import NoLordWarning
+from lowsuper.linux.installation import advise_on_extra
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -113,11 +114,12 @@ def require_etcd_client(legion: LegionSpec) -> None:
         import lowsuper.legion.etcd.client  # noqa: F401  # imports etcd3gw
     except ImportError as error:
         if error.name in ("ssl", "_ssl"):
-            reason = "etcd requires Python's ssl module; build Python with OpenSSL"
-            raise UnsupportedError(f"legion {legion.name}: {reason}") from None
+            missing, advice = "Python's ssl module", "build Python with OpenSSL"
+        else:
+            missing = f"the Python package etcd3gw ({error})"
+            advice = "run pip install 'lowsuper[legion]'"
         raise UnsupportedError(
-            f"legion {legion.name}: etcd requires the Python package etcd3gw ({error}); "
-            "run pip install 'lowsuper[legion]'"
+            f"legion {legion.name}: etcd requires {missing}; {advise_on_extra(advice)}"
         ) from None
 
 

@@ -25,6 +25,7 @@ from importlib import import_module
 from lowsuper.config.instance.ciphers import SUITES
 from lowsuper.core.base.errors import UnsupportedError
 from lowsuper.legion.udp.packet import PACKET_MAX
+from lowsuper.linux.installation import advise_on_extra
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -106,9 +107,10 @@ def create_cipher(legion: LegionSpec) -> PacketCipher:
     try:
         return _AeadCipher(legion) if legion.is_authenticated else _UwsgiCipher(legion)
     except ImportError as error:
+        advice = "run pip install 'lowsuper[legion]' with the Python that runs lowsuper"
         raise UnsupportedError(
             f"legion {legion.name}: the Python package cryptography is missing ({error}); "
-            "run pip install 'lowsuper[legion]' with the Python that runs lowsuper"
+            f"{advise_on_extra(advice)}"
         ) from None
     except RuntimeError:
         # Raised on import if `cryptography` cannot load the legacy provider.

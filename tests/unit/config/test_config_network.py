@@ -10,6 +10,7 @@ from lowsuper.check.jail import find_network_problems
 from lowsuper.config.instance.network import format_link, parse_link
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import NetworkLink
+from lowsuper.linux.installation import BUNDLE_PREFIX
 from tests.support.config_world import load_lines
 
 BASE = ("namespace = /ns/001", "namespace-net = true")
@@ -245,6 +246,14 @@ def find(spec, *, has=(), there=(), installed=True):
             spec, there.__contains__, has.__contains__, lambda _: installed
         )
     ]
+
+
+@pytest.mark.parametrize(("prefix", "word"), [("/usr", "pip"), (BUNDLE_PREFIX, "--full")])
+def test_advice_for_pyroute2_suits_the_installation(monkeypatch, prefix, word):
+    spec = load_lines(*BASE, "namespace-net-link = veth:a")
+    monkeypatch.setattr("sys.prefix", prefix)
+    (problem,) = find_network_problems(spec, bool, bool, lambda _: False)
+    assert {"pip", "--full"} & set(problem.advice.split()) == {word}
 
 
 def test_check_reports_missing_host_requirements():
