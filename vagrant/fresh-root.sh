@@ -22,13 +22,15 @@ marker=.lowsuper-fresh-root
 essential=var/lib/lowsuper-essential # a second, smaller system; see test_jail_debian.py
 
 # Indexing manual pages and unpacking documentation would slow down every installation. This is a
-# hook, because with --dpkgopt mmdebstrap passes each essential package through a slow filter.
+# hook, because with --dpkgopt mmdebstrap passes each essential package through a slow filter. A
+# bundle needs the copyright files.
 # shellcheck disable=SC2016
 exclude_documentation='
 for pattern in "man/*/*.gz" "locale/*/*.mo" "doc/*"; do
   echo "path-exclude=/usr/share/$pattern" >>"$1/etc/dpkg/dpkg.cfg.d/no-documentation"
-  (cd "$1/usr/share" && find . -path "./$pattern" ! -type d -delete)
-done'
+  (cd "$1/usr/share" && find . -path "./$pattern" -type f ! -name copyright -delete)
+done
+echo "path-include=/usr/share/doc/*/copyright" >>"$1/etc/dpkg/dpkg.cfg.d/no-documentation"'
 
 # shellcheck disable=SC1091
 . "$here/provision/checkout.sh"

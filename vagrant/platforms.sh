@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prepare the platforms of tests/root/test_platforms.py from Debian's packages. Run as root on
-# Debian for x86-64, after "provision.sh platforms":
+# Prepare the platforms of test_platforms.py and test_bundle.py in tests/root from Debian's
+# packages. Run as root on Debian for x86-64, after "provision.sh platforms":
 #
 #   sh vagrant/platforms.sh DIRECTORY
 #
@@ -9,6 +9,7 @@
 #   headers   The headers of Python for armhf and i386.
 #   arm64     A root with Debian 13's Python and BusyBox, and its kernel with pages of 16 KiB.
 #   qemu      The static qemu-user of Debian 13.
+#   docker    A root with Debian 13's Docker, and an image like debian:12 in /base.tar.
 #   linux     The kernel of Debian 11, Linux 5.10, if the mirror still has it.
 #
 # Each becomes a subdirectory, which later runs reuse. Nothing is installed on the host.
@@ -139,7 +140,21 @@ make_arm64() {
 
 make_qemu() {
   unpack trixie qemu qemu-user
-  cp qemu/usr/bin/qemu-x86_64 "$1"
+  for cpu in x86_64 aarch64 arm; do cp "qemu/usr/bin/qemu-$cpu" "$1"; done
+}
+
+# The image gets the host's Debian mirrors, package index and certificates.
+# shellcheck disable=SC2016
+make_docker() {
+  unpack_with_dependencies amd64 "$1" busybox-static docker.io docker-cli docker-buildx
+  for name in bin lib lib64 sbin; do ln -s "usr/$name" "$1/$name"; done
+  mkdir -p "$1/dev" "$1/proc" "$1/run" "$1/sys" "$1/tmp"
+  chroot "$1" /bin/busybox --install -s
+  index=${PIP_INDEX_URL:-$(python3 -m pip config get global.index-url 2>/dev/null || :)}
+  printf '%s\n' '[global]' 'cert = /etc/host.crt' ${index:+"index-url = $index"} >pip.conf
+  bootstrap_debian bookworm "$1/base.tar" --quiet --variant=minbase --dpkgopt=force-unsafe-io \
+    --customize-hook='cp pip.conf "$1/etc"' \
+    --customize-hook='cp /etc/ssl/certs/ca-certificates.crt "$1/etc/host.crt"'
 }
 
 make_linux() {
@@ -165,7 +180,7 @@ if [ $# -ne 1 ] || [ "${1#-}" != "$1" ]; then
 fi
 target=$(realpath -m "$1")
 umask 022
-for name in musl compiler headers arm64 qemu; do prepare "$name"; done
+for name in musl compiler headers arm64 qemu docker; do prepare "$name"; done
 
 # A mirror drops a release some years after its end. As a condition, prepare would ignore "set -e".
 set +e

@@ -1,12 +1,16 @@
-"""The containers guide holds for real Docker, which runs in a guest without a network.
+"""The containers guide holds for real Docker.
 
-TEST_PLATFORMS names a directory for the base image, which later runs reuse. TEST_WHEELS names that
-of the wheels, which must include those for glibc.
+Docker runs in a guest without a network. Only for the bundle, whose build needs the mirrors and
+would take an hour in the guest, it runs in namespaces of the host.
+
+TEST_PLATFORMS names the directory of vagrant/platforms.sh, which also keeps the guest's base image.
+TEST_WHEELS names that of the wheels, which must include those for glibc.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -19,7 +23,9 @@ import pytest
 from machine import Disk, Machine
 from once import make_once
 
-from tests.support.masters import ROOT
+from lowsuper import __version__
+from tests.support.images import require
+from tests.support.masters import ROOT, need, private_cgroup
 
 PLATFORMS = Path(os.environ.get("TEST_PLATFORMS", ""))
 GUIDE = (ROOT / "docs/containers.rst").read_text()
@@ -63,6 +69,43 @@ KERNEL_OPTIONS = (
     f"systemd.mask=apparmor.service systemd.default_timeout_start_sec={TIMEOUT}"
 )
 
+# Arguments: the root with Docker, the checkout, and a script to run in the root's /work.
+ENTER_DOCKER = """
+mount --bind "$1" "$1"
+cd "$1"
+cp -L /etc/hosts /etc/resolv.conf etc
+mkdir src
+mount --bind -o ro "$2" src
+mount -t proc proc proc
+mount -t sysfs sysfs sys
+mount -t cgroup2 cgroup2 sys/fs/cgroup
+mount -t tmpfs -o mode=755 tmpfs run
+mount --rbind /dev dev
+pivot_root . .
+exec /bin/busybox env -i HOME=/tmp PATH=/usr/sbin:/usr/bin /bin/sh -euxc "umount -l .; cd /work; $3
+exit"
+"""
+USE_BUNDLE = """
+dockerd --bridge=none --iptables=false --ip6tables=false --ip-forward=false >dockerd.log 2>&1 &
+until docker info >/dev/null 2>&1; do kill -0 $! || {{ cat dockerd.log; exit 1; }}; sleep 1; done
+docker import /base.tar debian:12
+mkdir -p base/bin base/etc
+cp /bin/busybox base/bin
+chroot base /bin/busybox --install -s /bin
+tar -cC base . | docker import - {base}
+(cd /src; {build} --network=host)
+cd context
+docker build -t app .
+docker run -d --name box --network=none --health-interval 2s --health-timeout 1m app
+while docker inspect -f '{{{{.State.Health.Status}}}}' box | tee ../health | grep starting; do
+  sleep 1
+done
+docker run --rm --network=none app cat /opt/lowsuper-bundle/share/lowsuper.cdx.json >../parts
+docker stop box
+docker wait box >../status
+docker logs box >../output 2>&1
+"""
+
 
 def read_block(pattern: str) -> str:
     """Return the guide's only indented block that contains the pattern."""
@@ -76,16 +119,22 @@ def read_literal(start: str) -> str:
     return literal
 
 
-def pack_context(directory: Path) -> Path:
-    """Return an archive of the directory in which the guide runs `docker build`."""
-    context = directory / "context"
-    shutil.copytree(os.environ["TEST_WHEELS"], context / "wheels")
+def write_context(context: Path, dockerfile: str) -> None:
+    """Create the directory in which the guide runs `docker build`."""
+    (context / "app").mkdir(parents=True)
     shutil.copy(ROOT / "lowsuper/examples/container.ini", context / "app.ini")
-    (context / "Dockerfile").write_text(read_block("FROM python:"))
-    (context / "app").mkdir()
+    (context / "Dockerfile").write_text(dockerfile)
     for name, text in PROGRAMS.items():
         (context / "app" / name).write_text(text)
         (context / "app" / name).chmod(0o755)
+
+
+def pack_context(directory: Path) -> Path:
+    """Return an archive of the context for the guide's installation with pip."""
+    context = directory / "context"
+    rest = read_block("COPY --from=lowsuper").split("\n", 2)[2]
+    write_context(context, read_block("FROM python:") + rest)
+    shutil.copytree(os.environ["TEST_WHEELS"], context / "wheels")
     with tarfile.open(directory / "context.tar", "w") as archive:
         archive.add(context, ".")
     return directory / "context.tar"
@@ -171,6 +220,31 @@ def guest(tmp_path_factory):
 def docker(guest):
     yield guest
     guest.run("docker ps -aq | xargs -r docker rm -f")
+
+
+def test_bundle_is_built_and_copied_into_an_image_without_python(tmp_path):
+    root, dockerfile = tmp_path / "root", read_block("COPY --from=lowsuper")
+    subprocess.run(["cp", "-a", PLATFORMS / "docker", root], check=True)
+    write_context(root / "work/context", dockerfile)
+    build = read_block("vagrant/bundle/Containerfile").strip()
+    script = USE_BUNDLE.format(base=dockerfile.split()[1], build=build)
+    # Docker would otherwise change the host's interfaces. No port is forwarded.
+    network = (require("pasta"), "--config-net", "--netns-only", "--runas=0")
+    network += ("--log-file", tmp_path / "pasta.log")
+    network += tuple(word for option in "tuTU" for word in (f"-{option}", "none"))
+    spaces = ("unshare", "--mount", "--pid", "--cgroup", "--kill-child", "--mount-proc")
+    with private_cgroup() as cgroup:
+        need(bool(cgroup), "cgroup v2 that can be written")
+        command = [*cgroup, *network, "--", *spaces, "sh", "-euc", ENTER_DOCKER, "sh", root, ROOT]
+        subprocess.run([*command, script], timeout=TIMEOUT, check=True)
+    output = (root / "work/output").read_text()
+    assert (root / "work/health").read_text() == "healthy\n", output
+    assert (root / "work/status").read_text() == "0\n", output
+    assert "web has stopped cleanly" in output
+    parts = json.loads((root / "work/parts").read_text())["components"]
+    wheels = {f"{x['name']}=={x['version']}" for x in parts if x["purl"].startswith("pkg:pypi/")}
+    pins = (ROOT / "tests/constraints.txt").read_text().splitlines()
+    assert wheels.difference(pins) == {f"lowsuper=={__version__}"}
 
 
 def test_container_becomes_healthy_and_stops_gracefully(docker):

@@ -1,0 +1,223 @@
+"""Build a bundle: lowsuper, Python and their C library below one directory; see bundle.sh.
+
+It has the trimmed Python of an appliance, so vagrant/appliance must be in the module search path.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import gc
+import io
+import marshal
+import os
+import shutil
+import stat
+import sys
+import tarfile
+import tempfile
+import time
+from importlib.util import MAGIC_NUMBER, find_spec
+from pathlib import Path
+
+from elf import parse_elf
+from image import SITE, Archive, BuildError, MissingError, report, run_quietly
+from imports import list_names
+from inventory import add_inventory
+from programs import Programs
+from runtime import INTERPRETER, LEGION_PACKAGES, LIBRARY, Python
+from target import ARCHITECTURES, DEBIAN_PYTHON, HERE, PACKAGE, Target
+
+from lowsuper import __version__
+from lowsuper.linux.installation import BUNDLE_PREFIX as PREFIX
+from lowsuper.linux.loading.module_files import LIBRARY_MODULES
+
+SOURCES = HERE.parents[1] / "csrc/bundle"
+MODULES = f"{PREFIX}/lib/{LIBRARY.name}"
+COMMAND = f"#!{PREFIX}/libexec/python\nfrom lowsuper.cli import main_and_exit\n\nmain_and_exit()\n"
+
+HELPERS = ("lowsuper.legion.agent", "lowsuper.network.link_helper")
+"""Every bundle has these, because they report what it lacks."""
+FULL_PACKAGES = ("pyroute2", "ssl", *LEGION_PACKAGES)
+"""What only --full adds. Each of them needs OpenSSL."""
+LATE_FULL_IMPORTS = (
+    *("_hashlib", "charset_normalizer", "idna", "importlib.readers", "netrc"),
+    "_multibytecodec",  # for Debian's version of charset_normalizer, which the finder does not read
+)
+"""What those import in a function or by a computed name, where the finder does not look."""
+
+
+class BundledPython(Python):
+    """The Python installation of a bundle, at the paths that its files have in an appliance."""
+
+    OMITTED = (
+        "yaml.cyaml",  # an accelerator of 2 MB
+        "urllib3.contrib",  # adapters to packages that are not installed
+    )
+
+    def __init__(self, target: Target, *, is_full: bool) -> None:
+        self.archive = Archive()
+        self._modules: dict[str, Path] = {}
+        super().__init__(self.archive, Programs(self.archive, target), target)
+        # What a master may import, apart from the modules of other versions of Python.
+        pinned = list_names(*LIBRARY_MODULES.split(), without=(*self.OMITTED, *FULL_PACKAGES))
+        self.add_modules(*HELPERS, *pinned, without=FULL_PACKAGES)
+        self.archive.copy(PACKAGE / "examples", f"{SITE}/lowsuper/examples")
+        if is_full:
+            self.add_legion_support()
+            self.add_modules(*HELPERS, *LATE_FULL_IMPORTS)
+            certifi = Path(str(find_spec("certifi").origin))  # type: ignore[union-attr]
+            self.archive.copy(certifi.with_name("cacert.pem"), f"{SITE}/certifi/cacert.pem")
+        else:
+            for name in ("client", "tls"):  # they cannot be imported without ssl
+                del self.archive.entries[f"{SITE[1:]}/lowsuper/legion/etcd/{name}.pyc"]
+
+    def list_sources(self) -> dict[str, Path]:
+        """Return the origin of each module, program and library, by its path in an appliance."""
+        binaries = self._programs.list_sources()
+        return self._modules | {f"/{name}": source for name, source in binaries.items()}
+
+    def _compile(self, source: Path, name: str) -> bytes:
+        """Compile without docstrings. Unlike `python -OO`, this keeps the assertions."""
+        self._modules[name] = source
+        tree = ast.parse(source.read_bytes())
+        _blank_docstrings(tree)
+        code = compile(tree, relocate(name), "exec", dont_inherit=True)
+        return MAGIC_NUMBER + bytes(12) + marshal.dumps(code)
+
+
+def _blank_docstrings(node: ast.AST) -> None:
+    for child in getattr(node, "body", ()):
+        match child:
+            case ast.Expr(value=ast.Constant(value=str()) as constant):
+                constant.value = ""
+            case _:
+                _blank_docstrings(child)
+
+
+def relocate(name: str) -> str:
+    """Return the path in the bundle of a module or library of an appliance."""
+    path = Path("/", name)
+    for directory in (LIBRARY, SITE):
+        if path.is_relative_to(directory):
+            return f"{MODULES}/{path.relative_to(directory)}"
+    return f"{PREFIX}/lib/{path.name}"
+
+
+def _compile_program(compiler: str, name: str, *options: str | Path) -> bytes:
+    with tempfile.TemporaryDirectory() as work:
+        output = Path(work, "program")
+        common = ("-Os", "-Wall", "-Wextra", "-s", "-no-pie", f'-DPREFIX="{PREFIX}"')
+        if os.environ.get("TEST_WERROR"):
+            options += ("-Werror",)
+        run_quietly(compiler, *common, "-o", output, SOURCES / name, *options)
+        return output.read_bytes()
+
+
+def _add_interpreter(bundle: Archive, target: Target, original: bytes) -> list[Path]:
+    """Add the programs of csrc/bundle in place of Debian's Python; return their C libraries."""
+    triplet, python = target.architecture.triplet, LIBRARY.name
+    version = python.removeprefix("python")
+    library = target.find_file(f"{LIBRARY}/config-{version}-{triplet}/lib{python}.a")
+    if library is None:
+        raise MissingError(f"lib{python}.a not found; install python3-dev")
+    elf = parse_elf(original)
+    compiler = f"{triplet}-gcc"
+    shared = (target.find_file(f"/lib/{triplet}/{name}") for name in elf.needed)
+    interpreter = _compile_program(
+        *(compiler, "interpreter.c", f"-I{target.root}/usr/include/{python}"),
+        *("-idirafter", target.root / "usr/include", "-fno-lto", "-rdynamic"),
+        *("-Wl,--whole-archive", library, "-Wl,--no-whole-archive"),
+        *filter(None, shared),
+        # DT_RPATH precedes the image's ld.so.cache. Unlike DT_RUNPATH, it also applies to the
+        # libraries of extension modules.
+        f"-Wl,--disable-new-dtags,-rpath,{PREFIX}/lib,--dynamic-linker,{relocate(elf.interpreter)}",
+        "-Wl,-O1,-z,relro",
+    )
+    bundle.file(f"{PREFIX}/libexec/lowsuper", interpreter, 0o755)
+    # As in csrc/musl.cmake, which chooses the C library of lowsuper's other static programs.
+    if musl := not target.is_foreign and shutil.which("musl-gcc"):
+        compiler = musl
+        static = Path("/usr/lib", triplet.replace("gnu", "musl"), "libc.so")
+    else:
+        static = Path(run_quietly(compiler, "-print-file-name=libc.a").strip())
+    launcher = _compile_program(compiler, "launcher.c", "-static")
+    bundle.file(f"{PREFIX}/libexec/python", launcher, 0o755)
+    return [library, static.resolve()]
+
+
+def assemble(target: Target, *, is_full: bool) -> Archive:
+    """Return the files of a bundle, with two links to it in /usr/local/bin."""
+    python, bundle = BundledPython(target, is_full=is_full), Archive()
+    original = python.archive.entries.pop(python.archive.resolve(INTERPRETER))
+    for name, entry in python.archive.entries.items():
+        if stat.S_ISREG(entry.mode):
+            bundle.file(relocate(name), entry.data, 0o755 if entry.mode & 0o100 else 0o644)
+    libraries = _add_interpreter(bundle, target, original.data)
+    bundle.file(f"{PREFIX}/bin/lowsuper", COMMAND.encode(), 0o755)
+    bundle.link(f"{PREFIX}/bin/lowsuper-init", f"../lib/{LIBRARY.name}/lowsuper/lowsuper-init")
+    for name in ("lowsuper", "lowsuper-init"):
+        bundle.link(f"/usr/local/bin/{name}", f"{PREFIX}/bin/{name}")
+    sources = python.list_sources() | {str(path): path for path in libraries}
+    add_inventory(bundle, f"{PREFIX}/share", target, sources)
+    return bundle
+
+
+def write_tarball(bundle: Archive, path: Path) -> None:
+    """Write the files as root's. The directories above the prefix are left to the image."""
+    now = int(time.time())
+    with tarfile.open(path, "w:gz") as tar:
+        for name, entry in sorted(bundle.entries.items()):
+            member = tarfile.TarInfo(name)
+            member.mode, member.mtime = stat.S_IMODE(entry.mode), now
+            if stat.S_ISREG(entry.mode):
+                member.size = len(entry.data)
+            elif stat.S_ISLNK(entry.mode):
+                member.type, member.linkname = tarfile.SYMTYPE, os.fsdecode(entry.data)
+            elif Path("/", name).is_relative_to(PREFIX):
+                member.type = tarfile.DIRTYPE
+            else:
+                continue
+            tar.addfile(member, io.BytesIO(entry.data))
+
+
+def build(output: Path, architecture: str, *, is_full: bool) -> None:
+    """Write OUTPUT/root and the tarball."""
+    if os.path.realpath(DEBIAN_PYTHON) != INTERPRETER:
+        raise MissingError(f"a bundle requires an environment of {DEBIAN_PYTHON}")
+    root = output / "root"
+    previous = root / PREFIX[1:]
+    # OUTPUT may be /, whose "root" is a home directory.
+    if root.exists() and any(root.iterdir()) and not previous.is_dir():
+        raise BuildError(f"{root} exists and is not a bundle; choose another directory")
+    os.umask(0o022)  # COPY gives the image the modes of /opt and /usr
+    root.mkdir(parents=True, exist_ok=True)
+    bundle = assemble(Target(ARCHITECTURES[architecture], boots=False), is_full=is_full)
+    variant = "-full" if is_full else ""
+    tarball = output / f"lowsuper-{__version__}-{architecture}{variant}.tar.gz"
+    write_tarball(bundle, tarball)
+    if previous.exists():
+        shutil.rmtree(previous)
+    run_quietly("tar", "-xzf", tarball.absolute(), "-C", root)
+    size = sum(len(entry.data) for entry in bundle.entries.values())
+    report(f"{root}: {size / 2**20:.1f} MiB\n{tarball}: {tarball.stat().st_size / 2**20:.1f} MiB")
+
+
+def main() -> int:
+    """Build a bundle and return the exit status."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("architecture", choices=ARCHITECTURES)
+    parser.add_argument("output", type=Path)
+    parser.add_argument("--full", action="store_true")
+    arguments = parser.parse_args()
+    try:
+        build(arguments.output, arguments.architecture, is_full=arguments.full)
+    except (MissingError, BuildError, OSError) as error:
+        report(f"bundle: {error}")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    gc.disable()  # it would traverse the syntax trees of all modules, which have no cycles
+    sys.exit(main())
