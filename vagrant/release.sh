@@ -8,7 +8,7 @@
 #   upgrades    Live upgrades from every release, and the random campaigns under load.
 #   packages    Debian packages for 12 and 13, and the wheels, which are kept in DIRECTORY/dist.
 #   platforms   musl with BusyBox, 32-bit compilers, 16K pages, qemu-user, Linux 5.10 and Docker,
-#               which are kept in DIRECTORY/platforms.
+#               which are kept in DIRECTORY/platforms, and each kind of bundle.
 #   machines    Virtual machines with Debian 12 and 13.
 #   appliance   The appliance on ARM, RAUC, a gateway, USB devices, a Debian root with udev, and ten
 #               power cuts.
@@ -68,7 +68,7 @@ check_platforms() {
   sh vagrant/platforms.sh "$TEST_PLATFORMS"
   sh vagrant/wheels.sh "$PYTHON" "$TEST_WHEELS" musl-x86_64 glibc-x86_64 glibc-aarch64
   env -u LOWSUPER_VENV LOWSUPER_TIER=root "$python" -m pytest tests/root/test_platforms.py \
-    tests/root/test_docker.py
+    tests/root/test_docker.py tests/root/test_bundle.py
 }
 
 # With Linux 6.12, the stage "vagrant" runs test_service.py, and "suite" the tests without these
