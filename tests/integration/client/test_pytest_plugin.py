@@ -219,6 +219,7 @@ def test_filter_hides_only_its_notice_and_no_notice_fails_a_test(project):
     output = project(files)
     assert "1 passed, 1 warning" in output
     assert "harakiri" in output
+    assert "alpha" not in output
 
 
 @pytest.mark.slow
