@@ -343,6 +343,20 @@ def test_post_stop_continues_after_the_lease_has_killed_a_command(legion, tmp_pa
 
 
 @pytest.mark.slow
+def test_post_stop_that_the_lease_has_killed_is_not_repeated(legion, tmp_path):
+    path, script = tmp_path / "lease", tmp_path / "post"
+    script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}; exec sleep 600\n")
+    command = f"trap 'sleep 0.2; exit' TERM; echo up >{tmp_path}/up; sleep 600 & wait"
+    begin(legion, job(f"post_stop = sh {script}", command))
+    wait_text(tmp_path / "up", "up")
+    path.write_text("")  # the node may have been the lord before
+    legion.wire.cut((1, 2), (1, 3))
+    legion.nodes[1].wait_event("DaemonCommandFailed", name="job")
+    wait_lord(legion, 2)
+    assert path.read_text() == "held\n"
+
+
+@pytest.mark.slow
 def test_why_reports_that_a_daemon_with_a_failed_dependency_runs_nowhere(legion):
     local = "[daemon:local]\ncommand = false\ntype = oneshot\nrestart = never"
     begin(legion, job(f"requires = local\n{local}"))
