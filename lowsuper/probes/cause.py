@@ -14,7 +14,7 @@ def find_cause(stderr: bytes) -> str:
     Later lines are never shown: the last one of a traceback can quote a password.
     """
     text = stderr.decode("utf-8", "replace").strip()
-    if text.startswith(_METER_HEADINGS[0]):
+    if text.startswith((_METER_HEADINGS[0], _CURL_ERROR)):  # `curl -sS` prints no meter
         text = _remove_duration(_skip_meter(text))
     line = text.partition("\n")[0].replace("\t", " ").rstrip("\r")[:MAX_LENGTH]
     return "".join(char if char.isprintable() else "?" for char in line)
@@ -35,5 +35,8 @@ def _skip_meter(text: str) -> str:
 def _remove_duration(line: str) -> str:
     """Remove " after 3 ms", which would make each attempt look like a new cause."""
     head, _, rest = line.partition(" after ")
-    number, unit, tail = rest.partition(" ms")
-    return head + tail if unit and number.isdecimal() else line
+    number, _, rest = rest.partition(" ")
+    for unit in ("ms", "milliseconds"):
+        if number.isdecimal() and rest.startswith(unit):
+            return head + rest.removeprefix(unit)
+    return line

@@ -37,6 +37,20 @@ def test_cause_is_the_first_line_after_a_progress_meter(stderr, cause):
     assert find_cause(stderr.encode()) == cause
 
 
+@pytest.mark.parametrize("meter", ["", f"{HEADING}{ROW}\n"], ids=["silent", "meter"])
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        ("timed out after 301 milliseconds with 0 bytes", "timed out with 0 bytes"),
+        ("Connection timed out after 1002 milliseconds", "Connection timed out"),
+        ("port 80 after 300 ms: Timeout was reached", "port 80: Timeout was reached"),
+        ("closed after 3 redirects", "closed after 3 redirects"),
+    ],
+)
+def test_duration_is_no_part_of_the_cause_of_curl(meter, error, cause):
+    assert find_cause(f"{meter}curl: (28) {error}\n".encode()) == f"curl: (28) {cause}"
+
+
 def advise(probe, state, *events, now=9 * SECOND):
     [spec] = load_text(f"[daemon:a]\ncommand = a\nready = {probe}\n").daemons
     history = DaemonHistory()
