@@ -78,6 +78,7 @@ def test_result_of_a_start(fields, expected):
         ({"name": "api"}, ["api"]),
         ({"name": "api", "state": "stopping"}, []),
         ({"name": "web~1"}, ["web"]),
+        ({"name": "job~1", "type": "oneshot"}, []),
         ({"name": "web-2", "rollout": "queued"}, ["web-2"]),
         ({"name": "web-1", "rollout": "active"}, []),
     ],
