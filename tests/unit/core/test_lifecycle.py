@@ -151,6 +151,22 @@ def test_commands_run_in_order_until_one_fails(key, texts, error, options, outco
     assert ("next" if rest else "failed" if failure else "done") == outcome
 
 
+@pytest.mark.parametrize(
+    ("key", "failed_step", "expected"),
+    [
+        ("post_stop", "fence", True),
+        ("post_stop", "", True),  # killed during its setup
+        ("post_stop", "chdir", False),
+        ("post_stop", None, False),  # it has begun
+        ("pre_start", "", False),
+    ],
+)
+def test_only_a_post_stop_that_never_ran_starts_again_after_the_lease(key, failed_step, expected):
+    batch = commands.CommandBatch(SPEC.replace(legion="l"), 1, key, ("a",), 0)
+    failure = None if failed_step is None else events.SpawnFailed(1, failed_step, 0, "", True)
+    assert commands.must_start_again(batch, failure) == expected
+
+
 def test_only_post_stop_and_alerts_of_a_legion_daemon_run_without_the_lease():
     batch = commands.CommandBatch(SPEC.replace(legion="l"), 1, "pre_start", ("a",), 0)
     assert commands.needs_lease(batch)
