@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import time
 from contextlib import closing
 
@@ -85,6 +86,13 @@ def crash_in_outage(masters, share, *names):
 
 def wait_state(masters, names, state):
     wait_until(lambda: {x["state"] for n, x in status(masters).items() if n in names} == {state})
+
+
+def make_soft_outage(share):
+    share.delays[STATFS] = 1.1
+    share.errors = dict.fromkeys((STATFS, LOOKUP, GETATTR), errno.EHOSTDOWN)
+    time.sleep(0.2)  # a response counts for a moment
+    share.requests.clear()
 
 
 def count_starts(master, name):
@@ -257,10 +265,7 @@ def test_polled_share_is_asked_for_a_response_at_each_scan(masters, share):
 @slow
 def test_timeout_of_a_soft_mount_is_no_response(masters, share):
     master = masters.start(configuration(app=CHDIR))
-    share.delays[STATFS] = 1.1
-    share.errors = dict.fromkeys((STATFS, LOOKUP, GETATTR), errno.EHOSTDOWN)
-    time.sleep(0.2)  # a response counts for a moment
-    share.requests.clear()
+    make_soft_outage(share)
     os.kill(master.pid_of("app"), signal.SIGKILL)
     wait_until(lambda: sum(x == STATFS for x, _ in share.requests) >= 3)
     assert master.pid not in {pid for _, pid in share.requests}
@@ -275,6 +280,9 @@ def test_timeout_of_a_soft_mount_is_no_response(masters, share):
 def test_soft_mount_is_tried_again_after_a_pause(masters, share, asks_at_once):
     """Without the pause, umount would fail. Without the retry, a past outage would be reported."""
     master = masters.start(configuration(app=CHDIR))
+    if not asks_at_once:  # the new program must know which shares are in use
+        succeed(masters, "reexec")
+        succeed(masters, "is-healthy")
     share.delays[STATFS] = 1.1
     share.errors[STATFS] = errno.EHOSTDOWN
     wait_stuck(masters, share, {"app"})
@@ -287,6 +295,33 @@ def test_soft_mount_is_tried_again_after_a_pause(masters, share, asks_at_once):
         wait_until(lambda: STATFS in dict(share.requests))
         wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
     succeed(masters, "is-healthy")
+
+
+@slow
+def test_dead_soft_mount_is_left_alone_after_its_last_daemon(masters, share):
+    master = masters.start(configuration(app=CHDIR))
+    make_soft_outage(share)
+    os.kill(master.pid_of("app"), signal.SIGKILL)
+    wait_until(lambda: sum(x == STATFS for x, _ in share.requests) >= 2)
+    share.hangs_after = STATFS  # a real timeout can take minutes
+    wait_until(lambda: share.is_hung)
+    time.sleep(1.2)  # until the next request
+    succeed(masters, "stop", "app")
+    wait_until(lambda: subprocess.run(["umount", "-c", share.mount_point]).returncode == 0)
+
+
+@slow
+def test_outage_of_a_soft_mount_is_forgotten_with_the_run_of_a_job(masters, share):
+    """Nothing asks the share again, so its return would go unnoticed."""
+    master = masters.start(configuration(job=f"{CHDIR}\nevery = 1h"))
+    succeed(masters, "start", "--no-block", "job")
+    master.wait_started("job")
+    make_soft_outage(share)
+    wait_stuck(masters, share, {"job"})
+    os.kill(status(masters)["job"]["pid"], signal.SIGKILL)
+    master.wait_event("DaemonDied", name="job")
+    share.errors = {}
+    wait_stuck(masters, share, ())
 
 
 @slow
