@@ -18,11 +18,12 @@ from lowsuper.process.user import find_host_uid, resolve, runs_as_instance_user
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from lowsuper.core.saved_state import SavedIdentity
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
+    from lowsuper.process.spawn import ProcessIds
 
     UserKey = tuple[object, ...]  # the settings that select an identity
 
@@ -116,8 +117,16 @@ class DaemonUsers:
         """Return whether a daemon's user must be resolved again before it starts."""
         return bool(self._key_of(spec)) and passwd.sign_files() != self._signature
 
-    def look_up_all(self) -> tuple[dict[UserKey, SavedIdentity], list[str]]:
-        """Return the current identities, and the problems with the others. For a worker."""
+    def look_up_all(
+        self, have_run: Collection[ProcessIds]
+    ) -> tuple[dict[UserKey, SavedIdentity], list[str]]:
+        """Return the current identities, and the problems with the others. For a worker.
+
+        `have_run` has the users other than root as whom the master has started a program.
+        """
+        jail = self._spec.jail
+        if jail and jail.has_separate_root and (reason := _distrust_jail_files(have_run)):
+            return {}, [reason]
         passwd.forget()
         found = {}
         problems = []
@@ -169,6 +178,24 @@ class DaemonUsers:
                 self._kept[name] = key, UserIdentity(uid, gid, tuple(groups), user, home)
                 if name in self.identities:
                     self.identities[name] = self._kept[name][1]
+
+
+def _distrust_jail_files(users: Collection[ProcessIds]) -> str:
+    """Return why one of these users may have chosen the IDs in a jail's files, or ""."""
+    from lowsuper.check.accounts import find_modifiable
+
+    for uid, gid, groups in users:
+        user = UserIdentity(
+            uid,
+            os.getegid() if gid is None else gid,
+            tuple(os.getgroups()) if groups is None else groups,
+        )
+        try:
+            if path := find_modifiable(user):
+                return f"uid {uid} has run in this jail, and can modify its {path}"
+        except OSError as error:
+            return f"cannot check who can modify the jail's passwd and group: {error.strerror}"
+    return ""
 
 
 def _to_tuple(identity: UserIdentity) -> SavedIdentity:

@@ -61,7 +61,7 @@ class UserRefresh:
 
     def _look_up(self) -> int:
         with open(CHANNEL_FD, "wb") as file:
-            marshal.dump(self._context.users.look_up_all(), file)
+            marshal.dump(self._context.users.look_up_all(self._context.spawner.users), file)
         return 0
 
     def _on_output(self, data: bytes) -> None:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import struct
 
 import pytest
 
+from lowsuper.check.accounts import find_modifiable
+from lowsuper.check.file_tree import FileTree
+from lowsuper.process.plan import UserIdentity
 from tests.support.jails import make_root
-from tests.support.masters import needs_root
+from tests.support.masters import need, needs_root
 
 pytestmark = needs_root
 
@@ -112,3 +116,79 @@ def test_files_that_others_can_modify_are_not_read_again(masters, root, weakness
     path = root / "etc/passwd"
     path.write_text(path.read_text().replace(":1234:", ":0:"))
     assert read_ids(masters, "--user", "web", "app")[0] == 1234
+
+
+def add_acl(path, uid):
+    """Let one more user write to a file; see linux/posix_acl_xattr.h."""
+    entries = (1, 6, -1), (2, 6, uid), (4, 4, -1), (0x10, 6, -1), (0x20, 4, -1)
+    value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
+    try:
+        os.setxattr(path, "system.posix_acl_access", value)
+    except OSError:
+        need(False, "ACLs")
+
+
+def set_access(path, uid, gid, mode):
+    os.chown(path, uid, gid)
+    path.chmod(mode)
+
+
+WEB = UserIdentity(1234, 1235, (77,))
+PERMISSIONS = {  # and whether they let WEB choose the contents
+    "root alone": (lambda _: None, False),
+    "own read-only file": (lambda root: set_access(root / "etc/group", 1234, 0, 0o444), True),
+    "own top directory": (lambda root: set_access(root, 1234, 0, 0o755), True),
+    "deployer's tree": (lambda root: set_access(root, 1000, 1000, 0o775), False),
+    "own group": (lambda root: set_access(root / "etc", 0, 77, 0o775), True),
+    "root's group": (lambda root: set_access(root / "etc/passwd", 0, 0, 0o664), False),
+    "sticky directory": (lambda root: root.chmod(0o1777), False),
+    "missing file": (lambda root: (root / "etc/group").unlink(), False),
+    "file to create": (lambda x: ((x / "etc/group").unlink(), (x / "etc").chmod(0o1777)), True),
+    "link to a shared directory": (share_through_link, True),
+    "own ACL": (lambda root: add_acl(root / "etc/passwd", 1234), True),
+    "deployer's ACL": (lambda root: add_acl(root / "etc/passwd", 1000), False),
+}
+
+
+@pytest.mark.parametrize("case", PERMISSIONS)
+def test_who_can_modify_the_files(root, case):
+    change, expected = PERMISSIONS[case]
+    change(root)
+    files = FileTree()
+    files.mount("/", files.find(str(root)))
+    assert bool(find_modifiable(WEB, files)) == expected
+
+
+def restart(masters):
+    done = masters.run("restart", "app")
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("owner", "command"), [(1234, "app"), (1001, "--user bob app")])
+def test_user_that_can_modify_passwd_makes_no_daemon_root(masters, root, owner, command):
+    add_bob(root)
+    os.chown(root / "etc/passwd", owner, 0)
+    masters.start(f"namespace = {root}\n{APP}min_uptime = 0.01s\n")
+    edit = "echo web:x:0:0::/:/bin/sh >/etc/passwd"
+    done = masters.run("exec", *command.split(), "--", "sh", "-c", edit)
+    assert done.returncode == 0, done.stderr
+    restart(masters)
+    assert read_ids(masters, "app")[0] == 1234
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("owner", "option"), [(1000, ""), (1234, "namespace-readonly = true")])
+def test_revoked_group_is_dropped_if_no_daemon_can_modify_the_files(masters, root, owner, option):
+    for path in (root, root / "etc", root / "etc/group"):
+        os.chown(path, owner, owner)
+    masters.start(f"namespace = {root}\n{option}\n{APP}")
+    (root / "etc/group").write_text("root:x:0:\nweb:x:1235:\n")
+    restart(masters)
+    assert read_ids(masters, "app") == (1234, {1235})
+
+
+@pytest.mark.slow
+def test_pre_start_can_add_a_group_before_the_owner_of_the_files_has_run(masters, root):
+    os.chown(root / "etc/group", 1234, 0)
+    masters.start(f"namespace = {root}\n{APP}pre_start = +echo video:x:44:web >>/etc/group\n")
+    assert read_ids(masters, "app") == (1234, {1235, 77, 44})
