@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -297,6 +298,49 @@ def test_soft_mount_is_tried_again_after_a_pause(masters, share, asks_at_once):
     succeed(masters, "is-healthy")
 
 
+def with_alert(text):
+    return text.replace(
+        EDITION, f"{EDITION}on-failure = echo master $FAILED_DAEMON $FAILED_REASON\n"
+    )
+
+
+@slow
+def test_start_that_waits_for_a_dead_soft_mount_raises_an_alert(masters, share):
+    own = "on_failure = echo own $FAILED_DAEMON $FAILED_REASON $A $PWD"
+    (masters.directory / "local.env").write_text("A=local\n")
+    keys = {name: START_KEYS[name] for name in ("chdir", "envfile", "credential", "prepared")}
+    keys["mounts"] = "log = nas/out.log\nmounts = {T}/nas/app:{T}/export/app"
+    keys["log"] = "log = nas/out.log\nchdir = /usr\nenvfile = {T}/local.env"
+    master = masters.start(with_alert(configuration(**{n: f"{x}\n{own}" for n, x in keys.items()})))
+    make_soft_outage(share)
+    for name in keys:
+        os.kill(master.pid_of(name), signal.SIGKILL)
+    expected = ["own log stuck local /usr", *(f"master {name} stuck" for name in keys)]
+
+    def list_alerts():
+        master.drain()
+        return sorted(re.findall(r"\b(?:own|master) \w+ stuck.*", master.text))
+
+    wait_until(lambda: len(list_alerts()) >= len(expected))
+    assert master.pid not in {pid for _, pid in share.requests}
+    share.errors = {}
+    share.delays = {}
+    wait_state(masters, keys, "running")
+    assert list_alerts() == sorted(expected)
+    assert not master.has_event("DaemonCommandFailed", key="on_failure"), master.text
+
+
+@slow
+def test_share_that_is_merely_slow_raises_no_alert(masters, share):
+    master = masters.start(with_alert(configuration(app=CHDIR)))
+    crash_in_outage(masters, share, "app")
+    master.wait_event("SpawnStalled")
+    time.sleep(1.5)  # a period in which nothing may happen
+    share.is_hung = False
+    master.wait_started("app")
+    assert "master app" not in master.text
+
+
 @slow
 def test_dead_soft_mount_is_left_alone_after_its_last_daemon(masters, share):
     master = masters.start(configuration(app=CHDIR))
@@ -307,7 +351,7 @@ def test_dead_soft_mount_is_left_alone_after_its_last_daemon(masters, share):
     wait_until(lambda: share.is_hung)
     time.sleep(1.2)  # until the next request
     succeed(masters, "stop", "app")
-    wait_until(lambda: subprocess.run(["umount", "-c", share.mount_point]).returncode == 0)
+    wait_until(lambda: subprocess.call(["umount", "-c", share.mount_point]) == 0)
 
 
 @slow

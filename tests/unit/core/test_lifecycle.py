@@ -130,6 +130,62 @@ def test_three_short_failed_runs_in_a_row_are_a_crash_loop(runs, expected):
 
 
 @pytest.mark.parametrize(
+    ("seconds", "has_timed_out", "expected"),
+    [(10, False, False), (59, False, False), (60, False, True), (10, True, True)],
+)
+def test_stalled_start_raises_an_alert_unless_it_may_be_slow(seconds, has_timed_out, expected):
+    assert commands.is_stuck_alert_due(seconds * SECOND, has_timed_out=has_timed_out) == expected
+
+
+def test_each_stuck_start_raises_its_alert():
+    """The second one may last for days, and nothing else would report it."""
+    history, _ = commands.decide_stuck_alert(FailureHistory(), 100 * SECOND)
+    assert commands.decide_stuck_alert(history, 120 * SECOND)[1].reason == "stuck"
+
+
+def alert_batch(text):
+    """Return an alert for a reason, with the prefix "*" for that of the master."""
+    variables = commands.alert_variables("d", commands.FailureAlert(text.lstrip("*"), None, 0))
+    batch = commands.CommandBatch(SPEC, 0, "on_failure", ("a",), 0, variables=variables)
+    return batch.replace(is_global=text.startswith("*"))
+
+
+@pytest.mark.parametrize(
+    ("running", "admitted"),
+    [
+        (["failed"] * 7, {"failed", "stuck", "*stuck"}),
+        (["failed"] * 8, set()),
+        (["stuck"] * 2 + ["*stuck"], {"failed", "stuck", "*stuck"}),
+        (["stuck"] * 3, {"failed", "*stuck"}),
+        (["*stuck"] * 4 + ["failed"] * 3, {"failed"}),
+    ],
+)
+def test_alerts_for_stuck_starts_leave_places_for_others(running, admitted):
+    batches = [alert_batch(each) for each in running]
+    texts = "failed", "stuck", "*stuck"
+    assert {x for x in texts if commands.may_start_alert(alert_batch(x), batches)} == admitted
+
+
+def test_alert_for_a_stuck_start_never_runs_with_fewer_settings():
+    assert commands.has_fallback(alert_batch("failed"))
+    assert not commands.has_fallback(alert_batch("failed").replace(is_fallback=True))
+    assert not commands.has_fallback(alert_batch("stuck"))
+
+
+@pytest.mark.parametrize(
+    ("keys", "paths"),
+    [
+        ("log = /nas/log", ["."]),
+        ("chdir = /a\nenvfile = -/b\nexpand_file = /c", ["/a", "/b", "/c"]),
+        ("credential = key:/a\nmounts = /b:/c", [".", "/a", "/b"]),
+        ("root = /a", ["/a/"]),
+    ],
+)
+def test_paths_that_an_alert_needs(keys, paths):
+    assert commands.list_alert_paths(daemon(keys)) == paths
+
+
+@pytest.mark.parametrize(
     ("key", "texts", "error", "options", "outcome"),
     [
         ("pre_start", "a b", "", {}, "next"),
