@@ -18,6 +18,7 @@ from errno import EACCES, EINVAL, ENOENT, ENOTTY, EPERM, ESRCH
 from fcntl import ioctl
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.identity import ProcessId, ProcessInfo
 from lowsuper.linux import native, proc
@@ -46,7 +47,14 @@ _NS_GET_TGID_FROM_PIDNS = 0x8004_B707
 # Process attributes.
 
 
-def open_process(pid: int) -> tuple[int, ProcessInfo] | None:
+class OpenedProcess(Record):
+    """A process, with a pidfd that its holder closes."""
+
+    pidfd: int
+    process: ProcessInfo
+
+
+def open_process(pid: int) -> OpenedProcess | None:
     """Return a pidfd and the attributes of a live process.
 
     The caller closes the pidfd, and must poll it again before acting on information from other
@@ -75,7 +83,7 @@ def open_process(pid: int) -> tuple[int, ProcessInfo] | None:
         if process is not None and not has_exited(pidfd):
             pinned = pidfd
             pidfd = -1
-            return pinned, process
+            return OpenedProcess(pinned, process)
     finally:
         if pidfd >= 0:
             os.close(pidfd)
@@ -87,8 +95,8 @@ def find_process(pid: int) -> ProcessInfo | None:
     opened = open_process(pid) if pid else None
     if opened is None:
         return None
-    os.close(opened[0])
-    return opened[1]
+    os.close(opened.pidfd)
+    return opened.process
 
 
 def _read_process(pid: int, pidfd: int) -> ProcessInfo | None:

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.spec.identity import ProcessId
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.process_identity import OpenedProcess
     from lowsuper.pidfile.domain import KillDomainFinder
-    from lowsuper.pidfile.evidence import OpenedProcess
     from lowsuper.pidfile.launcher import LauncherTracker
     from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
     from lowsuper.pidfile.smart_run import SmartDaemonRun
@@ -92,7 +92,7 @@ class Adopter:
         self, entry: SmartDaemonEntry, opened: OpenedProcess, decision: AdoptionDecision
     ) -> ProcessFound:
         """Adopt a verified process and its kill domain, taking ownership of the pidfd."""
-        process = opened[1]
+        process = opened.process
         if entry.lock is not None and decision.reason not in (RECORDED, IN_DOMAIN):
             entry.lock.write_settings("")  # the process may not stem from the last launch
         if entry.daemon_run is None:
@@ -139,7 +139,7 @@ class Adopter:
     ) -> ProcessFound:
         """Watch the process and record it."""
         found = self.watch(daemon_run, opened, reason)
-        process = opened[1]
+        process = opened.process
         group = 0
         if daemon_run.groups is not None:
             with suppress(OSError):  # the main process is still supervised
@@ -166,7 +166,7 @@ class Adopter:
 
     def watch(self, daemon_run: SmartDaemonRun, opened: OpenedProcess, reason: str) -> ProcessFound:
         """Make a process the main process of a run, taking ownership of the pidfd."""
-        pidfd, process = opened
+        pidfd, process = opened.pidfd, opened.process
         daemon_run.watch_main(process.id, pidfd)
         if daemon_run.launched_pid != process.id.pid:
             self._children.watch(process.id.pid, daemon_run.on_main_exit)

@@ -18,12 +18,11 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.process_identity import OpenedProcess
     from lowsuper.pidfile.domain import KillDomainFinder
     from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
     from lowsuper.process.context import ProcessContext
     from lowsuper.process.plan import UserIdentity
-
-    OpenedProcess = tuple[int, ProcessInfo]
 
 
 class EvidenceCollector:
@@ -63,15 +62,15 @@ class EvidenceCollector:
         record = entry.record
         if daemon_run is not None and daemon_run.pid and not daemon_run.has_exited:
             opened = process_identity.open_process(daemon_run.pid)
-            if opened is None or is_same_process(opened[1].id, daemon_run.identity):
+            if opened is None or is_same_process(opened.process.id, daemon_run.identity):
                 return opened
         elif daemon_run is None and record is not None and record.main is not None:
             opened = process_identity.open_process(record.main.pid)
-            if opened is None or matches(record, opened[1], records.boot_id()):
+            if opened is None or matches(record, opened.process, records.boot_id()):
                 return opened
         else:
             return None
-        os.close(opened[0])
+        os.close(opened.pidfd)
         return None
 
     def open_named(
@@ -87,12 +86,12 @@ class EvidenceCollector:
             number = process_identity.translate_pid(number, keeper) if keeper else 0
         if not number:
             return None
-        if recorded is not None and recorded[1].id.pid == number:
+        if recorded is not None and recorded.process.id.pid == number:
             return recorded
         opened = process_identity.open_process(number)
-        if opened is not None and is_inner and opened[1].inner_pid != reading.pid:
+        if opened is not None and is_inner and opened.process.inner_pid != reading.pid:
             # Race: the pid was reused between its translation and pidfd_open(2).
-            os.close(opened[0])
+            os.close(opened.pidfd)
             return None
         return opened
 
@@ -142,14 +141,16 @@ class EvidenceCollector:
 
     def _locate(self, entry: SmartDaemonEntry, named: OpenedProcess) -> tuple[bool, bool, str]:
         """Return (is in the kill domain, was started by a command, other owning daemon)."""
-        pid = named[1].id.pid
+        pid = named.process.id.pid
         if entry.daemon_run is not None and entry.daemon_run.launched_pid == pid:
             return True, False, ""
         if self._is_from_command(entry, pid):
             return True, True, ""
-        in_domain, other = self._domain_finder.classify(entry.spec.name, entry.record, named[1])
+        in_domain, other = self._domain_finder.classify(
+            entry.spec.name, entry.record, named.process
+        )
         if not in_domain and not other:
-            other = self.find_other_daemon(entry.spec, named[1])
+            other = self.find_other_daemon(entry.spec, named.process)
         return in_domain, False, other
 
     def find_other_daemon(self, spec: DaemonSpec, process: ProcessInfo) -> str:

@@ -73,7 +73,7 @@ class ManualAdoptions:
             zombie_parent = process_identity.describe_zombie_parent(pid)
             detail = f"; it is a zombie not yet reaped by {zombie_parent}" if zombie_parent else ""
             raise AdoptionError(f"process {pid} is not running{detail}")
-        pidfd, process = opened
+        pidfd, process = opened.pidfd, opened.process
         with closing_fd(pidfd):
             refusal = yield from self._refusal_reason(spec, process)
             if refusal:

@@ -123,7 +123,7 @@ class GroupKillDomain:
             opened = process_identity.open_process(pid)
             if opened is None:
                 continue
-            pidfd, process = opened
+            pidfd, process = opened.pidfd, opened.process
             is_reused = pid == group[0] and process.id.start > previous.start
             if not is_reused and _group_of(pid) == group and _may_signal(pid):
                 self._watch(pidfd, process.id, group)

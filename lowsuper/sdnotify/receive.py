@@ -541,7 +541,7 @@ class NotifyServer:
         is_candidate = not is_helper and self._is_own(peer, pid, -1)
         opened = process_identity.open_process(pid) if is_candidate else None
         if opened is not None:
-            pidfd, process = opened
+            pidfd, process = opened.pidfd, opened.process
             with closing_fd(pidfd):
                 is_permitted = not is_command or uid in (0, process.uid)
                 if is_permitted and self._is_own(peer, pid, pidfd) and not has_exited(pidfd):
