@@ -41,7 +41,8 @@ def follow(context: MasterContext, name: str, on_due: Callable[[DaemonSpec], Non
 
 def has_unavailable_path(context: MasterContext, spec: DaemonSpec) -> bool:
     """Return whether a daemon's `on_failure` needs a share that is silent or has been detached."""
-    paths = [absolute_path(each) for each in commands.list_alert_paths(spec)]
+    directory = context.exec_context.directory.path
+    paths = [absolute_path(each, directory) for each in commands.list_alert_paths(spec)]
     shares = context.shares_in_use.get(spec.name, ())
     is_detached = blocking.get_shares(context.loop).find_vacant(shares, paths)
     return bool(is_detached) or blocking.would_block(context.loop, paths)

@@ -331,6 +331,15 @@ def test_start_that_waits_for_a_dead_soft_mount_raises_an_alert(masters, share):
 
 
 @slow
+def test_alert_of_the_master_does_without_its_directory_on_the_dead_share(masters, share):
+    text = configuration(app=CHDIR).replace(EDITION, f"{EDITION}on-failure = echo alert in $PWD\n")
+    master = masters.start(text, "--chdir", str(share.mount_point))
+    make_soft_outage(share)
+    os.kill(master.pid_of("app"), signal.SIGKILL)
+    assert master.wait_output("alert in (.*)$")[1] == "/"
+
+
+@slow
 def test_share_that_is_merely_slow_raises_no_alert(masters, share):
     master = masters.start(with_alert(configuration(app=CHDIR)))
     crash_in_outage(masters, share, "app")
