@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
+from functools import partial
 
 from lowsuper.check import networks
+from lowsuper.check.accounts import find_modifiable
 from lowsuper.check.changes import judge_change, select_new
 from lowsuper.check.conditions import START_PHASES, Findings, StartConditions, find_refusal
-from lowsuper.check.file_tree import FileTree
+from lowsuper.check.file_tree import FileTree, describe_user
 from lowsuper.check.jail_tree import build_jail_tree
 from lowsuper.check.problems import check_options, find_problems
+from lowsuper.check.start import find_identity
 from lowsuper.config.paths import find_origin, list_jail_paths
-from lowsuper.core.base.errors import UnsupportedError
+from lowsuper.core.base.errors import SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
 from lowsuper.core.spec.model import (
     MANUAL,
@@ -48,7 +52,9 @@ def check_jail(
     outer = _look_outside(spec, FileTree(), directory)
     inner, problems = _look_inside(spec, outer)
     problems += check_options(outer) + _check_network(spec, can_import)
-    return problems if inner is None else problems + find_problems(inner)
+    if inner is None:
+        return problems
+    return [*problems, *find_problems(inner), *_warn_modifiable_accounts(spec, inner)]
 
 
 def find_inner_conditions(spec: MasterSpec, directory: str) -> StartConditions | None:
@@ -223,6 +229,44 @@ def _find_warnings(spec: MasterSpec, jail: JailSpec) -> Iterator[ConfigProblem]:
             yield ConfigProblem(origin, reason, daemon.name, is_error=False)
     yield from _warn_read_only_state(spec, jail)
     yield from _warn_chroot_mounts(spec, jail, mounts)
+
+
+def _warn_modifiable_accounts(spec: MasterSpec, inner: StartConditions) -> Iterator[ConfigProblem]:
+    """Warn once for each user that can choose the IDs of the daemons in the next jail."""
+    jail = spec.jail
+    assert jail is not None
+    daemons = {(each.user, each.group): each for each in reversed(spec.daemons)}
+    pairs = filter(any, ((spec.user, spec.group), *daemons))
+    is_numeric = all((user or "").isdigit() and (group or "").isdigit() for user, group in pairs)
+    if jail.image or not jail.has_separate_root or (is_numeric and not spec.add_groups):
+        return
+    for daemon in daemons.values():
+        with suppress(OSError, SpawnPlanError):  # the other checks report these
+            user = find_identity(inner, daemon)
+            if user is None or not user.uid:
+                continue
+            if path := find_modifiable(
+                user, inner.files, partial(_is_protected, jail, inner.files)
+            ):
+                reason = f"{describe_user(user)} can modify the jail's {path}, and so become root"
+                yield ConfigProblem(
+                    daemon.origin.of_key("uid", daemon.user)
+                    if daemon.user
+                    else find_origin(spec, ("uid",), spec.user or ""),
+                    f"{reason} at the next reload",
+                    daemon.name if daemon.user else "",
+                    "let only root modify that file, /etc and /, or use only numeric uids and gids",
+                    is_error=False,
+                )
+
+
+def _is_protected(jail: JailSpec, files: FileTree, path: str) -> bool:
+    """Return whether a jail's users cannot leave a change at a canonical path for the next jail."""
+    target, _ = files.find_mount(path)
+    for each in jail.keeps:
+        if files.resolve(each.target) == target:  # in a user namespace, nobody owns unmapped files
+            return each.read_only or (jail.users is not None and not each.mapped)
+    return target == "/" and (jail.read_only or jail.overlay)
 
 
 def _warn_read_only_state(spec: MasterSpec, jail: JailSpec) -> Iterator[ConfigProblem]:

@@ -192,3 +192,23 @@ def test_pre_start_can_add_a_group_before_the_owner_of_the_files_has_run(masters
     os.chown(root / "etc/group", 1234, 0)
     masters.start(f"namespace = {root}\n{APP}pre_start = +echo video:x:44:web >>/etc/group\n")
     assert read_ids(masters, "app") == (1234, {1235, 77, 44})
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        (APP, True),
+        ("uid = web\n[daemon:app]\ncommand = sleep 1000\n", True),
+        (APP.replace("web", "1234:1235"), False),
+        (APP.replace("web", "1234:1235") + JOB, True),  # it can choose the IDs of the other one
+        (JOB, False),
+        (f"namespace-readonly = true\n{APP}", False),
+    ],
+)
+def test_check_warns_of_a_daemon_that_can_modify_passwd(masters, root, text, warns):
+    add_bob(root)
+    os.chown(root / "etc/passwd", 1234, 0)
+    done = masters.run("check", "--strict", str(masters.write(f"namespace = {root}\n{text}")))
+    assert done.returncode == 0, done.stderr
+    assert ("/etc/passwd" in done.stdout + done.stderr) == warns
