@@ -65,6 +65,14 @@ def test_limit_of_the_user_is_a_total(host, command, status):
     assert "lowsuper image pull" in line
 
 
+def test_timeout_after_a_long_download_names_it(host):
+    host.output("echo 'ready = exec:false' >>app.ini")
+    start_slow_pull(host, f"{PYTEST} -o lowsuper_timeout=6")
+    text = host.output("sleep 2; rm ~/registry/slow; wait $first; cat ~/first")
+    assert REFERENCE in text
+    assert "lowsuper image pull" in text
+
+
 def test_concurrent_runs_download_once(host):
     start_slow_pull(host, RUN)
     start_waiting(host, RUN)
