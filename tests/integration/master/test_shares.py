@@ -373,6 +373,7 @@ def test_outage_of_a_soft_mount_is_forgotten_with_the_run_of_a_job(masters, shar
     wait_stuck(masters, share, {"job"})
     os.kill(status(masters)["job"]["pid"], signal.SIGKILL)
     master.wait_event("DaemonDied", name="job")
+    wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
     share.errors = {}
     wait_stuck(masters, share, ())
 
