@@ -28,7 +28,7 @@ essential=var/lib/lowsuper-essential # a second, smaller system; see test_jail_d
 exclude_documentation='
 for pattern in "man/*/*.gz" "locale/*/*.mo" "doc/*"; do
   echo "path-exclude=/usr/share/$pattern" >>"$1/etc/dpkg/dpkg.cfg.d/no-documentation"
-  (cd "$1/usr/share" && find . -path "./$pattern" -type f ! -name copyright -delete)
+  (cd "$1/usr/share" && find . -path "./$pattern" ! -xtype d ! -name copyright -delete)
 done
 echo "path-include=/usr/share/doc/*/copyright" >>"$1/etc/dpkg/dpkg.cfg.d/no-documentation"'
 

@@ -450,5 +450,5 @@ def test_bundle_boots_a_system_without_a_c_library(unpack, tmp_path):
     ]
     subprocess.run(command, cwd=tmp_path, timeout=2 * PATIENCE, start_new_session=True, check=True)
     console = (tmp_path / "console").read_text(errors="replace")
-    assert re.search(r"(?m)^idle +(running|ready)", console), console
+    assert re.search(r"(?m)^idle .*running", console), console
     assert "Power down" in console, console
