@@ -330,6 +330,9 @@ def test_settings_of_the_image_reach_only_the_daemons(unpack):
     library = ["gcc", "-shared", "-x", "c", "/dev/null", "-o", container.root / "lib/own.so"]
     subprocess.run(library, check=True)
     shutil.copy(library[-1], container.root / "lib/libnss_own.so.2")
+    shutil.copy(f"/lib/{HOST.triplet}/libz.so.1", container.root / "lib")
+    subprocess.run(["/sbin/ldconfig", "-r", container.root], check=True)
+    assert b"/lib/libz.so.1" in (container.root / "etc/ld.so.cache").read_bytes()
     container.write("/app.ini", f"{HEAD}{SLEEPER}uid = app\n")
     variables = [
         *("GLIBC_TUNABLES=glibc.malloc.check=3", "LANG=de_DE.ISO-8859-1", "LD_LIBRARY_PATH=/lib"),
