@@ -41,6 +41,7 @@ _SCALARS = {
     "name": "container_name",
     "oom-score-adj": "oom_score_adj",
     "pids-limit": "pids_limit",
+    "platform": "platform",
     "restart": "restart",
     "shm-size": "shm_size",
     "stop-signal": "stop_signal",

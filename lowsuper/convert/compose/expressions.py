@@ -7,6 +7,7 @@ import re
 
 from lowsuper.convert.compose.kept_variables import WORD
 from lowsuper.convert.compose.project import as_list
+from lowsuper.convert.compose.values import as_env_text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 EXPRESSION = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\}))*)\}\}")
 _PART = re.compile(r"\.([\w-]+)|\[\s*(?:'([\w./-]+)'|(\d+))\s*\]")
 _REFERENCE = re.compile(rf"(\w+)((?:{_PART.pattern})+)")
+_NUMBER = re.compile(r"[-+]?\d+(\.\d*)?", re.ASCII)
+_NUMBER_TAGS = ("tag:yaml.org,2002:int", "tag:yaml.org,2002:float")
 _UNCLOSED = "..."
 _MAX_COMBINATIONS = 10_000
 _MAX_STEPS = 100  # references that one value may follow
@@ -65,6 +68,12 @@ def _look_up(value: Value, path: Iterable[str]) -> Value:
     return value
 
 
+def _is_respelled(value: str) -> bool:
+    """Return whether a value is an unquoted number that GitHub writes differently, as 8 for 8.0."""
+    is_number = getattr(value, "tag", "") in _NUMBER_TAGS and _NUMBER.fullmatch(value)
+    return bool(is_number) and format(float(value), ".15g") != value
+
+
 class Translator:
     """Translates the values of one job."""
 
@@ -77,6 +86,7 @@ class Translator:
         self._is_split = False
         self.variables: dict[str, str] = {}  # the default of each one that stands for the matrix
         self.fixed: dict[str, None] = {}  # the matrix values that are no variables
+        self.numbers: list[str] = []  # those in the last value that GitHub writes differently
         self.find_port: Callable[[str, str], str] = lambda _service, _port: ""
         """Returns the template for the host port of a service's container port, or ""."""
 
@@ -88,10 +98,17 @@ class Translator:
         """
         self._steps = 0
         self._is_split = is_split
+        self.numbers = []
         return self._translate(text)
 
+    def _read(self, value: str) -> str:
+        """Return the text of a YAML value."""
+        if _is_respelled(value):
+            self.numbers.append(value)
+        return as_env_text(value)
+
     def _translate(self, text: str) -> str:
-        parts = EXPRESSION.split(text)  # text and expressions in turn
+        parts = EXPRESSION.split(self._read(text))  # text and expressions in turn
         if any("${{" in each for each in parts[::2]):  # not closed
             raise UnknownExpressionError(_UNCLOSED)
         return "".join(
@@ -121,6 +138,7 @@ class Translator:
             value = ""
         if not isinstance(value, str):  # an object, or computed
             raise UnknownExpressionError(expression)
+        value = str(self._read(value))
         name = re.sub(r"[^A-Z\d]", "_", "_".join(("matrix", *path)).upper())
         is_word = WORD.fullmatch(value) and not (self._is_split and value[:1] in ("", "-"))
         if is_word and self.variables.setdefault(name, value) == value:

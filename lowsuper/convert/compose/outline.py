@@ -36,6 +36,7 @@ class Outline:
         self._read_optional = read_optional
         self.image = self.expand(service.get("image"))
         self.server = servers.find_by_image(self.image)
+        self.temporary_server = self.server.temporary if self.server else ""
 
     def expand(self, value: Value) -> str:
         """Return a string or a list of arguments as text, or "" for any other value."""
@@ -70,17 +71,21 @@ class Outline:
 
     @cached_property
     def declared_ports(self) -> list[int]:
-        """The container's TCP ports in `ports` and `expose`, in the order of the file."""
+        """The container's TCP ports in `ports` and `expose`, in the order of the file.
+
+        Ranges come last, with their first port, because servers usually open those on demand.
+        """
         entries = (*as_list(self.service.get("ports")), *as_list(self.service.get("expose")))
         mode = self.service.get("network_mode")
-        return [
-            first
+        ranges = [
+            (first, last)
             for entry in entries
-            for protocol, first, _ in network.list_ports(
+            for protocol, first, last in network.list_ports(
                 {"ports": [entry], "network_mode": mode}, self.values.variables
             )
             if protocol == "tcp"
         ]
+        return [first for first, _ in sorted(ranges, key=lambda each: each[0] != each[1])]
 
     @cached_property
     def default_port(self) -> int:

@@ -56,7 +56,7 @@ def exclude_temporary_server(outline: Outline, probe: str) -> str:
     if outline.server and (condition := outline.server.is_initialized):
         # Race: the temporary server can start, or exit, while the check runs.
         return f"exec:{condition} && {check} && {condition}"
-    if servers.has_loopback_server(outline.image) and outline.main_port:
+    if outline.temporary_server == servers.LOOPBACK and outline.main_port:
         listener = f" 0+:{outline.main_port:04X} 0+:0000 0A "  # on all addresses
         return f"exec:grep -Eqs '{listener}' /proc/net/tcp /proc/net/tcp6 && {check}"
     return probe

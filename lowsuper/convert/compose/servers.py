@@ -6,6 +6,9 @@ import re
 
 from lowsuper.core.base.record import Record
 
+SOCKET = "socket"
+LOOPBACK = "loopback"
+
 
 class Server(Record):
     """What the images of one server have in common."""
@@ -16,6 +19,8 @@ class Server(Record):
     data_parts: str = ""  # matches what can follow `data` in another usual target of a volume
     data_variable: str = ""  # names another data directory
     is_initialized: str = ""  # a shell condition that fails while a temporary server runs
+    temporary: str = ""  # where such a server listens otherwise: on a SOCKET, or on LOOPBACK
+    other_ports: tuple[int, ...] = ()  # on which it listens even if a file does not declare them
 
 
 POSTGRES = Server(
@@ -25,13 +30,14 @@ POSTGRES = Server(
     "/var/lib/postgresql",  # PGDATA is ./data up to version 17, and then ./VERSION/docker
     r"/data(/pgdata)?|/\d+(/\w+)?",
     "PGDATA",
+    temporary=SOCKET,
 )
 """The official image, and those that are built on it."""
 _OTHER_POSTGRES = POSTGRES.replace(names=r"postgresql|timescaledb-ha")
 _DATABASES = (
     POSTGRES,
     _OTHER_POSTGRES,
-    Server(r"mysql(-server)?|mariadb|percona(-server)?", 3306, "/var/lib/mysql"),
+    Server(r"mysql(-server)?|mariadb|percona(-server)?", 3306, "/var/lib/mysql", temporary=SOCKET),
     Server(r"redis(-stack(-server)?)?|valkey", 6379, "/data"),
     Server(
         r"mongo|mongodb(-community-server)?",
@@ -45,7 +51,13 @@ _SERVERS = (
     Server("rabbitmq", 5672, "/var/lib/rabbitmq", "/mnesia"),
     Server("elasticsearch", 9200, "/usr/share/elasticsearch/data"),
     Server("opensearch", 9200, "/usr/share/opensearch/data"),
-    Server("clickhouse(-server)?", 8123, "/var/lib/clickhouse"),
+    Server(
+        "clickhouse(-server)?",
+        8123,
+        "/var/lib/clickhouse",
+        temporary=LOOPBACK,
+        other_ports=(9000, 9009),
+    ),
     Server("memcached", 11211),
 )
 CLIENT_PORTS = (*(each.port for each in _SERVERS), 1433, 1521, 1883, 4222, 9042, 9092, 26257)
@@ -58,15 +70,17 @@ def find_by_image(image: str) -> Server | None:
     name = re.split("[:@]", image.rpartition("/")[2])[0]
     server = next((each for each in _SERVERS if re.fullmatch(each.names, name)), None)
     if server and server.data and _BITNAMI.search(image):
-        return Server(server.names, server.port, "/bitnami", r"/\w+(/data)?")
+        return Server(
+            server.names,
+            server.port,
+            "/bitnami",
+            r"/\w+(/data)?",
+            temporary=LOOPBACK,
+            other_ports=server.other_ports,
+        )
     return server
 
 
 def find_by_port(ports: list[int]) -> Server | None:
     """Return the database whose usual port an unknown image has, or None."""
     return next((each for each in _DATABASES if each.port in ports), None)
-
-
-def has_loopback_server(image: str) -> bool:
-    """Return whether an image initializes its data with a server that nothing else tells apart."""
-    return bool(_BITNAMI.search(image) and find_by_image(image))

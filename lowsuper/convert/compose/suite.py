@@ -25,7 +25,10 @@ _NOT_PUBLISHED = (
     "none are published, so tests that use the usual port reach whatever listens there on the "
     "host; add publish = HOSTPORT:PORT if they need this server"
 )
-_NOT_STARTED = "not started, as without --profile; remove start = manual if the tests need it"
+_NOT_STARTED = (
+    "not started, as without --profile, but the image is fetched; remove start = manual if the "
+    "tests need it, or else delete the section"
+)
 _UNREACHABLE = (
     "cannot be reached, because a network has each port only once; give it another container port"
 )
@@ -161,9 +164,11 @@ def _describe_member(
     shared = outline.expand(service.get("network_mode")).partition("service:")[2]
     ports = network.list_ports(service, outline.values.variables)
     usual = {("tcp", outline.server.port, outline.server.port)} if outline.server else set()
+    others = outline.server.other_ports if outline.server and (health or outline.main_port) else ()
+    likely = {("tcp", each, each) for each in others} - ports
     return partition.Member(
         frozenset(ports | usual if outline.default_port else ports),
-        frozenset(usual if health and not outline.main_port else ()),
+        frozenset(likely | usual if health and not outline.main_port else likely),
         (shared,) if shared in running else (),
         tuple(dict.fromkeys(used)),
         tuple(mentioned),

@@ -27,6 +27,7 @@ _UNKNOWN = "left out, because only GitHub knows the value of ${{{{ {} }}}}; add 
 _STEP_VARIABLES = (
     "these variables of single steps are not set; uncomment the run-env lines that the tests need"
 )
+_NUMBER = "kept as written, although GitHub reads an unquoted number such as 8.0 as 8"
 _CONTAINER = (
     "the tests run on the host, where the names of the services do not resolve; publish their "
     "ports, and use 127.0.0.1"
@@ -79,10 +80,17 @@ class Job:
         if not isinstance(value, Scalar):
             raise ConvertError(f"{subject}: expected a single value")
         try:
-            return value.derive(self._translator.translate(value, is_split=is_split))
+            return value.derive(self._translate_text(value, subject, is_split=is_split))
         except UnknownExpressionError as error:
             self._config.comment_on(subject, None, _UNKNOWN.format(" ".join(str(error).split())))
             return None
+
+    def _translate_text(self, text: str, subject: str, *, is_split: bool) -> str:
+        template = self._translator.translate(text, is_split=is_split)
+        for number in self._translator.numbers:
+            locate(self._config, number)
+            self._config.announce(_NUMBER, subject)
+        return template
 
     def read_services(self) -> Mapping:
         """Return the services in the form of Compose."""
@@ -129,7 +137,8 @@ class Job:
             # The runner appends both to the command line of Docker, without quotes.
             words: list[Value] = [text.derive(each) for each in _split(text, subject)]
             if key == "image":
-                service.setdefault(key, words.pop(0) if words else "")
+                image = str(words.pop(0) if words else "").removeprefix("docker://")
+                service.setdefault(key, text.derive(image))
             before = as_list(service.get("command"))
             if words:
                 service["command"] = [*words, *before] if key == "image" else [*before, *words]
@@ -143,7 +152,7 @@ class Job:
 
         def replace(found: re.Match[str]) -> str:
             try:
-                return self._translator.translate(found[0], is_split=True)
+                return self._translate_text(found[0], subject, is_split=True)
             except UnknownExpressionError:
                 unknown.append(found[0])
                 return f"\0{len(unknown) - 1}\0"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 import pytest
@@ -150,6 +151,7 @@ def test_replaced_directory_stays_shared_and_other_writable_binds_are_named(conv
     [
         ("image: x, ports: ['1:15672', '2:5672']", "tcp:127.0.0.2:5672"),
         ("image: x, expose: [53/udp, 80]", "tcp:127.0.0.2:80"),
+        ("image: x, expose: [70-79, 81, 80]", "tcp:127.0.0.2:81"),
         ("image: x, ports: ['${P:-80}:${P:-80}']", "tcp:127.0.0.2:$(P:-80)"),
         ("image: x, expose: [80], command: --listen a:80", "tcp:127.0.0.1:80"),
         ("image: x, expose: [80], network_mode: bridge", "tcp:127.0.0.2:80"),
@@ -166,9 +168,16 @@ def test_every_server_is_awaited_with_a_limit(convert, keys, probe):
 
 
 @pytest.mark.parametrize(
-    ("image", "sign"), [("mongo", "temp-mongod.pid"), ("bitnami/postgresql", ":1538 ")]
+    ("image", "sign"),
+    [
+        ("mongo", "temp-mongod.pid"),
+        ("bitnami/postgresql", ":1538 "),
+        ("clickhouse/clickhouse-server", ":1FBB "),
+        ("postgres", "listen_addresses="),
+        ("mariadb", "--skip-networking"),
+    ],
 )
-def test_health_check_excludes_a_temporary_server_on_loopback(convert, image, sign):
+def test_any_health_check_excludes_a_temporary_server(convert, image, sign):
     result = convert(f"a: {{image: {image}, healthcheck: {{test: [CMD, check]}}}}")
     [probe] = result.lines("a", "ready")
     assert sign in probe.partition(" && check")[0]
@@ -255,6 +264,23 @@ def test_server_that_names_one_with_its_port_is_a_loss(convert, name, keys, is_l
     )
     assert result.lines(name, "network") != result.lines("second", "network")
     assert bool(result.losses) == is_lost
+
+
+def test_undeclared_port_of_a_known_server_counts(convert):
+    services = ("db: {image: clickhouse, ports: [8123]}", "store: {image: x, ports: [9000]}")
+    result = convert(*services)
+    assert result.lines("db", "network") != result.lines("store", "network")
+    result = convert(*services, "app: {image: x, depends_on: [db, store]}")
+    assert naming(naming(result.notes, "share"), "store")
+
+
+@pytest.mark.parametrize(
+    ("platform", "is_lost"), [("linux/amd64", False), ("linux/x86_64", False), ("linux/386", True)]
+)
+def test_only_another_platform_is_a_loss(convert, monkeypatch, platform, is_lost):
+    host = os.uname_result((*os.uname()[:4], "x86_64"))
+    monkeypatch.setattr(os, "uname", lambda: host)
+    assert bool(convert(f"a: {{image: x, platform: {platform}}}").losses) == is_lost
 
 
 def test_likely_port_separates_only_unrelated_services():

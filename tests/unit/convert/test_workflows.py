@@ -115,6 +115,30 @@ def test_expression(matrix, expression, template):
         assert translator.translate(text) == template
 
 
+@pytest.mark.parametrize(
+    ("value", "text", "is_noted"),
+    [("8.0", "8.0", True), ("'8.0'", "8.0", False), ("5.7", "5.7", False), ("True", "true", False)],
+)
+def test_unquoted_value_is_as_on_github_or_noted(convert, value, text, is_noted):
+    result = convert(
+        f"strategy: {{matrix: {{v: [{value}], unused: [3.10]}}}}",
+        f"env: {{OWN: {value}, COPY: 'x${{{{ env.OWN }}}}'}}",
+        "services: {db: {image: 'x:${{ matrix.v }}'}}",
+    )
+    loaded = result.load()
+    assert loaded.daemons["db"].image.endswith(f"/x:{text}")
+    assert loaded.run_env == {"OWN": text, "COPY": f"x{text}"}
+    notes = naming(result.notes, "unquoted")
+    assert [bool(naming(notes, x)) for x in ("db.image", "OWN", "COPY")] == [is_noted] * 3
+    assert not result.losses
+
+
+def test_image_may_name_its_transport_and_platform(convert):
+    result = convert("services: {db: {image: 'docker://redis:7', options: --platform linux}}")
+    assert result.load().daemons["db"].image == "docker://docker.io/library/redis:7"
+    assert not result.losses
+
+
 def test_secret_is_a_loss_and_never_a_variable(convert):
     result = convert(
         "env: {ONE: '${{ secrets.ONE }}', KEPT: 1}",
