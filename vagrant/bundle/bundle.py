@@ -41,7 +41,8 @@ HELPERS = ("lowsuper.legion.agent", "lowsuper.network.link_helper")
 FULL_PACKAGES = ("pyroute2", "ssl", *LEGION_PACKAGES)
 """What only --full adds. Each of them needs OpenSSL."""
 LATE_FULL_IMPORTS = (
-    *("_hashlib", "charset_normalizer", "idna", "importlib.readers", "netrc"),
+    *("_hashlib", "charset_normalizer", "idna", "netrc"),
+    *("importlib.readers", "importlib.resources._adapters"),  # for certifi
     "_multibytecodec",  # for Debian's version of charset_normalizer, which the finder does not read
 )
 """What those import in a function or by a computed name, where the finder does not look."""
@@ -114,13 +115,24 @@ def _compile_program(compiler: str, name: str, *options: str | Path) -> bytes:
         return output.read_bytes()
 
 
+def _find_libpython(target: Target) -> Path:
+    """Return the static library, which starts faster. In later versions, it lacks SHA-2."""
+    triplet, python = target.architecture.triplet, LIBRARY.name
+    if sys.version_info < (3, 12):
+        path = f"{LIBRARY}/config-{python.removeprefix('python')}-{triplet}/lib{python}.a"
+    else:
+        path = f"/usr/lib/{triplet}/lib{python}.so.1.0"
+    if library := target.find_file(path):
+        return library
+    raise MissingError(f"{path} not found; install python3-dev")
+
+
 def _add_interpreter(bundle: Archive, target: Target, original: bytes) -> list[Path]:
     """Add the programs of csrc/bundle in place of Debian's Python; return their C libraries."""
     triplet, python = target.architecture.triplet, LIBRARY.name
-    version = python.removeprefix("python")
-    library = target.find_file(f"{LIBRARY}/config-{version}-{triplet}/lib{python}.a")
-    if library is None:
-        raise MissingError(f"lib{python}.a not found; install python3-dev")
+    library = _find_libpython(target)
+    if library.suffix != ".a":
+        bundle.file(relocate(library.name), library.read_bytes())
     elf = parse_elf(original)
     compiler = f"{triplet}-gcc"
     shared = (target.find_file(f"/lib/{triplet}/{name}") for name in elf.needed)
