@@ -149,3 +149,15 @@ def test_old_release_on_a_slow_disk_is_examined_only_when_a_changed_file_has_set
     Master.is_missing.assert_not_called()
     assert operator.play("wait") == "1s stop web, 2s start web"
     Master.is_missing.assert_called_once_with("/v1")
+
+
+def test_renaming_an_old_instance_leaves_the_events_of_other_daemons_alone():
+    operator = play("boot web: overlap=true; other: ready=notify --ready=never")
+    supervisor = operator.master.supervisor
+    run = supervisor.states["other"].run
+    assert run == supervisor.states["web"].run
+    supervisor.post(events.ControlCommand("restart", ("web",)))
+    supervisor.post_daemon("other", events.Ready(run))
+    supervisor.process_events()
+    assert "web~1" in supervisor.states
+    assert supervisor.states["other"].ready

@@ -7,7 +7,9 @@ import random
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.report.log_events import DaemonStuck
 from tests.sim import random_systems
+from tests.sim.scenario import Operator
 from tests.sim.world import Behaviour, SimulatedMaster
 from tests.support.effort import times
 
@@ -63,3 +65,12 @@ def play(seed):
         random_systems.check_recovers(world, scripts)
     random_systems.finish(world)
     assert not world.kept.list_live(), random_systems.tail(world)
+
+
+def test_abandoned_processes_have_been_awaited_since_their_stop_signal():
+    operator = Operator()
+    operator.play("boot ssh: keep_children=true stop_timeout=3s --child=999 --die=never")
+    operator.play("stop ssh")
+    assert operator.play("shutdown").startswith("end-kept ssh, 3s kill ssh, 13s stuck ssh")
+    (stuck,) = (each for _, each in operator.master.notes if isinstance(each, DaemonStuck))
+    assert stuck.waited == 13 * SECOND

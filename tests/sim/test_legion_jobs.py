@@ -18,6 +18,7 @@ from lowsuper.legion.udp import election as udp_election
 from lowsuper.legion.udp import states as udp_states
 from tests.sim import legion as udp
 from tests.sim import test_legion_etcd_election as etcd
+from tests.sim.scenario import Operator
 from tests.support.effort import times
 
 SETTLING_TIME = 45 * SECOND
@@ -199,3 +200,11 @@ def test_last_sign_is_estimated_for_an_agent_that_does_not_report_it():
     state, _ = terms.step(terms.Terms(1), status, 20, 100)
     _, vacancy = terms.step(state, messages.Lease("l", 120), 20, 105)
     assert vacancy == messages.Vacancy("l", "a", 80, 105)
+
+
+def test_job_that_a_deposed_lord_stops_is_not_resumed_like_a_manual_daemon():
+    operator = Operator()
+    operator.play("boot job: legion=l every=1h --exit=300; tool: legion=l start=manual")
+    for step in ("elect", "trigger job", "start tool", "depose"):
+        operator.play(step)
+    assert operator.master.supervisor.master.awaiting_lord == ("tool",)

@@ -115,7 +115,7 @@ class OptionParser:
             return self._specs[flag]
         from lowsuper.core.base.suggest import nearest_name
 
-        nearest = flag.startswith("--") and nearest_name(flag[2:], self._names)
+        nearest = nearest_name(flag[2:], self._names)  # of a letter, nothing is left to compare
         hint = f"; did you mean --{nearest}?" if nearest else ""
         raise OptionError(f"unknown option {flag}{hint}")
 

@@ -287,7 +287,7 @@ def _parse_shell_syntax(text: str) -> Command:
     words = list(_ShellTokenizer(text).scan())
     while words and words[-1].operator and words[-1].value in (";", "\n"):
         words.pop()  # a trailing separator has no effect
-    if not words or (words[0].value == "" and not words[0].operator):
+    if not words or words[0].value == "":
         raise ValueError("missing command")
     if _needs_no_shell(words):
         return Command(text, tuple(word.value for word in words))

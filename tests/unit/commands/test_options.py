@@ -27,3 +27,7 @@ def test_letters_combine_until_a_double_dash() -> None:
 def test_invalid_option_is_rejected(arg: str) -> None:
     with pytest.raises(OptionError):
         list(OptionParser([arg], SPECS).parse())
+
+
+def test_lone_dash_is_an_operand() -> None:
+    assert list(OptionParser(["-"], SPECS).parse()) == [(OPERAND, "-")]

@@ -106,6 +106,11 @@ def test_line_that_cannot_take_effect_is_located_without_its_value(line, is_erro
     assert "hunter2" not in format_problem(problem)
 
 
+def test_nul_byte_is_an_error():
+    (problem,) = problems_of(HEAD + WEB, {DOTENV: "B=1\nA='a\0b'\n"})
+    assert (problem.origin.line, problem.is_error) == (2, True)
+
+
 def test_shell_variable_is_reported_only_where_nothing_is_inherited():
     command = "[daemon:web]\ncommand = web $KEY\n"
     assert load(command).notices == ()

@@ -77,6 +77,12 @@ def test_hosts_key_takes_precedence_over_a_member():
     assert entries == ("10.0.0.1 old", "127.0.0.1 web", "127.0.0.1 web-1")
 
 
+def test_peers_are_the_configured_members_of_a_network():
+    daemons = {each.name: each for each in load_text(MEMBER + OLD).daemons}
+    web = daemons["web"]
+    assert list_peers((web, web.replace(name="web~1"), daemons["old"])) == {"shop": {"web"}}
+
+
 def plan(before, after):
     old, new = load_text(before), load_text(after)
     started = {each.name: each for each in old.daemons}

@@ -6,10 +6,10 @@ import pytest
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.daemon_table import DaemonTable
-from lowsuper.core.reload.changes import compare, reject_emptied_files
+from lowsuper.core.reload.changes import compare, find_former_dependencies, reject_emptied_files
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.jail import JailSpec
-from lowsuper.core.spec.values import EnvChange
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, EnvChange
 from tests.support.config_world import CWD, MAIN, FakeEnvironment
 
 BEFORE = {
@@ -49,6 +49,13 @@ def test_previously_empty_or_commented_file_is_accepted():
     assert len(again().daemons) == 2
 
 
+def test_file_about_which_an_earlier_release_only_warned_may_stay():
+    warning = ConfigProblem(ConfigOrigin(MAIN, 2, "ini", "more.ini"), "no section", is_error=False)
+    before = FakeEnvironment(BEFORE).load("main.ini").replace(notices=(warning,))
+    after = before.replace(empty=(f"{CWD}/more.ini",))
+    assert reject_emptied_files(before, after) is after
+
+
 def test_new_file_may_be_empty():
     main = BEFORE[MAIN].replace("spare", "new")
     assert len(again(main=main, new="").daemons) == 2
@@ -61,6 +68,15 @@ def test_dhcp_client_of_an_earlier_release_is_not_restarted():
     started = {name: x.replace(command=parse_command("old")) for name, x in by_name.items()}
     assert len(started) == 2
     assert compare(after, started, after).restarted == ("a",)
+
+
+def test_dhcp_client_is_compared_with_an_own_daemon_of_its_name():
+    generated = load("[machine]\nlink = eth0,dhcp\n")
+    (client,) = generated.daemons
+    own = client.replace(command=parse_command("own"), origin=ConfigOrigin(MAIN, 1, "command", ""))
+    written = generated.replace(daemons=(own,))
+    assert compare(generated, {own.name: client}, written).restarted == (own.name,)
+    assert compare(written, {own.name: own}, generated).restarted == (own.name,)
 
 
 @pytest.mark.parametrize(
@@ -160,3 +176,55 @@ def test_adopted_daemon_with_outdated_inherited_settings_needs_a_restart():
     table.keep_launch("a")
     table.move("a")
     assert compare(after, table.specs, after).restarted == ("a",)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "in_place"),
+    [
+        ({}, {}, ()),
+        ({}, {"groups": ("x",)}, ("a",)),
+        ({}, {"requires": ("mount:/x",), "devices": ("mount:/x",)}, ()),
+        ({"every": 1}, {"every": 1, "nice": 1}, ("a",)),
+    ],
+)
+def test_only_a_policy_or_a_job_changes_in_place(old, new, in_place):
+    assert compare_keys(old, new).updated_in_place == in_place
+
+
+def test_old_instance_cannot_take_a_new_policy_in_place():
+    before = load("[daemon:a]\ncommand = a\noverlap = true\n")
+    after = before.replace(daemons=(before.daemons[0].replace(groups=("x",)),))
+    table = DaemonTable(before)
+    table.split("a", "a~1")
+    assert compare(before, table.specs, after).restarted == ("a",)
+
+
+@pytest.mark.parametrize(("command", "in_place"), [("a", ("a",)), ("old", ())])
+def test_removed_daemon_that_still_serves_is_added_again(command, in_place):
+    after = load("[daemon:a]\ncommand = a\n")
+    started = {"a": after.daemons[0].replace(command=parse_command(command))}
+    diff = compare(after.replace(daemons=()), started, after)
+    assert (diff.added, diff.changed, diff.updated_in_place) == (("a",), (), in_place)
+
+
+@pytest.mark.parametrize(("chdir", "fields"), [(None, ()), ("/new", ("chdir",))])
+def test_uncached_image_of_a_jail_hides_only_a_directory_that_it_may_supply(chdir, fields):
+    before = load("[daemon:a]\ncommand = a\n").replace(jail=JailSpec("/x", image="a:1"), chdir="/a")
+    assert compare(before, {}, before.replace(chdir=chdir)).master == fields
+
+
+def test_uncached_image_of_a_daemon_is_named_in_a_jail_too():
+    spec = load("[daemon:a]\ncommand = a\n")
+    spec = spec.replace(jail=JailSpec("/x"), daemons=(spec.daemons[0].replace(image="a:1"),))
+    assert compare(spec, {}, spec).uncached == ("a:1",)
+
+
+def test_former_dependencies_are_the_daemons_that_are_no_longer_listed():
+    after = load("[daemon:a]\ncommand = a\nwants = kept\n[daemon:kept]\ncommand = b\n")
+    old = after.daemons[0].replace(requires=("kept", "gone", "mount:/x"), devices=("mount:/x",))
+    assert find_former_dependencies((old,), after) == (("a", "gone"),)
+
+
+def test_other_daemon_that_covers_for_one_is_compared_as_it_is():
+    table = DaemonTable(load("[daemon:a]\ncommand = a\n[daemon:b]\ncommand = b\n"))
+    assert not table.is_current("a", "b")

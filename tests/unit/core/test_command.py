@@ -4,6 +4,7 @@ import pytest
 
 from lowsuper.core.spec.command import (
     ends_with_exec,
+    ends_with_pipeline,
     find_program_name,
     is_interactive,
     parse_command,
@@ -70,6 +71,8 @@ def test_command_without_shell_syntax_is_executed_directly(text, argv):
         ("\u00e9=1 $A", "exec \u00e9=1 $A"),
         ("'if' $A", "exec 'if' $A"),
         ("cmd ${x:-y z}", "exec cmd ${x:-y z}"),
+        ('cmd "$(a \'"\')"', 'exec cmd "$(a \'"\')"'),
+        ('cmd "${x:-${y:-it\'s}}"', 'exec cmd "${x:-${y:-it\'s}}"'),
     ],
 )
 def test_one_simple_command_with_shell_syntax_gets_exec(text, script):
@@ -187,6 +190,7 @@ def test_program_name(text, name):
         ("x 1 >a y>b '2'>c 3>d", ("x", "1", "y", "2")),
         ("exec cd /", ()),
         ("exec x -y", ("x", "-y")),
+        ("'exec' x", ()),
         ("A=1 exec x", ()),  # taken for compound
         ("exec -a name x", ()),
         ('x $A -b "$C" *', ("x", "", "-b", "", "")),
@@ -223,3 +227,11 @@ def test_shell_is_replaced_only_by_a_final_exec(text, execs):
 )
 def test_interactive_program_is_recognized(text, interactive):
     assert is_interactive(parse_command(text)) == interactive
+
+
+@pytest.mark.parametrize(
+    ("text", "is_pipeline"),
+    [("a | b >log # why", True), ("a | '>b'", True), ("a | b;", True), ("a | b; c", False)],
+)
+def test_only_the_last_command_counts_as_a_pipeline(text, is_pipeline):
+    assert ends_with_pipeline(parse_command(text)) == is_pipeline

@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Down, Finished, Starting
+from lowsuper.core.daemon import Down, Finished, Starting, Up
 from lowsuper.core.events import (
     AnnounceReady,
     Boot,
@@ -39,6 +39,7 @@ from lowsuper.core.events import (
     TimerExpired,
 )
 from lowsuper.core.master import BOOTING, RELOADING, RUNNING, MasterState, find_waiting
+from lowsuper.core.master.reloading import add_waits
 from lowsuper.core.master.watched_files import MAX_DEBOUNCE
 from lowsuper.core.reload.succession import Wait
 from lowsuper.core.report import log_events
@@ -533,3 +534,9 @@ def test_file_that_keeps_changing_does_not_postpone_its_effect_forever(change):
     for play.now in range(0, MAX_DEBOUNCE, SECOND):
         actions = play.step(change)
     assert actions == [events.SetTimer(0, MAX_DEBOUNCE)]
+
+
+def test_no_daemon_waits_for_the_exit_of_a_process_that_the_reload_keeps():
+    daemons = dict.fromkeys(("kept", "old"), Up(run=1, since=0, spawns=1, pid=7))
+    state = add_waits(MasterState(), (Wait(("kept", "old"), ("new",)),), daemons, {"kept"})
+    assert state.order.waits == (Wait(("old",), ("new",)),)
