@@ -23,7 +23,7 @@ from lowsuper.core.master.pending import find_pending, is_stopped, select_autost
 from lowsuper.core.master.states import RELOADING, START, MasterState
 from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import is_scheduled, starts_with_master
+from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -195,8 +195,8 @@ def _on_leadership_lost(
     others = {name for name in event.started if not is_stopped(state, name, daemons)}
     others.difference_update(each.name for each in members)
     names = (*(each.name for each in members), *sorted(others))
-    manual = {x.name for x in members if not (starts_with_master(x) or is_scheduled(x))}
-    manual.difference_update(index.oneshots, state.manually_stopped)
+    manual = {x.name for x in members if not starts_with_master(x)}
+    manual.difference_update(index.oneshots, state.manually_stopped)  # every job is a oneshot
     state = _defer(state, sorted(n for n in manual if not is_stopped(state, n, daemons)))
     # Those that the current configuration has outside the legion start again with it.
     returning = {each.name for each in select_enabled(state, index.select(others))}
