@@ -21,11 +21,12 @@ from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from lowsuper.convert.systemd.unit import Unit
 
 _MAX_OTHERS = 50  # each is converted in full, and one template can stand for any number of them
+_DAEMON_UNITS = (".service", ".socket")
 _EQUIVALENTS = {
     **dict.fromkeys(DEPENDENCY_KEYS, "wants"),
     **dict.fromkeys(REQUIRING_KEYS, "requires"),
@@ -64,6 +65,8 @@ def report(units: Sequence[Unit], convert: Callable[[str], Sequence[Unit]]) -> N
             others[name] = _describe(found, name) if found else unknown
         return others[name]
 
+    for name in _list_others(service, (*_EQUIVALENTS, "Before")):
+        find_other(name)  # before a long chain of orders uses up the limit
     for unit in units:
         for key, name in unit.relations():
             if name not in unit.companions and not _HOST_UNIT.fullmatch(name):
@@ -82,13 +85,19 @@ def _describe(units: Sequence[Unit], *names: str) -> _Service:
     )
 
 
+def _list_others(service: _Service, keys: Container[str]) -> list[str]:
+    """Return the units in these keys that can become other daemons."""
+    names = {name for key, name in service.relations if key in keys} - service.names
+    return sorted(x for x in names if x.endswith(_DAEMON_UNITS) and not _HOST_UNIT.fullmatch(x))
+
+
 def _advise(service: _Service, key: str, name: str, find_other: Callable[[str], _Service]) -> str:
     """Return how to express a relation to another unit."""
     stem, _, kind = name.rpartition(".")
     equivalent = _EQUIVALENTS.get(key)
     if kind == "mount" and equivalent:
         return f"ignored; add {equivalent} = mount:/{unescape_name(stem).lstrip('/')}"
-    if kind not in ("service", "socket"):
+    if not name.endswith(_DAEMON_UNITS):
         return ONLY_IN_SYSTEMD
     if key == "PartOf":
         return "ignored; to stop and restart daemons together, give them the same groups key"
@@ -98,6 +107,8 @@ def _advise(service: _Service, key: str, name: str, find_other: Callable[[str], 
     if equivalent:
         line = f"add {equivalent} = {other.daemon}"
         obstacle = _find_obstacle(service, equivalent, other)
+        if not obstacle and (link := _find_reverse_order(service, other, find_other)):
+            obstacle = f"{other.daemon} starts after {link}, which starts after {service.daemon}"
     else:
         line = f"give it after = {service.daemon}"
         obstacle = _find_obstacle(other, "after", service)
@@ -116,6 +127,32 @@ def _find_obstacle(dependent: _Service, key: str, target: _Service) -> str:
     if is_mutual and _rank(dependent, target) <= _rank(target, dependent):
         return "only one of two daemons can wait for the other"
     return ""
+
+
+def _find_reverse_order(
+    dependent: _Service, target: _Service, find_other: Callable[[str], _Service]
+) -> str:
+    """Return a third daemon through which a dependency without an order starts later, or ""."""
+    if _is_ordered_after(dependent, target):
+        return ""
+    seen = {dependent.daemon, target.daemon}
+    pending = [target]
+    while pending:
+        later = pending.pop()
+        for earlier in map(find_other, _list_others(later, ("After",))):
+            if earlier.daemon in seen or _explain_refusal(later, "after", earlier):
+                continue
+            if _is_ordered_after(earlier, dependent):
+                return earlier.daemon
+            seen.add(earlier.daemon)
+            pending.append(earlier)
+    return ""
+
+
+def _is_ordered_after(later: _Service, earlier: _Service) -> bool:
+    if _explain_refusal(later, "after", earlier):
+        return False
+    return any(key == "After" for key, _ in _list_waits(later, earlier))
 
 
 def _explain_refusal(dependent: _Service, key: str, target: _Service) -> str:

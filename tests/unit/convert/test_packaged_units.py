@@ -283,6 +283,27 @@ def test_only_one_of_two_units_waits(convert, install, web, db, expected):
     assert follow_advice(convert, install, units) == expected
 
 
+@pytest.mark.parametrize("nfs", ["After", "Before"])
+def test_order_through_a_third_unit_outranks_a_dependency(convert, install, nfs):
+    """As between rpc-statd, nfs-server and rpc-statd-notify in Debian."""
+    before = "Before=nfs.service\n" if nfs == "Before" else ""
+    units = {
+        "statd.service": related("Wants", "notify.service") + before,
+        "nfs.service": SERVICE if before else related("After", "statd.service"),
+        "notify.service": related("After", "nfs.service"),
+    }
+    assert follow_advice(convert, install, units) == {"nfs after statd", "notify after nfs"}
+
+
+def test_dependency_stays_if_a_third_unit_precedes_both(convert, install):
+    units = {
+        "web.service": related("Requires", "db.service"),
+        "db.service": related("After", "disk.service"),
+        "disk.service": SERVICE,
+    }
+    assert follow_advice(convert, install, units) == {"web requires db", "db after disk"}
+
+
 def test_alias_stands_for_its_unit(convert, install):
     install("systemd/system/db.service").with_name("sql.service").symlink_to("db.service")
     units = {
