@@ -13,7 +13,7 @@ import os
 import re
 from contextlib import suppress
 
-from lowsuper.config.advice.uwsgi_options import POST_APP_HOOKS, PRE_APP_HOOKS, SETUP
+from lowsuper.config.advice.uwsgi_options import POST_APP_HOOKS, PRE_APP_HOOKS, SETUP, TRUE, is_lazy
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
 from lowsuper.config.instance import options
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.config.read.keyval import KeyValueItem
 
-_TRUE = ("", "1", "true", "yes", "on")
 _DEFAULTS = ("master", "die-on-term")
 """Options that are true by default in lowsuper."""
 _SERVER_OPTIONS = frozenset(
@@ -184,7 +183,7 @@ def _warns_only_about_cron(text: str) -> bool:
     return has_cron and not any(options.needs_compat_warning(row, key) for row, key in rows)
 
 
-def _is_lazy(lines: list[tuple[int, str]]) -> bool:
+def _is_always_lazy(lines: list[tuple[int, str]]) -> bool:
     """Return whether the main section, or one that it includes, always sets `lazy-apps`."""
     by_section: dict[str, list[tuple[str, str]]] = {}
     section = ""
@@ -200,9 +199,7 @@ def _is_lazy(lines: list[tuple[int, str]]) -> bool:
             by_section.setdefault(section, []).append((key, value))
     main = by_section.get("uwsgi", [])
     included = {value[1:] for key, value in main if key == "ini" and value.startswith(":")}
-    settings = (each for name in {"uwsgi", *included} for each in by_section.get(name, ()))
-    values = {value.lower() for key, value in settings if key in ("lazy", "lazy-apps")}
-    return bool(values) and values.issubset(_TRUE)
+    return is_lazy(each for name in {"uwsgi", *included} for each in by_section.get(name, ()))
 
 
 def _server_option(line: str) -> str:
@@ -231,7 +228,7 @@ class _UwsgiConverter:
         self._magic |= dict.fromkeys("xX", section) if section else {}
         self._config = ConvertedConfig(self._base_dir)
         self._used = _find_used(text)
-        self._reasons = _LAZY_REASONS if _is_lazy(lines) else _REASONS
+        self._reasons = _LAZY_REASONS if _is_always_lazy(lines) else _REASONS
         self._keeps_all = _has_unseen_options(text)
         self._ignored: set[str] = set()  # server options that remain in the result
         self._comments: list[Setting] = []  # precede the next option, and are removed with it
@@ -394,7 +391,7 @@ class _UwsgiConverter:
             self._ignored.add(name)
         elif name:
             self._config.note(_OWNED, key)
-        is_default = key in _DEFAULTS and value.lower() in _TRUE
+        is_default = key in _DEFAULTS and value.lower() in TRUE
         is_request_log = key == "log-format" and value not in ("text", "json")
         return not is_kept and (bool(name) or is_default or is_request_log)
 

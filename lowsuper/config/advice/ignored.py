@@ -9,7 +9,7 @@ from __future__ import annotations
 from lowsuper.config import secrets
 from lowsuper.config.advice.hints import advise_on_file
 from lowsuper.config.advice.unknown_names import suggest_option
-from lowsuper.config.advice.uwsgi_options import SETUP
+from lowsuper.config.advice.uwsgi_options import POST_APP_HOOKS, PRE_APP_HOOKS, SETUP, is_lazy
 from lowsuper.config.daemon import keys
 from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options
@@ -62,9 +62,15 @@ class IgnoredOptions:
             self._warn(option, reason, "use cron with a command such as curl")
         elif kind:
             name = options.normalize(option.name)
-            self.add(name, option.origin, _SETUP if name in SETUP else kind)
+            self.add(name, option.origin, _SETUP if self._is_awaited(name) else kind)
         elif option.name not in self._used and option.origin.file != "environment":
             self._warn_unused(option)
+
+    def _is_awaited(self, name: str) -> bool:
+        """Return whether uWSGI completes an application option before it starts its daemons."""
+        if name in (*PRE_APP_HOOKS, *POST_APP_HOOKS):
+            return not is_lazy((each.name, each.value) for each in self._options if not each.daemon)
+        return name in SETUP
 
     def add(self, name: str, origin: ConfigOrigin, kind: str = options.IGNORED_APPLICATION) -> None:
         """Record an ignored option for the summary warning."""

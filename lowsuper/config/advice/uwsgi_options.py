@@ -6,6 +6,10 @@ ignored with a warning. A few are rejected, because ignoring them would change w
 
 from __future__ import annotations
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
 _APPLICATION = """
 add-cache-item add-header after-request-call after-request-hook alarm alarm-backlog alarm-cheap
 alarm-fd alarm-freq alarm-listen-queue alarm-log alarm-lq alarm-metric alarm-msg-size alarm-segfault
@@ -200,6 +204,7 @@ LOGS = frozenset(_LOGS.split())
 LOCKS = frozenset(("flock", "flock2", "flock-wait", "flock-wait2"))
 """Options that use a lock file to prevent a second master."""
 
+TRUE = ("", "1", "true", "yes", "on")
 POST_APP_HOOKS = ("exec-post-app", "hook-post-app")
 PRE_APP_HOOKS = ("exec-pre-app", "hook-pre-app")
 SETUP = (*PRE_APP_HOOKS, *POST_APP_HOOKS, "wait-for-socket")
@@ -261,3 +266,9 @@ def get_application_options() -> set[str]:
     if not _application:
         _application.update((_APPLICATION + _APPLICATION_FLAGS).split())
     return _application
+
+
+def is_lazy(settings: Iterable[tuple[str, str]]) -> bool:
+    """Return whether these names and values make each worker of uWSGI load the application."""
+    values = {value.lower() for name, value in settings if name in ("lazy", "lazy-apps")}
+    return bool(values) and values.issubset(TRUE)
