@@ -35,8 +35,9 @@ def apply(unit: Unit, *, has_pidfile: bool, uses_template: bool) -> None:
     # A start command that leaves no pidfile has failed, whatever its exit status.
     first = "run it in the foreground without pidfile, " if has_pidfile else ""
     remedy = (
-        f"to skip it, {first}remove that pre_start test, add 99 to no_restart_codes and "
-        f"success_codes, and write command = {form} PROGRAM"
+        f"to skip it and stay healthy (a start or apply of it still fails), {first}remove that "
+        "pre_start test, add 99 to no_restart_codes and success_codes, and write "
+        f"command = {form} PROGRAM"
     )
     for name in _TESTS:
         for kind in ("Condition", "Assert"):

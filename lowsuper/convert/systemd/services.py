@@ -26,7 +26,7 @@ _NO_SYSLOG = (
 _DISCARDED = "log = null also discards the messages from syslog-socket; remove it to keep them"
 _NEEDS_BUS = (
     "the daemon needs the system bus; where none runs, convert dbus.service too, and add "
-    "requires = dbus"
+    "requires = dbus unless the bus starts on demand"
 )
 _IS_BUS = (
     "remove any --systemd-activation from the command, or a call to a service that is not running "
