@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import sys
 
 import pytest
@@ -87,7 +86,8 @@ def test_advice_for_a_refused_setpgid_works(masters, tmp_path):
     master.wait_event("DaemonFailed")
     recipe = why(masters)["advice"].partition("write ")[2].partition(" (")[0]
     masters.write(HEAD + recipe.replace("PROGRAM", program))
-    master.signal(signal.SIGHUP)
+    reloaded = masters.run("reload", "-q")
+    assert (reloaded.returncode, reloaded.stderr) == (0, "")
     wait_file(tmp_path / "up")
     assert master.stop() == 0
     assert (tmp_path / "stopped").exists()
