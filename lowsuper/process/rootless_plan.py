@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack, closing, suppress
-from stat import S_ISFIFO
+from stat import S_ISFIFO, S_ISVTX
 
 from lowsuper.linux import mount, subordinate_ids
 from lowsuper.linux.files import closing_fd
@@ -33,9 +33,9 @@ def prepare(plan: SpawnPlan, stack: ExitStack) -> Callable[[], SpawnPlan]:
 
     `stack` receives the descriptors. The helper starts in the plan's network namespace.
     """
-    streams = _list_streams(plan)
     sources = _resolve_sources(plan, stack)
     fds = _open_files(plan, stack)
+    streams = _list_streams(plan, fds)
     root = plan.root
     if root is not None:  # the cache is private, but a link of root's may lead to it
         root = os.fsencode(canonical_path(os.fsdecode(root)))
@@ -50,17 +50,23 @@ def prepare(plan: SpawnPlan, stack: ExitStack) -> Callable[[], SpawnPlan]:
     return complete
 
 
-def _list_streams(plan: SpawnPlan) -> list[int]:
+def _list_streams(plan: SpawnPlan, opened: tuple[FdSource, ...]) -> list[int]:
     """Return the pipes and terminals that the daemon's user must be able to open as /dev/fd/N.
 
-    The master's own streams are left alone. Any other terminal is one that it has created.
+    The master's own streams are left alone, as are the paths that the user has configured. Any
+    other terminal is one that the master has created.
     """
+    fds = {
+        each.fd
+        for source, each in zip(plan.fds, opened, strict=True)
+        if plan.uid and (source.fd >= 0 or _is_logger_fifo(source, each.fd))
+    }
     own = []
     for fd in (0, 1, 2):
         with suppress(OSError):
             own.append(os.fstat(fd))
     streams = []
-    for fd in {each.fd for each in plan.fds if plan.uid and each.fd >= 0}:
+    for fd in fds:
         with suppress(OSError):
             status = os.fstat(fd)
             is_stream = S_ISFIFO(status.st_mode) or os.isatty(fd)
@@ -70,6 +76,12 @@ def _list_streams(plan: SpawnPlan) -> list[int]:
                     os.fchown(fd, -1, os.getegid())  # the namespace does not map the group tty
                 streams.append(fd)
     return streams
+
+
+def _is_logger_fifo(source: FdSource, fd: int) -> bool:
+    """A path for the output is opened as a log, unless it is in the master's state directory."""
+    is_internal = source.target in (1, 2) and source.fd != LOG_FD and source.flags != OPEN_AS_LOG
+    return is_internal and S_ISFIFO(os.fstat(fd).st_mode)
 
 
 def _share_stream(fd: int, plan: SpawnPlan) -> None:
@@ -83,7 +95,7 @@ def _share_stream(fd: int, plan: SpawnPlan) -> None:
         os.fchown(fd, plan.uid or 0, -1)
     else:
         os.fchown(fd, -1, plan.gid or 0)
-        os.fchmod(fd, 0o660)
+        os.fchmod(fd, 0o660 | os.fstat(fd).st_mode & S_ISVTX)  # the logger's mark; see fifo.c
 
 
 def _open_files(plan: SpawnPlan, stack: ExitStack) -> tuple[FdSource, ...]:

@@ -194,6 +194,21 @@ def test_images_user_can_open_a_terminal_that_the_users_group_cannot(host, gid):
     assert before == after
 
 
+@pytest.mark.slow
+def test_images_user_can_open_the_fifo_of_a_ring_buffer(host):
+    command = "command = echo out >/dev/stdout && echo error >/dev/stderr"
+    host.write("[daemon:app]", IMAGE, "type = oneshot", "uid = app", command)
+    text = host.output("ann lowsuper run -q app.ini -- lowsuper logs app")
+    assert re.findall("out|error", text) == ["out", "error"]
+
+
+@pytest.mark.slow
+def test_fifo_that_the_user_names_as_a_log_keeps_its_mode(host):
+    host.output("ann mkfifo -m 600 out && exec 7<>out")
+    host.run_once("uid = app", "command = true", "log = out")
+    assert host.output("stat -c %g:%a out") == f"{ANN}:600\n"
+
+
 # A running master.
 
 
