@@ -76,6 +76,8 @@ def parse_reference(text: str) -> str:
     if transport not in _TRANSPORTS or (transport == "docker" and not name.startswith("//")):
         is_file = text.startswith(("/", ".")) or text.endswith(".tar")
         guess = f"oci-archive:{text}" if is_file else f"docker://{text.rpartition('://')[2]}"
+        if text.startswith("localhost/"):  # podman's prefix for what it builds
+            guess = f"containers-storage:{text} or {guess}"
         raise ValueError(f"missing or unknown transport; did you mean {guess}?")
     if not name.strip("/"):
         raise ValueError(f"missing image name after {transport}:")

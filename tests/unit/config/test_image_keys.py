@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.config.daemon.images import parse_entrypoint
+from lowsuper.config.daemon.images import parse_entrypoint, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.image.shared_ports import check_ports
@@ -36,6 +36,11 @@ def test_invalid_setting_gives_one_error(tmp_path, text, key):
     with pytest.raises(ConfigError) as caught:
         load_config([str(path)], {})
     assert [each.origin.key for each in caught.value.problems if each.is_error] == [key]
+
+
+def test_name_of_an_image_that_podman_has_built_gets_its_transport():
+    with pytest.raises(ValueError, match="containers-storage:localhost/web:1"):
+        parse_reference("localhost/web:1")
 
 
 @pytest.mark.parametrize(("text", "argv"), [("true", ("true",)), ("echo 'a b'", ("echo", "a b"))])
