@@ -1,4 +1,4 @@
-"""Dependency ordering in large, dense graphs."""
+"""Dependency ordering, above all in large, dense graphs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import time
 import pytest
 
 from lowsuper.core.events import Boot, Dispatch, SignalReceived, Start
-from lowsuper.core.master import ENDED, RUNNING
+from lowsuper.core.master import ENDED, RUNNING, MasterState
+from lowsuper.core.master.dependencies import Availability
+from tests.support.config_world import load_text
 from tests.support.master_play import Play, config, daemon
 
 COUNT = 400
@@ -39,3 +41,12 @@ def test_dependencies_between_large_groups_are_fast(key):
     assert len(run(play.down, second)) == COUNT
     run(play.down, first)
     assert play.state.phase == ENDED
+
+
+@pytest.mark.parametrize(("pinned", "must_wait"), [((), True), (("web",), False)])
+def test_spared_daemon_waits_for_a_running_oneshot_unless_it_is_pinned(pinned, must_wait):
+    migrate = "[daemon:migrate]\ncommand = migrate\ntype = oneshot\n"
+    spec = load_text(f"{migrate}[daemon:web]\ncommand = web\nrequires = migrate\n")
+    state = MasterState(phase=RUNNING).with_order(starting=frozenset({"migrate"}))
+    state = state.with_deployment(spared=frozenset({"web"}), pinned=frozenset(pinned))
+    assert Availability(spec, state, {}).hinders("web", "migrate") == must_wait
