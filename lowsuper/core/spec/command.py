@@ -351,6 +351,15 @@ def ends_with_exec(command: Command) -> bool:
     return len(names) > 1 and names[0] == "exec"
 
 
+def runs_only_one_program(command: Command) -> bool:
+    """Return whether a shell command ends with `exec PROGRAM`, and has only builtins before it."""
+    if not ends_with_exec(command):
+        return False
+    words = _ShellTokenizer(command.text).scan()
+    end = max(word.end for word in words if word.operator and word.value in (";", "&&"))
+    return not find_program_name(command.text[:end])
+
+
 def ends_with_pipeline(command: Command) -> bool:
     """Return whether the last command of a shell script is a pipeline."""
     words = _ShellTokenizer(command.text).scan()
