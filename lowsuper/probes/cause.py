@@ -20,6 +20,13 @@ def find_cause(stderr: bytes) -> str:
     return "".join(char if char.isprintable() else "?" for char in line)
 
 
+def is_command_not_found(stderr: bytes) -> bool:
+    """Return whether the output begins with a shell's error for a command that does not exist."""
+    fields = find_cause(stderr).split(": ")
+    is_shell = fields[0].rpartition("/")[2] in ("sh", "bash")
+    return is_shell and fields[-1] in ("not found", "command not found")
+
+
 def _skip_meter(text: str) -> str:
     """Return the first line that is not part of the meter, or ""."""
     for line in map(str.strip, text.splitlines()):

@@ -315,8 +315,11 @@ def test_missing_probe_fails_the_run_after_start_timeout(run, tmp_path, probe):
 
 
 @pytest.mark.slow
-def test_missing_probe_is_printed_once_despite_quiet(begin, tmp_path):
-    front = begin(UNPROBED, "true", options=["-q"])
+@pytest.mark.parametrize(
+    "probe", ["", "ready = exec:{T}/check || exit 1\n"], ids=["direct", "list"]
+)
+def test_missing_probe_is_printed_once_despite_quiet(begin, tmp_path, probe):
+    front = begin(UNPROBED + probe, "true", options=["-q"])
     front.wait_line(f"db: .*{tmp_path}/check")
     time.sleep(0.3)  # several more attempts
     (tmp_path / "check").symlink_to("/bin/true")

@@ -9,7 +9,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.report.history import DaemonHistory
 from lowsuper.core.report.log_events import DaemonDied, DaemonReady, StartFailed, StartTimedOut
-from lowsuper.probes.cause import MAX_LENGTH, find_cause
+from lowsuper.probes.cause import MAX_LENGTH, find_cause, is_command_not_found
 from tests.support.config_world import load_text
 
 HEADING = (
@@ -49,6 +49,21 @@ def test_cause_is_the_first_line_after_a_progress_meter(stderr, cause):
 )
 def test_duration_is_no_part_of_the_cause_of_curl(meter, error, cause):
     assert find_cause(f"{meter}curl: (28) {error}\n".encode()) == f"curl: (28) {cause}"
+
+
+@pytest.mark.parametrize(
+    ("stderr", "expected"),
+    [
+        (b"/bin/sh: 1: redis-cli: not found\n", True),
+        (b"sh: curl: not found\n", True),
+        (b"bash: line 1: curl: command not found\n", True),
+        (b"error: table users: not found\n", False),
+        (b"/bin/sh: 1: cannot open state: No such file\n", False),
+        (b"", False),
+    ],
+)
+def test_only_a_shell_reports_a_missing_command(stderr, expected):
+    assert is_command_not_found(stderr) is expected
 
 
 def advise(probe, state, *events, now=9 * SECOND):
