@@ -11,16 +11,23 @@ import stat
 from contextlib import suppress
 
 from lowsuper.check.file_tree import FileTree
+from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.linux.files import closing_fd
 from lowsuper.process.namespaces import resolve_links
+from lowsuper.process.plan import UserIdentity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.process.plan import UserIdentity
+ACCOUNTS = ("/etc/passwd", "/etc/group")
+_WRITE_CAPS = sum(1 << CAPABILITIES.index(each) for each in ("chown", "dac_override", "fowner"))
+ROOT = UserIdentity(0, 0, ())
 
-_ACCOUNTS = ("/etc/passwd", "/etc/group")
+
+def writes_like_root(caps: int) -> bool:
+    """Return whether the capabilities of a bit mask let any user modify any file."""
+    return bool(caps & _WRITE_CAPS)
 
 
 def find_modifiable(
@@ -38,7 +45,7 @@ def find_modifiable(
         OSError: A file cannot be examined.
     """
     access = _Access(files or FileTree(), user, is_protected)
-    return next(filter(access.can_choose, _ACCOUNTS), "")
+    return next(filter(access.can_choose, ACCOUNTS), "")
 
 
 class _Access:
@@ -74,14 +81,14 @@ class _Access:
         if entry is None or directory is None:
             return False  # a read-only entry of a writable directory is a mount point
         is_sticky = directory.st_mode & stat.S_ISVTX
-        return not is_sticky or self._user.uid in (directory.st_uid, entry.st_uid)
+        return not is_sticky or self._user.uid in (0, directory.st_uid, entry.st_uid)
 
     def _can_write(self, path: str) -> bool:
         with suppress(FileNotFoundError):
             status = self._stat_if_writable(path)
             if status is None:
                 return False
-            if status.st_uid == self._user.uid:
+            if self._user.uid in (0, status.st_uid):
                 return True  # the owner can change the mode
             # Only root can act as that user, so that the kernel applies the groups and the ACL.
             file = self._files.inspect(path)

@@ -7,13 +7,12 @@ from contextlib import suppress
 from functools import partial
 
 from lowsuper.check import networks
-from lowsuper.check.accounts import find_modifiable
+from lowsuper.check.accounts import ACCOUNTS, ROOT, find_modifiable, writes_like_root
 from lowsuper.check.changes import judge_change, select_new
 from lowsuper.check.conditions import START_PHASES, Findings, StartConditions, find_refusal
 from lowsuper.check.file_tree import FileTree, describe_user
 from lowsuper.check.jail_tree import build_jail_tree
 from lowsuper.check.problems import check_options, find_problems
-from lowsuper.check.start import find_identity
 from lowsuper.config.paths import find_origin, list_jail_paths
 from lowsuper.core.base.errors import SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import CHROOT, NAMESPACE
@@ -26,6 +25,7 @@ from lowsuper.core.spec.model import (
 )
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail.lifecycle import build_inner_spec
+from lowsuper.linux import passwd
 from lowsuper.linux.installation import advise_on_extra
 from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.paths.safepath import canonical_path
@@ -33,14 +33,16 @@ from lowsuper.network.namespace import has_link
 from lowsuper.network.pasta_command import check_replacement, find_pasta
 from lowsuper.network.pasta_faults import list_jail_faults
 from lowsuper.process.plan import build_environment
+from lowsuper.process.user import resolve_identity, resolve_options
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigOrigin
+    from lowsuper.process.plan import UserIdentity
 
 _STANDARD_DIRECTORIES = ("/dev", "/dev/pts", "/dev/shm", "/run", "/sys", "/tmp")  # noqa: S108
 
@@ -235,19 +237,18 @@ def _warn_modifiable_accounts(spec: MasterSpec, inner: StartConditions) -> Itera
     """Warn once for each user that can choose the IDs of the daemons in the next jail."""
     jail = spec.jail
     assert jail is not None
-    daemons = {(each.user, each.group): each for each in reversed(spec.daemons)}
-    pairs = filter(any, ((spec.user, spec.group), *daemons))
+    pairs = filter(any, ((spec.user, spec.group), *((x.user, x.group) for x in spec.daemons)))
     is_numeric = all((user or "").isdigit() and (group or "").isdigit() for user, group in pairs)
     if jail.image or not jail.has_separate_root or (is_numeric and not spec.add_groups):
         return
-    for daemon in daemons.values():
-        with suppress(OSError, SpawnPlanError):  # the other checks report these
-            user = find_identity(inner, daemon)
-            if user is None or not user.uid:
-                continue
-            if path := find_modifiable(
-                user, inner.files, partial(_is_protected, jail, inner.files)
-            ):
+    is_protected = partial(_is_protected, jail, inner.files)
+    warned = set()
+    for daemon, user in _find_users(spec, inner.files):
+        caps = (spec.caps if daemon.caps is None else daemon.caps) or ()
+        writer = ROOT if writes_like_root(sum(1 << cap for cap in set(caps))) else user
+        with suppress(OSError):  # the other checks report it
+            if user not in warned and (path := find_modifiable(writer, inner.files, is_protected)):
+                warned.add(user)
                 reason = f"{describe_user(user)} can modify the jail's {path}, and so become root"
                 yield ConfigProblem(
                     daemon.origin.of_key("uid", daemon.user)
@@ -258,6 +259,25 @@ def _warn_modifiable_accounts(spec: MasterSpec, inner: StartConditions) -> Itera
                     "let only root modify that file, /etc and /, or use only numeric uids and gids",
                     is_error=False,
                 )
+
+
+def _find_users(spec: MasterSpec, files: FileTree) -> list[tuple[DaemonSpec, UserIdentity]]:
+    """Return the daemons that are not root, even if the jail's passwd or group is mounted."""
+    found: dict[object, tuple[DaemonSpec, UserIdentity]] = {}
+    try:
+        sources = [files.locate(files.resolve(each)) for each in ACCOUNTS]
+        passwd.use_files(passwd.read_files("/", *sources))
+        for daemon in spec.daemons:
+            with suppress(SpawnPlanError):  # the other checks report it
+                own = resolve_identity(daemon.user, daemon.group, daemon.origin)
+                user = resolve_options(spec) if own is None else own
+                if user is not None and user.uid and daemon.image is None:
+                    found.setdefault((user, daemon.caps), (daemon, user))
+    except OSError:
+        return []
+    finally:
+        passwd.use_files(None)
+    return list(found.values())
 
 
 def _is_protected(jail: JailSpec, files: FileTree, path: str) -> bool:

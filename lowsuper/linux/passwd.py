@@ -166,13 +166,13 @@ def _cached_lookup(key: str, look_up: Callable[..., T], *arguments: object) -> T
     return found
 
 
-def read_files(root: str) -> UserDatabase:
+def read_files(root: str, users: str = "etc/passwd", groups: str = "etc/group") -> UserDatabase:
     """Read the users and groups under a root directory; missing files count as empty.
 
     Symbolic links are resolved inside that root.
     """
     with closing_fd(os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as root_fd:
-        return UserDatabase(_read(root_fd, "etc/passwd"), _read(root_fd, "etc/group"))
+        return UserDatabase(_read(root_fd, users), _read(root_fd, groups))
 
 
 def _read(root_fd: int, path: str) -> str:

@@ -182,16 +182,16 @@ class DaemonUsers:
 
 def _distrust_jail_files(users: Collection[ProcessIds]) -> str:
     """Return why one of these users may have chosen the IDs in a jail's files, or ""."""
-    from lowsuper.check.accounts import find_modifiable
+    from lowsuper.check.accounts import ROOT, find_modifiable, writes_like_root
 
-    for uid, gid, groups in users:
+    for uid, gid, groups, caps in users:
         user = UserIdentity(
             uid,
             os.getegid() if gid is None else gid,
             tuple(os.getgroups()) if groups is None else groups,
         )
         try:
-            if path := find_modifiable(user):
+            if path := find_modifiable(ROOT if writes_like_root(caps) else user):
                 return f"uid {uid} has run in this jail, and can modify its {path}"
         except OSError as error:
             return f"cannot check who can modify the jail's passwd and group: {error.strerror}"

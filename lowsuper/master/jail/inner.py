@@ -45,7 +45,7 @@ class JailedMaster(MasterProcess):
         self._channel = channel
         self._is_accepted = False  # the jail's hooks have succeeded
         self._is_reloadable = False  # as last reported to the outer process
-        source = OuterConfigSource(channel)
+        source = OuterConfigSource(channel, spawner)
         super().__init__(supervisor, log, source, on_started, spawner=spawner, null_fd=null_fd)
         self.log_event = self._log_and_report
         self.jail_crash = channel.crash

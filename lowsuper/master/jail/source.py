@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.jail.channel import InnerChannel
+    from lowsuper.process.spawn import Spawner
 
 
 class OuterConfigSource:
@@ -17,15 +20,21 @@ class OuterConfigSource:
     has_controller = True
     can_undo = False  # the outer process has recorded the change
 
-    def __init__(self, channel: InnerChannel) -> None:
+    def __init__(self, channel: InnerChannel, spawner: Spawner) -> None:
         self._channel = channel
+        self._spawner = spawner
         self.disabled = channel.disabled
 
     def learn_users(self, current: MasterSpec) -> None:
         """Read the jail's passwd and group files again, if they can be trusted."""
+        from lowsuper.check.accounts import ROOT, find_modifiable, writes_like_root
         from lowsuper.jail.accounts import learn_users
 
-        learn_users(current.jail)
+        # Owners and modes, by which `learn_users` judges, do not restrain some capabilities.
+        has_caps = any(writes_like_root(caps) for *_, caps in self._spawner.users)
+        with suppress(OSError):  # the users that are known remain
+            if not (has_caps and find_modifiable(ROOT)):
+                learn_users(current.jail)
 
     def take_preview(self, current: MasterSpec) -> Callable[[], MasterSpec] | None:
         """Return a function that decodes the configuration of the next `diff` message, if any."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import struct
 
 import pytest
@@ -176,6 +177,25 @@ def test_user_that_can_modify_passwd_makes_no_daemon_root(masters, root, owner, 
     assert read_ids(masters, "app")[0] == 1234
 
 
+def test_capability_to_modify_passwd_makes_no_daemon_root(masters, root):
+    text = f"namespace = {root}\n{APP}caps = dac_override\nmin_uptime = 0.01s\n"
+    masters.start(text)
+    edit = "echo web:x:0:0::/:/bin/sh >/etc/passwd"
+    done = masters.run("exec", "app", "--", "sh", "-c", edit)
+    assert done.returncode == 0, done.stderr
+    masters.write(f"{text}env = A=1\n")
+    done = masters.run("apply")
+    assert done.returncode == 0, done.stderr
+    assert read_ids(masters, "app")[0] == 1234
+
+
+@pytest.mark.slow
+def test_capability_that_modifies_no_file_lets_a_new_user_be_learned(masters, root):
+    masters.start(f"namespace = {root}\n{APP}caps = net_bind_service\n")
+    add_bob(root)
+    assert read_ids(masters, "--user", "bob", "app")[0] == 1001
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("owner", "option"), [(1000, ""), (1234, "namespace-readonly = true")])
 def test_revoked_group_is_dropped_if_no_daemon_can_modify_the_files(masters, root, owner, option):
@@ -203,6 +223,7 @@ def test_pre_start_can_add_a_group_before_the_owner_of_the_files_has_run(masters
         (APP.replace("web", "1234:1235"), False),
         (APP.replace("web", "1234:1235") + JOB, True),  # it can choose the IDs of the other one
         (JOB, False),
+        (f"{JOB}caps = dac_override\n", True),
         (f"namespace-readonly = true\n{APP}", False),
     ],
 )
@@ -210,5 +231,19 @@ def test_check_warns_of_a_daemon_that_can_modify_passwd(masters, root, text, war
     add_bob(root)
     os.chown(root / "etc/passwd", 1234, 0)
     done = masters.run("check", "--strict", str(masters.write(f"namespace = {root}\n{text}")))
+    assert done.returncode == 0, done.stderr
+    assert ("/etc/passwd" in done.stdout + done.stderr) == warns
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    ("prefix", "path", "warns"),
+    [("", "etc", True), ("", "etc/passwd", True), ("ro:", "etc", False)],
+)
+def test_check_warns_of_a_mounted_passwd(masters, root, tmp_path, prefix, path, warns):
+    shutil.copytree(root / "etc", tmp_path / "etc")
+    os.chown(tmp_path / "etc/passwd", 1234, 0)
+    text = f"namespace = {root}\nnamespace-keep-mount = {prefix}{tmp_path / path}:/{path}\n{APP}"
+    done = masters.run("check", str(masters.write(text)))
     assert done.returncode == 0, done.stderr
     assert ("/etc/passwd" in done.stdout + done.stderr) == warns
