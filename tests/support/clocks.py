@@ -15,7 +15,7 @@ from tests.support.masters import find_program
 from tests.support.spawning import WERROR
 from tests.support.virtual_network import NodeNamespace
 
-SOURCE = Path(__file__).with_name("dayclock.c")
+SOURCE = Path(__file__).parents[1] / "daemons/dayclock.c"
 AHEAD = "/etc/dayclock.ahead"
 LIBRARY = "/etc/dayclock.so"
 MOUNT = 'mount -t overlay etc -o lowerdir=$0:/etc /etc; exec "$@"'

@@ -17,7 +17,7 @@ from tests.support.masters import DEADLINE, Master, Masters, children_of, cmdlin
 from tests.support.polling import attempts
 from tests.support.virtual_network import MULTICAST, VirtualNetwork
 
-SOLE = Path(__file__).with_name("sole.py")
+SOLE = Path(__file__).parents[1] / "daemons/sole.py"
 DAEMON = Path(sys.executable).name
 """The daemon's default name, derived from its program."""
 PORT = 9191

@@ -30,7 +30,6 @@ from tests.support.polling import DEADLINE, attempts, wait_until
 from tests.support.shell import PROGRAM, Shell
 
 ROOT = Path(__file__).resolve().parents[2]
-SUPPORT = ROOT / "tests" / "support"
 DAEMONS = ROOT / "tests" / "daemons"
 
 MARK = "TEST_MASTER_MARK"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lowsuper.core.base import bpf
 from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
-from tests.support.masters import SUPPORT, find_program
+from tests.support.masters import DAEMONS, find_program
 
 KILL = -1
 """In place of an errno: kill the process, as systemd's SystemCallFilter= does."""
@@ -49,7 +49,7 @@ def refusing(errno: int, *calls: str) -> tuple[str, ...]:
 def build_imitations(directory: Path) -> Path:
     """Build the library for LD_PRELOAD that imitations.c describes, and return its path."""
     library = directory / "imitations.so"
-    source = SUPPORT / "imitations.c"
+    source = DAEMONS / "imitations.c"
     subprocess.run([find_program("cc"), "-shared", "-fPIC", "-o", library, source], check=True)
     return library
 

@@ -14,7 +14,7 @@ from lowsuper.linux import loop as loops
 from lowsuper.linux.loop import HANGUP, READ, EventLoop
 from tests.support.control import Client, socket_of
 from tests.support.events import killed
-from tests.support.masters import DEADLINE, RUNTIME, SUPPORT, Master, needs_root
+from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, Master, needs_root
 
 
 def test_requests_are_handled_after_earlier_events():
@@ -206,7 +206,7 @@ def test_master_loop_iterations_are_short(masters, tmp_path):
     path, report = masters.write("".join(lines)), tmp_path / "turns"
 
     class Watched(Master):
-        program = (sys.executable, str(SUPPORT / "loop_timing.py"), str(report))
+        program = (sys.executable, str(DAEMONS / "loop_timing.py"), str(report))
 
     environ = {RUNTIME: str(masters.runtime)}
     master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()

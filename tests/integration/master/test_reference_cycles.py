@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tests.support import cycles
+from tests.daemons import cycles
 from tests.support.control import Client, socket_of, wait_listening
 from tests.support.events import Event
 from tests.support.masters import DEADLINE, RUNTIME, Master, wait_file, wait_text

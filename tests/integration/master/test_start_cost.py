@@ -19,9 +19,9 @@ from once import find_shared, make_once
 from lowsuper.importer import DEFERRED
 from tests.support.budgets import check_budget
 from tests.support.fake_master import FakeMaster, daemon
-from tests.support.masters import SUPPORT, has_cgroups, needs_root, own_cgroup
+from tests.support.masters import DAEMONS, has_cgroups, needs_root, own_cgroup
 
-START = (sys.executable, "-I", "-S", str(SUPPORT / "first_clone.py"))
+START = (sys.executable, "-I", "-S", str(DAEMONS / "first_clone.py"))
 PASS = (sys.executable, "-I", "-S", "-c", "pass")
 ENV = {"PATH": os.environ["PATH"], "PACKAGES": sysconfig.get_path("platlib")}
 

@@ -25,8 +25,8 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.hostile_clients import other
 from tests.support.masters import (
+    DAEMONS,
     NOBODY,
-    SUPPORT,
     Master,
     domain_type_options,
     find_program,
@@ -578,8 +578,8 @@ def test_reused_pid(open_masters, what):
     unshare = (find_program("unshare"), "--pid", "--fork", "--kill-child", "--mount-proc")
     done = subprocess.run(
         [*unshare, sys.executable, "-c", REUSE, str(path), str(hole), what],
-        cwd=SUPPORT,
-        env={**os.environ, "PYTHONPATH": str(SUPPORT)},
+        cwd=DAEMONS,
+        env={**os.environ, "PYTHONPATH": str(DAEMONS)},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         timeout=60,

@@ -37,7 +37,7 @@ from tests.integration.process.test_spawn_steps import CASES
 from tests.integration.process.test_spawn_steps import (
     test_failed_step_reports_step_errno_and_index as check_step,
 )
-from tests.support.masters import SUPPORT, need
+from tests.support.masters import DAEMONS, need
 from tests.support.spawning import SOURCES, build_program, link_program
 
 pytestmark = [
@@ -72,7 +72,7 @@ def build(open_directory, objects):
         need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
         emulator = shutil.which(QEMU)
         need(emulator is not None, "Debian's qemu-user")
-        source = str(SUPPORT / "emulated.c")
+        source = str(DAEMONS / "emulated.c")
         flags = ("-Os", "-static", "-Wl,--wrap=prctl", source)
         program = directory / name
         build_program(program, name, *flags, compiler=CROSS)
@@ -113,7 +113,7 @@ def test_child_of_stage_1_makes_its_calls(open_directory):
     need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
     need(shutil.which(QEMU) is not None, "Debian's qemu-user")
     program = open_directory / "stage1"
-    source = SUPPORT / "stage1.c"
+    source = DAEMONS / "stage1.c"
     compiler = (CROSS, "-std=gnu11", "-O2", "-static", f"-I{SOURCES}")
     subprocess.run([*compiler, "-o", program, source], check=True, timeout=300)
     done = subprocess.run(

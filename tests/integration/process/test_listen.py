@@ -15,10 +15,10 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
+    DAEMONS,
     DEADLINE,
     NOBODY,
     PROGRAM,
-    SUPPORT,
     is_alive,
     name_of,
     needs_root,
@@ -30,7 +30,7 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.smart_daemons import PYTHON
 
-SERVE = f"{PYTHON} {SUPPORT / 'serve.py'}"
+SERVE = f"{PYTHON} {DAEMONS / 'serve.py'}"
 """Says what it found, and answers each client with its pid."""
 
 
