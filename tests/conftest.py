@@ -29,7 +29,7 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
 pytest_plugins = ["endless", "guards", "schedule", "skips", "temporary", "timing_retry"]
-pytest_plugins += ["tests.support.spawn_fixtures"]
+pytest_plugins += ["tests.support.spawn.spawn_fixtures"]
 collect_ignore = ["example"]  # a separate project, run by test_example.py
 
 

@@ -18,8 +18,8 @@ from pathlib import Path
 
 from lowsuper.linux import mount
 from tests.bench.workload import Table
-from tests.support.images import build_image
-from tests.support.jails import make_root
+from tests.support.hosts.images import build_image
+from tests.support.hosts.jails import make_root
 
 ROUNDS = 20
 DIRECTORY, IMAGE = "From a directory, ms", "From a cached image, ms"

@@ -32,10 +32,10 @@ from lowsuper.linux import mount
 from lowsuper.process.namespaces import visit_netns
 from tests.bench.workload import Samples, Table
 from tests.support.control import wait_listening
-from tests.support.conversations import greet, half_close, reject_upload, transfer
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.hosts.networks import Host
+from tests.support.live.conversations import greet, half_close, reject_upload, transfer
 from tests.support.masters import children_of
-from tests.support.networks import Host
 from tests.support.polling import retry
 
 TIME_LIMIT = 900

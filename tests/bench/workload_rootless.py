@@ -22,7 +22,7 @@ from pathlib import Path
 
 from lowsuper.linux import mount
 from tests.bench.workload import Samples, Table
-from tests.support.images import build_image
+from tests.support.hosts.images import build_image
 
 ROUNDS = 21
 TIME_LIMIT = 300

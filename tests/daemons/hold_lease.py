@@ -1,4 +1,4 @@
-"""The daemon of a contender in tests/support/etcd.py: hold_lease.py JOURNAL NODE TOKEN FD."""
+"""A contender's daemon in tests/support/legion/etcd.py: hold_lease.py JOURNAL NODE TOKEN FD."""
 
 import fcntl
 import json

@@ -15,7 +15,7 @@ import sys
 from lowsuper.process import spawn
 from lowsuper.process.guard import start_guard
 from lowsuper.process.plan import EXEC, FdSource
-from tests.support.spawning import SpawnedChild, make_plan
+from tests.support.spawn.spawning import SpawnedChild, make_plan
 
 BREEDER = """
 trap '' TERM

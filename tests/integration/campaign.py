@@ -69,7 +69,7 @@ def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
             "nobody": max((took / most for took, most in calm), default=0),
             "seconds": max((took for took, _ in calm), default=0) / 1e9,
         }
-    from tests.support import legion_faults as faults
+    from tests.support.legion import legion_faults as faults
 
     with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as directory:
         if what == "outages":

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from lowsuper.linux import native
-from tests.support import jails
 from tests.support.guides import IsolatedShell
+from tests.support.hosts import jails
 from tests.support.leftovers import Snapshot
-from tests.support.legions import Legion
+from tests.support.legion.legions import Legion
+from tests.support.legion.virtual_network import VirtualNetwork
 from tests.support.masters import Masters
-from tests.support.virtual_network import VirtualNetwork
 
 NOBODY = 65534
 

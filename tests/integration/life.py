@@ -41,9 +41,10 @@ if not __package__:  # run as a script
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.linux import native
 from tests.integration.combinations import deployment, plan, runner
-from tests.support import jails
 from tests.support.control import Client, socket_of
-from tests.support.hostile_clients import mount
+from tests.support.hosts import jails
+from tests.support.live.hostile_clients import mount
+from tests.support.live.smart_daemons import Bystanders, read_number
 from tests.support.masters import (
     DAEMONS,
     DEADLINE,
@@ -56,7 +57,6 @@ from tests.support.masters import (
     members_of,
     name_of,
 )
-from tests.support.smart_daemons import Bystanders, read_number
 
 ROUNDS = 5  # in a whole life
 DISKS = {"state": "3m", "logs": "4m", "pids": "256k", ".run": "256k"}

@@ -23,8 +23,8 @@ from pathlib import Path
 
 from lowsuper.linux import native
 from tests.support.control import Client, socket_of
+from tests.support.hosts.places import refusing
 from tests.support.masters import PROGRAM, RUNTIME, Master, Masters, is_alive
-from tests.support.places import refusing
 
 PATIENCE = 8.0  # seconds for each step
 TEXT = """\

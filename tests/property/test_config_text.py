@@ -24,8 +24,8 @@ from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from tests.support.config_world import read_all
 from tests.support.effort import times
+from tests.support.pure.config_world import read_all
 
 ARGUMENT_CHARACTERS = st.sampled_from("ab1 \t'\"\\-_./=:,@%+^]}!#")
 KEY = st.text(st.sampled_from("abcxyz_-09"), min_size=1, max_size=8)

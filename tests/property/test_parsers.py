@@ -48,9 +48,9 @@ from lowsuper.process.env import envfile
 from lowsuper.sdnotify.peers import NotifyPeer
 from lowsuper.sdnotify.receive import NotifyServer
 from tests.property.corpus import ODD, SAMPLES
-from tests.support.config_world import read_all
 from tests.support.effort import times
-from tests.support.spawning import SOURCES, make_plan
+from tests.support.pure.config_world import read_all
+from tests.support.spawn.spawning import SOURCES, make_plan
 
 SEED = int(os.environ.get("SEED", "1"))
 CASES = times(200)  # for each parser

@@ -24,8 +24,8 @@ from qemu import MINIMAL
 from target import ARCHITECTURES, DEBIAN_PYTHON, HOST
 
 from lowsuper.linux.installation import BUNDLE_PREFIX
-from tests.support.etcd import Certificates
-from tests.support.images import require
+from tests.support.hosts.images import require
+from tests.support.legion.etcd import Certificates
 from tests.support.masters import ROOT, need, needs_root, private_cgroup
 from tests.support.polling import wait_until
 

@@ -24,7 +24,7 @@ from machine import Disk, Machine
 from once import make_once
 
 from lowsuper import __version__
-from tests.support.images import require
+from tests.support.hosts.images import require
 from tests.support.masters import ROOT, need, private_cgroup
 
 PLATFORMS = Path(os.environ.get("TEST_PLATFORMS", ""))

@@ -20,7 +20,7 @@ from guest import Guest, Images
 from packaging.requirements import Requirement
 from qemu import MINIMAL
 
-from tests.support.images import build_image, require
+from tests.support.hosts.images import build_image, require
 from tests.support.masters import ROOT, need
 
 PLATFORMS = Path(os.environ.get("TEST_PLATFORMS", ""))

@@ -23,8 +23,8 @@ from lowsuper.jail.mount_points import CreatedMountPoint, remove_mount_points
 from lowsuper.linux import mount, native
 from lowsuper.linux.native import lib
 from tests.support.effort import times
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import needs_root
-from tests.support.mounts import MountSnapshot
 
 pytestmark = needs_root
 

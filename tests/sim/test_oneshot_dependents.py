@@ -9,7 +9,7 @@ from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.report.log_events import DependencyUnavailable
 from lowsuper.core.spec.values import ProbeSpec
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
-from tests.support.sim_setups import BROKEN, running
+from tests.support.pure.sim_setups import BROKEN, running
 
 SUCCEEDS, FAILS = Behaviour(lives=SECOND), Behaviour(lives=SECOND, status=256)
 DB = daemon("db", restart="never")

@@ -10,7 +10,7 @@ from pathlib import Path
 from lowsuper.control.discovery import connect
 from tests.support.masters import DEADLINE
 from tests.support.polling import attempts
-from tests.support.schema import validate
+from tests.support.pure.schema import validate
 
 
 def socket_of(masters, name: str = "test") -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from machine import on_demand
 
-from tests.support.networks import Host
+from tests.support.hosts.networks import Host
 
 pytestmark = on_demand
 

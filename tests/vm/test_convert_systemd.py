@@ -9,8 +9,13 @@ import pytest
 from machine import FULL_VMS
 
 from lowsuper.convert.command import convert
-from tests.support.convert_inputs import RECORDER, count_finished, parse_records, systemd_service
 from tests.support.effort import times
+from tests.support.pure.convert_inputs import (
+    RECORDER,
+    count_finished,
+    parse_records,
+    systemd_service,
+)
 
 pytestmark = pytest.mark.xdist_group("machine")
 

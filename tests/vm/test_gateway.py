@@ -29,7 +29,7 @@ from machine import on_demand
 from target import HOST, Target
 
 from lowsuper.linux import mount
-from tests.support.networks import Host
+from tests.support.hosts.networks import Host
 
 pytestmark = on_demand
 

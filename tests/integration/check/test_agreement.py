@@ -13,8 +13,8 @@ import shutil
 import pytest
 
 from tests.support.effort import slow_except
-from tests.support.image_host import IMAGE, Host
-from tests.support.jails import make_root
+from tests.support.hosts.image_host import IMAGE, Host
+from tests.support.hosts.jails import make_root
 from tests.support.masters import needs_root
 from tests.support.polling import attempts
 

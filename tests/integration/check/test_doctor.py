@@ -14,7 +14,7 @@ from lowsuper.check.doctor.command import required_features
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import BindMount, ConfigOrigin
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, PROGRAM, has_cgroups, need, needs_root, private_cgroup
 
 DOCTOR = (*PROGRAM, "doctor")

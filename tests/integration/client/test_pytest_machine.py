@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from lowsuper import __version__
-from tests.support.jails import BUSYBOX
+from tests.support.hosts.jails import BUSYBOX
+from tests.support.hosts.networks import Host
+from tests.support.hosts.sshd import open_guest
 from tests.support.masters import DEADLINE, ROOT, find_program, needs_root
-from tests.support.networks import Host
 from tests.support.releases import RELEASES, find_place, find_source, install_release
-from tests.support.sshd import open_guest
 
 pytestmark = needs_root
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import (
     DEADLINE,
     MARK,

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import lowsuper
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, PROGRAM, RUNTIME, needs_root
 
 LOWSUPER = shlex.join(PROGRAM)

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.integration.combinations.subject import Subject
-from tests.support.images import write_archive
+from tests.support.hosts.images import write_archive
 
 TIMEOUT = 45.0
 """The limit for anything that must happen. It is only reached if there is a violation."""

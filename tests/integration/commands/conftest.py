@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.image_host import Host
+from tests.support.hosts.image_host import Host
 
 PROJECT = """[lowsuper]
 edition = 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.deployments import QUICK, SLEEP
+from tests.support.live.deployments import QUICK, SLEEP
 
 pytestmark = pytest.mark.slow
 

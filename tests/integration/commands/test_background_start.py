@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.image_host import in_both_layouts
+from tests.support.hosts.image_host import in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

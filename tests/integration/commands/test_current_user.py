@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
+from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import NOBODY, needs_root
 from tests.support.shell import Shell
-from tests.support.smart_daemons import PYTHON
 
 DROPPER = f"""\
 import os, signal

@@ -11,8 +11,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.descriptors import wait_fds
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.live.descriptors import wait_fds
 from tests.support.masters import (
     DEADLINE,
     PROGRAM,

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.support.image_host import Host
+from tests.support.hosts.image_host import Host
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -17,7 +17,7 @@ import lowsuper
 from lowsuper.master.config_loader import has_checksum
 from tests.support.control import wait_listening
 from tests.support.fake_master import FakeMaster, daemon
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, needs_root, send, status_of
 from tests.support.polling import wait_until
 from tests.support.shell import Shell

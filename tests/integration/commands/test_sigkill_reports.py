@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.bash_masters import start_master
 from tests.support.guides import Step
+from tests.support.live.bash_masters import start_master
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -14,7 +14,7 @@ import pytest
 
 import lowsuper
 from tests.support.events import killed
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import (
     NOBODY,
     RUNTIME,

@@ -16,7 +16,7 @@ from lowsuper.config.advice.hints import ADVICE, EQUIVALENT_KEYS
 from lowsuper.config.advice.unknown_names import suggest_option
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
-from tests.support.image_host import IMAGE, Host
+from tests.support.hosts.image_host import IMAGE, Host
 from tests.support.masters import PROGRAM, needs_root, quote, wait_file
 from tests.support.polling import wait_until
 

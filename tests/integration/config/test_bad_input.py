@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.effort import slow_except
 from tests.support.events import RELOAD_REFUSED
+from tests.support.live.unprivileged import unprivileged
 from tests.support.masters import IS_ROOT, Masters, is_alive, need
-from tests.support.unprivileged import unprivileged
 
 FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 

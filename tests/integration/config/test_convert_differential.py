@@ -14,7 +14,7 @@ import pytest
 from lowsuper.convert.command import convert
 from tests.integration.real_files import compare
 from tests.support.masters import DAEMONS, IS_ROOT, needs_root, wait_text
-from tests.support.other_supervisors import (
+from tests.support.programs.other_supervisors import (
     THEIRS,
     find_other,
     running,

@@ -10,15 +10,15 @@ import sys
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
-from tests.support.convert_inputs import (
+from tests.support.effort import times
+from tests.support.masters import DEADLINE, IS_ROOT, needs_root, wait_text
+from tests.support.pure.convert_inputs import (
     ENVIRONMENT,
     RECORDER,
     count_finished,
     parse_records,
     supervisord_program,
 )
-from tests.support.effort import times
-from tests.support.masters import DEADLINE, IS_ROOT, needs_root, wait_text
 
 
 @pytest.mark.slow

@@ -16,11 +16,11 @@ import pytest
 from lowsuper.convert.command import convert, convert_with_losses
 from tests.support.effort import times
 from tests.support.guides import IsolatedShell, Step
-from tests.support.image_host import Host
-from tests.support.images import build_image, require
+from tests.support.hosts.image_host import Host
+from tests.support.hosts.images import build_image, require
 from tests.support.masters import DAEMONS, DEADLINE, cmdline_of, needs_root, wait_text
-from tests.support.other_supervisors import find_other, running, take
 from tests.support.polling import wait_until
+from tests.support.programs.other_supervisors import find_other, running, take
 
 SHOW = DAEMONS / "show.py"
 COMPOSE = os.environ.get("TEST_DOCKER_COMPOSE")

@@ -10,8 +10,8 @@ import pytest
 import lowsuper
 from lowsuper.check.command import read_and_check
 from lowsuper.master.problems import list_created
-from tests.support.deployments import run
-from tests.support.image_host import Host, in_both_layouts
+from tests.support.hosts.image_host import Host, in_both_layouts
+from tests.support.live.deployments import run
 from tests.support.masters import needs_root
 
 HEAD = "[lowsuper]\nedition = 2\nkill-domain = shim\ndotenv = -.env\n"

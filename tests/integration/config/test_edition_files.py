@@ -13,7 +13,7 @@ from contextlib import nullcontext
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.image_host import IMAGE, Host, in_both_layouts
+from tests.support.hosts.image_host import IMAGE, Host, in_both_layouts
 from tests.support.masters import needs_root, wait_file, wait_text
 
 HEAD = "[lowsuper]\nedition = 2\n"

@@ -11,7 +11,7 @@ import lowsuper
 from lowsuper.check.command import read_and_check
 from lowsuper.control.server import MAX_CONNECTIONS_PER_USER
 from tests.support.control import Client, socket_of, wait_listening
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import NOBODY, needs_root
 from tests.support.polling import wait_until
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.descriptors import wait_fds
 from tests.support.events import JAIL_RELOADING
-from tests.support.jails import PatchedMaster, make_root
+from tests.support.hosts.jails import PatchedMaster, make_root
+from tests.support.live.descriptors import wait_fds
 from tests.support.masters import NOBODY, has_cgroups, is_alive, members_of, need, needs_root
 from tests.support.polling import wait_until
 

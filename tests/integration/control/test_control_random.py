@@ -23,8 +23,9 @@ import pytest
 
 import lowsuper
 from tests.support.control import Client, socket_of
-from tests.support.descriptors import read_idle_fds
 from tests.support.effort import times
+from tests.support.live.descriptors import read_idle_fds
+from tests.support.live.smart_daemons import SOLE
 from tests.support.masters import (
     DEADLINE,
     IS_ROOT,
@@ -37,7 +38,6 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.seeds import SEED
-from tests.support.smart_daemons import SOLE
 
 CLIENTS = 4
 OPERATIONS = 60  # per client and round

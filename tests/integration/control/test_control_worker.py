@@ -15,9 +15,9 @@ import pytest
 
 from lowsuper.control.worker import MAX_STREAMS
 from tests.support.control import Client, socket_of
+from tests.support.live.tracing import suspended
 from tests.support.masters import DEADLINE, need, needs_root
 from tests.support.polling import wait_until
-from tests.support.tracing import suspended
 
 WEB = "attach-daemon2 = name=web,cmd=sleep 1000{}\n"
 FOLLOW = b'{"do":"logs","name":"web","follow":true}\n'

@@ -15,7 +15,7 @@ from lowsuper.client import Client, ClientError
 from lowsuper.control.disabled_record import find_record
 from lowsuper.core.spec.model import MasterSpec
 from tests.support import control
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, needs_root, wait_gone
 from tests.support.shell import Shell
 

@@ -22,7 +22,7 @@ from lowsuper.linux import native, unix
 from tests.support.control import Client, socket_of
 from tests.support.events import FILE_RECREATED, Event
 from tests.support.guides import IsolatedShell, Step
-from tests.support.hostile_clients import mount
+from tests.support.live.hostile_clients import mount
 from tests.support.masters import DEADLINE, NOBODY, needs_root, wait_gone
 from tests.support.polling import wait_until
 

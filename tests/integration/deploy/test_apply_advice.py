@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.deployments import QUICK, SLEEP, command, connect, run, serving
+from tests.support.live.deployments import QUICK, SLEEP, command, connect, run, serving
 from tests.support.masters import DEADLINE
 from tests.support.ports import free_port
 

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.deployments import QUICK, SLEEP, command
+from tests.support.live.deployments import QUICK, SLEEP, command
 from tests.support.masters import DEADLINE, wait_file
 from tests.support.shell import Shell
 

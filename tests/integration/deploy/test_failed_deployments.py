@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.deployments import QUICK, SLEEP, connect, run
+from tests.support.live.deployments import QUICK, SLEEP, connect, run
 from tests.support.masters import DEADLINE
 from tests.support.polling import wait_until
 from tests.support.ports import free_port

@@ -12,7 +12,7 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.support.control import socket_of
-from tests.support.deployments import (
+from tests.support.live.deployments import (
     SLEEP,
     apply,
     apply_badly,

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.deployments import connect, serving
+from tests.support.live.deployments import connect, serving
 from tests.support.masters import DEADLINE, needs_root, read_environ
 from tests.support.polling import wait_until
 

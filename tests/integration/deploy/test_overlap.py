@@ -13,9 +13,9 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import exited
+from tests.support.live.tracing import suspended
 from tests.support.masters import is_alive, needs_root, send
 from tests.support.polling import wait_until
-from tests.support.tracing import suspended
 
 RESTARTS = int(os.environ.get("RESTARTS", "12"))
 

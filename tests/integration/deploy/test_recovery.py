@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from lowsuper.client import ClientError
-from tests.support.deployments import (
+from tests.support.live.deployments import (
     QUICK,
     SLEEP,
     apply,

@@ -16,7 +16,7 @@ import pytest
 from lowsuper.client import ClientError
 from lowsuper.client.deployment import await_deployment
 from tests.support.control import socket_of
-from tests.support.deployments import QUICK, SLEEP, connect, run, serving, wait_replaced
+from tests.support.live.deployments import QUICK, SLEEP, connect, run, serving, wait_replaced
 from tests.support.masters import DEADLINE, PROGRAM, needs_root, read_environ, wait_file
 from tests.support.polling import wait_until
 from tests.support.ports import free_port

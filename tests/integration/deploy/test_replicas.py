@@ -13,7 +13,7 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.support import control
-from tests.support.deployments import SLEEP, connect, pids
+from tests.support.live.deployments import SLEEP, connect, pids
 from tests.support.masters import DEADLINE, needs_root, wait_text
 from tests.support.polling import wait_until
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.deployments import run
+from tests.support.live.deployments import run
 
 WEB = "[daemon:web]\ncommand = {}\nready = fd:4\nmin_uptime = 0.1s\n{}\n"
 

@@ -8,10 +8,10 @@ import subprocess
 import pytest
 
 from tests.support.events import BECAME_LORD
+from tests.support.hosts.networks import Host
 from tests.support.masters import find_program, needs_root
-from tests.support.networks import Host
 from tests.support.polling import retry
-from tests.support.real_programs import read_example
+from tests.support.programs.real_programs import read_example
 
 pytestmark = needs_root
 

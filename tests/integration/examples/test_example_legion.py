@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.legions import FREQ, TOLERANCE
+from tests.support.legion.legions import FREQ, TOLERANCE
+from tests.support.legion.virtual_network import VirtualNetwork
 from tests.support.masters import find_program, need, needs_root, replace_file, send, wait_text
-from tests.support.real_programs import read_example, read_pid
-from tests.support.virtual_network import VirtualNetwork
+from tests.support.programs.real_programs import read_example, read_pid
 
 pytestmark = [needs_root, pytest.mark.slow]
 

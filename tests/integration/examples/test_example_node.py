@@ -14,7 +14,7 @@ from tests.support.control import Client, socket_of
 from tests.support.masters import DEADLINE, ROOT, find_program, send, wait_file, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.real_programs import read_example
+from tests.support.programs.real_programs import read_example
 
 pytestmark = pytest.mark.slow
 

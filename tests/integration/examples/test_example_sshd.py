@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, find_program, need, needs_root
 from tests.support.ports import free_port
-from tests.support.real_programs import read_example
+from tests.support.programs.real_programs import read_example
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 

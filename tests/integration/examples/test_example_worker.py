@@ -13,10 +13,10 @@ from lowsuper.check.command import main as check
 from tests.support.control import socket_of
 from tests.support.events import exited
 from tests.support.guides import IsolatedShell, Step
-from tests.support.images import build_image
-from tests.support.jails import own_mounts
+from tests.support.hosts.images import build_image
+from tests.support.hosts.jails import own_mounts
 from tests.support.masters import find_program, needs_root, send
-from tests.support.real_programs import read_example
+from tests.support.programs.real_programs import read_example
 
 # It stands in for php. Each run takes the next line of ./jobs: an exit status, or "long" for a job
 # that lasts until a stop signal, and then takes a moment to finish.

@@ -24,7 +24,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.ports import free_port
-from tests.support.real_programs import read_example
+from tests.support.programs.real_programs import read_example
 
 pytestmark = needs_root  # they change the user
 

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
-from tests.support.images import build_image, require
+from tests.support.hosts.images import build_image, require
+from tests.support.hosts.rootless import ON_TERMINAL, UserHost
+from tests.support.hosts.sshd import check_requirements
 from tests.support.masters import ROOT, find_program, need, needs_root
-from tests.support.rootless import ON_TERMINAL, UserHost
-from tests.support.sshd import check_requirements
 
 SETUP = r"""
 mkdir bin && PATH=$HOME/bin:$PATH &&
 printf '#!/bin/sh\n[ "$*" = ssh-config ] && cat "$HOME/config"\n' >bin/vagrant &&
 chmod +x bin/vagrant &&
-cat <(cd "$LOWSUPER" && exec python -m tests.support.sshd "$HOME") >config
+cat <(cd "$LOWSUPER" && exec python -m tests.support.hosts.sshd "$HOME") >config
 """
 # Like the official entry point, it trusts loopback addresses by default, first runs a server that
 # has only a Unix socket, and from version 18 on refuses a mount on the earlier data directory.

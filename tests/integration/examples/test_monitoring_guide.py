@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
 from tests.support.masters import need, needs_root
-from tests.support.prometheus import PROMTOOL
+from tests.support.programs.prometheus import PROMTOOL
 
 pytestmark = [needs_root, pytest.mark.slow]
 

@@ -14,7 +14,7 @@ from lowsuper.core.report.log_events import DaemonDied
 from tests.sim.scenario import Operator
 from tests.support.guides import DOCS
 from tests.support.masters import need
-from tests.support.prometheus import PROMTOOL
+from tests.support.programs.prometheus import PROMTOOL
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.effort import slow_except
 from tests.support.masters import wait_file, wait_text
-from tests.support.real_programs import check_smart_lifecycle, run_client
+from tests.support.programs.real_programs import check_smart_lifecycle, run_client
 
 PREFORK = "prefork --concurrency 1"
 TASKS = """\

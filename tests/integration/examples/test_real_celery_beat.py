@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.legion.virtual_network import VirtualNetwork
 from tests.support.masters import needs_root
 from tests.support.polling import attempts
-from tests.support.virtual_network import VirtualNetwork
 
 pytestmark = needs_root
 

@@ -11,7 +11,7 @@ import sqlite3
 import pytest
 
 from tests.support.masters import find_program, wait_text
-from tests.support.real_programs import check_smart_lifecycle, run_client
+from tests.support.programs.real_programs import check_smart_lifecycle, run_client
 
 SCRIPT = """\
 #!/usr/bin/env ruby

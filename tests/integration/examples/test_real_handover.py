@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from tests.support.live.successors import DOMAINS, ask, begin_section, expect_main, stop
 from tests.support.masters import (
     DEADLINE,
     find_program,
@@ -16,10 +17,9 @@ from tests.support.masters import (
     wait_file,
     wait_gone,
 )
-from tests.support.nginx import Site, wait_workers
 from tests.support.polling import retry, wait_until
 from tests.support.ports import free_port
-from tests.support.successors import DOMAINS, ask, begin_section, expect_main, stop
+from tests.support.programs.nginx import Site, wait_workers
 
 
 def request(port):

@@ -26,7 +26,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.ports import free_port
-from tests.support.real_programs import (
+from tests.support.programs.real_programs import (
     QUICK,
     connect,
     count_starts,

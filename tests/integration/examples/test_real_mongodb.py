@@ -10,7 +10,7 @@ import pytest
 from tests.support.events import Event
 from tests.support.masters import DAEMONS, ROOT, needs_root
 from tests.support.ports import free_port
-from tests.support.real_programs import (
+from tests.support.programs.real_programs import (
     check_smart_lifecycle,
     connect,
     read_pid,

@@ -10,8 +10,8 @@ from tests.support.masters import (
     send,
     wait_gone,
 )
-from tests.support.nginx import Site, wait_workers
-from tests.support.real_programs import (
+from tests.support.programs.nginx import Site, wait_workers
+from tests.support.programs.real_programs import (
     check_smart_lifecycle,
     count_starts,
     read_pid,

@@ -20,7 +20,7 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import retry
-from tests.support.real_programs import (
+from tests.support.programs.real_programs import (
     check_smart_lifecycle,
     kill_and_reap,
     read_pid,

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.events import exited
 from tests.support.masters import find_program, is_alive, needs_root, send, status_of
-from tests.support.real_programs import check_smart_lifecycle, connect
+from tests.support.programs.real_programs import check_smart_lifecycle, connect
 
 
 class Client:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.guides import DOCS, HEALTHY, IsolatedShell, Step
-from tests.support.images import build_image
+from tests.support.hosts.images import build_image
 from tests.support.masters import need, needs_root
 
 pytestmark = [needs_root, pytest.mark.slow]

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.hosts.networks import Host
 from tests.support.masters import DEADLINE, ROOT, RUNTIME, need, needs_root
-from tests.support.networks import Host
 
 pytestmark = needs_root
 

@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import needs_root
-from tests.support.mounts import MountSnapshot
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 

@@ -9,8 +9,8 @@ import stat
 import pytest
 
 from lowsuper.process.signals import list_descendants
-from tests.support.images import build_image
-from tests.support.jails import make_root, own_mounts
+from tests.support.hosts.images import build_image
+from tests.support.hosts.jails import make_root, own_mounts
 from tests.support.masters import name_of, needs_root, wait_text
 from tests.support.polling import wait_until
 

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.guides import IsolatedShell, Step
-from tests.support.images import build_image, require
+from tests.support.hosts.images import build_image, require
+from tests.support.hosts.sites import ROUTER, UDP, Stack, exchange
 from tests.support.masters import ROOT, need, needs_root
 from tests.support.polling import retry
-from tests.support.sites import ROUTER, UDP, Stack, exchange
 
 pytestmark = [needs_root, pytest.mark.slow]
 

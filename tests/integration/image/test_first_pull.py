@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.hosts.rootless import CACHE, UserHost
 from tests.support.masters import needs_root
-from tests.support.rootless import CACHE, UserHost
 
 pytestmark = [needs_root, pytest.mark.slow]
 

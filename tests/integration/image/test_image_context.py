@@ -10,8 +10,8 @@ import tarfile
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.images import build_image, require
-from tests.support.jails import own_mounts
+from tests.support.hosts.images import build_image, require
+from tests.support.hosts.jails import own_mounts
 from tests.support.masters import (
     DAEMONS,
     DEADLINE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.image_host import IMAGE, LAYOUTS, Host
+from tests.support.hosts.image_host import IMAGE, LAYOUTS, Host
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -15,7 +15,7 @@ import pytest
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
 from lowsuper.image.resolve import _join
 from tests.support.effort import slow_except
-from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.hosts.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import need, needs_root
 
 pytestmark = needs_root

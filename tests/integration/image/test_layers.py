@@ -9,8 +9,8 @@ import tarfile
 
 import pytest
 
-from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
-from tests.support.images import add_files
+from tests.support.hosts.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.hosts.images import add_files
 from tests.support.masters import needs_root
 from tests.support.polling import wait_until
 

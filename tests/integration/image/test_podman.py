@@ -10,8 +10,8 @@ import os
 import pytest
 
 from tests.support.effort import slow_except
-from tests.support.image_host import IMAGE, LAYOUTS, Host
-from tests.support.images import require
+from tests.support.hosts.image_host import IMAGE, LAYOUTS, Host
+from tests.support.hosts.images import require
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from lowsuper.image.cache import normalize
-from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.hosts.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -9,10 +9,9 @@ import subprocess
 
 import pytest
 
-from tests.support import rootless
-from tests.support.images import require
-from tests.support.masters import IS_ROOT, PROGRAM, need
-from tests.support.rootless import (
+from tests.support.hosts import rootless
+from tests.support.hosts.images import require
+from tests.support.hosts.rootless import (
     ANN,
     ARCHIVE,
     CACHE,
@@ -22,6 +21,7 @@ from tests.support.rootless import (
     PROJECT,
     UserHost,
 )
+from tests.support.masters import IS_ROOT, PROGRAM, need
 
 APP_ON_HOST = FIRST_SUBORDINATE + 4321 - 1
 IDLE = "command = sleep 1000"

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from tests.support.hosts.rootless import ANN, ARCHIVE, CACHE, FIRST_SUBORDINATE, IMAGE, UserHost
 from tests.support.masters import IS_ROOT, need
-from tests.support.rootless import ANN, ARCHIVE, CACHE, FIRST_SUBORDINATE, IMAGE, UserHost
 
 FAILED_RUN = 125
 IDLE = "command = sleep 1000"

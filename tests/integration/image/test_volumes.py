@@ -9,8 +9,8 @@ import pytest
 
 from lowsuper.config.daemon.isolation import parse_mounts
 from lowsuper.control.describe_changes import format_value
-from tests.support.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
-from tests.support.jails import BUSYBOX
+from tests.support.hosts.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
+from tests.support.hosts.jails import BUSYBOX
 from tests.support.masters import need, needs_root
 
 pytestmark = needs_root

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.init_process import (
+from tests.support.hosts.init_process import (
     ALIVE,
     BUTTON,
     CONFIGURE,
@@ -40,7 +40,7 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import wait_until
-from tests.support.spawn_fixtures import remove_cgroup
+from tests.support.spawn.spawn_fixtures import remove_cgroup
 
 pytestmark = pytest.mark.usefixtures("root")
 SIGHUP, SIGINT, SIGKILL, SIGTERM = signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM

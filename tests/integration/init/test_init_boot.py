@@ -15,7 +15,7 @@ from lowsuper.init.boot import parse_hostname
 from lowsuper.init.mount_points import describe_mount
 from lowsuper.linux import proc
 from tests.support.events import Event, exited
-from tests.support.machines import Machine
+from tests.support.hosts.machines import Machine
 from tests.support.masters import PROGRAM, needs_root, wait_text
 
 pytestmark = needs_root

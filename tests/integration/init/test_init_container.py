@@ -13,7 +13,7 @@ import time
 import pytest
 
 from tests.support.effort import slow_except
-from tests.support.init_process import NAMESPACE, Console
+from tests.support.hosts.init_process import NAMESPACE, Console
 from tests.support.masters import DEADLINE, need, wait_file
 from tests.support.terminals import Terminal
 

@@ -7,7 +7,7 @@ from subprocess import CalledProcessError
 
 import pytest
 
-from tests.support.machines import Machine, RestartingMachine, ctl, states
+from tests.support.hosts.machines import Machine, RestartingMachine, ctl, states
 from tests.support.masters import RUNTIME, needs_root
 
 pytestmark = needs_root

@@ -7,7 +7,7 @@ import pytest
 from lowsuper.core.spec.machine import LEASE_SCRIPT, POWEROFF
 from lowsuper.init.channel import DOWN, SHUTDOWN
 from lowsuper.network.dhcp import HANDLER
-from tests.support.machines import Machine
+from tests.support.hosts.machines import Machine
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from lowsuper.linux import proc
-from tests.support.machines import Machine, unique_instance_name
+from tests.support.hosts.machines import Machine, unique_instance_name
 from tests.support.masters import RUNTIME, needs_root
 
 pytestmark = needs_root

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machines import Machine, ctl, states
+from tests.support.hosts.machines import Machine, ctl, states
 from tests.support.masters import RUNTIME, need, needs_root
 
 pytestmark = needs_root

@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from tests.support.init_process import NAMESPACE
+from tests.support.hosts.init_process import NAMESPACE
 from tests.support.masters import DEADLINE, need
 
 pytestmark = pytest.mark.usefixtures("root")

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.support.machines import Machine
+from tests.support.hosts.machines import Machine
 from tests.support.masters import RUNTIME, needs_root
 
 pytestmark = needs_root

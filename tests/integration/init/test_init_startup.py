@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from lowsuper.init import channel
-from tests.support.machines import Machine
+from tests.support.hosts.machines import Machine
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

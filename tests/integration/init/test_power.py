@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
+from tests.support.hosts.power import CONFIG, Appliance
 from tests.support.masters import PROGRAM, needs_root
-from tests.support.power import CONFIG, Appliance
 
 pytestmark = needs_root
 

@@ -17,7 +17,7 @@ import pytest
 
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
-from tests.support.jails import find_jail_init, make_root
+from tests.support.hosts.jails import find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
     PROGRAM,

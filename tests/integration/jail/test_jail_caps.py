@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.base.capabilities import CAPABILITIES
-from tests.support.jails import PatchedMaster, find_jail_init, make_root
+from tests.support.hosts.jails import PatchedMaster, find_jail_init, make_root
 from tests.support.masters import children_of, need, needs_root
 
 pytestmark = needs_root

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from lowsuper.check.command import main
-from tests.support.jails import make_root, own_mounts
+from tests.support.hosts.jails import make_root, own_mounts
 from tests.support.masters import needs_root
 
 pytestmark = needs_root  # anyone else is also warned that a jail requires privileges

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from tests.support.jails import find_jail_init, make_root
+from tests.support.hosts.jails import find_jail_init, make_root
 from tests.support.masters import needs_root
 from tests.support.shell import Shell
 

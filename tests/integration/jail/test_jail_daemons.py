@@ -11,9 +11,9 @@ import pytest
 
 import lowsuper
 from tests.support.control import Client, wait_listening
-from tests.support.descriptors import read_idle_fds
 from tests.support.events import JAIL_RELOADING
-from tests.support.jails import PatchedMaster, find_jail_init, make_root
+from tests.support.hosts.jails import PatchedMaster, find_jail_init, make_root
+from tests.support.live.descriptors import read_idle_fds
 from tests.support.masters import (
     DEADLINE,
     Master,

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import find_jail_init
+from tests.support.hosts.jails import find_jail_init
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import find_program, need, needs_root
-from tests.support.mounts import MountSnapshot
 
 pytestmark = [
     needs_root,

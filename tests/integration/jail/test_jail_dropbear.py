@@ -12,7 +12,10 @@ import signal
 
 import pytest
 
-from tests.support.dropbear import (  # noqa: F401  # fixtures
+from tests.support.events import JAIL_RECREATING
+from tests.support.hosts.jails import find_jail_init
+from tests.support.masters import DEADLINE, needs_root
+from tests.support.programs.dropbear import (  # noqa: F401  # fixtures
     DROPBEAR,
     EXAMPLE,
     Session,
@@ -24,9 +27,6 @@ from tests.support.dropbear import (  # noqa: F401  # fixtures
     root,
     wait_listening,
 )
-from tests.support.events import JAIL_RECREATING
-from tests.support.jails import find_jail_init
-from tests.support.masters import DEADLINE, needs_root
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 

@@ -8,9 +8,9 @@ import signal
 import pytest
 
 from tests.support.events import JAIL_RELOADING
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import needs_root, wait_text
-from tests.support.mounts import MountSnapshot
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"

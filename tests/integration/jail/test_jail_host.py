@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.effort import times
 from tests.support.events import JAIL_DIED, JAIL_RECREATING
-from tests.support.jails import crash_at_each_mount_step, find_jail_init, make_root
+from tests.support.hosts.jails import crash_at_each_mount_step, find_jail_init, make_root
+from tests.support.hosts.mounts import MountSnapshot
+from tests.support.live.descriptors import read_idle_fds, wait_fds
 from tests.support.masters import children_of, find_program, needs_root, wait_gone
-from tests.support.mounts import MountSnapshot
 
 pytestmark = needs_root
 

@@ -11,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.descriptors import read_idle_fds
 from tests.support.events import JAIL_RECREATING, JAIL_RELOADING, RELOAD_REFUSED, Event
-from tests.support.jails import (
+from tests.support.hosts.jails import (
     RECORD,
     PatchedMaster,
     crash_at_each_mount_step,
     find_jail_init,
     make_root,
 )
+from tests.support.hosts.mounts import MountSnapshot
+from tests.support.live.descriptors import read_idle_fds
 from tests.support.masters import children_of, needs_root, wait_gone, wait_text
-from tests.support.mounts import MountSnapshot
 from tests.support.polling import wait_until
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.events import JAIL_RELOADING
-from tests.support.jails import RECORD, PatchedMaster, make_root
+from tests.support.hosts.jails import RECORD, PatchedMaster, make_root
 from tests.support.masters import children_of, kill_all, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.check.users import check_idmapped_mount
-from tests.support.jails import PatchedMaster, find_jail_init, make_root, own_mounts
+from tests.support.hosts.jails import PatchedMaster, find_jail_init, make_root, own_mounts
 from tests.support.masters import need, needs_root, replace_file
 
 pytestmark = needs_root

@@ -15,9 +15,9 @@ import pytest
 
 from tests.support.effort import times
 from tests.support.events import JAIL_DIED
-from tests.support.jails import BUSYBOX, PatchedMaster, find_jail_init, make_root
+from tests.support.hosts.jails import BUSYBOX, PatchedMaster, find_jail_init, make_root
+from tests.support.hosts.networks import Host, links_of
 from tests.support.masters import DEADLINE, PROGRAM, needs_root, send, wait_gone
-from tests.support.networks import Host, links_of
 
 pytestmark = needs_root
 

@@ -12,7 +12,7 @@ import pytest
 from lowsuper.check.accounts import find_modifiable
 from lowsuper.check.file_tree import FileTree
 from lowsuper.process.plan import UserIdentity
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import need, needs_root
 
 pytestmark = needs_root

@@ -10,7 +10,7 @@ import pytest
 from lowsuper import Client, ClientError
 from lowsuper.check.command import main as check
 from tests.support.control import wait_listening
-from tests.support.jails import find_jail_init, make_root
+from tests.support.hosts.jails import find_jail_init, make_root
 from tests.support.masters import needs_root
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]

@@ -16,7 +16,8 @@ from lowsuper.core.spec.values import EnvChange
 from lowsuper.network.pasta_faults import list_jail_faults, list_outbound_faults
 from tests.support.control import wait_listening
 from tests.support.events import Event
-from tests.support.jails import find_jail_init, make_root
+from tests.support.hosts.jails import find_jail_init, make_root
+from tests.support.hosts.sites import ROUTER, STUB, TCP, UDP, Site, exchange, find_forwarder
 from tests.support.masters import (
     children_of,
     needs_root,
@@ -24,7 +25,6 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import retry
-from tests.support.sites import ROUTER, STUB, TCP, UDP, Site, exchange, find_forwarder
 
 pytestmark = needs_root
 

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.support.control import wait_listening
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import (
     DEADLINE,
     PROGRAM,

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.jails import RECORD, PatchedMaster, make_root
+from tests.support.hosts.jails import RECORD, PatchedMaster, make_root
 from tests.support.masters import needs_root
 from tests.support.ports import free_port
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import find_jail_init, make_root
+from tests.support.hosts.jails import find_jail_init, make_root
 from tests.support.masters import NOBODY, children_of, need, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]

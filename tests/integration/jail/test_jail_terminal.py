@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.dropbear import (  # noqa: F401  # fixtures
+from tests.support.masters import needs_root
+from tests.support.programs.dropbear import (  # noqa: F401  # fixtures
     DEVICES,
     connect,
     home,
@@ -13,7 +14,6 @@ from tests.support.dropbear import (  # noqa: F401  # fixtures
     port,
     root,
 )
-from tests.support.masters import needs_root
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 

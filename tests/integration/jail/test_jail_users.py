@@ -17,7 +17,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.jail import ids, users
 from lowsuper.linux import mount
 from tests.support.events import JAIL_RECREATING
-from tests.support.jails import find_jail_init, make_root, own_mounts
+from tests.support.hosts.jails import find_jail_init, make_root, own_mounts
 from tests.support.masters import children_of, needs_root, wait_gone
 
 pytestmark = needs_root

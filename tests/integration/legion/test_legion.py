@@ -16,7 +16,8 @@ import pytest
 
 from tests.support.effort import slow_except
 from tests.support.events import BECAME_LORD, exited
-from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
+from tests.support.legion.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
+from tests.support.live.tracing import suspended
 from tests.support.masters import (
     PROGRAM,
     RUNTIME,
@@ -28,7 +29,6 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import attempts
-from tests.support.tracing import suspended
 
 pytestmark = needs_root
 

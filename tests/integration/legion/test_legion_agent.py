@@ -24,7 +24,8 @@ from lowsuper.legion.promises import PromiseFile
 from lowsuper.legion.udp.cipher import create_cipher
 from lowsuper.legion.udp.driver import PACKET_BATCH, UdpDriver
 from lowsuper.legion.udp.packet import Packet, encode
-from tests.support.legion_agents import (
+from tests.support.hosts.networks import Host
+from tests.support.legion.legion_agents import (
     FREQ,
     SECRET,
     TOLERANCE,
@@ -36,9 +37,8 @@ from tests.support.legion_agents import (
     now,
     rss_of,
 )
-from tests.support.legions import uwsgi_binary
+from tests.support.legion.legions import uwsgi_binary
 from tests.support.masters import DEADLINE, NOBODY, need, needs_root
-from tests.support.networks import Host
 
 GROUP, GROUP6 = "225.1.1.1", "ff15::91"
 LOOPBACK = ("127.0.0.1", "127.0.0.2", "127.0.0.3")

@@ -16,7 +16,7 @@ import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
-from tests.support.etcd import Certificates
+from tests.support.legion.etcd import Certificates
 from tests.support.masters import PROGRAM, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.ports import free_port

@@ -28,7 +28,7 @@ from lowsuper.legion.etcd.states import (
     RequestFailed,
     RevokeLease,
 )
-from tests.support.etcd import Certificates, Cluster, ContenderGroup, FaultyProxy, now_boot
+from tests.support.legion.etcd import Certificates, Cluster, ContenderGroup, FaultyProxy, now_boot
 from tests.support.masters import need
 
 # On an overloaded host, etcd misses the short lease and the lord resigns before the test expects

@@ -10,7 +10,7 @@ import os
 
 import pytest
 
-from tests.support.legion_faults import play
+from tests.support.legion.legion_faults import play
 from tests.support.masters import needs_root
 from tests.support.seeds import SEED
 

@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
-from tests.support.legion_faults import start_etcd
-from tests.support.legions import POLL, TOLERANCE, freeze, thaw
+from tests.support.legion.legion_faults import start_etcd
+from tests.support.legion.legions import POLL, TOLERANCE, freeze, thaw
 from tests.support.masters import PROGRAM, RUNTIME, needs_root, wait_gone, wait_text
 from tests.support.polling import attempts
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.events import BECAME_LORD
-from tests.support.legion_faults import start_etcd
-from tests.support.legions import DAEMON, FREQ, TOLERANCE, Legion
+from tests.support.legion.legion_faults import start_etcd
+from tests.support.legion.legions import DAEMON, FREQ, TOLERANCE, Legion
+from tests.support.live.tracing import suspended
 from tests.support.masters import needs_root, send, wait_gone
-from tests.support.tracing import suspended
 
 pytestmark = needs_root
 

@@ -11,7 +11,7 @@ import signal
 import pytest
 
 from tests.support.effort import slow_except
-from tests.support.legions import TOLERANCE
+from tests.support.legion.legions import TOLERANCE
 from tests.support.masters import needs_root
 from tests.support.polling import wait_until
 

@@ -13,7 +13,7 @@ import pytest
 from lowsuper.cgroup.paths import own_directory
 from lowsuper.cgroup.tree import InstanceLockedError, open_tree, sweep_unlocked
 from lowsuper.network import resolv_conf
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import has_cgroups, need, needs_root
 from tests.support.polling import wait_until
 

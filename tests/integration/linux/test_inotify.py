@@ -16,7 +16,7 @@ from lowsuper.linux import inotify, native
 from lowsuper.linux.inotify import BURST, IN_CLOSE_WRITE, MAX_WAKES, FileWatcher
 from lowsuper.linux.loop import READ, EventLoop
 from tests.support.masters import needs_root
-from tests.support.spawning import read_exactly
+from tests.support.spawn.spawning import read_exactly
 
 SECOND = 1_000_000_000
 DEADLINE = 20 * SECOND

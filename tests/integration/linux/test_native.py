@@ -18,7 +18,7 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.linux.pidfd import exit_info, open_pidfd, send_signal
 from lowsuper.process.plan import FdSource
-from tests.support.spawning import NULL, SpawnedChild, in_child, make_plan, wait_for
+from tests.support.spawn.spawning import NULL, SpawnedChild, in_child, make_plan, wait_for
 
 RESOLVE_NO_SYMLINKS = 4
 IN_CREATE = 0x100

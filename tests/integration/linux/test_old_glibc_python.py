@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tests.support.jails import PatchedMaster
+from tests.support.hosts.jails import PatchedMaster
 from tests.support.masters import quote
 
 SCRIPT = """

@@ -20,7 +20,7 @@ from lowsuper.linux import native, process_identity
 from lowsuper.pidfile.verify import find_mismatch
 from lowsuper.process.program import look_up_program
 from tests.support.masters import DEADLINE, children_of, find_program, kill_all, needs_root
-from tests.support.spawning import in_child, wait_for
+from tests.support.spawn.spawning import in_child, wait_for
 
 NOBODY = 65534
 SLEEP = os.path.realpath(shutil.which("sleep") or "/bin/sleep")

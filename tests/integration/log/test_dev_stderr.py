@@ -13,7 +13,7 @@ import pytest
 
 import lowsuper
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import (
     DEADLINE,
     need,

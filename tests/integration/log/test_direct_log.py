@@ -7,8 +7,8 @@ import os
 import pytest
 
 from lowsuper.core.base.errors import ConfigError
-from tests.support.config_world import read_all
 from tests.support.masters import needs_root
+from tests.support.pure.config_world import read_all
 
 PLAIN = "[daemon:web]\ncommand = sleep 1000\nlog_direct = true\n"
 

@@ -9,9 +9,9 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.live.tracing import suspended
 from tests.support.masters import needs_root, send, wait_child
-from tests.support.tracing import suspended
 
 HEAD = "[lowsuper]\nedition = 2\n"
 LOGS = {"default": "", "ring": "log = ring\n", "file": "log = {T}/out\n"}

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.support.jails import make_root
-from tests.support.logs import wait_logger
+from tests.support.hosts.jails import make_root
+from tests.support.live.logs import wait_logger
 from tests.support.masters import needs_root, status_of, wait_gone, wait_text
 from tests.support.polling import wait_until
 

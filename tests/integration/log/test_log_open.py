@@ -15,7 +15,7 @@ import pytest
 
 from lowsuper.process.plan import LOG_FD, FdSource
 from lowsuper.process.spawn import ExecOk, StepFailed
-from tests.support.spawning import NULL, SpawnedChild, make_plan, outcome_of
+from tests.support.spawn.spawning import NULL, SpawnedChild, make_plan, outcome_of
 
 pytestmark = pytest.mark.usefixtures("root")
 

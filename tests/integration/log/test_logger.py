@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.logs import read_all, wait_logger
+from tests.support.live.logs import read_all, wait_logger
 from tests.support.masters import needs_root, status_of, wait_gone
 from tests.support.polling import wait_until
 

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.support.logs import daemon, logs
+from tests.support.live.logs import daemon, logs
 from tests.support.masters import Master, wait_text
 
 HEAD = "[lowsuper]\nstate-dir = {T}/state\n"

@@ -10,7 +10,15 @@ import signal
 import pytest
 
 from tests.support.control import socket_of, wait_listening
-from tests.support.logs import HEAD, SMART, daemon, notices, request, wait_logger, without_logger
+from tests.support.live.logs import (
+    HEAD,
+    SMART,
+    daemon,
+    notices,
+    request,
+    wait_logger,
+    without_logger,
+)
 from tests.support.masters import is_alive, needs_root, wait_text
 from tests.support.polling import retry, wait_until
 

@@ -15,8 +15,8 @@ import pytest
 
 from lowsuper.log import drain
 from tests.support.control import Client, socket_of
-from tests.support.installed import install
-from tests.support.logs import find_tee
+from tests.support.live.installed import install
+from tests.support.live.logs import find_tee
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,
@@ -27,7 +27,7 @@ from tests.support.masters import (
 )
 from tests.support.polling import wait_until
 from tests.support.releases import REEXEC_RELEASES, find_place, find_source, install_release
-from tests.support.spawning import poll_fd, read_all
+from tests.support.spawn.spawning import poll_fd, read_all
 
 pytestmark = needs_root
 

@@ -12,7 +12,7 @@ from lowsuper.linux.native import move_high
 from lowsuper.log.relay import OutputRelay, OutputRelays
 from lowsuper.process.spawn import Spawner
 from tests.support.masters import DEADLINE
-from tests.support.spawn_fixtures import reap_orphans
+from tests.support.spawn.spawn_fixtures import reap_orphans
 
 
 def test_full_log_pipe_never_holds_a_partial_line():

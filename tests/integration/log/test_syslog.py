@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from lowsuper.log import receivers
-from tests.support.bash_masters import SLEEP, start_master
 from tests.support.control import Client, socket_of
 from tests.support.guides import Step
-from tests.support.jails import BUSYBOX, make_root
+from tests.support.hosts.jails import BUSYBOX, make_root
+from tests.support.live.bash_masters import SLEEP, start_master
 from tests.support.masters import (
     DEADLINE,
     find_children,

@@ -18,7 +18,7 @@ from tests.support.masters import (
     wait_file,
 )
 from tests.support.polling import wait_until
-from tests.support.real_programs import read_example
+from tests.support.programs.real_programs import read_example
 
 LOGGER = "logger --socket {T}/log"
 IDLE = "[daemon:idle]\ncommand = sleep 1000\nmin_uptime = 0\n"

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.budgets import check_budget
 from tests.support.events import Event
-from tests.support.logs import find_tee
+from tests.support.live.logs import find_tee
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,

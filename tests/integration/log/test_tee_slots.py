@@ -6,7 +6,7 @@ from errno import EINVAL
 
 import pytest
 
-from tests.support.places import refusing
+from tests.support.hosts.places import refusing
 from tests.support.shell import Shell
 
 

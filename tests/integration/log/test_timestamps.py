@@ -15,8 +15,8 @@ from datetime import datetime
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
-from tests.support.logs import STAMP, TICKS, daemon, logs, without_logger
+from tests.support.hosts.jails import make_root
+from tests.support.live.logs import STAMP, TICKS, daemon, logs, without_logger
 from tests.support.masters import children_of, needs_root, wait_child, wait_gone, wait_text
 from tests.support.polling import retry, wait_until
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.events import exited, killed
+from tests.support.live.tracing import suspended
 from tests.support.masters import RUNTIME, replace_file, send, wait_gone
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
-from tests.support.tracing import suspended
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.masters import DEADLINE, RUNTIME, Master, needs_root
-from tests.support.schema import validate
+from tests.support.pure.schema import validate
 
 pytestmark = needs_root
 

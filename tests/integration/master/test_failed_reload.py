@@ -9,7 +9,7 @@ import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
-from tests.support.deployments import pids
+from tests.support.live.deployments import pids
 from tests.support.masters import DEADLINE, needs_root, quote
 from tests.support.polling import wait_until
 from tests.support.ports import free_port

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support.deployments import run
+from tests.support.live.deployments import run
 from tests.support.masters import is_alive, needs_root
 
 CONFIG = """

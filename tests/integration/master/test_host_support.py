@@ -4,7 +4,7 @@ import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

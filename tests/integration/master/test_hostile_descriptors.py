@@ -15,7 +15,7 @@ import pytest
 
 from lowsuper.linux.discard import MAX_CHILDREN
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, children_of, name_of, needs_root, read_environ
 from tests.support.polling import wait_until
 

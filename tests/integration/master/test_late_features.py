@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import lowsuper
-from tests.support.jails import RECORD, PatchedMaster, make_root
+from tests.support.hosts.jails import RECORD, PatchedMaster, make_root
 from tests.support.masters import PROGRAM, RUNTIME, needs_root
 from tests.support.ports import free_port
 

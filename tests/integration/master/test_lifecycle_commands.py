@@ -9,7 +9,7 @@ import pytest
 
 from lowsuper.client import ClientError
 from tests.support.control import Client, socket_of
-from tests.support.deployments import connect
+from tests.support.live.deployments import connect
 from tests.support.masters import DEADLINE, is_alive, need, needs_root, wait_gone, wait_text
 
 

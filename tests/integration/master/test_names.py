@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.legions import SOLE, Journal
+from tests.support.legion.legions import SOLE, Journal
 from tests.support.masters import RUNTIME, Masters, is_alive, quote, wait_gone
 from tests.support.shell import Shell
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import PatchedMaster
+from tests.support.hosts.jails import PatchedMaster
 from tests.support.masters import PROGRAM, ROOT, RUNTIME, Master, is_alive, needs_root
 from tests.support.polling import DEADLINE
 from tests.support.ports import free_port

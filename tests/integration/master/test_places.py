@@ -18,6 +18,8 @@ import pytest
 from lowsuper.linux import native
 from lowsuper.master.runtime import NICE
 from lowsuper.process.spawn import HELPER
+from tests.support.hosts.places import KILL, build_imitations, refusing, with_mounts
+from tests.support.live.unprivileged import unprivileged
 from tests.support.masters import (
     DEADLINE,
     IS_ROOT,
@@ -30,9 +32,7 @@ from tests.support.masters import (
     quote,
     status_of,
 )
-from tests.support.places import KILL, build_imitations, refusing, with_mounts
 from tests.support.terminals import Terminal
-from tests.support.unprivileged import unprivileged
 
 HEAD = "[lowsuper]\nedition = 2\n"
 PLAIN = HEAD + "[daemon:web]\ncommand = sleep 1000\nready = exec:true\n"

@@ -14,7 +14,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.file_server import GETATTR, LOOKUP, OPENDIR, STATFS, FileServer
+from tests.support.hosts.file_server import GETATTR, LOOKUP, OPENDIR, STATFS, FileServer
 from tests.support.masters import find_children, needs_root, wait_file, wait_gone
 from tests.support.polling import wait_until
 

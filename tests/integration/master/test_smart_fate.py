@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.bash_masters import HEADER, SLEEP, start_master
 from tests.support.guides import Step
+from tests.support.live.bash_masters import HEADER, SLEEP, start_master
 from tests.support.masters import ROOT, needs_root
 
 pytestmark = needs_root

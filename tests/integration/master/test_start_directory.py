@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.client import ClientError
-from tests.support.deployments import connect, pids, wait_replaced
+from tests.support.live.deployments import connect, pids, wait_replaced
 from tests.support.masters import DEADLINE, needs_root
 
 pytestmark = needs_root

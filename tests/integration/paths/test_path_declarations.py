@@ -19,7 +19,7 @@ from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.machine import MACHINE_KEYS
 from lowsuper.config.instance.options import OPTIONS
 from lowsuper.core.spec.hook import HookAction
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import Master, needs_root, wait_text
 
 USER = 4321

@@ -15,7 +15,7 @@ import pytest
 from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.linux.paths.pathpolicy import PathRefusedError, ResolvedPath
 from tests.support.masters import needs_root
-from tests.support.spawning import in_child
+from tests.support.spawn.spawning import in_child
 
 pytestmark = needs_root
 

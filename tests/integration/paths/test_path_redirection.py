@@ -10,7 +10,7 @@ from lowsuper.check.path_refusals import validate_upgrade
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import needs_root
 
 pytestmark = needs_root

@@ -10,8 +10,8 @@ import subprocess
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import DAEMONS, NOBODY, is_alive, needs_root, wait_text
-from tests.support.smart_daemons import PYTHON
 
 OTHER = f"{PYTHON} {DAEMONS}/say_signals.py"
 """What runs: the configured interpreter, with another script."""

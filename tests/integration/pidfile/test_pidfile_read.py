@@ -20,7 +20,7 @@ from lowsuper.linux.paths import safepath
 from lowsuper.pidfile import file as pidfile
 from lowsuper.pidfile.file import _open_entry, read_pidfile, write_pidfile
 from lowsuper.pidfile.verify import PidfileContents
-from tests.support.hostile_clients import (
+from tests.support.live.hostile_clients import (
     MS_BIND,
     NOBODY,
     deadline,
@@ -32,7 +32,7 @@ from tests.support.hostile_clients import (
     unshare_mounts,
 )
 from tests.support.masters import DEADLINE
-from tests.support.spawning import in_child
+from tests.support.spawn.spawning import in_child
 
 SECRET = "4242\n"
 US = os.geteuid()

@@ -32,7 +32,7 @@ from lowsuper.pidfile.records import (
 )
 from lowsuper.pidfile.verify import DaemonRecord
 from tests.support.effort import times
-from tests.support.hostile_clients import (
+from tests.support.live.hostile_clients import (
     NOBODY,
     deadline,
     mount,
@@ -41,7 +41,7 @@ from tests.support.hostile_clients import (
     root_only_directory,
     unshare_mounts,
 )
-from tests.support.spawning import in_child
+from tests.support.spawn.spawning import in_child
 
 PIDFILE = "/run/web.pid"
 IN_CLOSE_WRITE = 0x8

@@ -12,7 +12,7 @@ import pytest
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.pidfile.file import read_pidfile, remove_pidfile, write_pidfile
-from tests.support.hostile_clients import (
+from tests.support.live.hostile_clients import (
     NOBODY,
     deadline,
     mount,
@@ -21,7 +21,7 @@ from tests.support.hostile_clients import (
     root_only_directory,
     unshare_mounts,
 )
-from tests.support.spawning import in_child
+from tests.support.spawn.spawning import in_child
 
 
 @pytest.fixture(autouse=True)

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.support.busy_master import BUSY_MASTER
 from tests.support.control import Client, socket_of
+from tests.support.live.busy_master import BUSY_MASTER
 from tests.support.masters import Master, needs_root, wait_text
 
 pytestmark = [needs_root, pytest.mark.slow]

@@ -23,7 +23,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.hostile_clients import other
+from tests.support.live.hostile_clients import other
+from tests.support.live.smart_daemons import (
+    SOLE,
+    Bystanders,
+    MarkedDaemon,
+    cpu_of,
+    read_number,
+)
 from tests.support.masters import (
     DAEMONS,
     NOBODY,
@@ -37,13 +44,6 @@ from tests.support.masters import (
 )
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.smart_daemons import (
-    SOLE,
-    Bystanders,
-    MarkedDaemon,
-    cpu_of,
-    read_number,
-)
 
 pytestmark = needs_root
 
@@ -524,7 +524,7 @@ REUSE = """
 import os, signal, sys
 from pathlib import Path
 from tests.support.masters import Master, kill_all
-from tests.support.smart_daemons import Bystander
+from tests.support.live.smart_daemons import Bystander
 
 config, hole, what = sys.argv[1:]
 hole, touch = Path(hole), Path(config).with_name("touch")

@@ -35,8 +35,8 @@ from lowsuper.process.killdomain import KillDomainManager
 from lowsuper.process.signals import signal_members
 from lowsuper.process.spawn import ExecOk
 from tests.support.masters import DEADLINE, remove_cgroup
-from tests.support.spawn_fixtures import wait_until_empty
-from tests.support.spawning import (
+from tests.support.spawn.spawn_fixtures import wait_until_empty
+from tests.support.spawn.spawning import (
     SpawnedChild,
     in_child,
     make_plan,

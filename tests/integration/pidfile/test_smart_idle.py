@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.events import Event
+from tests.support.live.readiness import expect_idle
+from tests.support.live.smart_daemons import SELFD, SOLE
 from tests.support.masters import DOMAIN_TYPES, domain_type_options
-from tests.support.readiness import expect_idle
-from tests.support.smart_daemons import SELFD, SOLE
 
 
 @pytest.mark.slow_matrix

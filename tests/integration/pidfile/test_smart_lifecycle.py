@@ -14,9 +14,20 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.pidfile.records import make_key
-from tests.support.descriptors import read_idle_fds
 from tests.support.effort import slow_except, times
 from tests.support.events import any_of, killed
+from tests.support.live.descriptors import read_idle_fds
+from tests.support.live.smart_daemons import (
+    PYTHON,
+    SELFD,
+    SOLE,
+    MarkedDaemon,
+    cpu_of,
+    find_running,
+    pid_up,
+    query_states,
+    show,
+)
 from tests.support.masters import (
     DOMAIN_TYPES,
     NOBODY,
@@ -36,17 +47,6 @@ from tests.support.masters import (
     wait_text,
 )
 from tests.support.polling import attempts, wait_until
-from tests.support.smart_daemons import (
-    PYTHON,
-    SELFD,
-    SOLE,
-    MarkedDaemon,
-    cpu_of,
-    find_running,
-    pid_up,
-    query_states,
-    show,
-)
 
 KINDS = ("background", "foreground", "smart2")
 

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.support.busy_master import BUSY_MASTER
 from tests.support.control import Client, socket_of
+from tests.support.live.busy_master import BUSY_MASTER
 from tests.support.masters import (
     DOMAIN_TYPES,
     Master,

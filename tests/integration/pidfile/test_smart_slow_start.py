@@ -7,9 +7,9 @@ import signal
 import pytest
 
 from tests.support.control import Client, socket_of, wait_listening
+from tests.support.live.readiness import LINUX
 from tests.support.masters import DOMAIN_TYPES, domain_type_options, need, replace_file, wait_text
 from tests.support.polling import wait_until
-from tests.support.readiness import LINUX
 
 DOMAINS = {name: (name, keys) for name, keys in DOMAIN_TYPES.items()}
 DOMAINS["bare-pidns"] = ("pidns", "ns_pid = true\nns_init = false")

@@ -20,6 +20,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.effort import times
+from tests.support.live.smart_daemons import (
+    SOLE,
+    Bystanders,
+    MarkedDaemon,
+    pid_up,
+    query_states,
+    show,
+)
 from tests.support.masters import (
     DEADLINE,
     DOMAIN_TYPES,
@@ -30,7 +38,6 @@ from tests.support.masters import (
     status_of,
 )
 from tests.support.ports import free_port
-from tests.support.smart_daemons import SOLE, Bystanders, MarkedDaemon, pid_up, query_states, show
 
 SEED = os.environ.get("LOWSUPER_SOAK_SEED", "3")
 OPERATIONS = int(os.environ.get("LOWSUPER_SOAK_OPERATIONS", "0")) or times(120)

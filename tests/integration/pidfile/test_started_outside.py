@@ -11,11 +11,11 @@ from lowsuper.linux import process_identity
 from lowsuper.linux.loop import EventLoop
 from lowsuper.pidfile.process_group import GroupKillDomain
 from tests.support.control import Client, socket_of
+from tests.support.live.readiness import LINUX
+from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import RUNTIME, is_alive, need, send, wait_gone, wait_text
 from tests.support.polling import wait_until
-from tests.support.readiness import LINUX
 from tests.support.shell import Shell
-from tests.support.smart_daemons import PYTHON
 
 # On SIGUSR2, the server starts a successor and keeps running, as nginx does.
 SERVER = """

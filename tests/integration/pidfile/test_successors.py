@@ -9,7 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.live.successors import (
+    DOMAIN_TYPES,
+    DOMAINS,
+    ask,
+    begin_section,
+    expect_main,
+    stop,
+)
 from tests.support.masters import (
     DAEMONS,
     is_alive,
@@ -21,7 +29,6 @@ from tests.support.masters import (
 )
 from tests.support.polling import wait_until
 from tests.support.shell import Shell
-from tests.support.successors import DOMAIN_TYPES, DOMAINS, ask, begin_section, expect_main, stop
 
 PROGRAM = f"{sys.executable} -I -S {DAEMONS}/hands_over.py"
 

@@ -20,7 +20,7 @@ from lowsuper.process.namespaces import NamespaceView
 from lowsuper.process.plan import SHIM
 from lowsuper.process.spawn import Spawner
 from tests.support.masters import DEADLINE
-from tests.support.spawning import make_plan
+from tests.support.spawn.spawning import make_plan
 
 SPEC = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "command", "true"))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
 from tests.support.masters import (
     NOBODY,
     cmdline_of,

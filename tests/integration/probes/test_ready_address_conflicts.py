@@ -19,10 +19,10 @@ from lowsuper.linux.loop import EventLoop
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.probes.runner import ProbeRunner
 from lowsuper.probes.sockets import TcpProbe
+from tests.support.live.puppets import Puppet
+from tests.support.live.readiness import begin, expect_ready, expect_unready
 from tests.support.masters import domain_type_options, has_cgroups, needs_root
 from tests.support.ports import free_port
-from tests.support.puppets import Puppet
-from tests.support.readiness import begin, expect_ready, expect_unready
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import Event
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.live.puppets import Puppet
 from tests.support.masters import needs_root, quote
-from tests.support.puppets import Puppet
 
 STARTS = quote("sh", "-c", "echo going up; echo up 7; exec sleep 1000")
 

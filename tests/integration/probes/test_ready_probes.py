@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.events import Event, exited
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.live.descriptors import read_idle_fds, wait_fds
+from tests.support.live.puppets import Puppet
+from tests.support.live.readiness import begin, expect_idle, expect_ready, expect_unready
 from tests.support.masters import (
     domain_type_options,
     find_program,
@@ -28,8 +30,6 @@ from tests.support.masters import (
 )
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.puppets import Puppet
-from tests.support.readiness import begin, expect_idle, expect_ready, expect_unready
 
 KILL_DOMAINS = ("cgroup", "shim", "pidns")
 

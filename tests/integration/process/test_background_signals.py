@@ -9,9 +9,9 @@ import pytest
 from lowsuper.linux.native import pid_of
 from lowsuper.process import signals
 from tests.support.control import Client, socket_of
+from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import wait_gone, wait_text
 from tests.support.polling import wait_until
-from tests.support.smart_daemons import PYTHON
 
 # Each process reports its first signal and keeps running. Lower signal numbers are delivered first.
 FORKS = """

@@ -38,7 +38,7 @@ from tests.integration.process.test_spawn_steps import (
     test_failed_step_reports_step_errno_and_index as check_step,
 )
 from tests.support.masters import DAEMONS, need
-from tests.support.spawning import SOURCES, build_program, link_program
+from tests.support.spawn.spawning import SOURCES, build_program, link_program
 
 pytestmark = [
     pytest.mark.slow,

@@ -14,7 +14,7 @@ import pytest
 
 from lowsuper.process.plan import LOG_FD, NAMESPACES, FdSource, SpawnLimit, SpawnMount
 from lowsuper.process.spawn import ExecOk
-from tests.support.spawning import NULL, SOURCES, find_object, make_plan, run_helper
+from tests.support.spawn.spawning import NULL, SOURCES, find_object, make_plan, run_helper
 
 ALLOWED = {
     *("clone", "close", "fcntl", "memfd_create", "pipe2", "socketpair", "syscall", "waitpid"),

@@ -15,7 +15,7 @@ from lowsuper.process.context import ProcessContext
 from lowsuper.process.plan import SHIM, FdSource
 from lowsuper.process.spawn import Spawner
 from tests.support.masters import DEADLINE
-from tests.support.spawning import make_plan, poll_fd, read_all, read_exactly
+from tests.support.spawn.spawning import make_plan, poll_fd, read_all, read_exactly
 
 LEAVES_CAT = "exec 3<&0; setsid cat <&3 & exit {}"
 

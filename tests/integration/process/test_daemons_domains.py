@@ -12,6 +12,7 @@ import pytest
 from lowsuper.core.base.units import SECOND
 from tests.support.effort import times
 from tests.support.events import GUARD_REPLACED, NONZERO, Event, exited, killed
+from tests.support.live.tracing import suspended
 from tests.support.masters import (
     DOMAIN_TYPES,
     daemon_line,
@@ -26,7 +27,6 @@ from tests.support.masters import (
     wait_gone,
 )
 from tests.support.polling import wait_until
-from tests.support.tracing import suspended
 
 BEHAVIOURS = {
     "ignore_term.sh": 1,

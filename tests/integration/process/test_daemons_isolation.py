@@ -15,8 +15,8 @@ import pytest
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.core.base.units import SECOND
 from tests.support.events import killed
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import IS_ROOT, NOBODY, Master, is_alive, need, needs_root
-from tests.support.mounts import MountSnapshot
 from tests.support.polling import wait_until
 
 

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from tests.support.events import exited
-from tests.support.jails import BUSYBOX
+from tests.support.hosts.jails import BUSYBOX
 from tests.support.masters import DEADLINE, need, needs_root
 
 

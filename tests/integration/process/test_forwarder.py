@@ -21,10 +21,10 @@ from lowsuper.network import firewall
 from lowsuper.process.namespaces import visit_netns
 from tests.support import releases
 from tests.support.control import wait_listening
-from tests.support.conversations import BLOCK, fill, greet, half_close, reject_upload, transfer
+from tests.support.hosts.sites import ROUTER, TCP, Stack, exchange, find_forwarder
+from tests.support.live.conversations import BLOCK, fill, greet, half_close, reject_upload, transfer
 from tests.support.masters import DEADLINE, ROOT, need, needs_root, send, status_of, wait_gone
 from tests.support.polling import retry, wait_until
-from tests.support.sites import ROUTER, TCP, Stack, exchange, find_forwarder
 
 pytestmark = needs_root
 

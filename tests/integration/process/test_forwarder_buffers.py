@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 from contextlib import ExitStack
 
-from tests.support.conversations import BLOCK
+from tests.support.hosts.sites import Stack
+from tests.support.live.conversations import BLOCK
 from tests.support.masters import DEADLINE, needs_root
-from tests.support.sites import Stack
 
 pytestmark = needs_root
 

@@ -28,12 +28,12 @@ from lowsuper.process.guard import (
     start_guard,
 )
 from lowsuper.process.spawn import ChannelClosed, ExecOk
-from tests.support.descriptors import wait_fds
+from tests.support.live.descriptors import wait_fds
+from tests.support.live.tracing import suspended
 from tests.support.polling import wait_until
-from tests.support.spawn_fixtures import wait_until_empty
-from tests.support.spawn_masters import SpawnMaster
-from tests.support.spawning import SpawnedChild, make_plan, poll_fd, wait_for
-from tests.support.tracing import suspended
+from tests.support.spawn.spawn_fixtures import wait_until_empty
+from tests.support.spawn.spawn_masters import SpawnMaster
+from tests.support.spawn.spawning import SpawnedChild, make_plan, poll_fd, wait_for
 
 SIGKILL = int(signal.SIGKILL)
 SECOND = 1_000_000_000

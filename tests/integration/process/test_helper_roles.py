@@ -15,10 +15,10 @@ from lowsuper.linux.pidfd import send_signal
 from lowsuper.process import spawn
 from lowsuper.process.plan import NSINIT, SHIM
 from lowsuper.process.spawn import ChannelClosed, MainExited, StepFailed
-from tests.support.descriptors import read_idle_fds, wait_fds
-from tests.support.helper_roles import ANSWERING, DEEP, RoleRun
-from tests.support.spawn_masters import SpawnMaster
-from tests.support.spawning import (
+from tests.support.live.descriptors import read_idle_fds, wait_fds
+from tests.support.spawn.helper_roles import ANSWERING, DEEP, RoleRun
+from tests.support.spawn.spawn_masters import SpawnMaster
+from tests.support.spawn.spawning import (
     poll_fd,
     read_all,
     wait_for,

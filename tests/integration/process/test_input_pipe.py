@@ -9,7 +9,7 @@ import pytest
 
 from lowsuper.client import Client
 from tests.support import control
-from tests.support.descriptors import read_fds
+from tests.support.live.descriptors import read_fds
 from tests.support.masters import DEADLINE, is_alive, needs_root
 from tests.support.polling import wait_until
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import (
     DAEMONS,
     DEADLINE,
@@ -28,7 +29,6 @@ from tests.support.masters import (
 )
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.smart_daemons import PYTHON
 
 SERVE = f"{PYTHON} {DAEMONS / 'serve.py'}"
 """Says what it found, and answers each client with its pid."""

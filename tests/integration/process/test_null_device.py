@@ -15,10 +15,10 @@ from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
 from lowsuper.process.signals import list_descendants
 from lowsuper.process.spawn import Spawner
-from tests.support.jails import make_root, own_mounts
+from tests.support.hosts.jails import make_root, own_mounts
 from tests.support.masters import PROGRAM, RUNTIME, name_of, needs_root, wait_text
 from tests.support.polling import wait_until
-from tests.support.spawning import SpawnedChild, make_plan
+from tests.support.spawn.spawning import SpawnedChild, make_plan
 
 pytestmark = needs_root
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.base.capabilities import CAPABILITIES
-from tests.support.jails import PatchedMaster, make_root, own_mounts
+from tests.support.hosts.jails import PatchedMaster, make_root, own_mounts
 from tests.support.masters import needs_root, status_of
 
 pytestmark = needs_root

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from lowsuper.client import ClientError
-from tests.support.images import build_image, require
+from tests.support.hosts.images import build_image, require
+from tests.support.hosts.sites import ROUTER, STUB, TCP, UDP, Stack, exchange
 from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone
 from tests.support.polling import retry, wait_until
-from tests.support.sites import ROUTER, STUB, TCP, UDP, Stack, exchange
 
 pytestmark = needs_root
 

@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
+from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import DAEMONS, DOMAIN_TYPES, domain_type_options, send, wait_text
-from tests.support.smart_daemons import PYTHON
 
 GENTLE = f"{PYTHON} {DAEMONS}/ends_gently.py"
 

@@ -12,9 +12,9 @@ import pytest
 
 from lowsuper.core.spec import syscalls
 from lowsuper.process.plan import FdSource
-from tests.support.jails import find_jail_init, make_root
+from tests.support.hosts.jails import find_jail_init, make_root
 from tests.support.masters import PROGRAM, children_of, needs_root, status_of, wait_cmdline
-from tests.support.spawning import NULL, make_plan, run_helper
+from tests.support.spawn.spawning import NULL, make_plan, run_helper
 
 pytestmark = [
     needs_root,

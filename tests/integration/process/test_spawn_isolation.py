@@ -16,9 +16,16 @@ import pytest
 from lowsuper.process import spawn
 from lowsuper.process.plan import NAMESPACES, NSINIT, SHIM, FdSource, SpawnLimit, SpawnMount
 from lowsuper.process.spawn import ExecOk, StepFailed
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import need
-from tests.support.mounts import MountSnapshot
-from tests.support.spawning import NULL, SpawnedChild, in_child, make_plan, outcome_of, read_all
+from tests.support.spawn.spawning import (
+    NULL,
+    SpawnedChild,
+    in_child,
+    make_plan,
+    outcome_of,
+    read_all,
+)
 
 pytestmark = pytest.mark.usefixtures("root")
 

@@ -22,7 +22,7 @@ from lowsuper.process import spawn
 from lowsuper.process.plan import FdSource, SpawnLimit
 from lowsuper.process.spawn import ExecOk
 from tests.support.masters import needs_root
-from tests.support.spawning import (
+from tests.support.spawn.spawning import (
     NULL,
     SpawnedChild,
     in_child,

@@ -37,7 +37,14 @@ from lowsuper.process.plan import (
     add_terminal,
 )
 from lowsuper.process.spawn import SETTINGS, ExecOk, StepFailed
-from tests.support.spawning import NULL, SpawnedChild, in_child, make_plan, outcome_of, run_helper
+from tests.support.spawn.spawning import (
+    NULL,
+    SpawnedChild,
+    in_child,
+    make_plan,
+    outcome_of,
+    run_helper,
+)
 
 NOBODY = 65534
 NO_ID = 0xFFFFFFFF  # (uid_t)-1, which the kernel takes as "do not change"

@@ -17,8 +17,8 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.effort import times
 from tests.support.events import Event
-from tests.support.installed import BEGIN, RUN, install
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.live.installed import BEGIN, RUN, install
 from tests.support.masters import ROOT, needs_root
 
 ROUNDS = times(40)

@@ -11,9 +11,9 @@ from lowsuper.client import connect
 from tests.support.control import Client, socket_of
 from tests.support.effort import times
 from tests.support.events import BECAME_LORD
-from tests.support.installed import BEGIN, RUN, install
-from tests.support.legion_faults import start_etcd
-from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
+from tests.support.legion.legion_faults import start_etcd
+from tests.support.legion.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
+from tests.support.live.installed import BEGIN, RUN, install
 from tests.support.masters import Master, needs_root, wait_gone
 
 pytestmark = needs_root

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
-from tests.support.installed import install
+from tests.support.live.installed import install
 from tests.support.masters import DEADLINE, needs_root, wait_text
 from tests.support.ports import free_port
 from tests.support.releases import REEXEC_RELEASES

@@ -9,9 +9,9 @@ import pytest
 from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init import channel
 from tests.support.events import REEXECUTED
-from tests.support.machines import Machine
+from tests.support.hosts.machines import Machine
+from tests.support.hosts.power import CONFIG, Appliance
 from tests.support.masters import PROGRAM, RUNTIME, needs_root
-from tests.support.power import CONFIG, Appliance
 
 pytestmark = needs_root
 

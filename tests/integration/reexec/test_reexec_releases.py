@@ -10,9 +10,9 @@ import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import REEXECUTED
-from tests.support.images import build_image
-from tests.support.installed import install
-from tests.support.jails import own_mounts
+from tests.support.hosts.images import build_image
+from tests.support.hosts.jails import own_mounts
+from tests.support.live.installed import install
 from tests.support.masters import DEADLINE, kill_all, needs_root
 from tests.support.polling import wait_until
 from tests.support.ports import free_port

@@ -15,7 +15,7 @@ import lowsuper
 from lowsuper.master.reexec import state_file
 from tests.support.control import Client, socket_of
 from tests.support.effort import slow_except
-from tests.support.installed import BEGIN, RUN, install
+from tests.support.live.installed import BEGIN, RUN, install
 from tests.support.masters import (
     DEADLINE,
     RUNTIME,

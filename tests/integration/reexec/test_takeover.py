@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.logs import find_logger, read_all, wait_logger
+from tests.support.live.logs import find_logger, read_all, wait_logger
+from tests.support.live.smart_daemons import SOLE
 from tests.support.masters import PROGRAM, RUNTIME, kill_all, needs_root, wait_gone, wait_text
 from tests.support.polling import wait_until
 from tests.support.releases import RELEASES, find_place, find_source, install_release
-from tests.support.smart_daemons import SOLE
 
 pytestmark = needs_root
 

@@ -12,8 +12,10 @@ import time
 
 import pytest
 
-from tests.support.descriptors import read_idle_fds, wait_fds
 from tests.support.events import NONZERO, Event, killed
+from tests.support.live.descriptors import read_idle_fds, wait_fds
+from tests.support.live.puppets import Puppet
+from tests.support.live.readiness import LINUX, expect_idle, expect_ready, expect_unready
 from tests.support.masters import (
     DEADLINE,
     find_program,
@@ -26,8 +28,6 @@ from tests.support.masters import (
     status_of,
 )
 from tests.support.polling import wait_until
-from tests.support.puppets import Puppet
-from tests.support.readiness import LINUX, expect_idle, expect_ready, expect_unready
 
 NOBODY = 65534
 KILL_DOMAINS = ("cgroup", "shim", pytest.param("pidns", marks=needs_root))

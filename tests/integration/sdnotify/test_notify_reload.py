@@ -8,8 +8,8 @@ import time
 import pytest
 
 from tests.support.control import Client, socket_of
+from tests.support.live.puppets import Puppet
 from tests.support.masters import is_alive
-from tests.support.puppets import Puppet
 
 SMART = "pidfile={T}/puppet.pid,daemonize,ready=notify,stop_timeout=1s"
 

@@ -15,8 +15,8 @@ import pytest
 from lowsuper.linux.loop import EventLoop
 from lowsuper.sdnotify.send import NotifyRelay
 from tests.support.events import RELOAD_REFUSED, Event
+from tests.support.live.puppets import Puppet
 from tests.support.masters import DEADLINE, children_of, needs_root, read_environ
-from tests.support.puppets import Puppet
 
 
 class Manager:

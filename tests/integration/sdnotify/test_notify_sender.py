@@ -9,7 +9,7 @@ from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.linux import native, process_identity
 from lowsuper.sdnotify.peers import NotifyPeer, NotifyPeerTable
-from tests.support.spawning import in_child
+from tests.support.spawn.spawning import in_child
 
 SPEC = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "k", "v"))
 

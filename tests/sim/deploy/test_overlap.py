@@ -9,7 +9,7 @@ from lowsuper.core.daemon import Backoff, Up
 from lowsuper.core.master import RUNNING
 from lowsuper.core.spec.values import Command
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
-from tests.support.sim_setups import BROKEN, GOOD, LAYOUTS, running
+from tests.support.pure.sim_setups import BROKEN, GOOD, LAYOUTS, running
 
 WEB = daemon("web", overlap=True)
 PROXY = daemon("proxy", requires=("web",))

@@ -6,7 +6,7 @@ from functools import cache
 from typing import NamedTuple
 
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 GOOD = "v1"
 RELIABLE = (GOOD, "ok")

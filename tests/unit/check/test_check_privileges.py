@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.check.privileges import Privileges, privilege_warnings
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 POWERS = Privileges(1000, frozenset(("net_raw",)), 0, 0, {"nofile": 1024, "core": -1}, 1024)
 

@@ -7,7 +7,7 @@ import pytest
 from lowsuper.check.command import sort_problems
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 
 def test_problems_are_sorted_by_file_and_line():

@@ -10,7 +10,7 @@ from lowsuper.check.ineffective import effect_warnings, shared_mount_warnings
 from lowsuper.check.libraries import etcd3gw_warnings
 from lowsuper.check.timing import timing_warnings
 from lowsuper.core.spec.values import ConfigOrigin
-from tests.support.config_world import load_lines, load_text
+from tests.support.pure.config_world import load_lines, load_text
 
 
 @pytest.mark.parametrize(

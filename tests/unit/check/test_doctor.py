@@ -15,7 +15,7 @@ from lowsuper.check.doctor.command import (
     required_features,
 )
 from lowsuper.check.doctor.kernel_features import ReportRow
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 ROWS = (
     ReportRow("clone3", "degraded", "refused", "clone is used", "a newer kernel"),

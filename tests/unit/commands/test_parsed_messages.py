@@ -24,7 +24,7 @@ from lowsuper.core.daemon import Finished, Up
 from lowsuper.core.report import daemon_problems, log_events
 from lowsuper.core.report.evidence import Symptoms
 from lowsuper.core.report.history import LastExit
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 CONFIG = "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = serve\n"
 (WEB,) = load_text(CONFIG).daemons

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.config_world import load_text, problems_of
+from tests.support.pure.config_world import load_text, problems_of
 
 TOOL = "[daemon:tool]\ncommand = x\nlisten = 127.0.0.1:80\nstart = on-demand\n"
 

@@ -13,7 +13,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.model import HOOK_PHASES, MasterSpec
 from lowsuper.core.spec.values import EnvChange
-from tests.support.config_world import (
+from tests.support.pure.config_world import (
     CWD,
     errors_of,
     load_lines,

@@ -8,7 +8,7 @@ import pytest
 
 from lowsuper.config.daemon import cgroups, keys
 from lowsuper.core.spec.values import CgroupSetting
-from tests.support.config_world import errors_of, load_lines, problems_of, warnings_of
+from tests.support.pure.config_world import errors_of, load_lines, problems_of, warnings_of
 
 
 def key(file):

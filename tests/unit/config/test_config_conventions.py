@@ -8,7 +8,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.hook import ChangeDirectory, WriteFile
 from lowsuper.core.spec.model import apply_defaults
 from lowsuper.core.spec.values import EnvChange, ResourceLimit
-from tests.support.config_world import (
+from tests.support.pure.config_world import (
     CWD,
     MAIN,
     FakeEnvironment,

@@ -7,7 +7,7 @@ import pytest
 from lowsuper.config.daemon.keys import parse_credential
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import Credential
-from tests.support.config_world import load_lines
+from tests.support.pure.config_world import load_lines
 
 
 def test_credential_is_a_name_and_a_file():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from tests.support.config_world import load_lines, load_text, problems_of
+from tests.support.pure.config_world import load_lines, load_text, problems_of
 
 
 @pytest.mark.parametrize(

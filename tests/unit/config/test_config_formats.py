@@ -4,7 +4,7 @@ import pytest
 
 from lowsuper.config.read import ini as text
 from lowsuper.core.base.errors import ConfigError
-from tests.support.config_world import CWD, FakeEnvironment, problems_of
+from tests.support.pure.config_world import CWD, FakeEnvironment, problems_of
 
 YAML = """\
 uwsgi:

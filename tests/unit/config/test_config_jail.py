@@ -8,7 +8,7 @@ from lowsuper.config.instance.jail import NAMESPACES
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.jail import CHROOT, PIVOT, UNSHARE, JailSpec
 from lowsuper.core.spec.values import BindMount
-from tests.support.config_world import load_lines
+from tests.support.pure.config_world import load_lines
 
 
 def test_without_namespace_there_is_no_jail():

@@ -11,7 +11,7 @@ from lowsuper.config.secrets import hide_value
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.legion import EtcdSpec
-from tests.support.config_world import errors_of, load_lines, problems_of, warnings_of
+from tests.support.pure.config_world import errors_of, load_lines, problems_of, warnings_of
 
 SECRET = "a-secret-of-some-length"
 CIPHER = f"aes-256-gcm:{SECRET}"

@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.config.daemon import keys, logs
 from lowsuper.core.spec.values import OutputTarget
-from tests.support.config_world import load_lines, warnings_of
+from tests.support.pure.config_world import load_lines, warnings_of
 
 
 @pytest.mark.parametrize(

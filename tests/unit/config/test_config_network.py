@@ -11,7 +11,7 @@ from lowsuper.config.instance.network import format_link, parse_link
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import NetworkLink
 from lowsuper.linux.installation import BUNDLE_PREFIX
-from tests.support.config_world import load_lines
+from tests.support.pure.config_world import load_lines
 
 BASE = ("namespace = /ns/001", "namespace-net = true")
 

@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import parse_size
-from tests.support.config_world import MAIN, FakeEnvironment, load_text
+from tests.support.pure.config_world import MAIN, FakeEnvironment, load_text
 
 DAEMON = "[daemon:a]\ncommand = sleep 9\n"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.config_world import MAIN, FakeEnvironment, load_text, problems_of
+from tests.support.pure.config_world import MAIN, FakeEnvironment, load_text, problems_of
 
 WEB = "[daemon:web]\ncommand = web --at %(port:web)\n"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.config_world import load_lines, load_text, problems_of
+from tests.support.pure.config_world import load_lines, load_text, problems_of
 
 WEB = "[daemon:web]\ncommand = serve %(replica)\nreplicas = 2\n"
 

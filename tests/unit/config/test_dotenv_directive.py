@@ -15,7 +15,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.fingerprints import find_ignored
 from lowsuper.process.plan import Environment, with_dotenv
-from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
+from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
 
 DOTENV = f"{CWD}/.env"
 HEAD = "[lowsuper]\nedition = 2\ndotenv = -.env\n"

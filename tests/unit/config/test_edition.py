@@ -12,7 +12,7 @@ from lowsuper.core.daemon.early_start import refusal_reason, unsupported_fields
 from lowsuper.core.spec.hook import ChangeDirectory
 from lowsuper.core.spec.model import min_uptime_of
 from lowsuper.process.plan import build_environment
-from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
+from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
 
 HEAD = "[lowsuper]\nedition = 2\n"
 WEB = "[daemon:web]\ncommand = web\n"

@@ -21,7 +21,7 @@ from lowsuper.core.spec.hook import (
     WriteFile,
 )
 from lowsuper.core.spec.values import EnvChange
-from tests.support.config_world import errors_of, load_lines, warnings_of
+from tests.support.pure.config_world import errors_of, load_lines, warnings_of
 
 BIND, RO, REC, PRIVATE = 0x1000, 1, 0x4000, 1 << 18
 

@@ -7,7 +7,7 @@ import pytest
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
-from tests.support.config_world import CWD, MAIN, load_text, problems_of
+from tests.support.pure.config_world import CWD, MAIN, load_text, problems_of
 
 DOTENV = f"{CWD}/.env"
 HEAD = "[lowsuper]\nedition = 2\n"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.config.advice.diagnostics import format_problem
-from tests.support.config_world import CWD, MAIN, FakeEnvironment
+from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment
 
 HEAD = "[lowsuper]\nedition = 2\n"
 WEB = "[daemon:web]\ncommand = web\n"

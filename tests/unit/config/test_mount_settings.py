@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.config_world import problems_of
+from tests.support.pure.config_world import problems_of
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from lowsuper.core.master.deploy.plan import make_plan
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.container import list_host_entries, list_peers
 from lowsuper.core.spec.model import apply_defaults
-from tests.support.config_world import load_text, problems_of
+from tests.support.pure.config_world import load_text, problems_of
 
 WEB = "[daemon:web]\ncommand = web\n"
 OLD = "[daemon:old]\ncommand = old\n"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from tests.support.config_world import CWD, errors_of, load_lines, read
+from tests.support.pure.config_world import CWD, errors_of, load_lines, read
 
 FILES = {
     f"{CWD}/deep.ini": "[uwsgi]\nk = %s %S %e %c\n",

@@ -12,8 +12,8 @@ import pytest
 from lowsuper.config.instance import options
 from lowsuper.config.placeholders import DUAL
 from lowsuper.core.base.errors import ConfigError
-from tests.support.config_world import load_lines, load_text
 from tests.support.masters import need
+from tests.support.pure.config_world import load_lines, load_text
 
 EXTENSIONS = [name for name in options.list_implemented() if options.is_extension(name)]
 VALUES = (

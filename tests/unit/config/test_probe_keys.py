@@ -5,7 +5,7 @@ import pytest
 from lowsuper.client.sections import write_sections
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.config.secrets import hide_value
-from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
+from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
 
 WEB = "[daemon:web]\ncommand = web\nready = http://localhost/\n"
 TOKEN = "'a$b${c}$(HOME)@(file)%(name),\\x'"

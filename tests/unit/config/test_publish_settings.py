@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.config_world import problems_of
+from tests.support.pure.config_world import problems_of
 
 JAIL = "namespace = /jail"
 BAD_VALUES = ("80", "0:80", "80:65536", "80:80/sctp", "localhost:80:80", "::1:80:80", ":80:80")

@@ -11,7 +11,7 @@ from lowsuper.control.describe_changes import format_value
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.process.env.variables import expand_command
 from lowsuper.process.plan import EXEC, SpawnPlan, describe_step
-from tests.support.config_world import CWD, MAIN, FakeEnvironment, load_lines, problems_of
+from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment, load_lines, problems_of
 
 S = "hunter2"
 VALUES = (

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from lowsuper.check.command import read_and_check
-from tests.support.config_world import CWD, FakeEnvironment, load_text, problems_of
+from tests.support.pure.config_world import CWD, FakeEnvironment, load_text, problems_of
 
 DAEMONS = "".join(f"[daemon:{name}]\ncommand = sleep 1\n" for name in "abc")
 

@@ -8,7 +8,7 @@ from lowsuper.control.describe_changes import describe_variables
 from lowsuper.control.permissions import ClientIdentity
 from lowsuper.control.protocol import ControlRequest
 from lowsuper.core.spec.fingerprints import find_ignored
-from tests.support.config_world import CWD, load_text
+from tests.support.pure.config_world import CWD, load_text
 
 WEB = "[daemon:web]\ncommand = web"
 

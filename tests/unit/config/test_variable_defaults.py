@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.spec import template
-from tests.support.config_world import CWD, load_text
+from tests.support.pure.config_world import CWD, load_text
 
 HEAD = "[lowsuper]\nedition = 2\ninclude-env = -.env\n"
 WEB = "[daemon:web]\ncommand = web\n"

@@ -11,7 +11,7 @@ from lowsuper.check.command import read_and_check
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
-from tests.support.config_world import CWD, load_text, problems_of
+from tests.support.pure.config_world import CWD, load_text, problems_of
 
 DOTENV = f"{CWD}/.env"
 HEAD = "[lowsuper]\nedition = 2\ninclude-env = .env\n"

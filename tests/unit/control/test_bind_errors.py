@@ -6,7 +6,7 @@ import pytest
 
 from lowsuper.control.bind_errors import explain_own_bind
 from lowsuper.control.explanations import explain_session_error
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 
 def advise(port, *lines):

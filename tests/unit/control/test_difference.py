@@ -11,7 +11,7 @@ from lowsuper.control.describe_changes import describe_changes
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import ConfigDiff, FieldChange, compare
 from lowsuper.core.spec.values import EnvChange
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 BEFORE = "[daemon:web]\ncommand = ./web --port 80\n"
 

@@ -10,7 +10,7 @@ from lowsuper.core.daemon import Down, Up
 from lowsuper.core.report.history import DaemonHistory
 from lowsuper.core.report.log_events import DaemonDied, DaemonReady, StartFailed, StartTimedOut
 from lowsuper.probes.cause import MAX_LENGTH, find_cause, is_command_not_found
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 HEADING = (
     "  % Total    % Received % Xferd  Average Speed   Time    Time     Time  Current\n"

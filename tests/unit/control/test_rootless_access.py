@@ -9,7 +9,7 @@ import pytest
 from lowsuper.control.protocol import RequestError
 from lowsuper.master.daemons.access import require_access
 from lowsuper.process.plan import EXEC, SpawnPlan, UserIdentity
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 
 def test_client_with_the_number_of_the_images_user_is_another_user():

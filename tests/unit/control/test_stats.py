@@ -22,7 +22,7 @@ from lowsuper.stats.pages import (
     describe_legion,
     escape_label,
 )
-from tests.support.config_world import errors_of, load_lines, warnings_of
+from tests.support.pure.config_world import errors_of, load_lines, warnings_of
 
 ORIGIN = ConfigOrigin("test.ini", 1, "attach-daemon", "web")
 INSTANCE = MasterSnapshot("a", 1, 2, 3, "/", ("/f.ini",), "running", 10**9, 2 * 10**9, 10**18)

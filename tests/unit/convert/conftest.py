@@ -13,7 +13,7 @@ from lowsuper.convert import command as convert_command
 from lowsuper.convert import edition, refusals, writer
 from lowsuper.convert.compose import container, publish
 from lowsuper.core.base.capabilities import CAPABILITIES
-from tests.support.convert_editions import assert_same_daemons
+from tests.support.pure.convert_editions import assert_same_daemons
 
 LARGE = 50_000  # characters; such samples test the limits and the speed
 

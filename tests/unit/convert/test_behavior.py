@@ -6,8 +6,8 @@ import pytest
 
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.core.base.capabilities import CAPABILITIES
-from tests.support.config_world import load_text
-from tests.support.convert_inputs import omit_unpublished
+from tests.support.pure.config_world import load_text
+from tests.support.pure.convert_inputs import omit_unpublished
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 HELD = "Type=oneshot\nRemainAfterExit=yes\n"

@@ -20,8 +20,8 @@ from lowsuper.convert.writer import write
 from lowsuper.core.spec.crontab import parse_schedule
 from lowsuper.core.spec.template import expand
 from lowsuper.process.env.variables import expand_arguments
-from tests.support.config_world import load_text
 from tests.support.effort import times
+from tests.support.pure.config_world import load_text
 
 HERE = "/srv/app"
 

@@ -16,7 +16,7 @@ from lowsuper.convert.systemd import unit as systemd_unit
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.hook import MakeDirectories, WriteFile
 from lowsuper.process.env.variables import read_dotenvs
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 SOCKET = "[Socket]\nListenStream=127.0.0.1:80\n"

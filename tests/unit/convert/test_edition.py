@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from lowsuper.convert import edition, writer
 from lowsuper.convert.command import convert_with_losses, main
 from lowsuper.convert.model import ConvertedConfig, variable_marker
-from tests.support.config_world import CWD, load_text, problems_of
-from tests.support.convert_editions import START, assert_same_daemons
-from tests.support.convert_inputs import supervisord_program, systemd_service
 from tests.support.effort import times
+from tests.support.pure.config_world import CWD, load_text, problems_of
+from tests.support.pure.convert_editions import START, assert_same_daemons
+from tests.support.pure.convert_inputs import supervisord_program, systemd_service
 
 AWKWARD = (
     *(

@@ -8,7 +8,7 @@ from lowsuper.convert.command import convert_with_losses, main
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
 from lowsuper.convert.systemd.syntax import convert_time
 from lowsuper.core.spec.template import expand
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 HEADERS = {"a.service": "[Service]\nExecStart=/bin/a\n", "a.conf": "[program:a]\ncommand=a\n"}
 

@@ -9,8 +9,8 @@ import pytest
 
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.model import UNDETERMINED_USER
-from tests.support.config_world import load_text
-from tests.support.convert_inputs import omit_unpublished
+from tests.support.pure.config_world import load_text
+from tests.support.pure.convert_inputs import omit_unpublished
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 PROGRAM = "[program:a]\ncommand=a\n"

@@ -11,7 +11,7 @@ import pytest
 
 from lowsuper.convert.command import main
 from lowsuper.convert.compose import container
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 from lowsuper.config.read.files import load_config
 from lowsuper.convert.command import convert_with_losses, main
 from lowsuper.convert.model import ConvertError
-from tests.support.config_world import load_text
-from tests.support.convert_inputs import omit_unpublished
+from tests.support.pure.config_world import load_text
+from tests.support.pure.convert_inputs import omit_unpublished
 from tests.support.shell import PROGRAM
 
 SERVICES = "services:\n" + "".join(

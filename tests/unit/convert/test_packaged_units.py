@@ -16,8 +16,8 @@ from lowsuper.cgroup import limits, paths
 from lowsuper.convert.command import main
 from lowsuper.convert.systemd import packages, services, tmpfiles, unit
 from lowsuper.convert.systemd.services import is_syslog_served
-from tests.support.config_world import load_text
 from tests.support.masters import need
+from tests.support.pure.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/sleep 9\n"
 RUN = "/run/lowsuper-test"  # never created

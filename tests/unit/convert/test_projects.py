@@ -10,8 +10,8 @@ from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.compose.container import image_reference
 from lowsuper.convert.compose.yaml_loader import MAX_EXPANDED_SIZE, Loader
 from lowsuper.convert.model import UNDETERMINED_USER, ConvertError
-from tests.support.config_world import load_text
-from tests.support.convert_inputs import omit_unpublished
+from tests.support.pure.config_world import load_text
+from tests.support.pure.convert_inputs import omit_unpublished
 
 
 @pytest.fixture

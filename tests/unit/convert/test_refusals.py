@@ -9,8 +9,8 @@ import pytest
 from lowsuper.cgroup import limits
 from lowsuper.convert import refusals
 from lowsuper.convert.command import convert_with_losses
-from tests.support.convert_inputs import omit_unpublished
 from tests.support.masters import needs_root
+from tests.support.pure.convert_inputs import omit_unpublished
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
 

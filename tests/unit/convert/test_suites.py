@@ -10,7 +10,7 @@ import pytest
 from lowsuper.convert.command import main
 from lowsuper.convert.compose import publish
 from lowsuper.convert.compose.partition import Member, divide, find_hosts
-from tests.support.convert_suites import convert_suite, naming
+from tests.support.pure.convert_suites import convert_suite, naming
 
 
 @pytest.fixture

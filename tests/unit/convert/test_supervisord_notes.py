@@ -7,7 +7,7 @@ import re
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 WEB = "[program:web]\ncommand = sleep 9\n"
 LISTENER = "[eventlistener:end]\ncommand = end\nevents = TICK_60,PROCESS_STATE_FATAL\n"

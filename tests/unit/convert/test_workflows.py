@@ -10,7 +10,7 @@ from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.compose.docker_options import split_options
 from lowsuper.convert.compose.expressions import Translator, UnknownExpressionError
 from lowsuper.convert.model import ConvertError
-from tests.support.convert_suites import convert_suite, naming
+from tests.support.pure.convert_suites import convert_suite, naming
 
 SERVICES = "services: {db: {image: x, ports: ['81:80', 82]}}"
 

@@ -18,7 +18,7 @@ from lowsuper.core.spec.backoff import (
     is_completed_batch,
 )
 from lowsuper.core.spec.model import has_restart_policy
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from lowsuper.core.reload.changes import compare, find_former_dependencies, reje
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.jail import JailSpec
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, EnvChange
-from tests.support.config_world import CWD, MAIN, FakeEnvironment
+from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment
 
 BEFORE = {
     MAIN: "[uwsgi]\nini = more.ini\nini = spare.ini\nattach-daemon = one\n",

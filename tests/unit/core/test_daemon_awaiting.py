@@ -9,8 +9,8 @@ import pytest
 from lowsuper.core import events
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Stopping, step
 from lowsuper.core.report import log_events
-from tests.support.actions import logged
-from tests.support.daemon_steps import BORN, FREQ, LAUNCHING, NOW, PID, RUN, smart
+from tests.support.pure.actions import logged
+from tests.support.pure.daemon_steps import BORN, FREQ, LAUNCHING, NOW, PID, RUN, smart
 
 FAILURE = 1 << 8
 LAUNCHED = LAUNCHING.replace(exited=True, status=0)

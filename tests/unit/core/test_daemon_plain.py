@@ -78,7 +78,7 @@ from lowsuper.core.report.log_events import (
 )
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
-from tests.support.actions import notes
+from tests.support.pure.actions import notes
 
 RUN = 3
 BORN = 100 * SECOND

@@ -7,8 +7,8 @@ import pytest
 from lowsuper.core import events
 from lowsuper.core.daemon import step
 from lowsuper.core.report import log_events
-from tests.support.actions import logged
-from tests.support.daemon_steps import BORN, NOW, READY, RUN, UNREADY, daemon
+from tests.support.pure.actions import logged
+from tests.support.pure.daemon_steps import BORN, NOW, READY, RUN, UNREADY, daemon
 
 
 @pytest.mark.parametrize("event", [events.CheckHealth(BORN), events.HealthCheckResult(RUN, "down")])

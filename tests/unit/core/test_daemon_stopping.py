@@ -7,7 +7,17 @@ import pytest
 from lowsuper.core import events
 from lowsuper.core.daemon import Stopping, step
 from lowsuper.core.daemon.states import DOWN
-from tests.support.daemon_steps import BORN, LAUNCHING, NOW, PID, READY, RUN, UNREADY, daemon, smart
+from tests.support.pure.daemon_steps import (
+    BORN,
+    LAUNCHING,
+    NOW,
+    PID,
+    READY,
+    RUN,
+    UNREADY,
+    daemon,
+    smart,
+)
 
 STOPPING = Stopping(RUN, since=BORN, deadline=NOW, started_at=BORN, spawns=1, pid=PID, then=DOWN)
 

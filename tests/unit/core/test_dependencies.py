@@ -9,8 +9,8 @@ import pytest
 from lowsuper.core.events import Boot, Dispatch, SignalReceived, Start
 from lowsuper.core.master import ENDED, RUNNING, MasterState
 from lowsuper.core.master.dependencies import Availability
-from tests.support.config_world import load_text
-from tests.support.master_play import Play, config, daemon
+from tests.support.pure.config_world import load_text
+from tests.support.pure.master_play import Play, config, daemon
 
 COUNT = 400
 MOST = 2.0  # CPU seconds for all operations on a group; ten times the usual cost

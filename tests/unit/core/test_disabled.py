@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.master import disabled
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 SPEC = load_text("[daemon:db]\ncmd = db\nreplicas = 2\n[daemon:web]\ncmd = web\nrequires = db\n")
 

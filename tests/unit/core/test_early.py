@@ -6,8 +6,8 @@ import pytest
 
 from lowsuper.core.daemon.early_start import SUPPORTED_FIELDS, refusal_reason, unsupported_fields
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-from tests.support.config_world import load_text
-from tests.support.daemon_steps import daemon
+from tests.support.pure.config_world import load_text
+from tests.support.pure.daemon_steps import daemon
 
 DAEMON = "[daemon:a]\ncommand = x\nstart = early\n"
 

@@ -10,7 +10,7 @@ from lowsuper.core.events import CommandsFinished, HealthCheckResult, Log, Ready
 from lowsuper.core.master.states import MasterState
 from lowsuper.core.report.evidence import Evidence, Fault, Handover, Symptoms
 from lowsuper.core.report.log_events import DaemonDied, HealthCheckFailed
-from tests.support.master_play import daemon
+from tests.support.pure.master_play import daemon
 
 CRASH = DaemonDied("web", 7, 256, SECOND, False, SECOND, False)
 RUNNING = Up(run=4, since=0, spawns=4, pid=8)

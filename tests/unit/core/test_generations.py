@@ -8,7 +8,7 @@ from lowsuper.core import events, generations
 from lowsuper.core.daemon import CheckingPidfile, Down, Starting, Up
 from lowsuper.core.daemon_table import DaemonTable
 from lowsuper.core.master import MasterState
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 A = frozenset("a")
 SMART = "pidfile = /a.pid"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import idleness
-from tests.support.daemon_steps import BORN, NOW
+from tests.support.pure.daemon_steps import BORN, NOW
 
 TIMEOUT = 80
 

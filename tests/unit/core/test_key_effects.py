@@ -15,7 +15,7 @@ from lowsuper.core.spec.paths import jail_root_use
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.publish import PublishedPort, list_port_options
 from lowsuper.core.spec.values import OutputTarget
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 LEGION = "legion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef"
 

@@ -16,7 +16,7 @@ from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, ProbeSpec
-from tests.support.daemon_steps import NOW, READY, RUN, daemon
+from tests.support.pure.daemon_steps import NOW, READY, RUN, daemon
 
 SPEC = DaemonSpec("d", parse_command("d"), ConfigOrigin("", 0, "", ""), stop_timeout=10)
 UP = Up(run=1, since=0, spawns=1, pid=7)

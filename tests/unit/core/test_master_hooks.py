@@ -30,8 +30,8 @@ from lowsuper.core.report.log_events import (
 )
 from lowsuper.core.spec.hook import Exec, Exit, Hook, MakeDirectory, Print
 from lowsuper.core.spec.values import Command
-from tests.support.actions import acts, notes
-from tests.support.master_play import HUP, ORIGIN, TERM, Play, config, daemon, hook
+from tests.support.pure.actions import acts, notes
+from tests.support.pure.master_play import HUP, ORIGIN, TERM, Play, config, daemon, hook
 
 
 def test_hooks_of_a_phase_run_in_file_order():

@@ -26,7 +26,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import ENDED, RUNNING, STOPPING, MasterState, find_waiting, legion_jobs
 from lowsuper.core.report.log_events import ScheduledRunSkipped
-from tests.support.master_play import UP, Play, applied, config, daemon
+from tests.support.pure.master_play import UP, Play, applied, config, daemon
 
 HOUR = 3600 * SECOND
 BACKUP = daemon("backup", kind="oneshot", restart="never", at=("30 4 * * *",))

@@ -51,8 +51,8 @@ from lowsuper.core.report.log_events import (
     StartupCompleted,
 )
 from lowsuper.core.spec.backoff import BURST, INTERVAL
-from tests.support.actions import acts, logged, notes
-from tests.support.master_play import (
+from tests.support.pure.actions import acts, logged, notes
+from tests.support.pure.master_play import (
     HUP,
     SMART,
     TERM,

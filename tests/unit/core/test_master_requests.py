@@ -57,8 +57,8 @@ from lowsuper.core.report.log_events import (
     RequestIgnored,
     StartupCompleted,
 )
-from tests.support.actions import acts, notes
-from tests.support.master_play import (
+from tests.support.pure.actions import acts, notes
+from tests.support.pure.master_play import (
     BACKOFF,
     HUP,
     TERM,

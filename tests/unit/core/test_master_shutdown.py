@@ -37,8 +37,8 @@ from lowsuper.core.report.log_events import (
     ShutdownForced,
     ShutdownStarted,
 )
-from tests.support.actions import acts, logged, notes
-from tests.support.master_play import (
+from tests.support.pure.actions import acts, logged, notes
+from tests.support.pure.master_play import (
     BACKOFF,
     INT,
     QUIT,

@@ -25,8 +25,8 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import BOOTING, RUNNING, find_waiting
 from lowsuper.core.report.log_events import DependencyUnavailable, StartupCompleted
-from tests.support.actions import acts, notes
-from tests.support.master_play import BACKOFF, SMART, UP, Play, ask, config, daemon, hook
+from tests.support.pure.actions import acts, notes
+from tests.support.pure.master_play import BACKOFF, SMART, UP, Play, ask, config, daemon, hook
 
 
 def test_boot_runs_everything_in_order():

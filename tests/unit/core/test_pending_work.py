@@ -22,7 +22,7 @@ from lowsuper.core.master import (
 from lowsuper.core.master.deploy import overlap, trials
 from lowsuper.core.master.states import START, Trial
 from lowsuper.core.reload.changes import Replacement
-from tests.support.master_play import UP, config, daemon
+from tests.support.pure.master_play import UP, config, daemon
 
 WEB = frozenset(["web"])
 OLD = frozenset(["web~1"])

@@ -11,7 +11,7 @@ from lowsuper.core.master import RELOADING, RUNNING, MasterState
 from lowsuper.core.master.published_ports import assign_ports, is_connected, list_publishers
 from lowsuper.core.spec.model import connector_name
 from lowsuper.jail import resolver
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 LEGION = "[lowsuper]\nlegion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef\n"
 WEB = "[daemon:web]\ncommand = web\nnetwork = shop\npublish = 8080:80\n"

@@ -17,7 +17,7 @@ from lowsuper.core.spec import syscalls
 from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED
 from lowsuper.core.spec.model import apply_defaults
 from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, build_filter, syscall_names
-from tests.support.config_world import load_text, problems_of
+from tests.support.pure.config_world import load_text, problems_of
 
 ALLOWED = 0
 DEFAULT = ("default",)

@@ -12,8 +12,8 @@ from lowsuper.core.daemon.spare_policy import (
     wants_spare,
 )
 from lowsuper.core.daemon.states import DOWN, UNREADY, Down, Starting, Stopping, Up
-from tests.support.config_world import load_text
-from tests.support.daemon_steps import FREQ, daemon
+from tests.support.pure.config_world import load_text
+from tests.support.pure.daemon_steps import FREQ, daemon
 
 
 def wants(line="", run=3, *, is_awaited=False, others=0):

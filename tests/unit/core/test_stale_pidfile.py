@@ -8,7 +8,7 @@ from lowsuper.core import events
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Stopping, step
 from lowsuper.core.daemon.running import needs_probe
-from tests.support.daemon_steps import BORN, LAUNCHING, NOW, PID, RUN, smart
+from tests.support.pure.daemon_steps import BORN, LAUNCHING, NOW, PID, RUN, smart
 
 MAIN = PID + 1
 LIMIT = BORN + 10 * SECOND

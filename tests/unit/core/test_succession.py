@@ -18,7 +18,7 @@ from lowsuper.core.spec.values import (
     ListenSocket,
     ProbeSpec,
 )
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 PORT = (ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)

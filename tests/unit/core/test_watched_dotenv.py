@@ -7,7 +7,7 @@ import pytest
 from lowsuper.core.events import DaemonFileTouched, Log, ReloadFileTouched
 from lowsuper.core.master import MasterState, watched_files
 from lowsuper.core.report.log_events import RequestIgnored
-from tests.support.master_play import UP, config, daemon
+from tests.support.pure.master_play import UP, config, daemon
 
 WATCHED = DaemonFileTouched("/app/.env", ("web",))
 

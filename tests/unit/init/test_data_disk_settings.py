@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.config_world import CWD, load_text
+from tests.support.pure.config_world import CWD, load_text
 
 INCLUDE = "[lowsuper]\nini = /data/local.ini\n"
 MOUNT = "mount = /dev/vda:/data:ext4"

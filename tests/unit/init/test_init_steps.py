@@ -31,7 +31,7 @@ from lowsuper.init.steps import (
     plan_network,
     sysctl_name,
 )
-from tests.support.config_world import FakeEnvironment
+from tests.support.pure.config_world import FakeEnvironment
 
 TARGETS = [mount.target for mount, _ in FILE_SYSTEMS]
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from lowsuper.linux.loading.module_files import CLIENT_PACKAGES
-from tests.support.imports import MODULES, ROOT, foreign, layer, reach, read_imports
 from tests.support.masters import need
+from tests.support.pure.imports import MODULES, ROOT, foreign, layer, reach, read_imports
 
 OTHER_PROGRAMS = ("__main__", "legion.agent", "legion.etcd", "legion.sandbox", "legion.udp")
 OTHER_PROGRAMS += ("network.link_helper",)

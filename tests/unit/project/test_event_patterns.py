@@ -11,7 +11,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import log_events
 from lowsuper.core.report.messages import format_log_event
 from tests.support.events import NONZERO, PREFIX, Event, exited, killed
-from tests.support.sample_events import LINES
+from tests.support.pure.sample_events import LINES
 
 EXAMPLES = [event for event, _ in LINES]
 FREE_TEXT = {

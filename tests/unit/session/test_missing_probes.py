@@ -8,7 +8,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.probes.missing import MissingProbes
 from lowsuper.probes.runner import MissingProgram
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 DB = "[daemon:db]\ncommand = db\nready = exec:check\n"
 LIMITED = f"{DB}start_timeout = 5s\n"

@@ -8,7 +8,7 @@ from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import MasterState
 from lowsuper.core.master.deploy import overlap
 from lowsuper.core.master.states import RUNNING, START
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 WEB = "[daemon:web]\ncommand = web\noverlap = true\n"
 UP = Up(run=1, since=0, spawns=1, pid=7)

@@ -10,8 +10,8 @@ from lowsuper.core.daemon import Down, Starting, Up
 from lowsuper.core.master import MasterState, conditions
 from lowsuper.core.master.deploy import plan, trials
 from lowsuper.core.master.states import Trial
-from tests.support.config_world import load_text
-from tests.support.master_play import UP, config, daemon, going
+from tests.support.pure.config_world import load_text
+from tests.support.pure.master_play import UP, config, daemon, going
 
 ONESHOT = daemon("setup", kind="oneshot")
 

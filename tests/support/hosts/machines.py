@@ -16,7 +16,7 @@ from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init.channel import MESSAGE, SHUTDOWN, VARIABLE
 from tests.support.masters import DEADLINE, RUNTIME, Master
 
-BARE = Path(__file__).parents[1] / "daemons/bare_machine.py"
+BARE = Path(__file__).parents[2] / "daemons/bare_machine.py"
 _NUMBERS = itertools.count()
 
 

@@ -13,7 +13,7 @@ from lowsuper.image.cache import ImageCache
 from lowsuper.image.directories import make_directories
 from lowsuper.image.settings import read_settings
 from tests.support.guides import IsolatedShell, Step
-from tests.support.images import build_image, read_archive, require
+from tests.support.hosts.images import build_image, read_archive, require
 
 CACHE = "/run/images"
 IMAGE = "oci-archive:app.tar"

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.jails import make_root
+from tests.support.hosts.jails import make_root
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import DEADLINE, ROOT, need
-from tests.support.mounts import MountSnapshot
 from tests.support.polling import attempts
 from tests.support.ports import free_port
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from lowsuper.linux import mount, native
 from tests.support.events import JAIL_DIED, Event
+from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import IS_ROOT, Master, Masters, children_of, need, status_of
-from tests.support.mounts import MountSnapshot
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.spec.model import apply_defaults
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 RUN = 3
 PID = 77

@@ -17,13 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lowsuper.linux import native
-from tests.support.clocks import ClockedNamespace
-from tests.support.etcd import EtcdMember, list_arguments
-from tests.support.legions import TOLERANCE, Legion
+from tests.support.legion.clocks import ClockedNamespace
+from tests.support.legion.etcd import EtcdMember, list_arguments
+from tests.support.legion.legions import TOLERANCE, Legion
+from tests.support.legion.virtual_network import VirtualNetwork
+from tests.support.live.tracing import suspended
 from tests.support.masters import Masters, is_alive, send
 from tests.support.polling import attempts
-from tests.support.tracing import suspended
-from tests.support.virtual_network import VirtualNetwork
 
 FAULTS = (
     *("quit", "kill", "stop master", "stop agent", "kill agent"),

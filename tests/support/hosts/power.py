@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 from lowsuper.process import spawn
-from tests.support.init_process import Console
-from tests.support.machines import BARE, unique_instance_name
+from tests.support.hosts.init_process import Console
+from tests.support.hosts.machines import BARE, unique_instance_name
 from tests.support.masters import DEADLINE, children_of
 
 LAUNCHER = f"""#!{sys.executable}

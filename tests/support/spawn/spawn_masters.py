@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.spawning import read_all, read_exactly, wait_for
+from tests.support.spawn.spawning import read_all, read_exactly, wait_for
 
 
 class SpawnMaster:
@@ -23,7 +23,7 @@ class SpawnMaster:
         os.close(input_reader)
         # A shell moves the pipes to descriptors 3 and 4 and then execs Python.
         script = f'exec 3>&{high[0]} 4<&{high[1]} {high[0]}>&- {high[1]}<&-; exec "$@"'
-        code = Path(__file__).parents[1] / "daemons/spawn_master.py"
+        code = Path(__file__).parents[2] / "daemons/spawn_master.py"
         self._process = subprocess.Popen(
             ["/bin/bash", "-c", script, "bash", sys.executable, str(code), json.dumps(options)],
             stdin=subprocess.PIPE,

@@ -6,7 +6,7 @@ import ast
 import functools
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2] / "lowsuper"
+ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
 EXTENSIONS = {"_native"}  # built from csrc/
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
-from tests.support.config_world import load_text
+from tests.support.pure.config_world import load_text
 
 
 def convert_suite(path, content, job=""):

@@ -16,7 +16,7 @@ from tests.support.masters import (
 )
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
-from tests.support.real_programs import (
+from tests.support.programs.real_programs import (
     connect,
     kill_and_reap,
     read_pid,

@@ -11,7 +11,7 @@ from lowsuper.linux import pidfd
 from lowsuper.process import spawn
 from lowsuper.process.plan import NSINIT, FdSource
 from lowsuper.process.spawn import ExecOk, MainStarted
-from tests.support.spawning import (
+from tests.support.spawn.spawning import (
     DEADLINE_MS,
     NULL,
     SpawnedChild,

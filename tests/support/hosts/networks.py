@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.jails import BUSYBOX
+from tests.support.hosts.jails import BUSYBOX
 from tests.support.masters import DEADLINE, kill_all, need
 from tests.support.polling import attempts
 

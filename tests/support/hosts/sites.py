@@ -12,8 +12,8 @@ from pathlib import Path
 from lowsuper.client import Client
 from lowsuper.linux import mount
 from tests.support.control import wait_listening
+from tests.support.hosts.networks import Host
 from tests.support.masters import DEADLINE, PROGRAM, children_of, name_of, need
-from tests.support.networks import Host
 from tests.support.polling import retry
 
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM

@@ -13,11 +13,11 @@ import sys
 import time
 from pathlib import Path
 
+from tests.support.legion.virtual_network import MULTICAST, VirtualNetwork
 from tests.support.masters import DEADLINE, Master, Masters, children_of, cmdline_of, kill_all, need
 from tests.support.polling import attempts
-from tests.support.virtual_network import MULTICAST, VirtualNetwork
 
-SOLE = Path(__file__).parents[1] / "daemons/sole.py"
+SOLE = Path(__file__).parents[2] / "daemons/sole.py"
 DAEMON = Path(sys.executable).name
 """The daemon's default name, derived from its program."""
 PORT = 9191

@@ -20,7 +20,7 @@ from lowsuper.core.reload.changes import Removal, Replacement
 from lowsuper.core.spec.hook import Exec, Hook
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
-from tests.support.actions import acts
+from tests.support.pure.actions import acts
 
 ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 UP = Up(run=1, since=0, spawns=1, pid=77)

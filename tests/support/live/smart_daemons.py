@@ -28,7 +28,7 @@ def find_system_program(name: str) -> str:
 
 
 PYTHON = f"{find_python()} -I -S"
-SOLE = f"{PYTHON} {Path(__file__).parents[1] / 'daemons/sole.py'}"
+SOLE = f"{PYTHON} {Path(__file__).parents[2] / 'daemons/sole.py'}"
 SELFD = f"{PYTHON} {DAEMONS}/selfd.py"
 SAY_SIGNALS = f"{PYTHON} {DAEMONS}/say_signals.py"
 

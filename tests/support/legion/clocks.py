@@ -11,11 +11,11 @@ import struct
 import subprocess
 from pathlib import Path
 
+from tests.support.legion.virtual_network import NodeNamespace
 from tests.support.masters import find_program
-from tests.support.spawning import WERROR
-from tests.support.virtual_network import NodeNamespace
+from tests.support.spawn.spawning import WERROR
 
-SOURCE = Path(__file__).parents[1] / "daemons/dayclock.c"
+SOURCE = Path(__file__).parents[2] / "daemons/dayclock.c"
 AHEAD = "/etc/dayclock.ahead"
 LIBRARY = "/etc/dayclock.so"
 MOUNT = 'mount -t overlay etc -o lowerdir=$0:/etc /etc; exec "$@"'

@@ -8,7 +8,7 @@ from pathlib import Path
 from zlib import crc32
 
 from tests.support.control import Client, socket_of
-from tests.support.descriptors import read_fds
+from tests.support.live.descriptors import read_fds
 from tests.support.masters import (
     Master,
     children_of,

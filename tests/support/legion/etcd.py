@@ -31,7 +31,7 @@ if __name__ != "__main__":  # the subprocesses cannot import the tests, and do n
     from tests.support.polling import attempts
     from tests.support.ports import free_port
 
-DAEMON = Path(__file__).parents[1] / "daemons/hold_lease.py"
+DAEMON = Path(__file__).parents[2] / "daemons/hold_lease.py"
 DEADLINE = 20.0
 STATUS_TIMEOUT = 2.0  # seconds to wait for a server's status before trying the next
 SECOND = 1_000_000_000

@@ -47,7 +47,7 @@ def needs_compiler() -> None:
 @pytest.fixture(scope="session")
 def objects(needs_compiler, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the object file of every C file, compiled once per test run."""
-    from tests.support.spawning import compile_objects
+    from tests.support.spawn.spawning import compile_objects
 
     return make_once(find_shared(tmp_path_factory) / "objects", compile_objects)
 
@@ -72,7 +72,7 @@ def public_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactor
 def make_program(public_program, request: pytest.FixtureRequest):
     """Return a function that provides a lowsuper C program in a `HELPERS` build variant."""
     from lowsuper.process import spawn
-    from tests.support.spawning import build_program
+    from tests.support.spawn.spawning import build_program
 
     def make(kind: str, name: str) -> str:
         if kind == "installed":

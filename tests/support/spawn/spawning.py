@@ -22,7 +22,7 @@ from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 DEADLINE_MS = 20_000
 """Default timeout; generous because test hosts may be busy."""
 
-SOURCES = Path(__file__).parents[2] / "csrc"
+SOURCES = Path(__file__).parents[3] / "csrc"
 WARNINGS = ("-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Wvla", "-Wmissing-prototypes")
 WERROR = ("-Werror",) if os.environ.get("TEST_WERROR") else ()  # see provision.sh
 NULL = FdSource(0, path=b"/dev/null")

@@ -22,8 +22,8 @@ from collections.abc import Callable
 import pytest
 
 from lowsuper.linux import mount
-from tests.support.jails import BUSYBOX
-from tests.support.networks import Host
+from tests.support.hosts.jails import BUSYBOX
+from tests.support.hosts.networks import Host
 
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.guides import IsolatedShell, Step
-from tests.support.images import build_image, require
+from tests.support.hosts.images import build_image, require
 from tests.support.masters import ROOT, need
 
 ANN = 61001

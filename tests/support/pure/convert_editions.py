@@ -7,7 +7,7 @@ import re
 
 from lowsuper.config.read.ini import FACT_MAGIC
 from lowsuper.core.base.errors import ConfigError
-from tests.support.config_world import MAIN, FakeEnvironment
+from tests.support.pure.config_world import MAIN, FakeEnvironment
 
 START = "/started/here"  # not the directory of the file
 _FACTS = dict.fromkeys(FACT_MAGIC.values(), "0") | {"directory": START}
