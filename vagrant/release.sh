@@ -97,7 +97,7 @@ run_stage() {
   guides) check_guides ;;
   upgrades)
     LOWSUPER_TIER=root sh vagrant/provision.sh test tests/integration/reexec
-    env -u LOWSUPER_VENV "$python" tests/integration/life.py --for 5m
+    env -u LOWSUPER_VENV "$python" tests/integration/campaigns/life.py --for 5m
     ;;
   packages)
     sh vagrant/provision.sh dist "$results/dist"

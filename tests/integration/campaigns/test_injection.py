@@ -8,7 +8,14 @@ import signal
 
 import pytest
 
-from tests.integration.injection import ERRORS, TEXT, Injection, Trace, find_leftovers, try_one
+from tests.integration.campaigns.injection import (
+    ERRORS,
+    TEXT,
+    Injection,
+    Trace,
+    find_leftovers,
+    try_one,
+)
 from tests.support.events import REEXECUTED
 from tests.support.masters import needs_root
 

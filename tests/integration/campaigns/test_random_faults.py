@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.life import build, live
+from tests.integration.campaigns.life import build, live
 from tests.support.effort import times
 from tests.support.masters import needs_root
 

@@ -3,7 +3,7 @@
 A seed selects a scenario: one master, several daemons with their features and states, and a few
 operations. The scenario runs in private namespaces, and the checker asserts the six invariants of
 the design document. It observes only exit codes, JSON, /proc and the records of the test daemon,
-so it can test any release. Run it with tests/integration/life.py.
+so it can test any release. Run it with tests/integration/campaigns/life.py.
 
 Each exception to an invariant is marked "Known limit" where the checker allows it.
 

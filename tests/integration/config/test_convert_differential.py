@@ -12,7 +12,7 @@ import subprocess
 import pytest
 
 from lowsuper.convert.command import convert
-from tests.integration.real_files import compare
+from tests.integration.campaigns.real_files import compare
 from tests.support.masters import DAEMONS, IS_ROOT, needs_root, wait_text
 from tests.support.programs.other_supervisors import (
     THEIRS,

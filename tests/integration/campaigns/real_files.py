@@ -1,6 +1,6 @@
 """Compare supervisord files and Procfiles with their conversions to lowsuper.
 
-    .venv/bin/python tests/integration/real_files.py FILE...
+    .venv/bin/python tests/integration/campaigns/real_files.py FILE...
 
 Prints differences in each program's arguments, environment, working directory, user, umask, output
 files and stop signal. The programs need not be installed: each run uses a temporary overlay root
@@ -24,7 +24,7 @@ import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve()
-STAND_IN = HERE.parents[1] / "daemons" / "stand_in.py"
+STAND_IN = HERE.parents[2] / "daemons" / "stand_in.py"
 BIN = Path(sys.executable).parent
 MEMORY = "/dev/shm"
 """Location of the overlay's upper directory, which cannot itself be on overlayfs."""

@@ -1,6 +1,7 @@
 """Make each system call of a plain master and its helpers fail permanently, in turn.
 
-    python -m tests.integration.missing_calls [--domain TYPE] [--errors NAME,...] [CALL[:ARG]...]
+    python -m tests.integration.campaigns.missing_calls [--domain TYPE] [--errors NAME,...]
+        [CALL[:ARG]...]
 
 The master must either work, or say why it cannot while `doctor FILE` agrees. Each line of the
 output shows what happened instead. That is a fault only if some real host lacks the call.

@@ -2,7 +2,8 @@
 
 Requires root and takes about 20 minutes.
 
-    python tests/integration/campaign.py [simulation] [faults] [takeovers] [stills] [outages]
+    python tests/integration/campaigns/campaign.py [simulation] [faults] [takeovers] [stills]
+        [outages]
         [--from N] [--count N] [--kind lowsuper|uWSGI|etcd]
 
 All suites run by default.

@@ -1,7 +1,7 @@
 """Inject single system call errors into a real master; see `inject` in strace(1).
 
-    python tests/integration/injection.py [--start] [--seed N] [--count N]
-    python tests/integration/injection.py [--start] CALL ERRNO WHEN
+    python tests/integration/campaigns/injection.py [--start] [--seed N] [--count N]
+    python tests/integration/campaigns/injection.py [--start] CALL ERRNO WHEN
 
 The first form injects random errors. The second makes the WHEN-th CALL after startup fail with
 ERRNO. With `--start`, calls are counted from exec, and the master may refuse to start. The exit
@@ -28,7 +28,7 @@ from pathlib import Path
 from tests.support.polling import attempts, wait_until
 
 if not __package__:  # run as a script
-    sys.path[0] = str(Path(__file__).resolve().parents[2])
+    sys.path[0] = str(Path(__file__).resolve().parents[3])
 
 from tests.support.control import Client, socket_of
 from tests.support.masters import DEADLINE, Master, Masters, is_alive, need

@@ -1,6 +1,7 @@
 """Three seeded campaigns with real processes. All need root.
 
-    python tests/integration/life.py [--seed N] [--for 1h] [--only combinations|deployments|faults]
+    python tests/integration/campaigns/life.py [--seed N] [--for 1h]
+        [--only combinations|deployments|faults]
 
 combinations: daemon features, states and operations are combined pairwise, and a checker asserts
 the six invariants. See the package `combinations`.
@@ -36,7 +37,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 if not __package__:  # run as a script
-    sys.path[0] = str(Path(__file__).resolve().parents[2])
+    sys.path[0] = str(Path(__file__).resolve().parents[3])
 
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.linux import native
