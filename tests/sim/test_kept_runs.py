@@ -14,7 +14,7 @@ from tests.sim.world import Behaviour, SimulatedMaster
 from tests.support.effort import times
 
 
-def pick_config(source):
+def pick_kept_config(source):
     spec = random_systems.pick_config(source)
     daemons = []
     for each in spec.daemons:
@@ -41,17 +41,17 @@ def pick_parent(source):
 @pytest.mark.parametrize("block", range(times(8)))
 def test_shutdown_completes_and_leaves_no_kept_process(block):
     for seed in range(20 * block, 20 * (block + 1)):
-        play(seed)
+        play_kept_runs(seed)
 
 
-def play(seed):
+def play_kept_runs(seed):
     source = random.Random(seed)
     picks = random_systems.pick_behaviour, pick_parent, pick_parent, random_systems.pick_program
     scripts = random_systems.pick_scripts(source, *picks)
-    world = SimulatedMaster(pick_config(source), seed, scripts, random_systems.HOOKS)
+    world = SimulatedMaster(pick_kept_config(source), seed, scripts, random_systems.HOOKS)
     operations = (
-        lambda: world.reload(pick_config(source)),
-        lambda: world.apply(pick_config(source)),
+        lambda: world.reload(pick_kept_config(source)),
+        lambda: world.apply(pick_kept_config(source)),
         lambda: world.fifo(source.choice("rR")),
         lambda: world.steer(source.choice(random_systems.VERBS), random_systems.pick_names(source)),
         lambda: world.steer("restart", random_systems.pick_names(source)),

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
+from lowsuper.core.base.signals import SIGINT
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.events import ControlCommand
+from lowsuper.core.events import ControlCommand, SignalReceived
 from lowsuper.core.report.log_events import DaemonStopping
 from lowsuper.master.shutdown import OrderedShutdown
 from tests.sim.host import Program, SimulatedHost
+from tests.sim.scenario import Operator
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
 CLIENT = daemon("client", pidfile="/client.pid")
@@ -54,3 +58,22 @@ def test_waiting_client_does_not_delay_the_exit_at_the_deadline():
     stop.world.ask(ControlCommand("kill"))
     stop.run(1)
     assert stop.world.code == 0
+
+
+@pytest.mark.parametrize("earlier_signals", [0, 1, 2])
+@pytest.mark.parametrize(
+    "event",
+    [ControlCommand("kill"), SignalReceived(SIGINT, reason="kill", forced=True)],
+    ids=["request", "signal from outside the jail"],
+)
+def test_kill_ends_a_hanging_smart_daemon_at_once(event, earlier_signals):
+    """Unlike a second signal, `shutdown --kill` spares no smart daemon. See `rules/smart.txt`."""
+    operator = Operator()
+    operator.play(
+        "boot master: unshare=fs,pid; db: pidfile=/db.pid --stop=never; worker: --stop=never"
+    )
+    for _ in range(earlier_signals):
+        assert "kill db" not in operator.play("shutdown (1s)")
+    operator.master.ask(event)
+    operator.host.run(SECOND)
+    assert [text for _, text in operator.seen][-2:] == ["kill db", "exit 0"]

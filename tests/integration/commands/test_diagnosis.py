@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import json
+import os
+import signal
 import subprocess
+
+import pytest
 
 from lowsuper.client import Client, Reasons
 from lowsuper.commands import plot, show, table
 from tests.support.control import socket_of
-from tests.support.masters import PROGRAM, wait_text
+from tests.support.live.smart_daemons import PYTHON
+from tests.support.masters import NOBODY, PROGRAM, needs_root, wait_text
 from tests.support.polling import wait_until
+from tests.support.shell import Shell
 
 
 def test_failing_health_check(masters):
@@ -94,3 +101,31 @@ def test_why_has_no_empty_fields_before_the_pidfile_appears():
     text = show.format_why(Reasons({"name": "d", "pid": 7, "leaf": "/cgroup/d"}), 0)
     assert "None" not in text
     assert "," not in text
+
+
+DROPPER = f"""\
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+print("privileged", flush=True)
+signal.sigwait([signal.SIGUSR1])
+os.setgid({NOBODY})
+os.setuid({NOBODY})
+print("dropped", flush=True)
+signal.pause()
+"""
+
+
+@needs_root
+@pytest.mark.parametrize("options", ["", "kill-domain = shim\n"])
+def test_present_user_is_shown(masters, options):
+    """`status` and `why` for a program that drops root by itself."""
+    (masters.directory / "drop.py").write_text(DROPPER)
+    master = masters.begin(f"{options}[daemon:a]\ncommand = {PYTHON} -S {{T}}/drop.py\n")
+    shell = Shell(masters.runtime)
+    master.wait_output("^privileged")
+    (before,) = json.loads(shell.pipe("wait", "--json", "a").stdout)["daemons"]
+    os.kill(before["pid"], signal.SIGUSR1)  # no event tells the master of the change
+    master.wait_output("^dropped")
+    (after,) = json.loads(shell.pipe("status", "--json").stdout)["daemons"]
+    assert (before["current_uid"], after["current_uid"], after["uid"]) == (0, NOBODY, 0)
+    assert f"uid {NOBODY}, gid {NOBODY}" in shell.pipe("why", "a").stdout

@@ -10,7 +10,11 @@ import sys
 import pytest
 from schedule import CPUS, estimate_costs, plan_starts, wait_for_idle_cpu
 
-from tests.support.masters import ROOT, needs_root
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.report import log_events
+from lowsuper.core.report.messages import format_log_event
+from tests.support.events import PREFIX
+from tests.support.masters import ROOT, Master, needs_root
 from tests.support.polling import DEADLINE
 
 RUNNER = """
@@ -175,3 +179,25 @@ def test_restricted_host_is_refused_if_all_tests_are_required(open_directory, re
     assert result.returncode == 1
     assert missing in result.stderr
     assert "LOWSUPER_REQUIRE_ALL" in result.stderr.splitlines()[-1]
+
+
+READY = format_log_event(log_events.StartupCompleted(1, 0, SECOND))
+LINES = ("web: started, pid 1", "web: the disk is full", "web: started, pid 2")
+
+
+class Replay(Master):
+    program = ("printf", f"{PREFIX}%s\\n")
+
+
+@pytest.mark.parametrize("position", [1, 2, 3])
+def test_only_the_first_start_is_consumed_by_the_wait_for_ready(tmp_path, position):
+    """The waits of the tests do not depend on where the line "ready" falls."""
+    master = Replay(*LINES[:position], READY, *LINES[position:], cwd=tmp_path)
+    try:
+        master.wait_ready()
+        assert master.wait_line("web: (.*)")[1] == "the disk is full"
+        assert master.wait_started("web") == 2
+        with pytest.raises(AssertionError):
+            master.wait_ready()
+    finally:
+        master.close()

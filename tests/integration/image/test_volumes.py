@@ -328,3 +328,32 @@ def test_file_that_the_master_opens_in_a_volume_does_not_prevent_the_copy(host, 
     host.start(f"{VOLUME}\n{keys.format('/run/volumes/data/own')}")
     assert host.output("ls -A /run/volumes/data; test ! -s /run/volumes/data/own") == "own\nseed\n"
     host.stop()
+
+
+SERVER = """
+drain() {
+    rm /out/web.sock && touch /out/removed
+    until test -e /out/leave; do sleep 0.05; done
+    exit
+}
+trap drain TERM
+echo ready >&4
+sleep 1000 & wait
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("layout", "directory"), [("daemon", "/run/out"), ("jail", "/out")])
+def test_file_returns_with_its_owner(tmp_path, layout, directory):
+    """A socket file in a mount returns when a stopping process of an image removes it."""
+    with Host(tmp_path) as host:
+        host.build_cached(Cmd=["sh", "-c", SERVER], User="app")
+        keys = f"listen = {directory}/web.sock\nready = fd:4\noverlap = true\nmin_uptime = 50ms\n"
+        host.start(f"{LAYOUTS[layout]}{keys}stop_timeout = 600")
+        describe = "stat -c '%i %u %a %F' /run/out/web.sock"
+        before = host.output(describe)
+        host.output("lowsuper restart --no-block app")
+        host.wait(f"test -e /run/out/removed && {describe}", before.strip())
+        host.output("touch /run/out/leave")
+        host.wait("stat -c %h /run/out/web.sock", "1")
+        host.stop()

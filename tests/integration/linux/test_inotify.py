@@ -6,14 +6,16 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from errno import ENOSPC
 from fcntl import LOCK_EX, LOCK_NB, flock
+from pathlib import Path
 
 import pytest
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import inotify, native
-from lowsuper.linux.inotify import BURST, IN_CLOSE_WRITE, MAX_WAKES, FileWatcher
+from lowsuper.linux.inotify import BURST, IN_ATTRIB, IN_CLOSE_WRITE, MAX_WAKES, FileWatcher
 from lowsuper.linux.loop import READ, EventLoop
 from tests.support.masters import needs_root
 from tests.support.spawn.spawning import read_exactly
@@ -534,3 +536,16 @@ def test_file_without_a_watch_is_polled(bench, tmp_path, monkeypatch, call):
     bench.wait_call("touch", 2)
     bench.run(0.1)
     assert bench.count("touch") == 2
+
+
+def test_prepare_close_removes_the_watches_but_keeps_the_instance(tmp_path):
+    """Watches can be removed ahead of closing the inotify instance."""
+    with closing(EventLoop()) as loop, closing(FileWatcher(loop)) as watcher:
+        watcher.replace([(f"{tmp_path}/file", lambda: None)])
+        entry_id = watcher.add(str(tmp_path), lambda: None, IN_ATTRIB)
+        info = Path(f"/proc/self/fdinfo/{watcher._fd}")
+        assert "inotify wd:" in info.read_text()
+        watcher.prepare_close()
+        watcher.remove(entry_id)
+        assert "inotify wd:" not in info.read_text()
+    assert not info.exists()

@@ -5,15 +5,18 @@ from __future__ import annotations
 import platform
 import re
 import shutil
+import signal
 import tempfile
 from pathlib import Path
 
 import pytest
 
 from lowsuper.linux.native import lib
+from lowsuper.master.runtime import MANY_CHILDREN
 from lowsuper.process.spawn import HELPER
 from tests.support.budgets import check_budget
-from tests.support.masters import children_of, has_cgroups, name_of, need, status_of
+from tests.support.masters import children_of, has_cgroups, name_of, need, send, status_of
+from tests.support.polling import wait_until
 
 FEW, MANY = 60, 160  # the first daemons fit into the heap that the imports have left free
 PER_ITERATION = re.compile(
@@ -119,3 +122,22 @@ def test_spawn_of_a_relay_does_not_copy_the_descriptors_of_other_daemons(masters
     limits = re.findall(r"close_range\((\d+), \d+, CLOSE_RANGE_UNSHARE", path.read_text())
     need(bool(limits), "clone3")
     assert sum(int(each) > lib.LOWSUPER_HIGH_FD for each in limits) < 6  # the shared helpers
+
+
+@pytest.mark.slow
+def test_orphans_that_exit_in_quick_succession_are_reaped(masters):
+    """A master with many children postpones its search for orphans, but misses none."""
+    need(has_cgroups(), "cgroup v2")
+    master = masters.start(
+        f"[daemon:idle]\ncommand = sleep 1000\nreplicas = {MANY_CHILDREN}\n[daemon:parent]\n"
+        "command = sh -c 'for n in 1 2 3 4 5; do (tail -f /dev/null &); done; exec sleep 1000'\n"
+    )
+
+    def find_orphans():
+        return [pid for pid in children_of(master.pid) if name_of(pid) == "tail"]
+
+    wait_until(lambda: len(find_orphans()) == 5, "no orphans")
+    for orphan in find_orphans():
+        send(orphan, signal.SIGKILL)
+        wait_until(lambda pid=orphan: pid not in children_of(master.pid), "a zombie remains")
+    assert master.stop() == 0

@@ -9,8 +9,8 @@ import pytest
 
 from lowsuper.client import ClientError, connect
 from tests.support.control import socket_of
-from tests.support.live.deployments import pids
-from tests.support.masters import DEADLINE, needs_root, quote
+from tests.support.live.deployments import pids, run
+from tests.support.masters import DEADLINE, is_alive, needs_root, quote
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
 
@@ -248,3 +248,37 @@ def test_privileges_that_the_master_cannot_drop_now_are_refused(open_masters, be
         open_masters.write(f"{after}{APP}")
         with pytest.raises(ClientError, match="cannot change its"):
             control.reload(wait=True)
+
+
+CONFIG = """
+[lowsuper]
+edition = 2
+uid = nobody
+for-glob = {T}/apps/*/enabled
+attach-daemon = tail -f %(_)
+endfor =
+"""
+
+
+@needs_root
+def test_directory_that_held_a_match_must_stay_readable(open_masters):
+    """A directory that the master can no longer read does not remove the daemons of `for-glob`."""
+
+    def add_app(name):
+        (apps / name).mkdir()
+        (apps / name / "enabled").touch()
+
+    apps = open_masters.directory / "apps"
+    (apps / "lost+found").mkdir(mode=0o700, parents=True)
+    add_app("blog")
+    master = open_masters.start(CONFIG)
+    add_app("shop")
+    assert run(open_masters, "apply")[0] == 0
+    pid = master.wait_started("tail-2")
+
+    (apps / "shop").chmod(0o700)
+    for verb in ("diff", "apply", "reload"):
+        code, output = run(open_masters, verb)
+        assert code
+        assert f"cannot read {apps}/shop" in output
+    assert is_alive(pid)

@@ -228,3 +228,16 @@ def test_master_loop_iterations_are_short(masters, tmp_path):
     assert max(turn["busy"] for turn in turns) < 20
     # On a busy host, the master waits for the cloned child to be scheduled.
     assert max(turn["slept"] for turn in turns) < 3000
+
+
+def test_timers_with_equal_deadlines_fire_in_the_order_they_were_set():
+    """Timer keys of different shapes share one event loop."""
+    loop, called = EventLoop(), []
+    keys, now = [("daemon", "reap"), "reap", ("daemon", 1)], loop.now()
+    try:
+        for key in keys:
+            loop.set_timer(key, now, lambda key=key: called.append(key))
+        loop.run_once(lambda: None)
+        assert called == keys
+    finally:
+        loop.close()

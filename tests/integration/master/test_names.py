@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from tests.support.control import Client, socket_of
 from tests.support.legion.legions import SOLE, Journal
 from tests.support.masters import RUNTIME, Masters, is_alive, quote, wait_gone
 from tests.support.shell import Shell
@@ -108,3 +109,20 @@ def test_replacement_starts_after_predecessor_exits(masters, shell, way):
     journal.wait(2)
     assert not is_alive(old)
     journal.check()
+
+
+JOB = "[daemon:job]\ncommand = sh -c 'echo parent=$PARENT_LOWSUPER'\ntype = oneshot\n"
+
+
+@pytest.mark.parametrize("env", [{}, {"PARENT_LOWSUPER": "1:/outer.sock"}], ids=["top", "nested"])
+def test_variable_survives_a_reexec(masters, env):
+    """Daemons find their master through PARENT_LOWSUPER, also after a re-exec."""
+    master = masters.begin(JOB, env=env)
+    expected = f"{master.pid}:{socket_of(masters)}"
+    assert master.wait_output(r"parent=(\S*)")[1] == expected
+    with Client(socket_of(masters)) as client:
+        client.wait("stopped", "job")
+        client.done("reexec")
+        client.done("start", "job")
+    assert master.wait_output(r"parent=(\S*)")[1] == expected
+    assert master.stop() == 0

@@ -18,6 +18,7 @@ import pytest
 from lowsuper.linux import native
 from lowsuper.master.runtime import NICE
 from lowsuper.process.spawn import HELPER
+from tests.support.guides import DOCS, IsolatedShell, Step
 from tests.support.hosts.places import KILL, build_imitations, refusing, with_mounts
 from tests.support.live.unprivileged import unprivileged
 from tests.support.masters import (
@@ -317,3 +318,27 @@ def test_missing_libcap_is_not_blamed_on_python_prctl(masters, tmp_path, verb):
     assert code
     assert "libcap" in output
     assert not re.search("install.*python-prctl", output)
+
+
+ONE_DAEMON = "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = sleep 1000\nmin_uptime = 10ms\n"
+
+
+@needs_root
+@pytest.mark.slow
+def test_every_refusal_names_the_directory_of_the_guide(tmp_path):
+    """An emptyDir of Kubernetes on /run, which has mode 777, gets advice that works."""
+    (tmp_path / "plain.ini").write_text(ONE_DAEMON)
+    (tmp_path / "smart.ini").write_text(f"{ONE_DAEMON}pidfile = web.pid\ndaemonize = true\n")
+    (variables,) = re.findall(r"ENV (LOWSUPER_.*)", (DOCS / "containers.rst").read_text())
+    with IsolatedShell(tmp_path) as shell:
+        assert "/dev/shm" not in shell.run("lowsuper status")[1]
+        shell.check(Step("chmod 777 /run && mount -t tmpfs tmpfs /dev/shm"))
+        for command in (
+            "lowsuper run plain.ini -- true",
+            "lowsuper smart.ini 2>&1 | grep state",
+            "lowsuper check smart.ini",
+            "lowsuper doctor | grep -A2 'runtime directory'",
+            "lowsuper wait --all --timeout 2",
+        ):
+            assert "/dev/shm" in shell.run(command)[1], command
+        shell.check(Step(f"{variables} lowsuper run smart.ini -- lowsuper wait --all", "..."))

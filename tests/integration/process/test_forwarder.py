@@ -492,3 +492,21 @@ def test_check_finds_the_port_of_another_project_with_the_same_name(site):
     own = site.directory / "test.ini"
     assert "8080" in site.run("check", shutil.copy(own, site.directory / "twin")).stdout
     assert "8080" not in site.run("check", own).stdout
+
+
+LARGE_REPLY = "[daemon:web]\ncommand = sleep 1000\nnetwork = shop\npublish = 8080:80\n"
+
+
+def test_server_can_finish_a_reply_before_its_client_reads(masters, tmp_path):
+    """The forwarder takes a large reply off a server, so that a slow client holds no worker."""
+    with ExitStack() as stack:
+        site = Stack(masters, tmp_path, stack)
+        inside = site.start(LARGE_REPLY).status()["web"].pid
+        listener = site.listen(inside, "::", 80)
+        client = site.connect(site.host.pid, "127.0.0.1", 8080)
+        with listener.accept()[0] as server:
+            # Otherwise the reply would fit into the server's own buffer.
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 15)
+            server.settimeout(DEADLINE)
+            server.sendall(bytes(BLOCK))
+        assert sum(map(len, iter(lambda: client.recv(BLOCK), b""))) == BLOCK

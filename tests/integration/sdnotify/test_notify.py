@@ -9,9 +9,19 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
+from lowsuper.core.events import Ready
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
+from lowsuper.linux import native, process_identity
+from lowsuper.linux.loop import EventLoop
+from lowsuper.sdnotify import receive
+from lowsuper.sdnotify.peers import NotifyPeer, NotifyPeerTable
+from lowsuper.sdnotify.receive import NotifyServer
 from tests.support.events import NONZERO, Event, killed
 from tests.support.live.descriptors import read_idle_fds, wait_fds
 from tests.support.live.puppets import Puppet
@@ -28,6 +38,7 @@ from tests.support.masters import (
     status_of,
 )
 from tests.support.polling import wait_until
+from tests.support.spawn.spawning import in_child
 
 NOBODY = 65534
 KILL_DOMAINS = ("cgroup", "shim", pytest.param("pidns", marks=needs_root))
@@ -458,3 +469,90 @@ def test_unreachable_socket_is_reported_without_an_error_number(masters):
     line = master.wait_line(r"web: .*notification socket.*")[0]
     assert os.strerror(0) not in line
     assert master.stop() == 0
+
+
+SENDER = """\
+import os, socket, sys
+if sys.argv[1] == "child" and os.fork():
+    sys.exit(os.wait()[1])
+socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"READY=1", "socket")
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize(("sender", "expected"), [("main", [Ready(1)]), ("child", [])])
+def test_only_the_child_of_the_keeper_is_trusted(tmp_path, monkeypatch, sender, expected):
+    """A daemon can notify before its shim or namespace init has reported its pid to the master."""
+    monkeypatch.chdir(tmp_path)
+    spec = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "k", "v"))
+    # This process takes the role of the keeper.
+    run = SimpleNamespace(
+        run=1, known_pid=0, known_pidfd=-1, keeper_pid=os.getpid(), leaf=None, command_pids=()
+    )
+    events = []
+    with closing(EventLoop()) as loop:
+        server = NotifyServer(
+            loop,
+            path="socket",
+            identity="",
+            instance=str,
+            post=lambda _name, event: events.append(event),
+            log_line=print,
+            on_change=print,
+        )
+        with closing(server):
+            server.prepare()
+            server.register(spec, 1, run, adopted=False)
+            argv = [sys.executable, "-c", SENDER, sender]
+            with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+                assert process.stdout.readline()
+                loop.run_once(lambda: None)
+    assert events == expected
+
+
+def test_socket_opened_during_a_pause_is_watched_once(tmp_path, monkeypatch):
+    """Notification sockets while reading is paused by the rate limit."""
+    monkeypatch.setattr(receive, "WINDOW_BUDGET", 0)  # any datagram starts a pause
+    monkeypatch.chdir(tmp_path)
+    with closing(EventLoop()) as loop, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        notifications = receive.NotifyServer(
+            loop, path="", identity="", instance=str, post=print, log_line=print, on_change=print
+        )
+        with closing(notifications):
+            sender.sendto(b"READY=1", notifications._sockets._open("first"))
+            loop.run_once(lambda: None)
+            assert notifications._is_paused
+            notifications._sockets._open("second")
+            loop.run_once(lambda: None)
+            assert not notifications._is_paused
+
+
+SPEC = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "k", "v"))
+
+
+def test_sender_is_found_if_its_parent_is_reaped_during_the_search(monkeypatch):
+    """The sender of a notification is identified while its ancestors exit."""
+
+    def act():
+        native.set_child_subreaper()  # this process takes the role of the keeper
+        script = "sleep 1000 & echo $!; read line"
+        parent = subprocess.Popen(script, shell=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        sender, open_directory = int(parent.stdout.readline()), process_identity._open_directory
+
+        def reap_parent(pid):
+            if pid == parent.pid:
+                parent.kill()
+                parent.wait()
+            return open_directory(pid)
+
+        monkeypatch.setattr(process_identity, "_open_directory", reap_parent)
+        run = SimpleNamespace(keeper_pid=os.getpid(), leaf=None, command_pids=())
+        peer, peers = NotifyPeer(SPEC, 1, run, adopted=False), NotifyPeerTable(str)
+        peers.add(peer)
+        try:
+            return peers.find_by_domain(sender, -1) is peer, parent.returncode
+        finally:
+            os.kill(sender, signal.SIGKILL)
+
+    assert in_child(act) == (True, -signal.SIGKILL)

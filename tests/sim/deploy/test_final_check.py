@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.client.deployment import _Aftermath
+from lowsuper.client.oneshots import Oneshots
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Stopping, Up
 from lowsuper.core.events import RATE_LIMITED, TIMED_OUT, UNAVAILABLE, HealthCheckResult
-from tests.sim.scenario import Master, Operator
+from tests.sim.scenario import Control, Master, Operator
 
 WEB = "web: v1 overlap=true listen=:80 health=tcp:80 health_every=2 min_uptime=3"
 OK, HANG, REFUSED = ("", ""), ("timed out", TIMED_OUT), ("429", RATE_LIMITED)
@@ -165,3 +167,29 @@ def test_excused_503_begins_the_series_of_a_later_replica_again(responses):
     supervisor.table.states["web-2"] = checked.replace(probes=checked.series - 1)
     operator.play("wait (1s)")
     assert (supervisor.states["web-2"].series, supervisor.states["web-2"].probes) == (45, 0)
+
+
+ONESHOTS = "migrate: type=oneshot; warm: type=oneshot; assets: type=oneshot"
+SLOW = "migrate: --exit=100; warm: --exit=100"
+
+
+@pytest.mark.parametrize(
+    ("change", "failed", "awaited"),
+    [
+        ("assets: --crash; worker: v2", "assets", ["migrate", "warm"]),
+        ("assets: --crash=40; worker: v2", "assets", ["migrate", "warm"]),
+        ("assets: v2; worker: --crash", "worker", ["migrate", "warm"]),
+        ("assets: v2; worker: --crash auto_revert=false", "worker", ["migrate"]),
+        ("assets: --crash; worker: v2; web: stop_first=true", "assets", ["migrate"]),
+    ],
+    ids=["failed oneshot", "running retry", "reverted daemon", "failed daemon", "stopped first"],
+)
+def test_first_attempts_are_awaited_unless_they_prolong_an_outage(change, failed, awaited):
+    """The oneshots for which the client of a failed `apply` waits."""
+    operator = Operator()
+    operator.play(f"boot {ONESHOTS}; web: requires=migrate; worker:")
+    operator.play(f"apply {SLOW}; web: v2; {change}")
+    daemons = Control(operator.master.supervisor).status()
+    runs = dict.fromkeys(daemons, 1)
+    aftermath = _Aftermath({}, runs, failed, Oneshots({"runs": runs}))
+    assert aftermath._list_awaited(daemons, aftermath._sort(daemons)) == awaited

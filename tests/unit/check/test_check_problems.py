@@ -7,6 +7,8 @@ import pytest
 from lowsuper.check.command import sort_problems
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.image import platform
+from lowsuper.image.settings import ImageSettings
 from tests.support.pure.config_world import load_text
 
 
@@ -71,3 +73,13 @@ def test_json():
         ],
     }
     assert json.loads(format_json([], None))["daemons"] == []
+
+
+@pytest.mark.parametrize("entry", ["qemu-x86_64", "FEX-x86_64", "rosetta"])
+def test_emulator_counts_only_for_its_architecture(tmp_path, monkeypatch, entry):
+    """Which images of another architecture a host can run."""
+    monkeypatch.setattr(platform, "BINFMT", str(tmp_path))
+    (tmp_path / entry).touch()
+    image = ImageSettings((), (), (), "", "/", 15, (), (), "linux", "amd64")
+    assert platform.is_emulated(image)
+    assert not platform.is_emulated(image.replace(architecture="riscv64"))

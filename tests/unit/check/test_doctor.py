@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lowsuper.check.doctor import kernel_features
+from lowsuper.check.doctor import command, host, kernel_features
 from lowsuper.check.doctor.command import (
     all_ok,
     format_json,
@@ -131,3 +131,21 @@ def test_advice_names_the_parent_that_withholds_cgroup_controllers(tmp_path, mon
     cgroups.path = f"{tmp_path}/ssh"
     row = cgroups.probe_controllers()
     assert (f"{tmp_path}/cgroup.subtree_control" in repr(row)) == bool(above)
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+@pytest.mark.parametrize("mode", [None, "0", "1"], ids=["absent", "permissive", "enforcing"])
+def test_only_an_enforcing_policy_is_reported(tmp_path, monkeypatch, capfd, mode, has_file):
+    """`doctor` reports an enforcing SELinux policy, which does not change its exit status."""
+    if mode is not None:
+        (tmp_path / "enforce").write_text(mode)
+    monkeypatch.setattr(host, "SELINUX_ENFORCE", str(tmp_path / "enforce"))
+    rows = [ReportRow("pidfd_open", "ok", "works")]
+    rows += [row for row in host.check_host() if row.name == host.SELINUX]
+    monkeypatch.setattr(command, "_run_probes", lambda _: rows)
+    config = tmp_path / "app.ini"
+    config.write_text("[daemon:web]\ncommand = sleep 1000\nlog = ring\n")
+    assert command.main([str(config)] if has_file else []) == 0
+    output = capfd.readouterr().out
+    assert ("SELinux" in output) == (mode == "1")
+    assert ("log_direct" in output) == (mode == "1")

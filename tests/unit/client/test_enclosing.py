@@ -21,7 +21,11 @@ from lowsuper.client.enclosing import (
     outlasts,
 )
 from lowsuper.control.discovery import RUN_MASTER_VARIABLE
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.master.states import FileChanges
+from lowsuper.core.master.watched_files import may_restart
 from lowsuper.session import values
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
 UNCHANGED = {"added": [], "removed": [], "changed": {}, "master": []}
 
@@ -136,3 +140,29 @@ def test_values_stay_those_of_the_command(monkeypatch):
             assert values.read_values(0)["is_outdated"] == (checksum == "2")
         assert values.read_values(0)["environ"] == {"A": "é\udcff\n"}
     assert values.read_values(0) is None
+
+
+WATCHED = FileChanges(sources=(("api", "/api.py"),))
+TOUCHED = FileChanges(touched=("/restart",))
+
+
+@pytest.mark.parametrize(
+    ("files", "keys", "command", "expected"),
+    [
+        (WATCHED, {"start": "manual"}, "stop", False),
+        (TOUCHED, {"start": "manual"}, "stop", False),
+        (WATCHED, {"start": "manual"}, "start", True),
+        (TOUCHED, {"start": "manual"}, "start", True),
+        (WATCHED, {"start": "manual", "kind": "oneshot"}, "start", True),
+        (WATCHED, {}, "stop", True),  # the fixture starts it again
+        (FileChanges(reload_file="/reload"), {"start": "manual"}, "stop", True),
+    ],
+)
+def test_only_a_change_for_stopped_manual_daemons_restarts_nothing(files, keys, command, expected):
+    """Which changes to watched files `pytest --lowsuper-reuse` has to wait for."""
+    spec = config(daemon("db"), daemon("api", touch=("/restart",), **keys))
+    scripts = {"api": [Behaviour(lives=SECOND)]} if "kind" in keys else {}
+    world = SimulatedMaster(spec, 0, scripts).boot().run(SECOND)
+    world.steer(command, ("api",))
+    supervisor = world.run(10 * SECOND).supervisor
+    assert may_restart(spec, supervisor.master.replace(files=files), supervisor.states) == expected

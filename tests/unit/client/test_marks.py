@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from signal import SIGABRT, SIGKILL, SIGSTOP
 from unittest import mock
+from unittest.mock import MagicMock
 
 import pytest
 
+from lowsuper.client import isolation
 from lowsuper.client.activity import classify
 from lowsuper.client.daemon import Daemon
 from lowsuper.client.marks import OutputMarks, stamp_files
@@ -103,3 +105,19 @@ def test_daemon_that_has_never_run_costs_one_request(master):
 )
 def test_activity(state, flags, signal, activity):
     assert classify(state, flags, 1 << signal >> 1) == activity
+
+
+@pytest.mark.parametrize(
+    ("activity", "is_killed", "is_awaited"),
+    [("idle", False, False), ("busy", False, False), ("dying", False, True), ("idle", True, True)],
+)
+def test_only_a_process_that_may_exit_is_awaited(monkeypatch, activity, is_killed, is_awaited):
+    """Which processes `lowsuper_isolate` awaits after a test."""
+    delays = []
+    monkeypatch.setattr(isolation, "sleep", delays.append)
+    monkeypatch.setattr(isolation, "track_kills", lambda: {7} if is_killed else set())
+    monkeypatch.setattr(isolation, "find_root", lambda _: 6)
+    monkeypatch.setattr(isolation, "scan_processes", lambda _: {7: activity})
+    monkeypatch.setattr(isolation, "read_activity", lambda _: activity)
+    isolation.Baseline(MagicMock(), MagicMock(suspended=set())).restore(1)
+    assert bool(delays) == is_awaited

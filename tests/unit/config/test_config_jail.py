@@ -8,7 +8,7 @@ from lowsuper.config.instance.jail import NAMESPACES
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.jail import CHROOT, PIVOT, UNSHARE, JailSpec
 from lowsuper.core.spec.values import BindMount
-from tests.support.pure.config_world import load_lines
+from tests.support.pure.config_world import load_lines, problems_of
 
 
 def test_without_namespace_there_is_no_jail():
@@ -271,3 +271,24 @@ def test_unusable_namespace_user_is_an_error(lines, reason):
         load_lines(*lines, "namespace-user = true")
     assert [problem.reason for problem in caught.value.problems] == [reason]
     load_lines(*lines, "namespace-user = false")
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "namespace-keep-mount = /a:/b:ro,Z",
+        "namespace-keep-mount = /a:/b:copy",
+        "namespace-keep-mount = ro:/a:/b:rw",
+        "namespace-tmpfs = /",
+        "namespace-tmpfs = relative",
+        "namespace-tmpfs = /a:size=1m",
+        "namespace-readonly = perhaps",
+        "[daemon:a]\ncommand = a\nprotect_home = full",
+        "[daemon:a]\ncommand = a\nprivate_tmp = true\npidfile = /tmp/a.pid",
+    ],
+)
+def test_last_line_is_rejected(lines):
+    """Invalid mount settings of jails and daemons."""
+    text = f"[uwsgi]\nnamespace = /jail\nattach-daemon = b\n{lines}\n"
+    (problem,) = [each for each in problems_of(text) if each.is_error]
+    assert problem.origin.line == text.count("\n")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,6 +16,7 @@ from lowsuper.core.spec.hook import Mount, WriteFile
 from lowsuper.core.spec.machine import LEASE_SCRIPT, MachineSpec
 from lowsuper.core.spec.values import Command, NetworkLink, ProbeSpec
 from lowsuper.init import steps as boot
+from lowsuper.init.clock import save_seed
 from lowsuper.init.steps import (
     FILE_SYSTEMS,
     REMOUNT,
@@ -332,3 +335,11 @@ def test_boot_record_keys_match_those_of_earlier_releases():
         "LoadSeed(path='/seed')",
     ]
     assert plan_network(wanted, SystemState())[-1].key == "Resolve(servers=('::1',))"
+
+
+def test_content_is_synced_before_the_rename_and_the_directory_after_it(tmp_path, monkeypatch):
+    """A saved random seed survives a power failure."""
+    seed, synced = tmp_path / "seed", []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, seed.exists())))
+    save_seed(str(seed))
+    assert synced == [(seed.stat().st_ino, False), (tmp_path.stat().st_ino, True)]

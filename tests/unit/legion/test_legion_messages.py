@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from hashlib import sha256
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lowsuper.legion import messages
 from lowsuper.legion.messages import (
     FROM_AGENT,
     FROM_MASTER,
@@ -228,3 +230,23 @@ def test_changed_byte_is_refused_or_decodes_to_a_valid_message(message, place, b
     data[place % len(data)] = byte
     other = read(bytes(data))
     assert other is None or decode(encode(other), ALL) == other
+
+
+KNOWN = {1: "1ad232e9b14f"}
+OPTIONAL = (messages.Rejoin, messages.Join, messages.StopTimeout, messages.Vacancy)
+"""Messages that only an agent known to accept them gets, or that an older master can ignore."""
+
+
+def test_agent_messages_match_the_protocol_version():
+    """The agent protocol is versioned, because an older agent survives `lowsuper reexec`."""
+    forms = {
+        kind.wire_name: {
+            name: getattr(wanted, "wire_name", wanted.__name__) for name, wanted in fields.items()
+        }
+        for kind, fields in messages._TYPES.items()
+        if kind not in OPTIONAL
+    }
+    digest = sha256(repr(sorted(forms.items())).encode()).hexdigest()[:12]
+    assert KNOWN.get(messages.PROTOCOL_VERSION) == digest, (
+        "the messages changed; raise messages.PROTOCOL_VERSION, then update the digest here"
+    )

@@ -7,6 +7,7 @@ import pytest
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.model import FILES_ONLY, DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, OutputTarget
+from lowsuper.log import drain
 from lowsuper.log.route import OutputFacts, choose_route
 
 FILE, SYSLOG = OutputTarget("file", "/log"), OutputTarget("syslog", "/dev/log", 4096)
@@ -44,3 +45,17 @@ def test_route(log, keys, facts, expected):
     known = OutputFacts(can_reopen=False).replace(**dict.fromkeys(facts.split(), True))
     route = choose_route(spec, log, known)
     assert f"{route.sink} {route.relay}".strip() == expected
+
+
+def test_wait_expires_and_is_not_repeated_at_once(monkeypatch):
+    """A stalled tee or logger holds up the master only briefly, and only now and then."""
+    sleeps = []
+    monkeypatch.setattr(drain, "sleep", sleeps.append)
+    monkeypatch.setattr(drain, "monotonic", lambda: sum(sleeps))
+    wait = drain.BriefWait()
+
+    assert len(list(wait.attempts())) > 1
+    assert drain.EXIT_TIMEOUT_MS < sum(sleeps) * 1000 < 1.5 * drain.EXIT_TIMEOUT_MS
+    assert len(list(wait.attempts())) == 1
+    sleeps.append(drain.STALL_SECONDS)
+    assert len(list(wait.attempts())) > 1

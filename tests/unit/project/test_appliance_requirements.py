@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 
 import pytest
+from imports import list_needed
 from requirements import describe
+from runtime import BASE_MODULES, LEGION_PACKAGES
 
 from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.machine import MACHINE_KEYS
@@ -82,3 +84,11 @@ def test_no_key_with_a_command_is_overlooked(tmp_path, setting):
 def test_module_is_the_argument_of_the_interpreter(tmp_path, command, modules):
     (python,) = read_needs(tmp_path, f"[daemon:app]\ncommand = {command}")["python"]
     assert python["modules"] == modules
+
+
+def test_image_has_the_modules_that_are_imported_by_a_computed_name():
+    """An appliance image contains every module that lowsuper can import in it."""
+    found = list_needed(*BASE_MODULES, without=("yaml", "ssl", *LEGION_PACKAGES))
+    subcommands = {"lowsuper.init.command", "lowsuper.check.command", "lowsuper.commands.power"}
+    assert subcommands | {"lowsuper.config.daemon.restart"} <= found.keys()
+    assert not {"pytest", "pyroute2"} & found.keys()

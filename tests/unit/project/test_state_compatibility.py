@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+import struct
+from hashlib import sha256
+from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -11,7 +16,7 @@ from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.master.states import Deployment, Rollout, Trial
 from lowsuper.core.reload.changes import Removal, Replacement
 from lowsuper.core.reload.succession import Wait
-from lowsuper.linux.native import lib
+from lowsuper.linux.native import ffi, lib
 from lowsuper.master.reexec import resume, state_file, state_upgrade
 
 
@@ -134,3 +139,65 @@ def test_dependencies_of_version_3_on_all_replicas_become_one():
     proxy = {"name": "proxy", "requires": ["db-1", "web-1", "web-2"], "replica_sets": ["web"]}
     upgrade({}, [proxy])
     assert proxy == {"name": "proxy", "requires": ["db-1", "web"]}
+
+
+HEADERS = Path(__file__).resolve().parents[3] / "csrc" / "protocol"
+MESSAGE_TYPES = (
+    *("enum lowsuper_op", "struct lowsuper_message", "enum lowsuper_guard_op"),
+    *("enum lowsuper_guard_flag", "struct lowsuper_guard_msg", "enum lowsuper_tee_limits"),
+    *("enum lowsuper_tee_op", "struct lowsuper_tee_msg", "struct lowsuper_ring"),
+    *("enum lowsuper_log_op", "struct lowsuper_log_msg", "struct lowsuper_tee_loss"),
+    *("enum lowsuper_init_op", "struct lowsuper_init_message"),
+)
+KNOWN = {1: "a981aaedaf4d"}
+
+
+def test_message_formats_match_the_protocol_version():
+    """A changed layout requires a new version; a rename or an appended enum value does not."""
+    text = "".join(path.read_text() for path in HEADERS.glob("*.h"))
+    text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
+    definitions = [re.search(rf"{each} {{.*?}};", text, re.DOTALL)[0] for each in MESSAGE_TYPES]
+    digest = sha256(" ".join("".join(definitions).split()).encode()).hexdigest()[:12]
+    version = int(re.search(r"LOWSUPER_PROTOCOL_VERSION = (\d+)", text)[1])
+    assert KNOWN.get(version) == digest, (
+        "the messages changed; if older auxiliary processes would not understand them, raise "
+        "LOWSUPER_PROTOCOL_VERSION; then update the digest here"
+    )
+
+
+ROOT = Path(__file__).resolve().parents[3]
+DECLARATION = re.compile(r"(?m)^(\w+) = Struct\(.*  # (struct lowsuper_\w+)")
+LAYOUTS = [
+    (".".join(path.relative_to(ROOT).with_suffix("").parts), *found)
+    for path in sorted((ROOT / "lowsuper").rglob("*.py"))
+    for found in DECLARATION.findall(path.read_text())
+]
+
+
+def list_python_fields(layout):
+    """Yield the offset, size and signedness of each value in a format of the module struct."""
+    prefix = layout.format[0] if layout.format[0] in "=<>!" else ""
+    for count, code in re.findall(r"(\d*)([a-zA-Z])", layout.format):
+        for _ in range(int(count or 1)):
+            prefix += "B" if code == "s" else code
+            size = struct.calcsize("=B" if code == "s" else f"={code}")
+            yield struct.calcsize(prefix) - size, size, code in "bhiq"
+
+
+def list_c_fields(name):
+    """Yield the same for each field of a C structure, and for each element of its arrays."""
+    for _, field in ffi.typeof(name).fields:
+        item, count = field.type, 1
+        if item.kind == "array":
+            item, count = item.item, item.length
+        for index in range(count):
+            size = ffi.sizeof(item)
+            yield field.offset + index * size, size, item.cname.startswith("int")
+
+
+@pytest.mark.parametrize(("module", "variable", "name"), LAYOUTS)
+def test_layout_matches_the_c_structure(module, variable, name):
+    """The structures that Python packs by hand, for speed, have the layout that C gives them."""
+    layout = getattr(import_module(module), variable)
+    assert list(list_python_fields(layout)) == list(list_c_fields(name))
+    assert layout.size == ffi.sizeof(name)
