@@ -3,8 +3,7 @@
 Requires root and takes about 20 minutes.
 
     python tests/integration/campaigns/campaign.py [simulation] [faults] [takeovers] [stills]
-        [outages]
-        [--from N] [--count N] [--kind lowsuper|uWSGI|etcd]
+        [outages] [--from N] [--count N] [--kind lowsuper|uWSGI|etcd]
 
 All suites run by default.
 
