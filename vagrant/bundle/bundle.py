@@ -111,7 +111,9 @@ def _compile_program(compiler: str, name: str, *options: str | Path) -> bytes:
         common = ("-Os", "-Wall", "-Wextra", "-s", "-no-pie", f'-DPREFIX="{PREFIX}"')
         if os.environ.get("TEST_WERROR"):
             options += ("-Werror",)
-        run_quietly(compiler, *common, "-o", output, SOURCES / name, *options)
+        run_quietly(
+            compiler, *common, f"-I{SOURCES.parent}", "-o", output, SOURCES / name, *options
+        )
         return output.read_bytes()
 
 

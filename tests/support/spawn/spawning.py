@@ -211,6 +211,7 @@ def compile_objects(directory: Path) -> None:
     """Compile every C file for glibc."""
     compiler = shutil.which("cc") or "gcc"
     flags = ("-std=gnu11", "-D_FILE_OFFSET_BITS=64", "-Os", *WARNINGS, *WERROR)
+    flags += ('-DPREFIX="/bundle"',)
     includes = (f"-I{SOURCES}", "-isystem", sysconfig.get_path("include"))
     for source in SOURCES.rglob("*.c"):
         target = find_object(directory, source)
