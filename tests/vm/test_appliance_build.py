@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import grp
+import importlib
 import os
 import pwd
 import py_compile
@@ -117,6 +118,23 @@ def test_size_report_counts_the_libraries_of_the_interpreter(monkeypatch, prefix
     archive.file(f"{prefix}/lib/{library}", bytes(10))
     archive.file("/usr/lib/x86_64-linux-gnu/libc.so.6", bytes(100))
     assert runtime.measure_runtime(archive) == 11
+
+
+@pytest.mark.parametrize("tags", ["enable", "disable"], ids=["DT_RUNPATH", "DT_RPATH"])
+def test_bundle_refuses_a_module_that_searches_for_libraries_outside_it(monkeypatch, tags):
+    monkeypatch.syspath_prepend(HERE.with_name("bundle"))
+    relocate_files = importlib.import_module("bundle").relocate_files
+
+    def add_module(search_path):
+        options = f"-shared -x c /dev/null -o own.so -Wl,--{tags}-new-dtags,-rpath,{search_path}"
+        subprocess.run(["gcc", *options.split()], check=True)
+        archive = Archive()
+        archive.copy(Path("own.so"), f"{runtime.LIBRARY}/own.so")
+        return relocate_files(archive)
+
+    assert any(name.endswith("/own.so") for name in add_module("$ORIGIN/own.libs").entries)
+    with pytest.raises(BuildError, match=r"own\.so .*/home/user/\.pyenv"):
+        add_module("$ORIGIN/own.libs:/home/user/.pyenv/lib")
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ import time
 from importlib.util import MAGIC_NUMBER, find_spec
 from pathlib import Path
 
-from elf import parse_elf
+from elf import MAGIC, parse_elf
 from image import SITE, Archive, BuildError, MissingError, report, run_quietly
 from imports import list_names
 from inventory import add_inventory
@@ -105,6 +105,27 @@ def relocate(name: str) -> str:
     return f"{PREFIX}/lib/{path.name}"
 
 
+def relocate_files(appliance: Archive) -> Archive:
+    """Return the regular files of an appliance at their paths in the bundle.
+
+    Raises:
+        BuildError: a file has its own search path for libraries. Root would then load code from
+            outside the bundle, possibly from a user's home directory.
+    """
+    bundle = Archive()
+    for name, entry in appliance.entries.items():
+        if not stat.S_ISREG(entry.mode):
+            continue
+        paths = parse_elf(entry.data).search_path if entry.data.startswith(MAGIC) else []
+        if outside := [path for path in paths if not path.startswith("$ORIGIN")]:
+            raise BuildError(
+                f"{Path(name).name} would load libraries from {outside[0]}; compile it with "
+                f"{DEBIAN_PYTHON}, and without pip's cache, LDFLAGS and LD_RUN_PATH"
+            )
+        bundle.file(relocate(name), entry.data, 0o755 if entry.mode & 0o100 else 0o644)
+    return bundle
+
+
 def _compile_program(compiler: str, name: str, *options: str | Path) -> bytes:
     with tempfile.TemporaryDirectory() as work:
         output = Path(work, "program")
@@ -162,11 +183,9 @@ def _add_interpreter(bundle: Archive, target: Target, original: bytes) -> list[P
 
 def assemble(target: Target, *, is_full: bool) -> Archive:
     """Return the files of a bundle, with two links to it in /usr/local/bin."""
-    python, bundle = BundledPython(target, is_full=is_full), Archive()
+    python = BundledPython(target, is_full=is_full)
     original = python.archive.entries.pop(python.archive.resolve(INTERPRETER))
-    for name, entry in python.archive.entries.items():
-        if stat.S_ISREG(entry.mode):
-            bundle.file(relocate(name), entry.data, 0o755 if entry.mode & 0o100 else 0o644)
+    bundle = relocate_files(python.archive)
     libraries = _add_interpreter(bundle, target, original.data)
     bundle.file(f"{PREFIX}/bin/lowsuper", COMMAND.encode(), 0o755)
     bundle.link(f"{PREFIX}/bin/lowsuper-init", f"../lib/{LIBRARY.name}/lowsuper/lowsuper-init")
