@@ -405,4 +405,8 @@ def _parse_xml(text: str, selected: str, issues: list[SyntaxIssue]) -> ParsedFil
         reader.read(text)
     except reader.error as error:
         raise FormatError(getattr(error, "lineno", 0), f"invalid XML: {error}") from None
+    except FormatError:
+        raise
+    except (LookupError, ValueError) as error:  # Python lacks the declared encoding
+        raise FormatError(1, f"invalid XML: {error}", "save the file as UTF-8") from None
     return ParsedFile(tuple(reader.lines), tuple(reader.headers), tuple(issues))

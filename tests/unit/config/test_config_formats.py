@@ -123,6 +123,8 @@ def test_duplicate_json_key_is_repeated():
         ("x.json", '{"uwsgi": {}}\n}', 1, "invalid JSON: extra data"),
         ("x.json", "[" * 100_000, 1, "nesting is too deep"),
         ("x.xml", "<uwsgi>\n<a>b</uwsgi>", 2, "invalid XML: mismatched tag"),
+        ("x.xml", '<?xml version="1.0" encoding="unknown"?><uwsgi/>', 1, "invalid XML"),
+        ("x.xml", '<?xml version="1.0" encoding="shift_jis"?><uwsgi/>', 1, "invalid XML"),
         ("x.xml", "<uwsgi><a>\n<b/></a></uwsgi>", 2, "a must contain only text"),
         (
             "x.xml",
