@@ -226,7 +226,8 @@ def prepare(channel: MasterChannel, config: AgentConfig) -> Agent:
         try:
             drivers[legion.name] = create_driver(legion, config, timeout, channel, store)
         except LowsuperError as error:
-            channel.send(messages.LogMessage(legion.name, str(error)))
+            text = str(error).removeprefix(f"legion {legion.name}: ")  # the master adds that
+            channel.send(messages.LogMessage(legion.name, text))
             raise
     agent = Agent(channel, drivers)
     threads = any(legion.etcd is not None for legion in config.legions)

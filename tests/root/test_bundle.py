@@ -336,10 +336,13 @@ def test_settings_of_the_image_reach_only_the_daemons(unpack):
     container.write("/app.ini", f"{HEAD}{SLEEPER}uid = app\n")
     variables = [
         *("GLIBC_TUNABLES=glibc.malloc.check=3", "LANG=de_DE.ISO-8859-1", "LD_LIBRARY_PATH=/lib"),
-        *("LD_PRELOAD=/lib/own.so", "PYTHONHOME=/nowhere", "PYTHONPATH=/lib"),
+        *("LD_PRELOAD=/lib/own.so", "PYTHONEXECUTABLE=/lib/python", "PYTHONHOME=/nowhere"),
+        "PYTHONPATH=/lib",
     ]
     disguised = os.fsdecode(b"\xccD_AUDIT=/lib/own.so")  # as the launcher hides LD_AUDIT
     container.start("lowsuper", "/app.ini", variables=[*variables, disguised])
+    python = f"{BUNDLE_PREFIX}/libexec/python"  # the master runs its helpers with it
+    assert container.run(python, "-c", "import sys; print(sys.executable)") == f"{python}\n"
     for _ in range(2):
         container.wait_ready("idle")
         assert not container.list_foreign_code()
@@ -371,6 +374,21 @@ def test_missing_feature_names_the_option_of_the_build(unpack, options):
     for output in (container.output, *(container.run("/busybox", "sh", "-c", x) for x in scripts)):
         assert "--full" in output
         assert not re.search(r"\bpip\b", output)
+    assert not re.search(r"(legion \w+: )\1", container.output)
+
+
+def test_change_that_adds_a_missing_feature_is_refused_and_stops_nothing(unpack):
+    container = unpack()
+    container.write("/app.ini", HEAD + SLEEPER)
+    container.start("lowsuper", "/app.ini")
+    container.wait_ready("idle")
+    pid = container.read_pid("idle")
+    udp = LEGION.format(name="stored", port=4242, cipher="aes-256-gcm", secret=SECRET)
+    for options in (udp, ETCD, ETCD.replace("https", "http")):
+        container.write("/app.ini", f"{HEAD}{options}{SLEEPER}legion = stored\n")
+        for verb in ("apply", "reload"):
+            assert "--full" in container.run("lowsuper", verb, status=1)
+    assert container.read_pid("idle") == pid
 
 
 def add_legions(container: Container) -> Certificates:
