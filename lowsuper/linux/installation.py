@@ -7,9 +7,14 @@ import sys
 BUNDLE_PREFIX = "/opt/lowsuper-bundle"
 """The directory of the self-contained installation that vagrant/bundle.sh builds."""
 
+FULL_ADVICE = "use a bundle that was built with --full"
+
+
+def is_bundle() -> bool:
+    """Return whether this is a bundle, to which no package can be added."""
+    return sys.prefix == BUNDLE_PREFIX
+
 
 def advise_on_extra(advice: str) -> str:
     """Return the remedy for a missing optional package. `advice` is that for an ordinary Python."""
-    if sys.prefix == BUNDLE_PREFIX:  # it has no pip
-        return "use a bundle that was built with --full"
-    return advice
+    return FULL_ADVICE if is_bundle() else advice
