@@ -342,7 +342,7 @@ def test_agent_exits_with_an_error_for_an_unavailable_cipher(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher="no-such"))
     agents.wait(lambda: agent.is_closed)
-    assert agent.log_lines() == ["legion web: unknown cipher no-such"]
+    assert agent.log_lines() == ["unknown cipher no-such"]  # the master adds the legion
     assert agent.wait() == 1
 
 
