@@ -39,7 +39,8 @@ enum lowsuper_relay_option {
 	LOWSUPER_RELAY_SURVIVES = 8,	/* the daemon outlives the master */
 	LOWSUPER_RELAY_CAPTURES = 16,	/* send OUTPUT although the relay takes requests */
 	LOWSUPER_RELAY_OPENER = 32,	/* only open the log for another relay */
-	LOWSUPER_RELAY_FOLLOWS = 64	/* the log is the master's, which sends NEW_LOG itself */
+	LOWSUPER_RELAY_FOLLOWS = 64,	/* the log is the master's, which sends NEW_LOG itself */
+	LOWSUPER_RELAY_TRACKS = 128	/* not of 1.6.0: UNSENT is repeated if a slow receiver exits */
 };
 
 /* cffi:end */

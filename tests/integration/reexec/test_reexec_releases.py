@@ -228,6 +228,30 @@ def test_master_that_warns_about_its_run_directory_can_return_to_1_4(
     assert master.stop() == 0
 
 
+def test_relay_of_1_6_recovers_when_its_hung_receiver_is_replaced(masters, tmp_path, start_earlier):
+    def listen():
+        (tmp_path / "log").unlink(missing_ok=True)
+        receiver = socket.socket(socket.AF_UNIX)
+        receiver.bind(f"{tmp_path}/log")
+        receiver.listen()
+        return receiver
+
+    command = f"yes {'x' * 900} | head -n 12000; echo end; exec sleep 1000"
+    text = f"[daemon:web]\ncommand = {command}\nlog = syslog:{{T}}/log\n"
+    with listen() as hung:
+        master = start_earlier(RELEASES["1.6.0"], f"state-dir = {{T}}/state\n{text}")
+        with Client(socket_of(masters)) as client:
+            wait_until(lambda: client.done("logs", name="web", lines=1)["lines"] == ["end"])
+            wait_until(lambda: "too slow" in str(client.done("why", name="web")["notices"]))
+            install(tmp_path)
+            client.done("reexec")
+            master.wait_line(REEXECUTED)
+            hung.close()
+            assert [each["reason"] for each in client.done("status")["problems"]] == ["output"]
+            with listen():
+                assert client.done("status")["problems"] == []
+
+
 SERVER = """
 import socket
 listener = socket.socket(fileno=3)
