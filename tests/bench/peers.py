@@ -44,13 +44,19 @@ class Peer:
 
 
 class Lowsuper(Peer):
-    """The lowsuper of the current Python environment."""
+    """The lowsuper of the current Python environment. `keys` may contain {name}."""
 
     program = str(Path(sys.executable).with_name("lowsuper"))
 
+    def __init__(self, keys: str = "") -> None:
+        self._keys = keys
+
     def configure(self, work_dir, commands):
-        lines = "".join(f"attach-daemon = {command}\n" for command in commands)
-        (work_dir / "bench.ini").write_text(f"[uwsgi]\n{lines}")
+        text = f"[lowsuper]\nedition = 2\nstate-dir = {work_dir}/state\n"
+        for number, command in enumerate(commands):
+            text += f"[daemon:d{number}]\ncommand = {command}\nexponential_backoff = false\n"
+            text += self._keys.format(name=f"d{number}")
+        (work_dir / "bench.ini").write_text(text)
         return [self.program, str(work_dir / "bench.ini")]
 
 

@@ -1,9 +1,9 @@
 """Daemons with log files
 
-Each daemon has a log file on a tmpfs, and writes nothing. lowsuper uses edition 2, and so adds
-timestamps; "no logs" is edition 1, and "direct" is edition 2 with ``log_direct``. runit and s6 add
-timestamps with one svlogd or s6-log for each daemon, started by a shell. dinit adds none. The
-method is that of the first comparison, with medians of 30 restarts and 3 rounds.
+Each daemon has a log file on a tmpfs, and writes nothing. lowsuper adds timestamps, except in
+"direct", which sets ``log_direct``; "no logs" has no log files. runit and s6 add timestamps with
+one svlogd or s6-log for each daemon, started by a shell. dinit adds none. The method is that of the
+first comparison.
 """
 
 from __future__ import annotations
@@ -18,19 +18,7 @@ from tests.bench.workload import Samples, Table
 from tests.bench.workload_supervisors import STABLE, STOP_UPTIME, measure_restarts
 
 TIME_LIMIT = 600
-
-
-class LoggingLowsuper(Lowsuper):
-    def __init__(self, keys: str = "") -> None:
-        self._keys = keys
-
-    def configure(self, work_dir, commands):
-        text = f"[lowsuper]\nedition = 2\nstate-dir = {work_dir}/state\n"
-        for number, command in enumerate(commands):
-            text += f"[daemon:d{number}]\ncommand = {command}\nlog = logs/d{number}.log\n"
-            text += f"exponential_backoff = false\n{self._keys}\n"
-        (work_dir / "bench.ini").write_text(text)
-        return [self.program, str(work_dir / "bench.ini")]
+LOG = "log = logs/{name}.log\n"
 
 
 class LoggingDinit(Dinit):
@@ -66,9 +54,9 @@ class LoggingS6(S6):
 def measure(quick: bool) -> Iterator[Table]:
     kills, count, rounds = (2, 10, 1) if quick else (30, 1000, 3)
     peers = {
-        "lowsuper": LoggingLowsuper(),
+        "lowsuper": Lowsuper(LOG),
         "no logs": Lowsuper(),
-        "direct": LoggingLowsuper("log_direct = true"),
+        "direct": Lowsuper(f"{LOG}log_direct = true\n"),
         "dinit": LoggingDinit(),
         "runit": LoggingRunit(),
         "s6": LoggingS6(),

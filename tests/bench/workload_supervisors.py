@@ -4,7 +4,7 @@ Each daemon reports when it begins to execute. The values are medians of 15 cold
 restarts and 3 rounds with many daemons. Daemons are killed after 5.5 seconds and stopped 2 seconds
 after the last restart, so that no supervisor delays them; under s6 they signal readiness for the
 same reason. A stop lasts until the last process is reaped. Memory is the total proportional set
-size (PSS) of the supervisor's processes.
+size (PSS) of the supervisor's processes. lowsuper uses edition 2 without ``exponential_backoff``.
 
 Only lowsuper and systemd create a cgroup for each daemon. systemd runs as a user manager without a
 journal or D-Bus, and its start includes a script that sets up mounts. supervisord uses
