@@ -229,6 +229,11 @@ sleep 0.2
 echo $! >>servers
 printf 'no newline: '
 """
+CLIENT = """#!/bin/sh
+trap 'sleep 0.2; kill -0 $(tail -n 1 servers) && touch served; exit' TERM
+touch trapped
+sleep 1000 & wait
+"""
 
 
 @pytest.mark.parametrize("sleep", ["sleep", "busybox sleep"])
@@ -237,9 +242,10 @@ def test_script_keeps_its_servers(shell, tmp_path, sleep):
     [command] = re.findall("command = /etc/rc.local.*", entry)
     [ready] = re.findall(r"ready = \S+", " ".join(entry.split()))
     command = command.replace("/etc/", "./").replace("sleep", sleep)
-    write_programs(tmp_path, {"rc.local": SCRIPT})
+    write_programs(tmp_path, {"rc.local": SCRIPT, "client": CLIENT})
     (tmp_path / "lowsuper.ini").write_text(
         f"[lowsuper]\nedition = 2\n[daemon:rc]\n{command}\n{ready}\n"
+        "[daemon:client]\ncommand = ./client\nrequires = rc\nstart = manual\n"
     )
     alive = "ps -o pid= -p $(paste -sd, servers)"
     shell.check(Step("lowsuper check --strict && lowsuper run -d master.log", "..."))
@@ -248,3 +254,6 @@ def test_script_keeps_its_servers(shell, tmp_path, sleep):
         shell.check(Step(f"test $({alive}) = $(tail -n 1 servers)"))
     shell.check(HEALTHY)
     shell.check(Step(f"lowsuper stop -q rc && ! {alive}"))
+    shell.check(Step("lowsuper start -q rc client"))
+    shell.check(Step("test -e trapped", retry=True))
+    shell.check(Step(f"lowsuper shutdown -q && test -e served && ! {alive}"))

@@ -65,6 +65,13 @@ def test_limit_of_the_user_is_a_total(host, command, status):
     assert "lowsuper image pull" in line
 
 
+def test_limit_of_the_user_includes_the_wait_for_another_pull(host):
+    start_slow_pull(host)
+    script = 'import lowsuper\nwith lowsuper.launch("app.ini", timeout=2): pass'
+    assert "LaunchError" in host.output(f"ann python -c '{script}'", 1)
+    host.output("kill -0 $first && rm ~/registry/slow && wait $first")
+
+
 def test_timeout_after_a_long_download_names_it(host):
     host.output("echo 'ready = exec:false' >>app.ini")
     start_slow_pull(host, f"{PYTEST} -o lowsuper_timeout=6")

@@ -56,6 +56,15 @@ def test_enter_and_exec_get_the_environment_of_the_image(masters, tmp_path, layo
     master.stop()
 
 
+def test_users_of_a_jail_stay_those_of_its_image(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Env=["PATH=/bin"], Cmd=["sleep", "1000"])
+    image = "namespace-image = oci-archive:{T}/app.tar"
+    master = masters.start(f"[uwsgi]\nimage-dir = {{T}}/images\n{image}\n[daemon:app]\n")
+    run_client(masters, "exec", "app", "--", "sh", "-c", "echo app:x:0:0::/:/bin/sh >/etc/passwd")
+    assert run_client(masters, "exec", "--user", "app", "app", "--", "id", "-u") == b"4321\n"
+    master.stop()
+
+
 def start_image(masters, keys):
     image = "image = oci-archive:{T}/app.tar"
     return masters.start(f"[uwsgi]\nimage-dir = {{T}}/images\n[daemon:app]\n{image}\n{keys}\n")

@@ -199,6 +199,15 @@ def test_damaged_layer_is_fetched_again(host):
 
 
 @pytest.mark.slow
+def test_pull_reclaims_the_full_disk_that_a_killed_one_has_left(host):
+    host.output(f"mkdir -p {CACHE} && mount -t tmpfs -o mode=700,nr_inodes=500 cache {CACHE}")
+    pull(host, IMAGE)
+    host.output(f"mkdir {CACHE}/scratch/killed && ! touch {CACHE}/scratch/killed/{{1..500}}")
+    pull(host, IMAGE)
+    assert host.output(f"ls {CACHE}/scratch") == ""
+
+
+@pytest.mark.slow
 def test_killed_pull_leaves_the_cache_unchanged(host):
     pull(host, IMAGE)
     before, reference = describe(host, CACHE), derive(host, "new", {"/data/changed": LARGE})

@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 
+from lowsuper.linux import proc, subordinate_ids
 from tests.support.hosts import rootless
 from tests.support.hosts.images import require
 from tests.support.hosts.rootless import (
@@ -173,6 +174,7 @@ def test_kept_run_directory_gets_a_command_that_deletes_it(host, probe):
     text = host.output("ann python -m pytest -o lowsuper_file=app.ini --lowsuper-keep-failed", 1)
     assert "unshare" in text
     command = re.search("unshare .*", text)[0]
+    host.run_once("command = true")
     assert command in host.output("ann lowsuper image prune --all")
     host.output("test -e /run/tmp/lowsuper-*/data/uid")
     host.output(f"ann {command} && ! test -e /run/tmp/lowsuper-*")
@@ -318,6 +320,14 @@ def test_short_first_range_stays_in_use_and_doctor_names_it(host):
     host.run_once("command = true", "mounts = %(here)/data:/data:copy")
     assert host.output("stat -c %u data") == "3004320\n"
     assert "/etc/subuid is too short" in " ".join(host.run("ann lowsuper doctor")[1].split())
+
+
+def test_first_range_stays_in_use_even_if_it_has_a_single_id(monkeypatch):
+    """Such a line delegates a service account, which may own a volume."""
+    lines = f"{os.geteuid()}:2500:1\n{os.geteuid()}:3000000:65536\n"
+    monkeypatch.setattr(proc, "read_optional", lambda _: lines)
+    monkeypatch.setattr(subordinate_ids, "_ranges", {})
+    assert subordinate_ids.to_host(1) == 2500
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import pytest
 
 from lowsuper.check.accounts import find_modifiable
 from lowsuper.check.file_tree import FileTree
+from lowsuper.check.users import check_idmapped_mount
 from lowsuper.process.plan import UserIdentity
 from tests.support.hosts.jails import make_root
 from tests.support.masters import need, needs_root
@@ -94,6 +95,18 @@ def test_deleted_group_is_gone_from_the_next_run_after_an_unrelated_apply(master
     assert not master.has_event("DaemonStopping", name="app")
     assert masters.run("restart", "app").returncode == 0
     assert read_ids(masters, "app") == (1234, {1235})
+
+
+@pytest.mark.slow
+def test_apply_knows_the_users_that_the_master_can_no_longer_read(masters, root):
+    for name in ("passwd", "group"):
+        (root / "etc" / name).chmod(0o600)
+    text = f"namespace = {root}\nuid = web\n{APP}"
+    master = masters.start(text)
+    masters.write(text + JOB.replace("bob", "web"))
+    done = masters.run("apply")
+    assert done.returncode == 0, done.stderr
+    master.wait_started("job")
 
 
 def share_through_link(root):
@@ -212,6 +225,31 @@ def test_pre_start_can_add_a_group_before_the_owner_of_the_files_has_run(masters
     os.chown(root / "etc/group", 1234, 0)
     masters.start(f"namespace = {root}\n{APP}pre_start = +echo video:x:44:web >>/etc/group\n")
     assert read_ids(masters, "app") == (1234, {1235, 77, 44})
+
+
+@pytest.mark.slow
+def test_hook_can_change_a_user_in_the_tree_of_a_deployer(masters, root):
+    """The daemon of root that starts first is no reason to distrust the files."""
+    for path in (root, root / "etc", root / "etc/passwd", root / "etc/group"):
+        os.chown(path, 1000, 1000)
+    edit = "echo web:x:911:1235::/:/bin/sh >/etc/passwd; echo video:x:44:web >>/etc/group"
+    first = "[daemon:cron]\ncommand = sleep 1000\n"
+    masters.start(f"namespace = {root}\nexec-as-root = {edit}\n{first}{APP}after = cron\n")
+    assert read_ids(masters, "app") == (911, {1235, 77, 44})
+    restart(masters)
+    assert read_ids(masters, "app") == (911, {1235, 77, 44})
+
+
+@pytest.mark.slow
+def test_revoked_group_is_dropped_if_the_files_have_an_unmapped_owner(masters, root, tmp_path):
+    need(not check_idmapped_mount(str(root), (0, 65536)), "idmapped mounts")
+    shutil.copytree(root / "etc", tmp_path / "etc")
+    options = f"namespace-user = true\nnamespace-keep-mount = ro:{tmp_path}/etc:/etc"
+    masters.start(f"namespace = {root}\n{options}\n{APP}")
+    assert read_ids(masters, "app") == (1234, {1235, 77})
+    (tmp_path / "etc/group").write_text("root:x:0:\nweb:x:1235:\n")
+    restart(masters)
+    assert read_ids(masters, "app") == (1234, {1235})
 
 
 @pytest.mark.slow_matrix

@@ -163,7 +163,8 @@ def test_reexec_that_outlasts_the_lease_succeeds_with_a_warning(legion, tmp_path
     )
     with monkeypatch.context() as patch:
         patch.setenv("PYTHONPATH", str(tmp_path))
-        lord = legion.start(1, quorum=1, more=job("", hanging(tmp_path / "pid")))
+        local = "[daemon:local]\ncommand = sleep 600"
+        lord = legion.start(1, quorum=1, more=job(local, hanging(tmp_path / "pid")))
     pid = int(wait_text(tmp_path / "pid", r"\d+")[0])
     assert "lost_leases" not in ask(legion, 1, "reexec")["instance"]
     lord.wait_line(REEXECUTED)
@@ -176,6 +177,7 @@ def test_reexec_that_outlasts_the_lease_succeeds_with_a_warning(legion, tmp_path
     assert client.returncode == 0
     assert ask(legion, 1, "hello")["instance"]["lost_leases"] == ["l"]
     assert not re.search(REEXECUTED, lord.wait_line("now running .*")[0])
+    assert ask(legion, 1, "status", "local")["daemons"][0]["pid"] == lord.pid_of("local")
     lord.kill()
 
 
@@ -345,14 +347,19 @@ def test_post_stop_continues_after_the_lease_has_killed_a_command(legion, tmp_pa
 @pytest.mark.slow
 def test_post_stop_that_the_lease_has_killed_is_not_repeated(legion, tmp_path):
     path, script = tmp_path / "lease", tmp_path / "post"
-    script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}; exec sleep 600\n")
+    pid, released = tmp_path / "pid", tmp_path / "released"
+    script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}; exec {hanging(pid)}\n")
     command = f"trap 'sleep 0.2; exit' TERM; echo up >{tmp_path}/up; sleep 600 & wait"
-    begin(legion, job(f"post_stop = sh {script}", command))
+    hook = f"legion-unlord = l cmd:sleep 0.5; echo released >> {released}"
+    begin(legion, job(f"post_stop = sh {script}", command, hook))
     wait_text(tmp_path / "up", "up")
-    path.write_text("")  # the node may have been the lord before
+    for each in (path, released):
+        each.write_text("")  # the node may have been the lord before
     legion.wire.cut((1, 2), (1, 3))
-    legion.nodes[1].wait_event("DaemonCommandFailed", name="job")
     wait_lord(legion, 2)
+    assert not is_running(int(pid.read_text())), "it could still write to shared storage"
+    legion.nodes[1].wait_event("DaemonCommandFailed", name="job")
+    wait_text(released, "released")  # unlike post_stop, the hook outlasts the lease
     assert path.read_text() == "held\n"
 
 

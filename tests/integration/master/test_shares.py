@@ -225,10 +225,18 @@ def test_watches_survive_a_command_on_a_slow_share(masters, share, command):
 
 
 @slow
-def test_touch_does_not_wait_for_the_scan_of_a_tree(masters, share):
+@pytest.mark.parametrize(
+    "daemons",
+    [
+        {"tree": "watch = nas/app", "app": "touch = nas/env"},
+        {"app": "watch = nas/app\ntouch = nas/env"},
+    ],
+    ids=["other", "own"],
+)
+def test_touch_does_not_wait_for_the_scan_of_a_tree(masters, share, daemons):
     for number in range(600):
         (share.export / f"app/{number}.conf").touch()
-    master = masters.start(configuration(tree="watch = nas/app", app="touch = nas/env"))
+    master = masters.start(configuration(**daemons))
     wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
     share.delays[LOOKUP] = 0.1  # a scan takes a minute
     share.requests.clear()

@@ -193,10 +193,12 @@ def test_launcher_fails_after_a_reload_or_reexec(masters, domain, verb):
     assert app.finish_start() == 2
 
 
-def test_stale_pidfile_after_a_successful_launcher_is_not_a_crash(masters):
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("failure", ["", "mkdir tried && exit 1;"], ids=["first", "second"])
+def test_stale_pidfile_after_a_successful_launcher_is_not_a_crash(masters, failure):
     replace_file(masters.directory / "app.pid", "4194000\n")
     replace_file(masters.directory / "server.sh", SCRIPT)
-    script = "touch app.pid; sh server.sh & exit 0"
+    script = f"{failure} touch app.pid; sh server.sh & exit 0"
     app = SlowDaemon(masters, "cgroup", "freq = 500ms", script=script)
     app.master.wait_ready()  # after freq
     app.master.signal(signal.SIGKILL)
@@ -235,3 +237,13 @@ def test_wait_continues_across_a_reexec(masters, domain, freq):
     app.wait_starts(3)
     app.request("reexec")
     assert app.finish_start() == 3
+
+
+def test_next_run_finds_the_pidfile_of_a_crashed_one(masters):
+    """PostgreSQL reads the old file to learn whether a start is safe."""
+    app = SlowDaemon(masters, "cgroup", script=f"cat app.pid >>found\n{SCRIPT}")
+    app.finish_start()
+    old = (masters.directory / "app.pid").read_text()
+    app.request("signal", "app", signal=signal.SIGKILL)
+    app.wait_starts(2)
+    assert (masters.directory / "found").read_text() == old

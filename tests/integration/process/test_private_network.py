@@ -14,7 +14,7 @@ import pytest
 from lowsuper.client import ClientError
 from tests.support.hosts.images import build_image, require
 from tests.support.hosts.sites import ROUTER, STUB, TCP, UDP, Stack, exchange
-from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone
+from tests.support.masters import DEADLINE, needs_root, send, wait_file, wait_gone, wait_text
 from tests.support.polling import retry, wait_until
 
 pytestmark = needs_root
@@ -93,6 +93,17 @@ def test_namespace_outlives_everything_but_the_master(site):
     site.start(text)
     assert site.master.stop() == 0
     assert not [*(site.directory / "run").glob("*resolv*")]
+
+
+@pytest.mark.slow
+def test_member_has_its_route_from_the_start_even_if_pasta_is_slow(site, tmp_path, monkeypatch):
+    wrapper = tmp_path / "pasta"
+    wrapper.write_text(f'#!/bin/sh\n/bin/sleep 0.3; exec {shutil.which("pasta")} "$@"\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    site.add_uplink()
+    site.start(MEMBER.replace("sleep", "cat /proc/net/route >{T}/routes; exec sleep"))
+    wait_text(tmp_path / "routes", "tap0")
 
 
 @pytest.mark.slow

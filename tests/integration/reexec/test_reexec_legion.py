@@ -85,6 +85,21 @@ def test_etcd_lord_keeps_leadership(legion):
             server.kill()
 
 
+@pytest.mark.slow
+def test_dry_run_may_take_longer_than_a_lease(legion, monkeypatch):
+    """After an upgrade, only the first start reads a cold disk."""
+    monkeypatch.setattr(Master, "program", ("./installed",))
+    install(legion.masters.directory)
+    legion.start(1, quorum=1)
+    pid = legion.journal.wait(1)
+    cold = f"if os.environ['LOWSUPER_REEXEC'].startswith('try'): time.sleep({TOLERANCE + FREQ})\n"
+    install(legion.masters.directory, f"import os, time\n{cold}{BEGIN}{RUN}")
+    done = legion.masters.run("reexec", "-q", "-n", "node1")
+    assert (done.returncode, done.stderr) == (0, "")
+    with connect_to(legion, 1) as client:
+        assert client.daemon(DAEMON)["pid"] == pid
+
+
 def test_agent_with_another_protocol_is_replaced_unless_this_node_is_the_lord(legion, monkeypatch):
     monkeypatch.setattr(Master, "program", ("./installed",))
     install(legion.masters.directory)

@@ -406,6 +406,7 @@ def test_service_of_systemd():
     variables = {"LOG": "l g", "OPTS": "-a -b"}
     assert expand_arguments(web.expand_command, web.command.text, variables)[1:] == wanted
     assert not web.command.compound, "a shell would stay"
+    assert web.ready.kind == "notify", "a start that hangs would count as ready"
     assert (web.restart, web.backoff, web.user) == ("on-failure", (90 * 10**9,) * 2, "www-data")
     assert "hook-as-root = mkdirs:/run/web 0750 www-data\n" in text
     assert "RuntimeDirectoryMode" not in text

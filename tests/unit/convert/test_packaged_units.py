@@ -268,6 +268,7 @@ def related(keys, other):
         ("Wants After", "Requires", {"web wants db", "web after db"}),
         ("Wants", "Requires Before", {"web wants db", "web after db"}),
         ("Requires", "Wants", {"web requires db"}),
+        ("Requires", "Wants Before", {"web requires db", "web after db"}),
         ("Requires", "BindsTo", {"web requires db"}),
         ("BindsTo", "Wants", {"web requires db"}),
         ("Requires", "Requires", set()),
@@ -353,6 +354,20 @@ ON_DEMAND = {"db.socket": "[Socket]\nListenStream=/run/db"}
 def test_advice_names_no_daemon_that_starts_later(convert, install, web, db, trigger, expected):
     units = {"web.service": web, "db.service": f"{SERVICE}[Unit]\n{db}", **trigger}
     assert follow_advice(convert, install, units) == expected
+
+
+def test_enabled_service_with_a_socket_can_be_required(convert, install):
+    install("systemd/system/multi-user.target.wants/db.service")
+    db = f"{SERVICE}[Unit]\nRequires=db.socket"
+    units = {"web.service": related("Requires", "db.service"), "db.service": db, **ON_DEMAND}
+    assert follow_advice(convert, install, units) == {"web requires db"}
+
+
+def test_required_unit_adds_neither_its_daemon_nor_its_losses(convert, install):
+    text = related("Requires", "db.service")
+    alone = convert(text)
+    install("systemd/system/db.service", f"{SERVICE}PrivateUsers=yes")
+    assert convert(text) == alone
 
 
 def test_invalid_unit_keeps_the_advice_for_it(convert, install):

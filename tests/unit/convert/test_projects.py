@@ -164,6 +164,39 @@ def test_image_reference(name, reference):
     assert image_reference(name) == f"docker://{reference}"
 
 
+def test_images_option_converts_a_deployment_and_not_a_test_suite(convert, tmp_path):
+    text = """services:
+      db: {image: postgres, ports: ['5432:5432'], volumes: ['data:/var/lib/postgresql/data']}
+      audit: {image: postgres, ports: ['5433:5432']}
+      tests: {image: node, command: npm test, ulimits: {nofile: 64}}
+    """
+    spec, result, _ = convert({"compose.yaml": text}, images=True, edition_2=True)
+    _, db, audit, tests = spec.daemons
+    assert [str(x) for x in (*db.publish, *audit.publish)] == [
+        "0.0.0.0:5432:5432",
+        "0.0.0.0:5433:5432",
+    ]
+    assert [each.source for each in db.mounts] == [f"{tmp_path}/.volumes/data"]
+    assert db.network == audit.network == tests.network
+    assert (db.ready, db.start_timeout) == (None, None)
+    assert "\nrlimit_nofile = 64\n" in result
+
+
+def test_value_that_resembles_a_placeholder_does_not_become_one(convert):
+    files = service("image: a", "environment: {A: '%(run-dir)', B: '${LOWSUPER_DEFERRED_0}'}")
+    spec, text, losses = convert(files, images=True, edition_2=True)
+    assert [each.name for each in spec.daemons[-1].env] == ["B"]
+    assert losses == {"compose.yaml:5"}
+    assert "B=${LOWSUPER_DEFERRED_0}" in text
+
+
+@pytest.mark.parametrize("requested_format", ["", "compose"])
+def test_service_cannot_be_selected_like_a_section(tmp_path, requested_format):
+    (tmp_path / "compose.yaml").write_text(service("image: a")["compose.yaml"])
+    with pytest.raises(ConvertError):
+        convert_with_losses(f"{tmp_path}/compose.yaml:a", requested_format, images=True)
+
+
 def test_images_option_maps_volumes(convert, tmp_path):
     volumes = "volumes: ['./a;b:/data/in:ro,z', 'db:/data', {type: bind, source: /x, target: /y}]"
     spec, _, losses = convert(service("image: redis", "ports: ['1:2']", volumes), images=True)

@@ -1,13 +1,15 @@
-"""How often a readiness probe of a port is repeated."""
+"""How often a readiness probe is repeated."""
 
 from __future__ import annotations
 
 from errno import ECONNREFUSED, EHOSTUNREACH
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.probes.command import ExecProbe
 from lowsuper.probes.runner import ProbeRunner
 from lowsuper.probes.sockets import TcpProbe
 
@@ -47,9 +49,9 @@ class ClosedPort:
         return self.errno
 
     def close(self, *_):
-        pass
+        return -1
 
-    fileno = unwatch = close
+    fileno = unwatch = close_fd = close
 
 
 def test_refused_http_probe_is_quick_at_first_and_once_a_second_after_a_minute():
@@ -65,6 +67,16 @@ def test_refused_http_probe_is_quick_at_first_and_once_a_second_after_a_minute()
 )
 def test_other_attempts_back_off(kind, options):
     assert ClosedPort(kind, **options).intervals_until(3) == BACKOFF
+
+
+def test_failing_command_backs_off(monkeypatch):
+    """Each attempt may be a failed login, and too many of them lock an account."""
+    failure = SimpleNamespace(status=1 << 8, failure=None, timed_out=False)
+    monkeypatch.setattr(ExecProbe, "_spawn", lambda probe: probe._on_result(failure))
+    loop = ClosedPort("tcp")
+    runner = ProbeRunner(loop, "db", 1, lambda *_: None, starting=range(1))
+    ExecProbe(runner, SimpleNamespace(loop=loop), None, SimpleNamespace(argv=[b"login"]))
+    assert loop.intervals_until(3) == BACKOFF
 
 
 def test_refusals_do_not_postpone_the_backoff_of_other_failures():
