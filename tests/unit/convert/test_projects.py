@@ -184,10 +184,8 @@ def test_images_option_converts_a_deployment_and_not_a_test_suite(convert, tmp_p
 
 def test_value_that_resembles_a_placeholder_does_not_become_one(convert):
     files = service("image: a", "environment: {A: '%(run-dir)', B: '${LOWSUPER_DEFERRED_0}'}")
-    spec, text, losses = convert(files, images=True, edition_2=True)
-    assert [each.name for each in spec.daemons[-1].env] == ["B"]
-    assert losses == {"compose.yaml:5"}
-    assert "B=${LOWSUPER_DEFERRED_0}" in text
+    _, text, _ = convert(files, images=True, edition_2=True)
+    assert "\nenv_expand = A=%${#40}run-dir)\nenv_expand = B=${LOWSUPER_DEFERRED_0}\n" in text
 
 
 @pytest.mark.parametrize("requested_format", ["", "compose"])
