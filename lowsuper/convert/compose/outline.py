@@ -88,14 +88,14 @@ class Outline:
         return [first for first, _ in sorted(ranges, key=lambda each: each[0] != each[1])]
 
     @cached_property
-    def default_port(self) -> int:
-        """The port of a known server that declares none and runs as in its image, or 0.
+    def usual_port(self) -> int:
+        """The port of a known server that runs as in its image, or 0.
 
         With a command, the image may serve on another port, or only provide a client.
         """
         is_changed = any(map(self.service.get, ("command", "entrypoint")))
         is_offline = self.service.get("network_mode") == "none"
-        if not self.server or self.declared_ports or is_changed or is_offline:
+        if not self.server or is_changed or is_offline:
             return 0
         named = {value for key, value in self.environment.items() if _PORT_VARIABLE.search(key)}
         return self.server.port if named <= {str(self.server.port)} else 0
@@ -106,7 +106,7 @@ class Outline:
         ports = self.declared_ports
         preferred = (*([self.server.port] if self.server else []), *servers.CLIENT_PORTS)
         usual = (each for each in preferred if each in ports)
-        return next(usual, ports[0] if ports else self.default_port)
+        return next(usual, ports[0] if ports else self.usual_port)
 
     @property
     def is_official_postgres(self) -> bool:

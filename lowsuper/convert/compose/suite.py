@@ -165,10 +165,14 @@ def _describe_member(
     ports = network.list_ports(service, outline.values.variables)
     usual = {("tcp", outline.server.port, outline.server.port)} if outline.server else set()
     others = outline.server.other_ports if outline.server and (health or outline.main_port) else ()
-    likely = {("tcp", each, each) for each in others} - ports
+    likely = {("tcp", each, each) for each in others}
+    if outline.usual_port and not outline.declared_ports:
+        ports |= usual
+    elif outline.usual_port or (health and not outline.main_port):
+        likely |= usual  # a declared port may be only that of its console
     return partition.Member(
-        frozenset(ports | usual if outline.default_port else ports),
-        frozenset(likely | usual if health and not outline.main_port else likely),
+        frozenset(ports),
+        frozenset(likely - ports),
         (shared,) if shared in running else (),
         tuple(dict.fromkeys(used)),
         tuple(mentioned),

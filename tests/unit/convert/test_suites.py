@@ -266,6 +266,15 @@ def test_server_that_names_one_with_its_port_is_a_loss(convert, name, keys, is_l
     assert bool(result.losses) == is_lost
 
 
+@pytest.mark.parametrize(
+    ("keys", "is_separate"),
+    [("", True), ("command: serve", False), ("environment: [RABBITMQ_NODE_PORT=5673]", False)],
+)
+def test_server_that_declares_only_another_port_has_its_usual_one(convert, keys, is_separate):
+    result = convert(f"a: {{image: rabbitmq, ports: [15672], {keys}}}", "b: {image: rabbitmq}")
+    assert (result.lines("a", "network") != result.lines("b", "network")) == is_separate
+
+
 def test_undeclared_port_of_a_known_server_counts(convert):
     services = ("db: {image: clickhouse, ports: [8123]}", "store: {image: x, ports: [9000]}")
     result = convert(*services)
