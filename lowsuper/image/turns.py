@@ -1,7 +1,8 @@
 """Let concurrent pulls of one reference take turns, so that its layers are downloaded once.
 
 The lock only saves time: pulls are correct without it. A pull therefore continues alone if it
-cannot create the lock, or if the holder is suspended or does not advance.
+cannot create the lock, or if the holder is suspended or does not advance. It waits for only one
+holder, so that the times of slow or failing pulls do not add up.
 
 The lock is a scratch directory, so a sweep deletes that of a killed process. It contains a file
 with the holder's PID, whose modification time is that of the last advance.
@@ -31,13 +32,12 @@ _HOLDER = "holder"
 
 
 @contextmanager
-def take_turn(cache: ImageCache, reference: str, progress: Callable[[str], None]) -> Iterator[None]:
-    """Wait while another pull of a reference advances, and make others wait for the block."""
+def take_turn(cache: ImageCache, reference: str, on_wait: Callable[[], None]) -> Iterator[None]:
+    """Wait while another pull of a reference advances, or else make others wait for the block."""
     path = f"{cache.directory}/scratch/pull-{hashlib.sha256(os.fsencode(reference)).hexdigest()}"
-    message = f"waiting for another process that is fetching {reference}"
     with ExitStack() as stack:
         with suppress(OSError):  # the disk may be full until the pull has swept it
-            if (fd := _await_lock(path, lambda: progress(message))) >= 0:
+            if (fd := _await_lock(path, on_wait)) >= 0:
                 stack.callback(_release, path, fd)
                 with open(f"{path}/{_HOLDER}", "w", encoding="ascii") as file:
                     file.write(str(os.getpid()))
@@ -47,14 +47,17 @@ def take_turn(cache: ImageCache, reference: str, progress: Callable[[str], None]
 
 
 def _await_lock(path: str, on_wait: Callable[[], None]) -> int:
-    """Return the descriptor of the lock, or -1 if its holder is not worth waiting for."""
+    """Return the descriptor of the lock, or -1 if its holder has ended or is not worth a wait."""
     seen = 0.0
     deadline = monotonic() + STALL_TIMEOUT
     while monotonic() < deadline:
         with suppress(FileExistsError):
             os.mkdir(path, 0o700)
         if (fd := lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)) >= 0:
-            return fd
+            if not seen:
+                return fd
+            _release(path, fd)
+            break
         sleep(_POLL_INTERVAL)  # a new holder replaces the file of a killed one meanwhile
         try:
             advanced_at = os.stat(f"{path}/{_HOLDER}").st_mtime

@@ -99,6 +99,22 @@ def test_pull_that_has_waited_asks_the_registry_again(host):
     assert old != new
 
 
+def test_pull_that_has_waited_fetches_nothing_if_the_image_is_current(host):
+    start_slow_pull(host)
+    start_waiting(host, PULL)
+    host.output("rm ~/registry/slow; wait $first && wait $second")
+    first, second = host.output("grep -h ^sha256: ~/first ~/second").split()
+    assert first == second
+    assert "lowsuper: fetching" not in host.output("cat ~/second")
+
+
+def test_waiting_pull_fails_as_soon_as_the_registry_does(host):
+    start_slow_pull(host)
+    host.output(f"mv ~/registry/app-{{1,old}}.tar; ann {PULL}", 1)
+    assert host.count_downloads() == 1
+    host.output("kill -0 $first && rm ~/registry/slow && wait $first")
+
+
 def test_suspended_pull_delays_no_other(host):
     start_slow_pull(host)
     host.output(f"kill -STOP $(cat {CACHE}/scratch/pull-*/holder); rm ~/registry/slow")

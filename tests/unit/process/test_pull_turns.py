@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import ExitStack
 
 import pytest
 
@@ -18,16 +19,21 @@ def cache(tmp_path):
 
 
 def test_pull_does_not_wait_for_a_stalled_one(cache, tmp_path):
-    messages = []
-    with turns.take_turn(cache, "a", messages.append):
+    with turns.take_turn(cache, "a", pytest.fail):
         (holder,) = tmp_path.glob("scratch/*/holder")
         os.utime(holder, (0, time.time() - turns.STALL_TIMEOUT - 1))
-        with turns.take_turn(cache, "a", messages.append):
+        with turns.take_turn(cache, "a", pytest.fail):
             pass
         activity.report()
         assert time.time() - holder.stat().st_mtime < turns.STALL_TIMEOUT
-    assert messages == []
     assert list(tmp_path.glob("scratch/*")) == []
+
+
+def test_pull_that_has_waited_makes_no_other_wait(cache):
+    with ExitStack() as first:
+        first.enter_context(turns.take_turn(cache, "a", pytest.fail))
+        with turns.take_turn(cache, "a", first.close), turns.take_turn(cache, "a", pytest.fail):
+            pass
 
 
 def test_pull_continues_if_its_lock_cannot_be_created(tmp_path):
