@@ -31,7 +31,7 @@ class MissingProbes:
         """Return the errors of the daemons that have not been reported yet."""
         new = [name for name in missing if name not in self._reported]
         self._reported.update(new)
-        return [f"{name}: cannot run probe: {missing[name].reason}; retrying" for name in new]
+        return [f"{name}: {_describe(missing[name])}; retrying" for name in new]
 
     def find_expired(
         self,
@@ -55,6 +55,10 @@ class MissingProbes:
             # An earlier attempt may have just missed the program.
             and probe.tried_at > max(probe.started_at + timeout, self._settled_at)
         ]
+
+
+def _describe(probe: MissingProgram) -> str:
+    return f"cannot run {'a part of the ' if probe.is_partial else ''}probe: {probe.reason}"
 
 
 def _may_be_built(
