@@ -274,6 +274,9 @@ def test_programs_of_lifecycle_commands_are_checked(check, line, status, is_repo
         ("cd /; exec sleep 1 | cat", True),
         ("cd /; exec sleep 1 &", True),
         ("sleep 1; exec >/dev/null", True),
+        ("sleep 1; exit $?", False),
+        ("sleep 1 | cat; exit $?", True),
+        ("sleep 1 & sleep 2; exit $?", True),
     ],
 )
 def test_compound_command_warns_only_if_the_shell_remains(check, command, warns):
