@@ -68,7 +68,8 @@ def _find_published_twice(
     """
 
     def listens(daemon: DaemonSpec, port: str) -> bool:
-        is_exposed = port in exposed[daemon.image or ""]
+        # The image's ports say nothing about another entry point.
+        is_exposed = port in exposed[daemon.image or ""] and daemon.entrypoint is None
         return is_exposed and (_runs_default(daemon) or daemon.ready is not None)
 
     def collide(one: DaemonSpec, other: DaemonSpec, port: str) -> bool:

@@ -75,6 +75,7 @@ def test_daemon_is_named_after_its_image(reference):
         ("", "publish = 81:80\ntype = oneshot", ["warning"]),
         ("", "publish = 81:80\n; left out", ["warning"]),
         ("", "publish = 81:80\ncommand = worker", []),
+        ("", "publish = 81:80\nentrypoint = worker\nready = exec:b", []),
         ("", "publish = 81:80/udp\ncommand = b\nready = exec:b", []),
         ("", "publish = 81:80\nnetwork = other", []),
     ],
