@@ -8,6 +8,7 @@ import signal
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -97,10 +98,12 @@ def test_namespace_outlives_everything_but_the_master(site):
 
 @pytest.mark.slow
 def test_member_has_its_route_from_the_start_even_if_pasta_is_slow(site, tmp_path, monkeypatch):
-    wrapper = tmp_path / "pasta"
+    # On a host without /run/user, pasta gets an empty /tmp; see `locate_namespace`.
+    directory = site.stack.enter_context(TemporaryDirectory(dir="/var/tmp"))
+    wrapper = Path(directory, "pasta")
     wrapper.write_text(f'#!/bin/sh\n/bin/sleep 0.3; exec {shutil.which("pasta")} "$@"\n')
     wrapper.chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setenv("PATH", directory, prepend=":")
     site.add_uplink()
     site.start(MEMBER.replace("sleep", "cat /proc/net/route >{T}/routes; exec sleep"))
     wait_text(tmp_path / "routes", "tap0")
