@@ -17,7 +17,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass
 
 from tests.integration.combinations.checker import Checker
-from tests.integration.combinations.features import DEPENDENT, ON_DEMAND, SMART, TIMERS
+from tests.integration.combinations.features import DEPENDENT, SMART, TIMERS
 from tests.integration.combinations.output import has_log_file
 from tests.integration.combinations.states import GIVES_UP, recognize
 from tests.integration.combinations.subject import Run, Subject
@@ -95,14 +95,11 @@ def _signal(checker: Checker, subjects: list[Subject], number: int) -> list[Run]
 
 
 def _load(bed: Testbed, verb: str, restarted: list[Subject]) -> None:
-    # A reload does not interrupt the repetition of a manual job that an earlier reload stopped.
-    jobs = [each for each in restarted if each.has("oneshot") and each.has("manual", *ON_DEMAND)]
-    repeating = [each for each in jobs if verb == "reload" and len(each.runs) > 1]
-    # It leaves a running oneshot alone, and restarts its dependencies only when it has finished.
+    # A reload lets a running oneshot finish, and restarts its dependencies only then.
     busy = [x for x in restarted if verb == "reload" and x.has("oneshot", *TIMERS)]
     busy = [each for each in busy if each.active]
     postponed = {f"{each.name}-{kind}" for each in busy for kind in ("service", "job")}
-    runs = _runs_to_stop([x for x in restarted if x not in repeating and x.name not in postponed])
+    runs = _runs_to_stop([x for x in restarted if x not in busy and x.name not in postponed])
     bed.write_config()
     response = _complete(bed, bed.send(verb), verb)
     if not response["ok"] and bed.repairs:  # the configuration refers to a missing file
