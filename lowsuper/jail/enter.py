@@ -17,6 +17,7 @@ See setns(2), pid_namespaces(7) and user_namespaces(7). setns(2) accepts a pidfd
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
 from lowsuper import importer
@@ -35,7 +36,7 @@ from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS, build_filter
 from lowsuper.jail.target import NEEDS_ROOT, NoJailError
 from lowsuper.linux import mount, native, passwd, proc, process_identity
-from lowsuper.linux.files import kernel_errors
+from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.primitives import _signal
 from lowsuper.process.plan import DEFAULT_PATH, Environment
 from lowsuper.process.spawn import wait_readable
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
 
 NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not log in
 DEFAULT_SHELL = "/bin/sh"
+_ROOT_NAMES = ("", "root", "0")
+_USUAL_SHELLS = ("/bin/bash", "/usr/bin/bash", "/bin/ash")
 CONTAINER_MASK = sum(1 << number for number in CONTAINER_CAPS)
 
 _JOIN_ADVICE = {
@@ -99,6 +102,8 @@ def prepare(
             groups = ()
     finally:
         passwd.use_files(None)
+    if not account.pw_uid:
+        account = _limit_root(account, user.partition(":")[0], target.root_fd)
     shell = account.pw_shell or DEFAULT_SHELL
     if shell.rpartition("/")[2] in NO_LOGIN:
         shell = DEFAULT_SHELL
@@ -117,6 +122,26 @@ def prepare(
         argv = (shell.rpartition("/")[2],)
         programs = tuple(dict.fromkeys((shell, DEFAULT_SHELL)))
     return EnterCommand(argv, programs, environment, account, groups)
+
+
+def _limit_root(account: User, name: str, root_fd: int) -> User:
+    """Keep a daemon that can write the jail's passwd from choosing who is root, and what runs."""
+    with suppress(OSError):
+        fd = native.openat2(root_fd, "etc/passwd", os.O_PATH, resolve=native.WITHIN_ROOT)
+        with closing_fd(fd):
+            file, top = os.fstat(fd), os.fstat(root_fd)
+        if not (file.st_uid or file.st_mode & 0o022):
+            return account
+        # Whoever can write to the root directory could as well replace the default shell.
+        is_as_safe = file.st_uid in (0, top.st_uid) and not file.st_mode & ~top.st_mode & 0o022
+        if is_as_safe and name in _ROOT_NAMES:
+            return account
+    if name not in _ROOT_NAMES:
+        raise NoJailError(f"user {name} has uid 0 in a passwd file that others can modify")
+    # The usual values lead to no file that a daemon has chosen.
+    home = "/root" if account.pw_dir == "/root" else "/"
+    shell = account.pw_shell if account.pw_shell in _USUAL_SHELLS else DEFAULT_SHELL
+    return account.replace(pw_name="root", pw_dir=home, pw_shell=shell)
 
 
 def _find_identity(text: str) -> tuple[User, tuple[int, ...]]:
@@ -140,7 +165,7 @@ def _find_user(user: str) -> User:
         found = passwd.find_user(user or "root")
     if found is not None:
         return found
-    if user in ("", "root", "0"):
+    if user in _ROOT_NAMES:
         return passwd.User("root", 0, 0, "/")  # the jail may have no passwd file
     raise NoJailError(f"user {user} does not exist in the jail")
 
