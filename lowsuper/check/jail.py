@@ -246,6 +246,9 @@ def _warn_modifiable_accounts(spec: MasterSpec, inner: StartConditions) -> Itera
     for daemon, user in _find_users(spec, inner.files):
         caps = (spec.caps if daemon.caps is None else daemon.caps) or ()
         writer = ROOT if writes_like_root(sum(1 << cap for cap in set(caps))) else user
+        remedy = "let only root modify that file, /etc and /"
+        if writer is ROOT:
+            remedy = "remove the capabilities chown, dac_override and fowner"
         with suppress(OSError):  # the other checks report it
             if user not in warned and (path := find_modifiable(writer, inner.files, is_protected)):
                 warned.add(user)
@@ -256,7 +259,7 @@ def _warn_modifiable_accounts(spec: MasterSpec, inner: StartConditions) -> Itera
                     else find_origin(spec, ("uid",), spec.user or ""),
                     f"{reason} at the next reload",
                     daemon.name if daemon.user else "",
-                    "let only root modify that file, /etc and /, or use only numeric uids and gids",
+                    f"{remedy}, or use only numeric uids and gids",
                     is_error=False,
                 )
 

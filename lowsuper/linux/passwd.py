@@ -117,6 +117,11 @@ def loaded_signature() -> Signature:
     return _cache.get(("sign_files",), ()) if _files is None else _files_signature
 
 
+def is_jail_outdated() -> bool:
+    """Return whether this process is in a jail whose files have changed since its start."""
+    return _files is not None and sign_files() != _files_signature
+
+
 def forget() -> None:
     """Let later lookups see the current users and groups. They may block, so use a worker."""
     start_caching()

@@ -89,7 +89,7 @@ class DaemonUsers:
             return _resolve_alone(spec, self._supervisor.spec).get(spec.name)
         except SpawnPlanError as error:
             subject = error.problem.origin.value
-            raise KernelError("user", ENOENT, subject, error.problem.reason) from None
+            raise KernelError("user", ENOENT, subject, str(error)) from None
 
     def _find_override(self, spec: DaemonSpec) -> UserIdentity | None:
         if not (self._kept or self._updated):
