@@ -7,8 +7,6 @@ import sys
 BUNDLE_PREFIX = "/opt/lowsuper-bundle"
 """The directory of the self-contained installation that vagrant/bundle.sh builds."""
 
-FULL_ADVICE = "use a bundle that was built with --full"
-
 
 def is_bundle() -> bool:
     """Return whether this is a bundle, to which no package can be added."""
@@ -17,4 +15,4 @@ def is_bundle() -> bool:
 
 def advise_on_extra(advice: str) -> str:
     """Return the remedy for a missing optional package. `advice` is that for an ordinary Python."""
-    return FULL_ADVICE if is_bundle() else advice
+    return "use a bundle that was built with --full" if is_bundle() else advice
