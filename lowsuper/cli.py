@@ -76,9 +76,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
         return _run_reporting_errors(_resume_after_reexec)
     args = list(sys.argv[1:] if arguments is None else arguments)
-    is_boot = bool(args) and args[0] == "boot"
-    if not is_boot:  # `boot` must mount /dev first
-        _fill_standard_descriptors()
     return _run_reporting_errors(lambda: _dispatch(args))
 
 
@@ -114,6 +111,10 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
         return EXIT_FAILED
     except Exception as error:  # a bug: use an exit code that differs from a daemon failure
         exit_on_debugger_quit(error)
+        for path in ("/dev/null", "/proc/self"):
+            if str(getattr(error, "filename", "")).startswith(path) and not os.path.exists(path):
+                _print_error(f"{path} does not exist; mount {os.path.dirname(path)}")
+                return EXIT_FAILED
         import traceback
 
         traceback.print_exc()
@@ -122,6 +123,8 @@ def _run_reporting_errors(function: Callable[[], int]) -> int:
 
 def _dispatch(args: list[str]) -> int:  # noqa: PLR0911  # one case each
     """Run the subcommand or master that the arguments select, and return its exit code."""
+    if args[:1] != ["boot"]:  # `boot` must mount /dev first
+        _fill_standard_descriptors()
     match args:
         # This is the help for one topic; `help` alone prints the usage below.
         case ["help", arg, *_] if arg not in ("--help", "-h"):
@@ -293,7 +296,7 @@ def _resume_after_reexec() -> int:
 
 def _run_controlled_master(arguments: Sequence[str], listener: ControllerChannel) -> int:
     """Run a master on behalf of `lowsuper run -- COMMAND` or lowsuper-init."""
-    _fill_standard_descriptors()  # `main` leaves this out for `boot`
+    _fill_standard_descriptors()  # `_dispatch` leaves this out for `boot`
     return _run_reporting_errors(lambda: _run_master(arguments, listener))
 
 
