@@ -356,7 +356,7 @@ LINES = [
         (
             "web: not ready after 10 s: the pidfile /x.pid is empty; the start command or a"
             " child process is still running; stopping its remaining processes"
-            " (if it is only slow, raise start_timeout)"
+            " (if it is only slow, raise start_timeout, or freq after a main process exits)"
         ),
     ),
     (
