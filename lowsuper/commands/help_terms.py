@@ -77,7 +77,7 @@ SETTINGS = {
     "clean_env": "UnsetEnvironment PassEnvironment filter_env",
     "credential": "secrets SetCredential LoadCredentialEncrypted",
     "uid": "DynamicUser username run_as runas setuid sudo permissions owner account nobody "
-    "unprivileged",
+    "unprivileged su runuser",
     "gid": "groups SupplementaryGroups group_add",
     "umask": "permissions",
     "stdin": "StandardInput stdin_open",
