@@ -148,7 +148,7 @@ SETTINGS = {
     "log-maxsize": "logfile_maxbytes",
     "log-backups": "logfile_backups",
     # The master
-    "daemonize": "nodaemon background foreground detach",
+    "daemonize2": "nodaemon background foreground detach",  # daemonize is also a daemon key
     "instance": "identifier project_name",
     "control-socket": "unix_http_server inet_http_server serverurl rpcinterface",
     "include": "extends drop-in conf.d",
@@ -178,6 +178,7 @@ GUIDES = {
         "server",
         "To start daemons when the host boots",
     ): "boot reboot enable startup resurrect WantedBy",
+    ("containers", "To run lowsuper in a container"): "docker Dockerfile entrypoint k8s",
     ("node-php", "For the settings of pm2"): "ecosystem apps cron_restart max_memory_restart",
 }
 """The words for each guide, which is given with the beginning of a sentence."""

@@ -124,7 +124,7 @@ def describe_kept(daemon: Daemon) -> str:
 
 def _describe_state(daemon: Daemon, now: float, restarting: Container[str] | None) -> str:
     """Return the next start, the sd_notify status or details of the state."""
-    rollout = daemon.rollout and f"rolling restart: {daemon.rollout}"
+    rollout = daemon.rollout and f"deployment: {daemon.rollout}"
     if daemon.next_try is not None:
         note = f"next try in {format_short(daemon.next_try - now + 0.999)}"
         return f"{note}; {rollout}" if rollout else note
