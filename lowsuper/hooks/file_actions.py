@@ -7,7 +7,7 @@ so the master never makes them itself: see `process.worker`.
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from errno import ENODEV, ENOENT, ENOTDIR, ENXIO, EPERM
 from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO
 from time import sleep
@@ -135,7 +135,8 @@ def make_directories(action: MakeDirectories) -> None:
     with ResolvedPath(action.path, "inspect", parents=True) as file:
         is_new = file.fd < 0
     if is_new:
-        with ResolvedPath(action.path, "entry") as file:
+        # Another master may be creating it too.
+        with ResolvedPath(action.path, "entry") as file, suppress(FileExistsError):
             os.mkdir(file.name, 0o777 if action.mode is None else action.mode, dir_fd=file.dir_fd)
     if action.mode is None or not (is_new or action.user):
         return

@@ -123,7 +123,8 @@ def _create_as(user: UserIdentity, missing: list[str]) -> None:
             os.seteuid(user.uid)  # with the real UID, the user could stop this process
             dir_fd = first.dir_fd
             for name in map(os.path.basename, missing):
-                os.mkdir(name, 0o755, dir_fd=dir_fd)
+                with suppress(FileExistsError):  # or root would create the rest
+                    os.mkdir(name, 0o755, dir_fd=dir_fd)
                 dir_fd = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=dir_fd)
         finally:
             os._exit(0)

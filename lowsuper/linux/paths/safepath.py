@@ -211,8 +211,8 @@ class _PathResolver:
         except FileNotFoundError:
             if not self._create:
                 raise
-        fd = make_directory(name, self.fd, CREATE_MODE)
-        os.close(fd)
+        with suppress(FileExistsError):  # another process was faster; `follow` checks its entry
+            os.close(make_directory(name, self.fd, CREATE_MODE))
         return os.open(name, PATH_FLAGS, dir_fd=self.fd)
 
     def _enter(self, fd: int) -> None:
