@@ -6,7 +6,6 @@ import os
 import re
 
 from lowsuper.config import secrets
-from lowsuper.config.read.expand import find_references
 from lowsuper.convert.defaults import list_redundant
 from lowsuper.convert.model import (
     LIFECYCLE_KEYS,
@@ -18,7 +17,7 @@ from lowsuper.convert.model import (
     display_text,
     setting_comment,
 )
-from lowsuper.convert.quoting import escape_placeholders, template
+from lowsuper.convert.quoting import escape_placeholders, has_placeholder, template
 from lowsuper.core.base.errors import escape_unprintable
 
 TYPE_CHECKING = False
@@ -208,8 +207,7 @@ def _is_representable(line: Setting) -> bool:
     value = REFERENCE.sub("x", line.value)
     if value != value.strip(_WHITESPACE) or "\n" in value or "\0{" in line.value:
         return False
-    symbols = "@%" if line.key in _COMMAND_KEYS else "$@%"
-    return not any(find_references(value, symbol) for symbol in symbols)
+    return not has_placeholder(line.value, "@%" if line.key in _COMMAND_KEYS else "$@%")
 
 
 def escape_value(text: str) -> str:
