@@ -9,7 +9,7 @@ from __future__ import annotations
 from lowsuper.config.daemon.images import IMAGE_COMMAND
 from lowsuper.core.master.selection import find_left_out_at_startup
 from lowsuper.core.spec.model import starts_with_master
-from lowsuper.core.spec.publish import SHARED_PORT_ADVICE
+from lowsuper.core.spec.publish import SHARED_PORT, SHARED_PORT_ADVICE
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -31,16 +31,16 @@ def check_ports(spec: MasterSpec, exposed: ExposedPorts, *, is_error: bool) -> l
     for daemon, port, other in _find_exposed_twice(spec, exposed):
         origin = daemon.origin.of_key("image", daemon.image or "")
         reason = f"port {port} is also exposed by the image of {other.name}"
-        advice = SHARED_PORT_ADVICE
+        advice = f"{SHARED_PORT_ADVICE}; if they do not collide, set command to silence this"
         if _names_other_ports(daemon, port) or _names_other_ports(other, port):
             advice = "ignore this if one of the two programs is configured to use another port"
         found[daemon.name, port] = ConfigProblem(origin, reason, daemon.name, advice, False)
     for daemon, port, other in _find_published_twice(spec, exposed):
         host_port = next(x.host_port for x in daemon.publish if f"{x.port}/{x.protocol}" == port)
         origin = daemon.origin.of_key("publish", str(host_port))
-        reason = f"{other.name} also publishes the inner port {port}, so both lead to one server"
-        problem = ConfigProblem(origin, reason, daemon.name, SHARED_PORT_ADVICE, is_error)
-        found[daemon.name, port] = problem
+        reason = SHARED_PORT.format(other.name, port)
+        advice = f"{SHARED_PORT_ADVICE}, or remove the publish line of a daemon that is no server"
+        found[daemon.name, port] = ConfigProblem(origin, reason, daemon.name, advice, is_error)
     return list(found.values())
 
 
