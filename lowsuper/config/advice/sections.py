@@ -1,42 +1,59 @@
-"""Warnings about sections that look like daemon definitions but are not read."""
+"""Warnings about sections that seem to be meant for lowsuper but are not read."""
 
 from __future__ import annotations
 
-from lowsuper.config.read.ini import is_daemon_or_machine
+from lowsuper.config import secrets
+from lowsuper.config.instance import options
+from lowsuper.config.read.ini import MACHINE_SECTION, SECTIONS, is_daemon_or_machine
+from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Mapping
 
     from lowsuper.config.read.ini import ParsedFile
 
 
-def find_ignored_daemons(
-    path: str, parsed: ParsedFile, selected: Collection[str]
+def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, str]:
+    """Map each unread section that has a setting and a mistyped name to the intended name."""
+    headers = {name for _, name in parsed.headers}
+    intended = {line.value.rpartition(":")[2] for line in parsed.lines if ":" in line.value}
+    intended |= {*wanted, "wsgi"} if "uwsgi" in headers else {*wanted}  # a word of its own
+    names = [MACHINE_SECTION, *(each for each in SECTIONS if each in wanted)]
+    meant = {x: _respell(x, names) for x in headers - intended if not is_daemon_or_machine(x)}
+    return {
+        line.section: meant[line.section]
+        for line in parsed.lines
+        if meant.get(line.section) and not options.ignored_category(line.key)
+        if line.key == "edition" or secrets.is_known(line.key)
+    }
+
+
+def _respell(section: str, names: Collection[str]) -> str:
+    prefix, _, daemon = section.replace(":", " ", 1).partition(" ")
+    if daemon and nearest_name(prefix.lower(), ["daemon"], 0.82):
+        return f"daemon:{daemon.strip()}"
+    # These limits allow one slip, so that a site named [marine] is no [machine].
+    meant = nearest_name(section.lower(), names, 0.85 if len(section) > len("uwsgi") else 0.8)
+    added = section.lower().replace(meant, "", 1) if meant in section.lower() else ""
+    return "" if len(added) > 1 or section[-1:].isdigit() else meant  # [uwsgi-dev] and [wsgi2]
+
+
+def warn_unread(
+    path: str, parsed: ParsedFile, selected: Collection[str], misspelled: Mapping[str, str]
 ) -> Iterator[ConfigProblem]:
     """Warn about each unread section that has a command or a misspelled name."""
     with_command = {line.section for line in parsed.lines if line.key in ("command", "cmd")}
     for number, section in parsed.headers:
-        if section in selected or is_daemon_or_machine(section):
-            continue
-        prefix, _, name = section.replace(":", " ").partition(" ")
-        if section in with_command or (name and sorted(prefix.lower()) == sorted("daemon")):
+        if section in misspelled:
+            advice = f"did you mean [{misspelled[section]}]?"
+        elif section in with_command and not (section in selected or is_daemon_or_machine(section)):
+            prefix, _, name = section.replace(":", " ").partition(" ")
             advice = f"to define a daemon, write [daemon:{name.strip() or 'NAME'}]"
             if prefix == "program":
                 advice += " or translate the file with lowsuper convert"
-            origin = ConfigOrigin(path, number, f"[{section}]", "")
-            yield ConfigProblem(origin, "unknown section is ignored", advice=advice, is_error=False)
-        elif len(section) <= len("lowsuper") and (meant := _misspelled_name(section)):
-            origin = ConfigOrigin(path, number, f"[{section}]", "")
-            advice = f"did you mean [{meant}]?"
-            yield ConfigProblem(origin, "unknown section is ignored", advice=advice, is_error=False)
-
-
-def _misspelled_name(section: str) -> str:
-    """Return the built-in section name of which this one drops or reorders letters, or ""."""
-    letters = set(section.lower())
-    for name in ("uwsgi", "lowsuper", "machine"):
-        if letters <= set(name) and len(letters) >= max(5, len(name) - 1):
-            return name
-    return ""
+        else:
+            continue
+        origin = ConfigOrigin(path, number, f"[{section}]", "")
+        yield ConfigProblem(origin, "unknown section is ignored", advice=advice, is_error=False)

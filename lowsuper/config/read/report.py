@@ -62,24 +62,30 @@ class ReadReport:
     def check_sections(
         self, option: Option, path: str, parsed: ParsedFile, wanted: tuple[str, ...], depth: int
     ) -> None:
-        """Warn if a file has no section that lowsuper reads, or a mistyped daemon section."""
+        """Warn if a file has no section that lowsuper reads, or a mistyped section."""
         names = [name for _, name in parsed.headers]
+        is_read = [name in wanted or is_daemon_or_machine(name) for name in names]
+        misspelled: dict[str, str] = {}
+        if not all(is_read):
+            from lowsuper.config.advice.sections import find_misspelled, warn_unread
+
+            misspelled = find_misspelled(parsed, wanted)
+            if any(is_read) or depth > 1 or misspelled:
+                self.problems += warn_unread(path, parsed, (*wanted, *SECTIONS), misspelled)
         unread = dict.fromkeys(
             line.section
             for line in parsed.lines
             if line.section and line.section not in wanted and options.is_daemon(line.key)
         )
         self.unread_sections += (f"{path}:{section}" for section in unread)
-        is_read = [name in wanted or is_daemon_or_machine(name) for name in names]
-        if not all(is_read) and (any(is_read) or depth > 1):
-            from lowsuper.config.advice.sections import find_ignored_daemons
-
-            self.problems += find_ignored_daemons(path, parsed, (*wanted, *SECTIONS))
         if any(is_read):
             return
         foreign = hints.detect_file_type(parsed)
         self.foreign_format = self.foreign_format or foreign
-        suggestion = f"this looks like {foreign}" if foreign else self.suggest(wanted[0], names)
+        if misspelled and not foreign:
+            return
+        suggestion = "" if wanted == SECTIONS else self.suggest(wanted[0], names)
+        suggestion = f"this looks like {foreign}" if foreign else suggestion
         text = " or ".join(f"[{name}]" for name in wanted)
         self.warn(option.origin.replace(value=path), f"missing section {text}", suggestion)
 
