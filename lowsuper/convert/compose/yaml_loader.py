@@ -5,8 +5,6 @@ Implicit typing is bypassed because `1.50`, `010` and `yes` must reach the daemo
 
 from __future__ import annotations
 
-import re
-
 from lowsuper.config.read.formats import FormatError, compose_yaml
 from lowsuper.convert.model import ConvertError
 
@@ -61,11 +59,6 @@ class Loader:
             raise ConvertError(f"input is larger than {MAX_BYTES >> 10} KiB")
         if text.count(",") + text.count("- ") > MAX_VALUES:
             raise ConvertError(f"document has more than {MAX_VALUES} values")
-        depth = 0
-        for bracket in re.findall(r"[][{}]", text):
-            depth = depth + 1 if bracket in "[{" else max(depth - 1, 0)
-            if depth > _MAX_DEPTH:  # PyYAML is slow on deeply nested input
-                raise ConvertError("nesting is too deep")
         try:
             node = compose_yaml(text)
         except FormatError as error:

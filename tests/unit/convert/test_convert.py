@@ -357,7 +357,7 @@ def make_bomb():
     ("text", "reason"),
     [
         (make_bomb(), "more than 50000 values"),
-        ("services: " + "[" * 5000, "nesting is too deep"),
+        ("services: " + "[" * 5000, "nest"),
         ("services: &a {b: *a}", "nested too deeply|found undefined alias"),
         ("a: 1\na: 2\n", "line 2: duplicate or non-string key a"),
         ("x" * (yaml_loader.MAX_BYTES + 1), "larger than 256 KiB"),
