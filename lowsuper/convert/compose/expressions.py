@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from lowsuper.convert.compose.project import Mapping
     from lowsuper.convert.compose.yaml_loader import Value
 
-EXPRESSION = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\}))*)\}\}")
+EXPRESSION = re.compile(r"\$\{\{((?:'[^']*'|[^'}$]|\}(?!\}))*)\}\}")
 _PART = re.compile(r"\.([\w-]+)|\[\s*(?:'([\w./-]+)'|(\d+))\s*\]")
 _REFERENCE = re.compile(rf"(\w+)((?:{_PART.pattern})+)")
 _NUMBER = re.compile(r"[-+]?\d+(\.\d*)?", re.ASCII)

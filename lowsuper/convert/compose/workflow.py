@@ -87,6 +87,7 @@ class Job:
 
     def _translate_text(self, text: str, subject: str, *, is_split: bool) -> str:
         template = self._translator.translate(text, is_split=is_split)
+        self._config.count_size(len(template))
         for number in self._translator.numbers:
             locate(self._config, number)
             self._config.announce(_NUMBER, subject)
@@ -216,7 +217,10 @@ class Job:
         kept = kept_variables.keep(
             as_env_text(template), config.deferred, kept_variables.WORD, {}, {}
         )
-        text = expand(kept, {each: variable_marker("$", each) for each in list_variables(kept)})
+        try:
+            text = expand(kept, {each: variable_marker("$", each) for each in list_variables(kept)})
+        except ValueError as error:
+            raise ConvertError(f"env.{name}: {error}") from None
         if text != text.strip() or "\n" in text:
             text = " ".join(line.strip() for line in text.strip().split("\n"))
             reason = "line breaks became spaces, and surrounding white space was removed"
