@@ -129,8 +129,11 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
         raise FormatError(line, "invalid UTF-8 in YAML file", "save it as UTF-8") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
+        # The problem of a composer's error, such as "second occurrence", only ends its context.
+        context = error.context if isinstance(error, yaml.composer.ComposerError) else None
+        problem = context.partition(";")[0] if context else str(error.problem)
         # The text that PyYAML found and quotes may be a secret.
-        head, found, text = str(error.problem).partition("found ")
+        head, found, text = problem.partition("found ")
         reason = head + found + text.replace('"', "'").partition(" '")[0]
         raise _YamlSyntaxError(mark.line + 1 if mark else 0, f"invalid YAML: {reason}") from None
     except (yaml.YAMLError, ValueError) as error:
