@@ -165,7 +165,7 @@ class ProjectReader:
         base = options.get("service")
         file = options.get("file")
         other = _resolve_path(path, file) if isinstance(file, str) else path
-        if isinstance(base, str) and self._load(other):
+        if isinstance(base, str) and "$" not in base and self._load(other):
             is_circular = self._services.get((other, base), service) is None
             if is_circular or base not in as_mapping(self._load(other).get("services")):
                 raise ConvertError(
