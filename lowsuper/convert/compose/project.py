@@ -105,6 +105,7 @@ class ProjectReader:
         self.documents: dict[str, Mapping] = {}  # by path; empty for a missing file
         self._services: dict[tuple[str, str], Mapping | None] = {}  # None while in progress
         self._included: set[str] = set()
+        self.directories: dict[str, list[str]] = {}  # the projects of a service, innermost first
 
     def read(self, text: str, path: str) -> Mapping:
         """Return the merged document.
@@ -154,7 +155,10 @@ class ProjectReader:
             elif other not in self._included:
                 included = merge(included, self._resolve(other))
         document["include"] = unresolved
-        return as_mapping(merge(included, document)) if included else document
+        document = as_mapping(merge(included, document)) if included else document
+        for name in as_mapping(document.get("services")):
+            self.directories.setdefault(name, []).append(os.path.dirname(path))
+        return document
 
     def _find_service(self, path: str, name: str) -> Mapping:
         if (known := self._services.setdefault((path, name), None)) is not None:
