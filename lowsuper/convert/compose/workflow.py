@@ -28,6 +28,7 @@ _STEP_VARIABLES = (
     "these variables of single steps are not set; uncomment the run-env lines that the tests need"
 )
 _NUMBER = "kept as written, although GitHub reads an unquoted number such as 8.0 as 8"
+_IMAGE_CHECK = "if the image has a HEALTHCHECK, GitHub waits for it; write it as ready = exec:TEST"
 _CONTAINER = (
     "the tests run on the host, where the names of the services do not resolve; publish their "
     "ports, and use 127.0.0.1"
@@ -126,6 +127,9 @@ class Job:
             else:
                 reason = "log in with skopeo login" if key == "credentials" else UNSUPPORTED
                 self._config.comment_on(subject, None, reason)
+        if "healthcheck" not in service:
+            locate(self._config, name)
+            self._config.announce(_IMAGE_CHECK, f"services = {name}")
         return service
 
     def _add_program(self, service: Mapping, key: str, value: Value, subject: str) -> None:
