@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 _REPLACED = "not mounted, because it is a server's data directory; each run starts without data"
 _STAYS = "stays a writable bind mount, so a run can change these files of the host"
 _RUN_DIRECTORY_SAMPLE = "/nonexistent/run-dir"
+# All projects share the default, /tmp. In the project, files of subordinate users would make
+# git clean, rm and a build context fail.
+_FALLBACK = "$(HOME:-/tmp)/.cache/lowsuper-test-volumes%(here)"
 
 
 class RunData:
@@ -32,6 +35,13 @@ class RunData:
         name = config.deferred.add("%(run-dir)", _RUN_DIRECTORY_SAMPLE)
         self._directory = variable_marker("$", name)
         self._replaced: dict[str, str] = {}  # the directory in the run for one of the host
+        self._config = config
+
+    def set_fallback(self) -> None:
+        """Choose the directory for a master without a command."""
+        name = self._config.deferred.add(_FALLBACK, _RUN_DIRECTORY_SAMPLE)
+        self._config.note("Without -- COMMAND, the data stays in this directory.")
+        self._config.set("set-placeholder", f"default:run-dir={variable_marker('$', name)}")
 
     def collect(self, outline: Outline) -> None:
         """Replace the directories of the host in which a server keeps its data.
