@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from zlib import crc32
 
-from lowsuper.config.daemon.images import split_digest
+from lowsuper.config.daemon.images import IMAGE_ROOT, split_digest
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.record import Record
 from lowsuper.image.cache import ImageCache
@@ -38,7 +38,7 @@ def record_usage(spec: MasterSpec) -> None:
     tagged = set[str]()
     cache = ImageCache(spec.image_dir)
     for each in (*spec.daemons, spec.jail):
-        if each is not None and each.image and each.root:
+        if each is not None and each.image and each.root and each.root != IMAGE_ROOT:
             cache, digest = ImageCache.containing(each.root)
             images.add(digest)
             if not split_digest(each.image)[1]:

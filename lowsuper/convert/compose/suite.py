@@ -27,7 +27,7 @@ _NOT_PUBLISHED = (
 )
 _NOT_STARTED = (
     "not started, as without --profile, but the image is fetched; remove start = manual if the "
-    "tests need it, or else delete the section"
+    "tests need it, or else set fetch-unused-images = false"
 )
 _UNREACHABLE = (
     "cannot be reached, because a network has each port only once; give it another container port"

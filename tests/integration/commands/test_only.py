@@ -92,8 +92,8 @@ def test_background_start_reports_only_the_errors_of_chosen_daemons(host, only, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("only", "is_explained"), [("db", True), ("app", False)])
-def test_missing_image_of_a_daemon_that_is_left_out_is_explained(host, only, is_explained):
+def test_missing_image_fails_only_the_start_of_its_daemon(host):
     app = f"[daemon:app]\nimage = sha256:{'0' * 12}\n"
     (host.directory / "lowsuper.ini").write_text(PROJECT + app)
-    assert ("--only" in host.output(f"lowsuper run --only {only}", 78)) == is_explained
+    host.output("lowsuper run --only app", 78)
+    assert "0" * 12 in host.output("lowsuper run -q --only db -- lowsuper start app", 1)
