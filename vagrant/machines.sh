@@ -8,7 +8,8 @@
 #   sh vagrant/machines.sh vagrant [MACHINE...]        Test the machines of the Vagrantfile.
 #                                                      Default: all, a few at a time, and "project".
 #   sh vagrant/machines.sh vagrant project             Test the template in vagrant/project.
-#   sh vagrant/machines.sh box                         Only build the Vagrant box for libvirt.
+#   sh vagrant/machines.sh box [EXAMPLE...]            Only build the Vagrant box for libvirt, with
+#                                                      the programs of these examples. Default: all.
 #
 # Logs are saved in vagrant/logs. Emulation is slow, so "provision.sh test" runs a subset of these
 # tests in a container instead. "vagrant" requires the packages vagrant-libvirt and
@@ -24,6 +25,7 @@ old_kernel=$venv/vm-6.1
 # libpam-systemd closes SSH sessions before a reboot takes the network down; otherwise Vagrant would
 # wait forever.
 box_packages='dbus libpam-systemd rsync'
+box_examples=
 failed=0
 
 die() {
@@ -46,7 +48,7 @@ list_provisioned_packages() (
   wheels=
   . "$root/vagrant/provision/common.sh"
   . "$root/vagrant/provision/packages.sh"
-  for name in $default_examples appliance; do list_example_packages "$name" 2>/dev/null; done
+  for name in ${box_examples:-$default_examples appliance}; do list_example_packages "$name" 2>/dev/null; done
 )
 
 # build_box [WHEELS]
@@ -186,6 +188,7 @@ server)
   done
   ;;
 box)
+  box_examples=$*
   build_box
   echo "$box: vagrant box add --name lowsuper $box; LOWSUPER_BOX=lowsuper vagrant up"
   echo "For the project template, this is enough: LOWSUPER_BOX=$box vagrant up"
