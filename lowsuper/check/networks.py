@@ -162,7 +162,7 @@ def find_blocking_sockets(port: PublishedPort) -> tuple[BoundSocket, ...]:
             or not (size == 4 or is_v6_only or any(address))  # it accepts IPv4 too
         )
 
-    return query_sockets(None, query)
+    return query_sockets(None, query, host_ports.open_socket)
 
 
 def _is_published(spec: MasterSpec, port: PublishedPort) -> bool:

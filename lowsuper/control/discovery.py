@@ -28,6 +28,7 @@ RUNTIME_DIR_VARIABLE = "LOWSUPER_RUNTIME_DIR"
 ROOT_RUNTIME_DIR = "/run/lowsuper"
 SOCKET_VARIABLE = "LOWSUPER_SOCKET"
 NO_SOCKET = "none"  # as the value of control-socket or LOWSUPER_SOCKET
+LOCALHOST_VARIABLE = "LOWSUPER_LOCALHOST"  # the network namespace of `run --private-localhost`
 RUN_MASTER_VARIABLE = "LOWSUPER_RUN_MASTER"
 """PID:PATH, set by `lowsuper run`: the only process that may respond on the socket PATH."""
 PARENT_VARIABLE = "PARENT_LOWSUPER"

@@ -107,7 +107,7 @@ class PastaSupervisor:
         try:
             self._name_server = forwarded_server()
             argv = build_command(self._ports, forwards_dns=bool(self._name_server))
-            self._pid, self._reader = _fork(argv, self._netns_fd)
+            self._pid, self._reader = fork(argv, self._netns_fd)
         except (LowsuperError, OSError) as error:
             self._on_failure(str(error))
             return
@@ -145,9 +145,8 @@ class PastaSupervisor:
         if not self._should_run:
             self._finish("")
             return
-        lines = self._output.decode(errors="replace").splitlines()
-        reasons = [line for line in lines if line and not line.endswith("to syslog")]
-        self._on_failure(": ".join((f"pasta {format_status(status or 0)}", *reasons[-2:])))
+        reasons = list_reasons(self._output)
+        self._on_failure(": ".join((f"pasta {format_status(status or 0)}", *reasons)))
 
     def _on_failure(self, reason: str) -> None:
         if self._on_done is not None:
@@ -165,14 +164,20 @@ class PastaSupervisor:
             on_done(problem)
 
 
-def _fork(argv: list[str], netns_fd: int) -> tuple[int, int]:
+def list_reasons(output: bytes) -> list[str]:
+    """Return the lines of pasta's output that may explain its exit."""
+    lines = output.decode(errors="replace").splitlines()
+    return [line for line in lines if line and not line.endswith("to syslog")][-2:]
+
+
+def fork(argv: list[str], netns_fd: int, userns_fd: int = -1) -> tuple[int, int]:
     """Start pasta; return its PID and a pipe with its output, which the caller closes."""
     parent = os.getpid()
     reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     try:
         pid = os.fork()
         if pid == 0:
-            _execute(argv, netns_fd, writer, parent)
+            _execute(argv, netns_fd, userns_fd, writer, parent)
     except OSError:
         os.close(reader)
         raise
@@ -181,10 +186,12 @@ def _fork(argv: list[str], netns_fd: int) -> tuple[int, int]:
     return pid, reader
 
 
-def _execute(argv: list[str], netns_fd: int, output_fd: int, parent: int) -> Never:
+def _execute(argv: list[str], netns_fd: int, userns_fd: int, output_fd: int, parent: int) -> Never:
     try:
         for target, fd in enumerate((os.open(os.devnull, os.O_RDONLY), output_fd, output_fd)):
             os.dup2(fd, target)
+        if userns_fd >= 0:
+            mount.setns(userns_fd, mount.NEWUSER)
         native.close_all_but(0, 1, 2, netns_fd)
         mount.set_parent_death_signal(SIGKILL)
         if os.getppid() == parent:

@@ -1,4 +1,4 @@
-"""Bind published ports on the host."""
+"""Bind published ports on the host, or in the namespace of `run --private-localhost`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.primitives import _socket
+from lowsuper.process.namespaces import open_socket_in
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,6 +21,25 @@ _ADVICE = {
         "publish a higher one"
     ),
 }
+_netns = ""  # the path of the namespace that takes the host's place
+
+
+def redirect(netns: str) -> None:
+    """Make this process and its forks bind ports in the network namespace at a path."""
+    global _netns  # noqa: PLW0603  # like a namespace, it belongs to the process
+    _netns = netns
+
+
+def is_redirected() -> bool:
+    """Return whether `redirect` was called."""
+    return bool(_netns)
+
+
+def open_socket(family: int, kind: int, protocol: int = 0) -> _socket.socket:
+    """Return a new socket in the namespace of the published ports, or raise OSError."""
+    if _netns:
+        return open_socket_in(_netns, family, kind, protocol)
+    return _socket.socket(family, kind, protocol)
 
 
 def family_of(port: PublishedPort) -> int:
@@ -41,7 +61,7 @@ def _bind(port: PublishedPort, *, listens: bool) -> _socket.socket:
     kind = _socket.SOCK_STREAM if port.is_tcp else _socket.SOCK_DGRAM
     sock = None
     try:
-        sock = _socket.socket(family_of(port), kind | _socket.SOCK_NONBLOCK)
+        sock = open_socket(family_of(port), kind | _socket.SOCK_NONBLOCK)
         sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, port.is_tcp)
         if port.is_ipv6:
             sock.setsockopt(_socket.IPPROTO_IPV6, _socket.IPV6_V6ONLY, 1)
@@ -56,5 +76,8 @@ def _bind(port: PublishedPort, *, listens: bool) -> _socket.socket:
         advice = _ADVICE.get(errno, "")
         if errno == EADDRINUSE and port.is_tcp:
             advice += ", such as %(free-port:NAME); a server on 0.0.0.0 holds it on all addresses"
+            advice += "" if _netns else "; for tests, see --private-localhost in lowsuper(8)"
+        elif errno == EADDRNOTAVAIL and _netns:
+            advice = "with --private-localhost, use a loopback address or 0.0.0.0"
         raise KernelError("bind", errno, subject, advice) from None
     return sock

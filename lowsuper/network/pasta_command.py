@@ -8,7 +8,7 @@ from errno import EADDRINUSE
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.spec import publish
 from lowsuper.linux import proc
-from lowsuper.network.host_ports import check_bind
+from lowsuper.network.host_ports import check_bind, is_redirected
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
@@ -69,6 +69,8 @@ def build_command(ports: Sequence[PublishedPort], *, forwards_dns: bool) -> list
     Raises:
         LowsuperError: pasta is missing or a port cannot be published.
     """
+    if ports and is_redirected():
+        raise UnsupportedError("without the forwarder, --private-localhost cannot publish a port")
     if len({(port.host_port, port.protocol) for port in ports}) < len(ports):
         raise UnsupportedError("without the forwarder, a host port can have only one address")
     # As another user, pasta could not join a namespace that root created.

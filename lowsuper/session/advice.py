@@ -47,7 +47,7 @@ def _rewrite_with_only(args: list[str], error: ConfigError) -> list[str]:
 def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
     """Return whether the error suggests a missing `--` in `run FILE -- COMMAND`."""
     invalid_keys = {each.origin.key for each in error.problems if each.origin.file == COMMAND_LINE}
-    if not invalid_keys.isdisjoint(("--timeout", "--keep-logs", "--quiet", "-q")):
+    if invalid_keys & {"--timeout", "--keep-logs", "--quiet", "-q", "--private-localhost"}:
         return True
     # A second operand that is not an existing file is probably the command.
     files = [arg for arg in args[:2] if not arg.startswith("-")]

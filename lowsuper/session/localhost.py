@@ -1,0 +1,164 @@
+"""`run --private-localhost`: a network namespace for the command and the published TCP ports.
+
+The front process creates it, and starts a pasta that connects it to other hosts. The master stays
+outside, and only creates its listeners in there; see `network.host_ports`. The command enters it
+just before its exec. An ordinary user's namespace belongs to the user namespace of the images, in
+which the user is root, so the command goes on into a nested one that shows the user's own IDs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from stat import S_ISSOCK
+from time import monotonic
+
+from lowsuper.control.discovery import LOCALHOST_VARIABLE
+from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.base.signals import SIGKILL
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.model import is_connector, uses_host_network
+from lowsuper.core.spec.protection import is_below
+from lowsuper.core.spec.publish import select_for_pasta
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.jail import pasta, resolver
+from lowsuper.linux import mount, native, pidfd, rootless
+from lowsuper.linux.files import closing_fd, kernel_errors
+from lowsuper.network import host_addresses, host_ports, namespace, pasta_command, pasta_faults
+from lowsuper.process.spawn import wait_readable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+OPTION = "--private-localhost"
+# Clients use these sockets if they are given no host, and MySQL's also for "localhost".
+_SOCKET_DIRECTORIES = ("/run/postgresql", "/run/mysqld", "/var/lib/mysql")
+_SOCKETS = ("/tmp/.s.PGSQL.5432", "/tmp/mysql.sock")  # noqa: S108  # only hidden
+_PROXY = re.compile(r"(?i)(?:https?|all)_proxy=(?:.*[/@])?(?:\[(.+)]|([^:/]+))")
+_SCRIPTS = ("/docker-entrypoint-initdb.d",)  # often mounted writable, but only read
+
+
+class PrivateLocalhost:
+    """The namespace of a run. Call `disconnect` when the daemons have stopped."""
+
+    def __init__(self, *, quiet: bool) -> None:
+        """Create the namespace before the master is forked, or raise LowsuperError or OSError."""
+        self._forwards_dns = forwards_dns = bool(resolver.forwarded_server())
+        argv = pasta_command.build_command((), forwards_dns=forwards_dns)
+        faults = pasta_faults.list_outbound_faults(argv[0], forwards_dns=forwards_dns)
+        self.warnings = ([] if quiet else faults) + resolver.list_unreachable_servers()
+        self._user_fd = rootless.prepare()[0] if os.geteuid() else -1  # the master inherits it
+        create = namespace.create_rootless_netns if os.geteuid() else namespace.create_netns
+        self._net_fd = create()
+        netns = f"/proc/{os.readlink('/proc/self')}/fd/{self._net_fd}"
+        host_ports.redirect(netns)
+        own = ("localhost", "::1", *host_addresses.block(netns))
+        for name, value in os.environ.items():
+            match = _PROXY.match(f"{name}={value}")
+            if match and ((host := (match[1] or match[2]).lower()) in own or host[:4] == "127."):
+                self.warnings.append(f"{name} names this host, which the command cannot reach")
+        self.pid, self._reader = pasta.fork(argv, self._net_fd, self._user_fd)
+        self._pidfd = native.pidfd_open(self.pid)
+        self._wait_for_pasta()
+
+    def _wait_for_pasta(self) -> None:
+        output = b"\n"
+        deadline = monotonic() + pasta.START_TIMEOUT / SECOND
+        while b"\n%d\n" % self.pid not in output:
+            is_readable = wait_readable(self._reader, max(0, int((deadline - monotonic()) * 1000)))
+            if not is_readable or not (data := os.read(self._reader, 4096)):
+                reasons = pasta.list_reasons(output) or ["timed out"]
+                raise LowsuperError(": ".join(("pasta did not start", *reasons)))
+            output += data
+
+    def enter(self) -> None:
+        """Move the future command into the namespace, or raise OSError."""
+        uid, gid = os.geteuid(), os.getegid()
+        if uid:
+            mount.setns(self._user_fd, mount.NEWUSER)
+        mount.setns(self._net_fd, mount.NEWNET)
+        os.environ[LOCALHOST_VARIABLE] = os.readlink("/proc/self/ns/net")
+        _hide_servers()
+        if self._forwards_dns:  # name pasta's address in place of one on the host's loopback
+            _cover(resolver.HOST_FILE, resolver.private_resolv_conf(has_pasta=True))
+        if uid:
+            mount.unshare(mount.NEWUSER)
+            maps = {"setgroups": "deny", "uid_map": f"{uid} 0 1", "gid_map": f"{gid} 0 1"}
+            for name, text in maps.items():
+                with kernel_errors("write", name), open(f"/proc/self/{name}", "wb", 0) as file:
+                    file.write(text.encode())
+
+    def disconnect(self) -> None:
+        """Kill pasta. The caller reaps it."""
+        with suppress(OSError):  # it has been reaped
+            pidfd.send_signal(self._pidfd, SIGKILL)
+
+
+def validate(spec: MasterSpec, run_directory: str) -> None:
+    """Raise ConfigError for whatever could reach or change the developer's own servers."""
+    problems = [
+        ConfigProblem(each.origin, f"with {OPTION}, {reason}", each.name)
+        for each in spec.daemons
+        if not is_connector(each) and (reason := _find_obstacle(each, run_directory))
+    ]
+    if spec.jail is not None:
+        origin = ConfigOrigin("run", 0, OPTION, "")
+        problems = [ConfigProblem(origin, "cannot be used with a jail")]
+    if problems:
+        raise ConfigError(problems)
+
+
+def _find_obstacle(daemon: DaemonSpec, run_directory: str) -> str:
+    if uses_host_network(daemon):
+        return (
+            "a daemon without network would reach the servers on the host's localhost; add "
+            "network (without root, also image), or start the program from the command"
+        )
+    if ports := select_for_pasta(daemon.publish):
+        return f"only plain TCP ports can be published; remove {ports[0]}"
+    stops = (*daemon.stop_command, *daemon.post_stop, *daemon.on_failure)
+    for text in (*daemon.pre_start, *daemon.reload_command, *stops):
+        if parse_lifecycle_command(text).privileged:
+            return "a command with + would reach the servers on the host's localhost; remove the +"
+    # Only the busy port kept a second server from these files; see also `_find_used_volume`.
+    for bind in daemon.mounts:
+        is_private = run_directory and is_below(bind.source, [run_directory])
+        is_file = os.path.exists(bind.source) and not os.path.isdir(bind.source)
+        if not (bind.read_only or is_private or is_file or is_below(bind.target, _SCRIPTS)):
+            return (
+                f"two servers could use {bind.source} at once, and destroy its data; add :ro to "
+                "the mount, or mount a directory in %(run-dir)"
+            )
+    for each in daemon.listen:
+        if each.endpoint.kind != "unix":
+            return f"the command cannot reach listen = {each.endpoint.text}; use publish"
+    return ""
+
+
+def _hide_servers() -> None:
+    """Enter a mount namespace without the default sockets of the host's databases."""
+    mount.unshare(mount.NEWNS)
+    mount.make_slave("/")
+    for path in filter(os.path.isdir, _SOCKET_DIRECTORIES):
+        with closing_fd(mount.create_filesystem("tmpfs")) as fd:
+            mount.attach_at(fd, path)
+    for path in filter(os.path.lexists, _SOCKETS):
+        if S_ISSOCK(os.lstat(path).st_mode):
+            _cover(path, b"")
+
+
+def _cover(path: str, text: bytes) -> None:
+    """Mount a new file over another."""
+    with closing_fd(mount.create_filesystem("tmpfs")) as directory_fd:
+        with closing_fd(os.open("copy", os.O_WRONLY | os.O_CREAT, dir_fd=directory_fd)) as fd:
+            os.fchmod(fd, 0o644)
+            os.write(fd, text)
+        # Before Linux 6.15, only an attached mount can be cloned.
+        mount.attach_at(directory_fd, "/etc")
+        tree_fd = mount.clone_tree("/etc/copy")
+        mount.detach("/etc")
+    with closing_fd(tree_fd):
+        mount.attach_at(tree_fd, path)
