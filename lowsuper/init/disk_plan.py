@@ -15,6 +15,7 @@ from lowsuper.init.steps import (
     READ_ONLY,
     device_arguments,
     is_standard_mount,
+    list_words,
 )
 
 TYPE_CHECKING = False
@@ -158,16 +159,34 @@ class DiskState(Record):
             return [each for each in self.checks if wanted.intersection(self.checked_devices(each))]
         return list(filter(self.checked_devices, self.checks)) if is_tagged(mount) else []
 
-    def find_damaged(self) -> set[str]:
-        """Return the devices whose last check left errors; see `checked_devices`."""
+    def find_damaged(self, mount: AnyMount) -> set[str]:
+        """Return the devices whose last check left errors, as far as they concern a mount.
+
+        ALL_DEVICES stands for the errors of checks that name no device. Another such check may
+        examine other disks, so it clears them only if it has the same names, or names the mount.
+        """
         damaged: set[str] = set()
+        unlocated: set[frozenset[str]] = set()
         for check in self.checks:
             outcome = self.jobs[check_key(check)].outcome
+            devices = self.checked_devices(check)
+            names = self._find_names(check)
             if outcome in (DAMAGED, NEEDS_REBOOT):
-                damaged.update(self.checked_devices(check))
+                if ALL_DEVICES in devices:
+                    unlocated.add(names)
+                else:
+                    damaged.update(devices)
+            elif outcome == DONE and ALL_DEVICES in devices:
+                is_named = mount.source in names or mount.target in names
+                unlocated = set() if is_named else unlocated - {names}
             elif outcome == DONE:
-                damaged.difference_update(self.checked_devices(check))
-        return damaged
+                damaged.difference_update(devices)
+        return damaged | {ALL_DEVICES} if unlocated else damaged
+
+    def _find_names(self, check: Command) -> frozenset[str]:
+        """Return the mount points, labels and UUIDs in a check."""
+        targets = {"/", *(each.target for each in self.mounts)}
+        return frozenset(x for x in list_words(check) if x in targets or x.startswith(_TAGS))
 
     def find_parents(self, mount: AnyMount) -> list[AnyMount]:
         """Return the earlier mounts that hold a mount's target, source or overlay directories."""

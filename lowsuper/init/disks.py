@@ -189,7 +189,7 @@ class DiskManager:
 
     def _mount(self, mount: AnyMount, state: DiskState) -> JobState:
         """Mount a file system; make it read-only if it has uncorrected errors."""
-        damaged = state.find_damaged()
+        damaged = state.find_damaged(mount)
         device = state.device_of(mount)
         if damaged and not device and is_tagged(mount):
             device = _find_tagged(mount.source) or min(damaged)  # if in doubt, assume the worst

@@ -359,10 +359,14 @@ def list_devices(machine: MachineSpec) -> Iterable[str]:
         yield from device_arguments(command)
 
 
+def list_words(command: Command) -> list[str]:
+    """Return the words of a command, including those in a shell script argument."""
+    return [word.strip("'\";()&|") for argument in command.argv for word in argument.split()]
+
+
 def device_arguments(command: Command) -> list[str]:
-    """Return the device paths in a command, including those in a shell script argument."""
-    words = (word.strip("'\";()&|") for argument in command.argv for word in argument.split())
-    return [word for word in words if word.startswith("/dev/") and _is_literal_disk(word)]
+    """Return the device paths in a command."""
+    return [x for x in list_words(command) if x.startswith("/dev/") and _is_literal_disk(x)]
 
 
 def _is_literal_disk(path: str) -> bool:

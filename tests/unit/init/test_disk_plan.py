@@ -9,6 +9,8 @@ from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import FormatDisk
 from lowsuper.init.disk_plan import (
+    ALL_DEVICES,
+    DAMAGED,
     DEFERRED,
     RUNNING,
     DiskState,
@@ -94,3 +96,23 @@ def test_partitions_and_labels_wait_for_the_formatting_of_a_disk():
     assert state.mount_obstacle(DATA)
     assert state.mount_obstacle(FstabMount("LABEL=data", "/labeled"))
     assert state.mount_obstacle(OTHER) is None
+
+
+@pytest.mark.parametrize(
+    ("failed", "passed", "expected"),
+    [
+        ("fsck -p /", "fsck -A -R -p", [DATA, OTHER]),
+        ("fsck -p LABEL=a", "fsck -p LABEL=b", [DATA, OTHER]),
+        ("fsck -p LABEL=a", "e2fsck -y LABEL=a", []),
+        ("fsck -A -p", "fsck -A -y", []),
+        ("fsck -A -p", "fsck -p /other", [DATA]),
+        ("fsck -p /dev/a", "fsck -A -p", [DATA]),
+        ("fsck -p /dev/a", "fsck -y /dev/a", []),
+    ],
+)
+def test_later_check_clears_only_the_damage_that_it_examined(failed, passed, expected):
+    first, second = checks = parse_command(failed), parse_command(passed)
+    jobs = {check_key(first): JobState(DAMAGED), check_key(second): JobState(DONE)}
+    state = STATE.replace(checks=checks, jobs=jobs)
+    found = [x for x in (DATA, OTHER) if state.find_damaged(x) & {state.device_of(x), ALL_DEVICES}]
+    assert found == expected
