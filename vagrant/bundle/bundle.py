@@ -26,7 +26,7 @@ from imports import list_names
 from inventory import add_inventory
 from programs import Programs
 from runtime import INTERPRETER, LEGION_PACKAGES, LIBRARY, Python
-from target import ARCHITECTURES, DEBIAN_PYTHON, HERE, PACKAGE, Target
+from target import ARCHITECTURES, DEBIAN_PYTHON, HERE, Target
 
 from lowsuper import __version__
 from lowsuper.linux.installation import BUNDLE_PREFIX as PREFIX
@@ -63,7 +63,6 @@ class BundledPython(Python):
         # What a master may import, apart from the modules of other versions of Python.
         pinned = list_names(*LIBRARY_MODULES.split(), without=(*self.OMITTED, *FULL_PACKAGES))
         self.add_modules(*HELPERS, *pinned, without=FULL_PACKAGES)
-        self.archive.copy(PACKAGE / "examples", f"{SITE}/lowsuper/examples")
         if is_full:
             self.add_legion_support()
             self.add_modules(*HELPERS, *LATE_FULL_IMPORTS)
