@@ -22,11 +22,15 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigOrigin
 
 
-def require_limits(spec: MasterSpec) -> None:
-    """Raise KernelError or UnsupportedError if a master that starts here cannot set its limits."""
+def require_limits(spec: MasterSpec, parent: str = "") -> None:
+    """Raise KernelError or UnsupportedError if a master cannot set its limits.
+
+    The master starts in the cgroup `parent`, or by default in that of this process.
+    """
     wanted = limits.find_controllers(each for daemon in spec.daemons for each in daemon.cgroup)
     if spec.cgroup is None:
-        limits.require_controllers(paths.instance_parent(instance_id(spec)), wanted, os.getpid())
+        parent = parent or paths.instance_parent(instance_id(spec))
+        limits.require_controllers(parent, wanted, os.getpid())
     else:
         limits.require_master_cgroup(spec, wanted)
 

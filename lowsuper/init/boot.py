@@ -14,7 +14,7 @@ from lowsuper.core.base.errors import LowsuperError, assert_never
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
-from lowsuper.core.spec.machine import RUNTIME_DIR, FormatDisk, MachineSpec
+from lowsuper.core.spec.machine import BOOT_RECORD, RUNTIME_DIR, FormatDisk, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.init import jobs, mount_points
 from lowsuper.init.clock import load_seed, set_clock
@@ -32,7 +32,6 @@ from lowsuper.init.hotplug import configure_link
 from lowsuper.init.kmod import load
 from lowsuper.init.steps import (
     AGAIN,
-    BOOT_RECORD,
     CGROUPS,
     DONE,
     FAILED,

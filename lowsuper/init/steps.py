@@ -15,7 +15,7 @@ from lowsuper.core.base.serialize import field_names
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
-from lowsuper.core.spec.machine import RUNTIME_DIR, FormatDisk, MachineSpec
+from lowsuper.core.spec.machine import FormatDisk, MachineSpec
 from lowsuper.core.spec.values import Command
 
 TYPE_CHECKING = False
@@ -24,9 +24,6 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.values import NetworkLink
 
-
-BOOT_RECORD = f"{RUNTIME_DIR}/booted"
-"""Path of the boot record, which lists the steps attempted so far; see `parse_progress`."""
 
 CGROUPS = "/sys/fs/cgroup"
 

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 
 RUNTIME_DIR = "/run/lowsuper"
+BOOT_RECORD = f"{RUNTIME_DIR}/booted"
+"""Lists the boot steps attempted so far; see `init.steps.parse_progress`."""
 FALLBACK = "/etc/lowsuper/fallback.ini"
 DEGRADED = f"{RUNTIME_DIR}/degraded"
 """Exists while the fallback configuration is in use, and contains the reasons as text."""

@@ -124,12 +124,9 @@ def test_only_features_that_the_configuration_needs_are_probed():
 
 
 @pytest.mark.parametrize("above", ["", "cpu memory"])
-def test_advice_names_the_parent_that_withholds_cgroup_controllers(tmp_path, monkeypatch, above):
+def test_advice_names_the_parent_that_withholds_cgroup_controllers(tmp_path, above):
     (tmp_path / "cgroup.controllers").write_text(above)
-    monkeypatch.setattr(kernel_features._CgroupProbe, "_run", lambda _: None)
-    cgroups = kernel_features._CgroupProbe()
-    cgroups.path = f"{tmp_path}/ssh"
-    row = cgroups.probe_controllers()
+    row = kernel_features.probe_controllers(f"{tmp_path}/ssh")
     assert (f"{tmp_path}/cgroup.subtree_control" in repr(row)) == bool(above)
 
 
