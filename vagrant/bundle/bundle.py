@@ -51,10 +51,7 @@ LATE_FULL_IMPORTS = (
 class BundledPython(Python):
     """The Python installation of a bundle, at the paths that its files have in an appliance."""
 
-    OMITTED = (
-        "yaml.cyaml",  # an accelerator of 2 MB
-        "urllib3.contrib",  # adapters to packages that are not installed
-    )
+    OMITTED = ("urllib3.contrib",)  # adapters to packages that are not installed
 
     def __init__(self, target: Target, *, is_full: bool) -> None:
         self.archive = Archive()
@@ -76,6 +73,14 @@ class BundledPython(Python):
         """Return the origin of each module, program and library, by its path in an appliance."""
         binaries = self._programs.list_sources()
         return self._modules | {f"/{name}": source for name, source in binaries.items()}
+
+    def _add_file(self, source: Path, name: str) -> None:
+        if source.name.startswith("_yaml.") and not self._target.is_foreign:
+            with tempfile.NamedTemporaryFile() as copy:  # the wheel has 2 MB of debugging symbols
+                run_quietly("strip", "--strip-debug", "-o", copy.name, source)
+                self.archive.file(name, Path(copy.name).read_bytes())
+            self._modules[name] = source
+        super()._add_file(source, name)
 
     def _compile(self, source: Path, name: str) -> bytes:
         """Compile without docstrings. Unlike `python -OO`, this keeps the assertions."""

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 _CONSTANTS = {"true": "1", "false": "0", "null": None}
 _MAX_YAML_NODES = 250_000
 _MAX_YAML_DEPTH = 200
+_LIBYAML_FAULTS = ("unexpected ':'", "where an indentation space")
+"""Its errors for valid YAML: {data:}, and a block scalar whose text begins with a tab."""
 
 
 class FormatError(ValueError):
@@ -120,7 +122,13 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
     try:
         text.encode()
         loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-        _check_yaml_size(yaml.parse(text, Loader=loader))
+        try:
+            _check_yaml_size(yaml.parse(text, Loader=loader))
+        except yaml.scanner.ScannerError as error:
+            if not any(each in str(error.problem) for each in _LIBYAML_FAULTS):
+                raise
+            loader = yaml.SafeLoader
+            _check_yaml_size(yaml.parse(text, Loader=loader))
         return yaml.compose(text, Loader=loader)
     except FormatError:
         raise
