@@ -60,6 +60,9 @@ class BundledPython(Python):
         # What a master may import, apart from the modules of other versions of Python.
         pinned = list_names(*LIBRARY_MODULES.split(), without=(*self.OMITTED, *FULL_PACKAGES))
         self.add_modules(*HELPERS, *pinned, without=FULL_PACKAGES)
+        # A library in /etc/ld.so.preload may need these stubs. Those of an older glibc would fail.
+        for name in ("libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1"):
+            self._add_plugin(name)
         if is_full:
             self.add_legion_support()
             self.add_modules(*HELPERS, *LATE_FULL_IMPORTS)
