@@ -132,7 +132,7 @@ def write_context(context: Path, dockerfile: str) -> None:
 def pack_context(directory: Path) -> Path:
     """Return an archive of the context for the guide's installation with pip."""
     context = directory / "context"
-    rest = read_block("COPY --from=lowsuper").split("\n", 2)[2]
+    rest = read_block("COPY --from=lowsuper").split("\n", 3)[3]
     write_context(context, read_block("FROM python:") + rest)
     shutil.copytree(os.environ["TEST_WHEELS"], context / "wheels")
     with tarfile.open(directory / "context.tar", "w") as archive:
@@ -174,7 +174,7 @@ class Docker:
     def check_health(self) -> None:
         """Run the image's health check at once, without waiting for Docker's interval."""
         (command,) = re.findall(r"HEALTHCHECK CMD (.*)", GUIDE)
-        self.run(f"docker exec box {command}")
+        self.run(f"docker exec box {' '.join(json.loads(command))}")
 
     def finish(self) -> str:
         """Check that the container ends gracefully, and return its output."""

@@ -49,6 +49,8 @@ def add_inventory(bundle: Archive, share: str, target: Target, sources: Mapping[
             files.add(source)
     licenses = f"{share}/licenses"
     bundle.copy(HERE.parents[1] / "LICENSE", f"{licenses}/lowsuper/LICENSE")
+    if "cffi" in wheels:  # its wheel contains libffi, but not the notice; Python needs this package
+        bundle.copy(Path("/usr/share/doc/libffi8/copyright"), f"{licenses}/cffi/libffi")
     components = [_describe_wheel("lowsuper", __version__, "MIT")]
     components += (_add_wheel(bundle, licenses, name) for name in sorted(wheels))
     components += (_add_package(bundle, licenses, x) for x in sorted(target.find_packages(files)))
