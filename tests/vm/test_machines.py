@@ -117,7 +117,8 @@ def test_login_from_another_machine_into_a_jail(nodes):
     inside, outside, _ = nodes
     said = outside.run("dropbearkey -t ed25519 -f /root/.ssh/id_dropbear")
     key = re.search(r"^ssh-ed25519 \S+", said, re.MULTILINE)[0]
-    for path in ("vagrant/machines/examples.sh", "lowsuper/examples/dropbear-jail.ini"):
+    scripts = ("vagrant/machines/examples.sh", "vagrant/jail-root.sh")
+    for path in (*scripts, "lowsuper/examples/dropbear-jail.ini"):
         inside.run(f"mkdir -p $(dirname /srv/{path})")
         inside.machine.write(f"/srv/{path}", (ROOT / path).read_text())
     inside.run(

@@ -10,7 +10,6 @@ set -eu
 
 examples=$(cd "$(dirname "$0")/../../lowsuper/examples" && pwd -P)
 jail=/ns/001
-key=/etc/dropbear/dropbear_ed25519_host_key
 
 # PostgreSQL: a cluster.
 prepare_postgresql() {
@@ -153,27 +152,12 @@ RUBY
 # ran sudo: ssh -p 1022 root@HOST
 prepare_dropbear_jail() {
   [ ! -d "$jail" ] || return 0
-  for name in bin dev/pts etc/dropbear proc root/.ssh tmp usr/sbin var/run; do
-    install -d "$jail/$name"
-  done
-  cp /bin/busybox "$jail/bin/"
-  for name in cat chown hostname id ls ps sh; do ln -s busybox "$jail/bin/$name"; done
-  cp /usr/sbin/dropbear "$jail/usr/sbin/"
-  ldd /usr/sbin/dropbear | sed -n 's,.*[ 	]\(/[^ ]*\) (.*,\1,p' | while read -r library; do
-    install -D "$library" "$jail$library"
-  done
-  mknod -m 666 "$jail/dev/null" c 1 3
-  mknod -m 666 "$jail/dev/urandom" c 1 9
-  mknod -m 666 "$jail/dev/tty" c 5 0
-  mknod -m 666 "$jail/dev/ptmx" c 5 2
-  printf '%s\n' root:x:0:0::/root:/bin/sh www-data:x:33:33::/:/bin/sh >"$jail/etc/passwd"
-  printf '%s\n' root:x:0: www-data:x:33: >"$jail/etc/group"
-  echo /bin/sh >"$jail/etc/shells"
-  dropbearkey -t ed25519 -f "$jail$key" >/dev/null 2>&1
+  sh "$(dirname "$0")/../jail-root.sh"
+  cp /bin/busybox "$jail/bin/" # its shell has all the other applets
+  for name in cat chown hostname id ls ps sh; do ln -sf busybox "$jail/bin/$name"; done
   user=$(getent passwd "${SUDO_USER:-root}" | cut -d : -f 6)
   cat /root/.ssh/authorized_keys "$user/.ssh/authorized_keys" 2>/dev/null |
     grep -v '^no-port' | sort -u >"$jail/root/.ssh/authorized_keys" || :
-  chmod -R go= "$jail/root"
 }
 
 # sshd: a Debian root file system that accepts root's authorized keys. This takes about a minute.
