@@ -111,6 +111,8 @@ class IgnoredOptions:
     def _warn_needs_pidfile(self, origin: ConfigOrigin, daemon: str) -> None:
         reason = "has no effect without a pidfile"
         advice = "add pidfile = FILE, or remove this key"
+        if keys.normalize(origin.key) == "freq":  # uWSGI's manual calls it a number of attempts
+            advice = f"to limit the attempts, set max_restarts; otherwise {advice}"
         self._problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
 
     def finish(self) -> None:
