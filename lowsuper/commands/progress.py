@@ -62,7 +62,7 @@ class ProgressLine:
         for each in sorted(daemons, key=lambda each: each.state == "waiting"):
             show_exit = each.state == "backoff" and each.exit is not None
             last = f", last exit: {each.exit.status}" if show_exit and each.exit else ""
-            trial = ", on trial" if each.rollout == "active" and each.ready else ""
+            trial = ", checking that it stays up" if each.rollout == "active" and each.ready else ""
             is_working = (each.type, each.state) == ("oneshot", "running")
             texts.append(f"{each.name} ({'running' if is_working else each.words}{last}{trial})")
         self.show(texts)

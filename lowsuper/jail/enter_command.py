@@ -69,7 +69,7 @@ def main(args: Sequence[str]) -> int:
     target = value
     command = parser.remaining
     if target.startswith("-"):
-        return _usage_error(f"unknown option {target}")
+        return _usage_error(f"unknown option {target}; write lowsuper enter FILE [COMMAND]")
     if command[:1] == ["--"]:
         del command[0]
     return _enter(target, command, user)

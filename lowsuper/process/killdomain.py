@@ -203,9 +203,9 @@ class KillDomainManager:
         except UnsupportedError as error:
             if spec.kill_domain == "cgroup":
                 raise
-            is_normal = os.geteuid() and not any(daemon.cgroup for daemon in spec.daemons)
-            reason = "no cgroup is delegated to this user" if is_normal else error
-            self._log_line(f"{reason}; using one shim process per daemon instead")
+            # An ordinary user rarely has a cgroup, and needs one only for limits.
+            if not os.geteuid() or any(daemon.cgroup for daemon in spec.daemons):
+                self._log_line(f"{error}; a small helper process tracks each daemon instead")
             return
         if killed:
             self._log_line(

@@ -60,6 +60,8 @@ def format_problem(problem: ConfigProblem) -> str:
     """Format a problem as `file:line: error: daemon: key=value: reason; advice`."""
     problem = _hide_secrets(problem)
     origin = problem.origin
+    if origin.key and origin.value == secrets.HIDDEN:  # which would look like the user's text
+        origin = origin.replace(value="")
     parts = [
         escape_unprintable(format_location(origin)),
         "error" if problem.is_error else "warning",

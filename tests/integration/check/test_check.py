@@ -19,7 +19,7 @@ LACKS = (
     r"@\(/etc/lowsuper/legion\.secret\): No such file",
 )
 LACKS_USER = ("unknown user", "unknown group")
-SHELL = "compound command"
+SHELL = "this command needs a shell"
 
 
 @pytest.fixture
@@ -167,7 +167,7 @@ def test_pidfiles_of_smart_daemons(check, tmp_path):
         shown,
         (
             f"warning: sleep-4: pidfile=open/b.pid: any user can write to {tmp_path}/open and",
-            "warning: sleep-5: command=cd / && sleep 1: compound command",
+            "warning: sleep-5: command=cd / && sleep 1: this command needs a shell",
             f"sleep: pidfile={tmp_path}: path is a directory; specify a file",
             "pidfile=/usr/bin/env: path is a program, not a pidfile",
             f"pidfile=nope/a.pid: directory {tmp_path}/nope does not exist",

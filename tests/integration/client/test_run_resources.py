@@ -93,7 +93,7 @@ def test_port_stays_the_same_across_a_reload():
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("run-env = no-value", "run-env=***: expected NAME=value"),
+        ("run-env = no-value", "run-env: expected NAME=value"),
         ("run-env = A=" + "x" * 7000, "longer than 6000 bytes"),
     ],
 )

@@ -305,7 +305,7 @@ def test_reload_may_change_the_jail_mode(masters, root):
 
 def test_daemons_have_cgroups_if_the_hierarchy_is_visible(masters):
     master = masters.start(text_of("unshare = net", SLEEP))
-    if master.has_line("one shim process per daemon"):
+    if master.has_line("a small helper process"):
         pytest.skip("needs: cgroup v2")
     assert master.has_event("DaemonStarted", name="sleep", uid=0, gid=0, domain_type="cgroup")
     assert master.stop() == 0

@@ -115,7 +115,7 @@ each_kind = pytest.mark.parametrize("kind", KINDS)
 def test_daemon_starts_once_across_many_masters(masters, domain_type, kind):
     """The daemon survives stop, SIGKILL and reload of the master, and is adopted each time."""
     case = Case(masters, domain_type, kind)
-    named = "" if domain_type == "cgroup" else f", kill domain {domain_type}"
+    named = "" if domain_type in ("cgroup", "shim") else f", kill domain {domain_type}"
     master = case.start()
     pid = master.pid_of("web")
     assert case.wait_one(master) == pid

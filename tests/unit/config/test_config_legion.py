@@ -237,7 +237,7 @@ def test_secret_of_a_misspelt_option_is_not_reported():
     with pytest.raises(ConfigError) as caught:
         parse_arguments([f"--legionn=l 10.0.0.1:9191 5 {CIPHER}"])
     (line,) = format_error_lines(caught.value)
-    assert "--legionn=***: unknown option" in line
+    assert "--legionn: unknown option" in line
 
 
 @pytest.mark.parametrize(
