@@ -1,1 +1,1 @@
-"""The control socket: its protocol, permissions, server and request handlers."""
+"""The control socket: its discovery, protocol, permissions and server."""

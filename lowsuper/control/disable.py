@@ -1,32 +1,21 @@
-"""Handlers for the `disable` and `enable` requests.
-
-The record is written first, by a worker, so that a failure changes nothing. The daemons are then
-stopped or started with the ordinary commands. In a jail, the outer process writes the record.
-"""
+"""Update the record of disabled daemons, in a master or in the outer process of a jail."""
 
 from __future__ import annotations
 
-from lowsuper.control import describe
-from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, RequestError, success_response
-from lowsuper.control.server import LATER, PARK
+from lowsuper.control.protocol import FAILED, RequestError
+from lowsuper.control.server import PARK
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Stopping
-from lowsuper.core.events import DisabledChanged
-from lowsuper.core.master import disabled, has_finished, is_inactive
-from lowsuper.core.master.legion import is_disallowed
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.master import disabled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.control.worker import WorkerPool
-    from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import MasterSpec
 
 TIMEOUT = 60 * SECOND  # fsync(2) can be slow on a busy disk
@@ -78,57 +67,3 @@ class RecordWriter:
         if result != STORED:
             reason = (result or b"the write did not finish").decode("utf-8", "surrogateescape")
             raise RequestError(FAILED, f"cannot store the disabled daemons: {reason}")
-
-
-class DisableHandler:
-    """Disables and enables daemons."""
-
-    def __init__(self, context: RequestContext, workers: WorkerPool) -> None:
-        self._context = context
-        self._supervisor = context.supervisor
-        self._writer = RecordWriter(workers)
-
-    def change(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
-        """Record the change, then stop or start the selected daemons."""
-        context = self._context
-        supervisor = self._supervisor
-        context.require_running()
-        names = context.exclude_old_instances((yield from context.resolve(request.names)))
-        change = change_names(supervisor.spec, request, names)
-        if not context.front_pid:
-            known = supervisor.master.disabled  # the file may have been lost or damaged
-            record = context.master.find_disabled_record(must_persist=request.command == "disable")
-            yield from self._writer.update(connection, record, lambda old: change((*old, *known)))
-        elif not request.stored:
-            raise RequestError(NOT_POSSIBLE, f"in a jail, {request.command} needs a new connection")
-        if not supervisor.is_drained:
-            yield LATER
-        names = [name for name in names if name in supervisor.specs]
-        states = supervisor.states
-        runs: dict[str, RunId] = {}  # of the daemons that are about to start
-        after = change(supervisor.master.disabled)
-        if request.command == "disable":
-            # A completed oneshot keeps its outcome, on which its running dependents rely.
-            context.post(connection, "stop", *(x for x in names if not has_finished(states[x])))
-            supervisor.post(DisabledChanged(after))
-        else:
-            starting = [name for name in names if self._starts_when_enabled(name)]
-            supervisor.post(DisabledChanged(after))
-            context.post(connection, "allow", *frozenset(names).difference(starting))
-            context.post(connection, "start", *starting)
-            blocked = disabled.find_blocked(supervisor.spec, after)
-            runs = {
-                name: describe.run_of(states[name])
-                for name in starting
-                if name not in blocked
-                and (is_inactive(states[name]) or isinstance(states[name], Stopping))
-            }
-        yield LATER
-        yield success_response(names=names, runs=runs)
-
-    def _starts_when_enabled(self, name: str) -> bool:
-        """Return whether a new master would start the daemon, and it has not completed."""
-        supervisor = self._supervisor
-        spec = supervisor.specs[name]
-        is_done = has_finished(supervisor.states[name])
-        return starts_with_master(spec) and not (is_done or is_disallowed(supervisor.master, spec))

@@ -10,8 +10,8 @@ from errno import EINVAL
 
 import pytest
 
-from lowsuper.control.failure_marks import LATE_LINES
 from lowsuper.linux.files import closing_fd
+from lowsuper.master.handlers.failure_marks import LATE_LINES
 from tests.support.control import Client, socket_of
 from tests.support.hosts.places import refusing
 from tests.support.masters import children_of, name_of, send, status_of, wait_file

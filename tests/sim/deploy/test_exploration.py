@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.control import reload
 from lowsuper.core import generations
 from lowsuper.core.master import requests, survivors
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.deploy import rejected, rollout, trials
 from lowsuper.core.reload import changes
+from lowsuper.master.handlers import reload
 from tests.sim.exploration.properties import AVAILABILITY, CONVERGENCE, DIFF, REJECTION, RESULT
 from tests.sim.exploration.search import Bound, Counterexample, Exploration, rare_collections
 from tests.sim.exploration.systems import SYSTEMS

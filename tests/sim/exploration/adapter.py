@@ -15,13 +15,8 @@ from typing import NamedTuple
 from lowsuper.client import ClientError
 from lowsuper.client.daemon import Daemon, Reasons
 from lowsuper.client.startup import _StartTracker
-from lowsuper.control.commands import CommandHandler
-from lowsuper.control.context import RequestContext
 from lowsuper.control.protocol import STOPPED, ControlRequest, RequestError
-from lowsuper.control.queries import QueryHandler
-from lowsuper.control.reload import ReloadHandler
 from lowsuper.control.server import PARK
-from lowsuper.control.waiting import WaitingClients
 from lowsuper.control.worker import HookRun
 from lowsuper.core import reexec
 from lowsuper.core.base import serialize
@@ -29,6 +24,11 @@ from lowsuper.core.master import MasterState, find_pending, may_revert
 from lowsuper.core.reload.names import keep_names
 from lowsuper.core.spec.model import MasterSpec
 from lowsuper.core.supervisor import Supervisor
+from lowsuper.master.handlers.commands import CommandHandler
+from lowsuper.master.handlers.context import RequestContext
+from lowsuper.master.handlers.queries import QueryHandler
+from lowsuper.master.handlers.reload import ReloadHandler
+from lowsuper.master.handlers.waiting import WaitingClients
 from lowsuper.master.reexec.resume import MODULES
 from tests.sim.exploration.canonical import NOW, TICK, Shared, latest_run, pass_time, share
 
@@ -111,7 +111,7 @@ def _canonical(name: str, state):
 class Master:
     """A supervisor, restored from a snapshot, and its control interface."""
 
-    # The parts of `control.context.MasterControl` that these systems do not use.
+    # The parts of `master.handlers.context.MasterControl` that these systems do not use.
     histories = legions = devices = {}  # noqa: RUF012
     runs = SimpleNamespace(
         leaf_of=_ignore,

@@ -15,7 +15,6 @@ from lowsuper.commands import reload, table
 from lowsuper.commands.main import parse
 from lowsuper.commands.variables import reporting_variables
 from lowsuper.config.advice.diagnostics import format_problem
-from lowsuper.control.commands import CommandHandler
 from lowsuper.control.describe import DaemonRuntimeInfo, describe, describe_daemon, describe_exit
 from lowsuper.control.protocol import RequestError
 from lowsuper.core.base.errors import ConfigError
@@ -24,6 +23,7 @@ from lowsuper.core.daemon import Finished, Up
 from lowsuper.core.report import daemon_problems, log_events
 from lowsuper.core.report.evidence import Symptoms
 from lowsuper.core.report.history import LastExit
+from lowsuper.master.handlers.commands import CommandHandler
 from tests.support.pure.config_world import load_text
 
 CONFIG = "[lowsuper]\nedition = 2\n[daemon:web]\ncommand = serve\n"

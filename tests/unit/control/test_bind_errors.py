@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.control.bind_errors import explain_own_bind
 from lowsuper.control.explanations import explain_session_error
+from lowsuper.master.handlers.bind_errors import explain_own_bind
 from tests.support.pure.config_world import load_text
 
 

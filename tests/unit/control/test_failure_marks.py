@@ -2,8 +2,8 @@
 
 import pytest
 
-from lowsuper.control.failure_marks import FailedOutput, OutputMark
 from lowsuper.core.base.output_text import MAX_BYTES, split_stamp
+from lowsuper.master.handlers.failure_marks import FailedOutput, OutputMark
 
 
 class Log:

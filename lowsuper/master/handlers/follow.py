@@ -12,8 +12,6 @@ from resource import RLIMIT_NOFILE, getrlimit
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
-from lowsuper.control.failure_marks import FailedOutput, OutputMark
-from lowsuper.control.merge import MergedJobs
 from lowsuper.control.protocol import (
     MAX_LINES,
     NOT_POSSIBLE,
@@ -37,6 +35,8 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.report import messages
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.log.streams import STDERR_SUFFIX, stderr_spec
+from lowsuper.master.handlers.failure_marks import FailedOutput, OutputMark
+from lowsuper.master.handlers.merge import MergedJobs
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

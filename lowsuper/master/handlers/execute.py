@@ -23,11 +23,11 @@ from lowsuper.linux import unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.supervisor import Supervisor
+    from lowsuper.master.handlers.context import RequestContext
 
 
 def execute(

@@ -8,8 +8,6 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns, localtime, monotonic_ns, strf
 import lowsuper
 from lowsuper.control import describe, explanations, protocol
 from lowsuper.control.describe import DaemonRuntimeInfo, seconds
-from lowsuper.control.failures import FailureReporter
-from lowsuper.control.follow import EventStream, OutputReader
 from lowsuper.control.protocol import (
     FAILED,
     READY,
@@ -43,12 +41,13 @@ from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, has_succeeded, starts_with_master
 from lowsuper.linux import proc
+from lowsuper.master.handlers.failures import FailureReporter
+from lowsuper.master.handlers.follow import EventStream, OutputReader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.responses import (
         DaemonStatus,
         DevicesField,
@@ -61,13 +60,14 @@ if TYPE_CHECKING:
         StatusHead,
     )
     from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.control.waiting import WaitingClients
     from lowsuper.control.worker import WorkerPool
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.master.dependencies import Unmet
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.handlers.context import RequestContext
+    from lowsuper.master.handlers.waiting import WaitingClients
 
 BATCH_SIZE = 8  # uncached daemons per response chunk
 CHUNK_SIZE = 16 * 1024

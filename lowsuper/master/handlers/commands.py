@@ -5,8 +5,6 @@ from __future__ import annotations
 from os import getpid
 
 from lowsuper.control import describe, explanations
-from lowsuper.control.adopt import adopt
-from lowsuper.control.execute import execute, image_env
 from lowsuper.control.permissions import read_user
 from lowsuper.control.protocol import (
     BAD_REQUEST,
@@ -30,17 +28,19 @@ from lowsuper.core.report.log_events import DaemonSignalled
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import STDIN_PIPE
 from lowsuper.linux.process_identity import is_descendant
+from lowsuper.master.handlers.adopt import adopt
+from lowsuper.master.handlers.execute import execute, image_env
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.control.waiting import WaitingClients
     from lowsuper.control.worker import WorkerPool
     from lowsuper.core.base.units import RunId
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.handlers.context import RequestContext
+    from lowsuper.master.handlers.waiting import WaitingClients
 
 BATCH_SIZE = 100  # daemons checked before yielding to the event loop
 

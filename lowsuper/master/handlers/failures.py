@@ -6,8 +6,6 @@ import os
 from time import monotonic_ns, time_ns
 
 from lowsuper.control import describe, explanations
-from lowsuper.control.failure_marks import FailedOutput
-from lowsuper.control.follow import OutputReader, with_stderr_log
 from lowsuper.core.base.output_text import MAX_BYTES, bound
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Stopping, Up
@@ -19,16 +17,18 @@ from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import has_succeeded, matches_codes
 from lowsuper.log.master import format_rfc3339
+from lowsuper.master.handlers.failure_marks import FailedOutput
+from lowsuper.master.handlers.follow import OutputReader, with_stderr_log
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.handlers.context import RequestContext
 
 WHY_LOG_TIMEOUT: Ns = 3 * SECOND
 
@@ -86,7 +86,9 @@ class FailureReporter:
             return {}
         advice = ""
         if spec.listen:
-            from lowsuper.control.bind_errors import explain_own_bind  # only this needs `re`
+            from lowsuper.master.handlers.bind_errors import (
+                explain_own_bind,  # only this needs `re`
+            )
 
             advice = explain_own_bind(spec, lines)
         advice = advice or explanations.explain_session_error(spec, lines)

@@ -18,7 +18,6 @@ from lowsuper.control.protocol import (
     success_response,
 )
 from lowsuper.control.server import LATER
-from lowsuper.control.unproven import UnprovenStarts
 from lowsuper.control.worker import HookRun, ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.events import SkipDelay
@@ -34,14 +33,13 @@ from lowsuper.core.report.messages import format_log_event
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import find_hooks, is_scheduled, starts_with_master
 from lowsuper.linux.process_identity import is_descendant
+from lowsuper.master.handlers.unproven import UnprovenStarts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container, Generator, Iterable
     from typing import NoReturn
 
-    from lowsuper.control.commands import CommandHandler
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.responses import ApplyResponse, Changes
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.base.units import RunId
@@ -49,6 +47,8 @@ if TYPE_CHECKING:
     from lowsuper.core.master.states import Daemons
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.master.handlers.commands import CommandHandler
+    from lowsuper.master.handlers.context import RequestContext
 
 
 class ReloadHandler:

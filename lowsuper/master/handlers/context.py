@@ -26,128 +26,30 @@ if TYPE_CHECKING:
         Callable,
         Collection,
         Generator,
-        Iterable,
-        Iterator,
         Mapping,
         Sequence,
     )
     from typing import Protocol
 
-    from lowsuper.control import follow
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.server import ClientConnection
-    from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.report.history import DaemonHistory
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.report.problem_types import Findings
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import ProbeSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.messages import LegionStatus
-    from lowsuper.process.exec_session import ExecSession
-    from lowsuper.process.plan import UserIdentity
-
-    class DaemonCommands(Protocol):
-        """Runs commands for clients (`master.daemons.commands`). Callbacks get an error or ""."""
-
-        def require_access(self, spec: DaemonSpec, client: UserIdentity) -> None:
-            """Raise RequestError unless a client may act as a daemon."""
-
-        def execute(
-            self,
-            spec: DaemonSpec,
-            request: ControlRequest,
-            client: UserIdentity,
-            wake: Callable[[], None],
-        ) -> Generator[int, None, ExecSession]:
-            """Start a command for a client in a daemon's context."""
-
-        def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
-            """Start a daemon's command."""
-
-        def wait_for_reload(self, name: str, on_finished: Callable[[str], None]) -> bool:
-            """Add a callback to a daemon's running command; return False if there is none."""
-
-    class FaultInjector(Protocol):
-        """Supports the faults that tests request; see `master.daemons.signaller`."""
-
-        def suspend(self, name: str) -> bool:
-            """Send SIGSTOP to a daemon's processes; return whether all had already stopped."""
-
-        def resume(self, name: str) -> None:
-            """Undo `suspend`."""
-
-        def reset_delay(self, name: str) -> None:
-            """Reset a running daemon's restart delay to its initial value."""
-
-    class SocketHolder(Protocol):
-        """The check that precedes a restart; see `master.daemons.starter`."""
-
-        def require_sockets(self, select: Callable[[], Iterable[str]], *, in_turn: bool) -> None:
-            """Raise KernelError if the selected daemons could not get their sockets again."""
-
-    class DaemonControl(Protocol):
-        """The methods of `master.daemons.manager` that request handlers use."""
-
-        def get_commands(self) -> DaemonCommands:
-            """Return the runner of lifecycle commands."""
-
-        @property
-        def starter(self) -> SocketHolder:
-            """The component that passes listening sockets to daemons."""
-
-        @property
-        def signaller(self) -> FaultInjector:
-            """The component that suspends daemons."""
-
-        def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-            """Verify and record a user's claim that `pid` is a smart daemon's process."""
-
-        def cancel_adoption(self, name: str) -> None:
-            """Discard the pending adoption request for a smart daemon."""
-
-        def leaf_of(self, name: str) -> str | None:
-            """Return the path of a daemon's cgroup, or None if it has none."""
-
-        def keepers_of(self, name: str) -> tuple[int, ...]:
-            """Return the pids of the shims or namespace inits above a daemon's processes."""
-
-        def describe_kept(self, name: str) -> tuple[int, list[str]]:
-            """Return the number of a daemon's kept processes, and their cgroups."""
-
-        def http_statuses(self, name: str, run: RunId) -> Mapping[ProbeSpec, int]:
-            """Return the latest status that each HTTP probe got from this run."""
-
-        def status_of(self, name: str) -> str | None:
-            """Return the status text that a daemon last reported, if any."""
-
-        def signal(self, name: str, run: RunId, signal: int, *, group: bool = True) -> None:
-            """Send a signal to a daemon and, with `group`, to its process group."""
-
-    class Previews(Protocol):
-        """Returns checks for a worker; see `master.previews`."""
-
-        def check_change(self) -> Callable[[MasterSpec], list[str]]:
-            """For the errors in a new configuration."""
-
-        def name_images(self, diff: ConfigDiff, specs: tuple[MasterSpec, ...]) -> ConfigDiff:
-            """Replace the cache paths of images by their digests."""
-
-        def check_restart(
-            self, names: list[str], stopped: list[DaemonSpec]
-        ) -> Callable[[], dict[str, list[str]]]:
-            """For the `problems` and `warnings` of a restart."""
-
-        def check_files(self) -> Callable[[], dict[str, object]] | None:
-            """For the changed `envfiles` and `directories` of running daemons."""
+    from lowsuper.master.daemons.manager import DaemonRunner
+    from lowsuper.master.handlers import follow
+    from lowsuper.master.previews import Previews
 
     class MasterControl(follow.OutputSource, Protocol):
         """The parts of the master that request handlers use; see `master.master`."""
 
         @property
-        def runs(self) -> DaemonControl:
+        def runs(self) -> DaemonRunner:
             """The daemon runner."""
 
         @property

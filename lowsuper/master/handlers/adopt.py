@@ -20,12 +20,12 @@ from lowsuper.core.master.dependencies import Availability, find_unmet_devices
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.control.context import RequestContext
     from lowsuper.control.protocol import ControlRequest, ErrorCode
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.daemon import State
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.supervisor import Supervisor
+    from lowsuper.master.handlers.context import RequestContext
 
 
 def adopt(

@@ -7,23 +7,22 @@ are released when the client disconnects.
 
 from __future__ import annotations
 
-from lowsuper.control.commands import CommandHandler
-from lowsuper.control.context import RequestContext
-from lowsuper.control.disable import DisableHandler
-from lowsuper.control.follow import EventStream
-from lowsuper.control.pause import PauseHandler
-from lowsuper.control.queries import QueryHandler
-from lowsuper.control.reload import ReloadHandler
-from lowsuper.control.waiting import WaitingClients
 from lowsuper.control.worker import WorkerPool
 from lowsuper.core.base.aliases import strip_alias
 from lowsuper.core.verbs import REQUESTS
+from lowsuper.master.handlers.commands import CommandHandler
+from lowsuper.master.handlers.context import RequestContext
+from lowsuper.master.handlers.disable import DisableHandler
+from lowsuper.master.handlers.follow import EventStream
+from lowsuper.master.handlers.pause import PauseHandler
+from lowsuper.master.handlers.queries import QueryHandler
+from lowsuper.master.handlers.reload import ReloadHandler
+from lowsuper.master.handlers.waiting import WaitingClients
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.control.context import MasterControl
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.daemon import State
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.linux.loop import EventLoop
+    from lowsuper.master.handlers.context import MasterControl
 
 
 class RequestHandler:

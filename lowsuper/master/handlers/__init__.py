@@ -1,0 +1,1 @@
+"""The handlers of control requests, which `dispatch` selects. Imported for the first client."""
