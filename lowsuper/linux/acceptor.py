@@ -39,21 +39,6 @@ RECREATE_RETRY_DELAY: Ns = 10_000_000_000  # after a failure to recreate the soc
 class ConnectionAcceptor:
     """Accepts connections on a socket and recreates the socket file if it is removed."""
 
-    __slots__ = (
-        "_check_key",
-        "_companions",
-        "_is_full",
-        "_listen",
-        "_listener",
-        "_log_line",
-        "_loop",
-        "_on_client",
-        "_pause_key",
-        "_problem",
-        "_watch_ids",
-        "_watcher",
-    )  # fmt: skip
-
     def __init__(
         self,
         loop: EventLoop,

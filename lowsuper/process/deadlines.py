@@ -105,15 +105,6 @@ class CgroupKillDeadline:
 class FenceRegistry:
     """Registers a master's kill deadlines with the guard process."""
 
-    __slots__ = (
-        "_by_leaf",
-        "_find_guard",
-        "_last_id",
-        "_log_line",
-        "_replace_guard",
-        "_requested_at",
-    )
-
     def __init__(
         self,
         find_guard: Callable[[], GuardProcess],
