@@ -6,7 +6,7 @@
 #   for name in shutdown halt poweroff reboot; do install power.sh /usr/local/sbin/$name; done
 #
 # Do not write to the files in /sbin, which may be links to systemctl. For programs that use those
-# paths, see dpkg-divert in the guide "Building an appliance".
+# paths, see dpkg-divert in the guide "Your own appliance image".
 #
 # The shutdown is always immediate and orderly, even with -f.
 

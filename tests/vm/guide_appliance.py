@@ -1,4 +1,4 @@
-"""Take an appliance's files from "Building an appliance", and boot it until a power cut."""
+"""Take an appliance's files from its three guides, and boot it until a power cut."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from qemu import MINIMAL, PROCESSOR
 
 from tests.support.guides import DOCS
 
-GUIDE = (DOCS / "appliance.rst").read_text()
+BUILDING = (DOCS / "appliance.rst").read_text()
+RECIPES = (DOCS / "appliance-recipes.rst").read_text()
+IMAGES = (DOCS / "appliance-images.rst").read_text()
+GUIDE = f"{BUILDING}\n{RECIPES}\n{IMAGES}"
 LEASED = "10.0.2.15"
 
 

@@ -1,4 +1,4 @@
-"""The commands in "Building an appliance" work and print the output that it shows."""
+"""The commands in the appliance guides work and print the output that they show."""
 
 from __future__ import annotations
 
@@ -10,13 +10,11 @@ import textwrap
 
 import pytest
 from built_appliances import CONFIG, build, call, run
-from guide_appliance import find_block, without_usb
+from guide_appliance import GUIDE, find_block, without_usb
 from machine import on_demand
 from target import ARCHITECTURES, Target
 
 from tests.support.guides import DOCS, IsolatedShell, Step
-
-GUIDE = DOCS / "appliance.rst"
 
 
 @on_demand
@@ -84,14 +82,13 @@ def test_certificates_time_zones_and_ring_buffer(images, tmp_path):
     (app := tmp_path / "app").write_text("#!/bin/sh\necho no sensor >&2\nexit 1\n")
     app.chmod(0o755)
     additions = [f"{tls}:/srv/tls", f"{app}:/usr/bin/app"]
-    guide = GUIDE.read_text()
-    for argument in re.findall(r"(?m)^ +--add (/\S+)", guide):
+    for argument in re.findall(r"(?m)^ +--add (/\S+)", GUIDE):
         source, _, target = argument.partition(":")
         if source.endswith(".crt"):  # the server's certificate stands in for the public ones
             additions.append(f"{tls}/certificate:{target or source}")
         else:
             additions.append(argument)
-    ring = re.search(r"(?m)^    \[daemon:app]\n.*\n    log = ring\n", guide)[0]
+    ring = re.search(r"(?m)^    \[daemon:app]\n.*\n    log = ring\n", GUIDE)[0]
     config = CONFIG.replace("logto = /data/log\nlog-maxsize = 1000000\n", "")
     config = config.partition("[daemon:app]")[0]
     build(tmp_path, config + textwrap.dedent(ring), *(f"--add={each}" for each in additions))
@@ -110,7 +107,7 @@ def test_cross_compiling(images, tmp_path):
     (tmp_path / ".venv").symlink_to(sys.prefix)
     names = ("csrc", "docs", "lowsuper", "vagrant/appliance")
     subprocess.run(("cp", "-r", "--parents", *names, tmp_path), cwd=DOCS.parent, check=True)
-    (script,) = re.findall(r"(?m)^    sysroot=.*\n(?:    .*\n)+", GUIDE.read_text())
+    (script,) = re.findall(r"(?m)^    sysroot=.*\n(?:    .*\n)+", GUIDE)
     subprocess.run(("sh", "-ec", script), cwd=tmp_path, check=True)
     assert (tmp_path / "staging/usr/bin/lowsuper").exists()
     assert not (tmp_path / "staging/usr/share/doc").exists()
@@ -125,7 +122,7 @@ def test_cross_compiling(images, tmp_path):
 def test_kernel_options_are_enabled_in_debians_kernel(images):
     kernel = Target(ARCHITECTURES["armhf"]).kernel
     config = kernel.with_name(kernel.name.replace("vmlinuz", "config")).read_text()
-    table = GUIDE.read_text().partition("\n- Basic operation")[2].partition("\n\n")[0]
+    table = GUIDE.partition("\n- Basic operation")[2].partition("\n\n")[0]
     options = set(re.findall(r"(?<= )[A-Z][A-Z0-9_]+\b(?!:)", table))
     assert options - set(re.findall(r"(?m)^CONFIG_(\w+)=[ym]", config)) == {"OABI_COMPAT"}
 
@@ -138,7 +135,7 @@ def test_dbus_avahi_openssh_and_a_local_override(images, tmp_path):
     main = main.replace("/usr/bin/sensor", "sleep 1000")
     head, separator, inclusion = main.rpartition("[lowsuper]")
     config = head + find_block("[daemon:avahi]") + separator + inclusion
-    options = re.search(r"``(--add /usr/share/dbus-1.*?)``", GUIDE.read_text())[1].split()
+    options = re.search(r"``(--add /usr/share/dbus-1.*?)``", GUIDE)[1].split()
     build(tmp_path, config, "--roots", "--add=/usr/bin/dbus-send", *options)
     script = r"""
     lowsuper wait avahi sensor --timeout 200

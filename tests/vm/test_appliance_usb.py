@@ -1,4 +1,4 @@
-"""The recipes of "Building an appliance" for USB, .env files and pip work as they are printed.
+"""The appliance recipes for USB, .env files and pip work as they are printed.
 
 QEMU's usb-serial and usb-storage are the devices. The first run downloads the full kernel.
 """

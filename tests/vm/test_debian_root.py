@@ -1,4 +1,4 @@
-"""The recipes of "Building an appliance" for a Debian root with udev, used as printed.
+"""The recipes of "Your own appliance image" for a Debian root with udev, used as printed.
 
 The root begins as a minimal Debian, so that a package which the recipe omits is missing.
 """

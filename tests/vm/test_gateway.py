@@ -1,4 +1,4 @@
-"""A gateway with all recipes of "Building an appliance" in one file keeps its time and its data.
+"""A gateway with all appliance recipes in one file keeps its time and its data.
 
 The recipes are used as printed, except that the test's hosts file names the time server and that a
 serial port of QEMU stands in for the modem.
@@ -17,8 +17,10 @@ from pathlib import Path
 
 from built_appliances import FALLBACK, build, call
 from guide_appliance import (
+    BUILDING,
     GUIDE,
     LEASED,
+    RECIPES,
     find_block,
     list_blocks,
     power_on,
@@ -101,7 +103,7 @@ def build_gateway(directory, chronyc):
     call("cp", "/bin/busybox", directory / "web/bin")
     write(directory / "app", "#!/bin/sh\necho app is running\nexec sleep 9999\n", 0o755)
     write(directory / "deps/gateway/__main__.py", PROGRAM)
-    recipes = GUIDE.partition("\nWhat the image contains\n")[0]
+    recipes = BUILDING.partition("\nSpecial cases\n")[0] + RECIPES
     recipes = re.sub(r"``--add [^`]*avahi``", "", recipes)
     additions = [*dict.fromkeys(re.findall(r"--add ([^\s`]+)", recipes))]
     additions += (

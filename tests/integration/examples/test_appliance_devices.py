@@ -1,4 +1,4 @@
-"""The recipes of "Building an appliance" for USB and power, with BusyBox and stand-ins.
+"""The appliance recipes for USB and power, with BusyBox and stand-ins.
 
 test_appliance_usb.py and test_debian_root.py in tests/vm run them in QEMU, but only on demand.
 """
@@ -16,7 +16,7 @@ import pytest
 from tests.support.guides import DOCS
 from tests.support.masters import find_program
 
-GUIDE = (DOCS / "appliance.rst").read_text()
+GUIDE = (DOCS / "appliance-recipes.rst").read_text()
 
 
 def read_key(daemon, key):

@@ -41,7 +41,7 @@ def test_installation_runs_a_daemon(tmp_path):
 
 
 def test_buildroot_package_enables_the_applets_of_the_guide():
-    guide = (ROOT / "docs/appliance.rst").read_text()
+    guide = (ROOT / "docs/appliance-images.rst").read_text()
     block = guide.partition("generated: applets")[2].partition("end of generated")[0]
     applets = " ".join(re.findall("``(.*?)``", block, re.DOTALL)).replace("[", "test1").upper()
     recipe = (ROOT / "vagrant/buildroot/package/lowsuper/lowsuper.mk").read_text()

@@ -21,7 +21,7 @@ LOWSUPER_CONF_OPTS = \
 	-DPython_EXECUTABLE=$(HOST_DIR)/bin/python3 \
 	-DPython_INCLUDE_DIR=$(STAGING_DIR)/usr/include/python$(PYTHON3_VERSION_MAJOR)
 
-# The applets that docs/appliance.rst lists, and the features that they need.
+# The applets that docs/appliance-images.rst lists, and the features that they need.
 LOWSUPER_BUSYBOX_OPTIONS = \
 	BLOCKDEV CAT CUT DD ECHO GETTY GREP HEAD HTTPD LOGIN MKDIR MKFIFO MODPROBE \
 	MOUNT MOUNTPOINT PRINTF READLINK RM SED SHA256SUM SLEEP STAT SYSLOGD TEE \
