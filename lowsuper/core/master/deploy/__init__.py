@@ -15,7 +15,7 @@ rollout (`rollouts`)
     A queue of daemons that are replaced one at a time. The field is set by `apply` and
     `restart --rolling`.
 trial (`trials`)
-    The test of a new run; see ROLLING RESTARTS in lowsuper-startup(5). The field is set when the
+    The test of a new run; see ROLLING RESTARTS in lowsuper-deploy(5). The field is set when the
     daemon is replaced, and cleared when the run passes or fails.
 pinned
     Bound to an earlier configuration, even when it restarts after a crash. It is unrelated to the

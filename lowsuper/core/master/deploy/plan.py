@@ -1,6 +1,6 @@
 """The plan of `apply`: how each daemon is replaced, and what it waits for.
 
-The numbers refer to the rules under DEPLOYMENTS in lowsuper-startup(5). `diff` shows the plan, and
+The numbers refer to the rules under DEPLOYMENTS in lowsuper-deploy(5). `diff` shows the plan, and
 `apply` carries it out. A daemon that it does not name is left untouched (1).
 """
 
