@@ -186,7 +186,8 @@ class DiskState(Record):
     def _find_names(self, check: Command) -> frozenset[str]:
         """Return the mount points, labels and UUIDs in a check."""
         targets = {"/", *(each.target for each in self.mounts)}
-        return frozenset(x for x in list_words(check) if x in targets or x.startswith(_TAGS))
+        words = (x.rstrip("/") or x for x in list_words(check))
+        return frozenset(x for x in words if x in targets or x.startswith(_TAGS))
 
     def find_parents(self, mount: AnyMount) -> list[AnyMount]:
         """Return the earlier mounts that hold a mount's target, source or overlay directories."""

@@ -105,7 +105,10 @@ def test_partitions_and_labels_wait_for_the_formatting_of_a_disk():
         ("fsck -p LABEL=a", "fsck -p LABEL=b", [DATA, OTHER]),
         ("fsck -p LABEL=a", "e2fsck -y LABEL=a", []),
         ("fsck -A -p", "fsck -A -y", []),
+        ("fsck -A -p", "fsck -p /", [DATA, OTHER]),
         ("fsck -A -p", "fsck -p /other", [DATA]),
+        ("fsck -A -p", "sh -c 'fsck -p /other/'", [DATA]),
+        ("fsck -A -p", "fsck -p /dev/b", [DATA, OTHER]),
         ("fsck -p /dev/a", "fsck -A -p", [DATA]),
         ("fsck -p /dev/a", "fsck -y /dev/a", []),
     ],
@@ -116,3 +119,13 @@ def test_later_check_clears_only_the_damage_that_it_examined(failed, passed, exp
     state = STATE.replace(checks=checks, jobs=jobs)
     found = [x for x in (DATA, OTHER) if state.find_damaged(x) & {state.device_of(x), ALL_DEVICES}]
     assert found == expected
+
+
+@pytest.mark.parametrize("outcome", [DONE, DAMAGED, FAILED, DEFERRED])
+def test_root_is_exempt_from_the_damage_of_other_disks_only_if_its_check_passes(outcome):
+    root = Mount("ext4", "/dev/root", "/")
+    every, own = checks = parse_command("fsck -A -p"), parse_command("fsck -p /")
+    jobs = {check_key(every): JobState(DAMAGED), check_key(own): JobState(outcome)}
+    state = STATE.replace(checks=checks, jobs=jobs, mounts=(root, DATA))
+    assert state.find_damaged(root) == (set() if outcome == DONE else {ALL_DEVICES})
+    assert state.find_damaged(DATA) == {ALL_DEVICES}
