@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 _CONSTANTS = {"true": "1", "false": "0", "null": None}
 _MAX_YAML_NODES = 250_000
 _MAX_YAML_DEPTH = 200
-_LIBYAML_FAULTS = ("unexpected ':'", "where an indentation space")
-"""Its errors for valid YAML: {data:}, and a block scalar whose text begins with a tab."""
+_LIBYAML_FAULTS = ("unexpected ':'", "an indentation space", "unknown directive", "incompatible")
+"""libyaml's errors for valid YAML: {data:}, a block that begins with a tab, %NAME and %YAML 1.3."""
 
 
 class FormatError(ValueError):
@@ -119,15 +119,24 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
                 f"{sys.prefix}/bin/python -m pip install PyYAML"
             )
         raise FormatError(0, "YAML needs PyYAML, which is not installed", advice) from None
+
+    class PureLoader(yaml.SafeLoader):  # type: ignore[misc]
+        def scan_flow_scalar_non_spaces(self, *args: object) -> list[str]:
+            try:  # like libyaml, reject the escapes of surrogates and of codes beyond Unicode
+                return ["".join(super().scan_flow_scalar_non_spaces(*args)).encode().decode()]
+            except (ValueError, OverflowError):
+                reason = "invalid YAML: found invalid Unicode character escape code"
+                raise _YamlSyntaxError(self.line + 1, reason) from None
+
     try:
         text.encode()
-        loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+        loader = getattr(yaml, "CSafeLoader", PureLoader)
         try:
             _check_yaml_size(yaml.parse(text, Loader=loader))
-        except yaml.scanner.ScannerError as error:
+        except yaml.MarkedYAMLError as error:
             if not any(each in str(error.problem) for each in _LIBYAML_FAULTS):
                 raise
-            loader = yaml.SafeLoader
+            loader = PureLoader
             _check_yaml_size(yaml.parse(text, Loader=loader))
         return yaml.compose(text, Loader=loader)
     except FormatError:
@@ -214,7 +223,8 @@ def _normalize_yaml(text: str) -> str:
         if value[:1] in ("|", ">"):  # the lines of a block scalar could be mistaken for keys
             return text
         if value[:1] not in ("", "#", "'", '"', "[", "{", "&", "*", "!"):
-            value = "'" + value.partition(" #")[0].rstrip().replace("'", "''") + "'"
+            value = value.partition(" #")[0].partition("\t#")[0]
+            value = "'" + value.rstrip().replace("'", "''") + "'"
         lines[position] = blanks + start + separator + value
     return "\n".join(lines)
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from lowsuper.config.read import formats
 from lowsuper.config.read import ini as text
 from lowsuper.core.base.errors import ConfigError
 from tests.support.pure.config_world import CWD, FakeEnvironment, problems_of
@@ -173,13 +174,75 @@ def test_yaml_key_without_a_value_is_ignored_as_in_uwsgi():
     assert (notice.origin.line, notice.origin.key) == (3, "logto")
 
 
-def test_yaml_aliases_do_not_grow():
-    pytest.importorskip("yaml")
+@pytest.fixture(params=["libyaml", "pure", "fallback"])
+def yaml_head(request, monkeypatch):
+    """The first line of a file that selects a parser. libyaml leaves `{a:}` to the pure one."""
+    if request.param == "pure":
+        monkeypatch.delattr("yaml.CSafeLoader", raising=False)
+    return "other: {a:}\n" if request.param == "fallback" else "other: {a: }\n"
+
+
+def find_yaml_error(text):
+    with pytest.raises(ConfigError) as caught:
+        load(text, "x.yaml")
+    (problem,) = caught.value.problems
+    return problem
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["other: {a:, b: [c:]}\n", "other: |\n  \ta\n", "%OWN a\n---\n", "%YAML 1.3\n---\n"],
+)
+def test_valid_yaml_that_libyaml_refuses_is_read(text):
+    key, value = formats.compose_yaml(f"{text}last: one\n").value[-1]
+    assert (key.value, value.value) == ("last", "one")
+
+
+@pytest.mark.parametrize("value", ["/a", "%(base)"], ids=["standard", "uwsgi"])
+def test_yaml_comment_after_a_tab_is_no_part_of_the_value(yaml_head, value):
+    text = f"{yaml_head}uwsgi:\n  base: /a\n  chdir: {value}\t# not /b\n"
+    assert load(text, "x.yaml").chdir == "/a"
+
+
+@pytest.mark.parametrize("escape", [r"\ud800", r"\udc80", r"\U00110000", r"\UFFFFFFFF", r"\xZZ"])
+def test_impossible_yaml_escape_is_refused_at_its_line(yaml_head, escape):
+    problem = find_yaml_error(f'{yaml_head}uwsgi:\n  env: "A=b\n    {escape}\n    c"\n')
+    assert problem.origin.line == 4
+    assert problem.reason.startswith("invalid YAML")
+
+
+def test_possible_yaml_escapes_are_decoded(yaml_head):
+    spec = load(yaml_head + 'uwsgi:\n  chdir: "/\\xe9 \\u20ac\\U0010FFFF"\n', "x.yaml")
+    assert spec.chdir == "/\xe9 \u20ac\U0010ffff"
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "reason"),
+    [
+        ("a: " + "[" * 200 + "]" * 200, 2, "nesting is too deep"),
+        ("a:\n" + "- " * 100_000, 3, "nesting is too deep"),
+        ("a: [" + "b, " * 300 + "]", 2, "too many YAML nodes"),
+        ("a: &a {" + "b: c, " * 20 + "}" + "\nd: *a" * 20, 0, "aliases expand to too many"),
+    ],
+    ids=["brackets", "dashes", "size", "aliases"],
+)
+def test_yaml_limits_hold_for_each_parser(yaml_head, monkeypatch, text, line, reason):
+    monkeypatch.setattr(formats, "_MAX_YAML_NODES", 300)
+    problem = find_yaml_error(yaml_head + text)
+    assert problem.origin.line == line
+    assert problem.reason.startswith(reason)
+
+
+def test_yaml_at_the_depth_limit_is_read(yaml_head):
+    assert formats.compose_yaml(f"{yaml_head}a:\n{'- ' * 199}b")
+
+
+def test_yaml_aliases_do_not_grow(yaml_head):
     rows = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     rows += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 30)]
     rows += ["uwsgi:", "  attach-daemon: *a29"]
     with pytest.raises(ConfigError) as caught:
-        load("\n".join(rows), "x.yaml")
+        load(yaml_head + "\n".join(rows), "x.yaml")
     assert "must be a string or a list" in str(caught.value.problems)
 
 
