@@ -92,7 +92,10 @@ static int send_master(const struct init *init, int op, int value, int64_t extra
 	return init->channel < 0 ? -1 : lowsuper_send(init->channel, &message, sizeof message, -1);
 }
 
-/* During a shutdown the deadline guards against hangs, so the watchdog is always fed. */
+/*
+ * During a shutdown the deadline guards against hangs, so the watchdog is always fed. A second
+ * request changes the final action, but not the deadline.
+ */
 static void shut_down(struct init *init, int kind)
 {
 	init->kind = kind;

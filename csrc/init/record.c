@@ -1,6 +1,12 @@
 /*
  * The boot record of a system with A/B root file systems. See UPDATES in lowsuper-init(8).
  *
+ * It has three sectors, each padded with spaces. The first line selects the root:
+ *   "a" or empty   Boot A.
+ *   "a b new"      Change the record to "a b tried", and boot B.
+ *   "a b tried"    B was not confirmed. Change the record to "a b failed", and boot A.
+ *   "b"            The update was confirmed. Boot B. A second line "confirmed a" marks A as intact.
+ *
  * An update replaces neither the initramfs nor the other root's update-root, so earlier releases
  * share the record. They read only the first line and rewrite the whole first sector. The mark
  * "confirmed" is the second line of that sector, so every installation clears it. The number of

@@ -5,7 +5,9 @@ The nodes exchange nothing about jobs. They compute the same time for each run, 
 - A *term* lasts from a node's first lease until it has resigned or its lease has expired. The node
   starts each run in its term, or reports that it could not. Terms never overlap.
 - A *vacancy* lasts from the last sign of a lord until the next term. The new lord reports its runs,
-  but does not start them, because the old lord may have done so.
+  but does not start them, because the old lord may have done so. If the new lord has only just
+  joined, the other nodes report the runs that were due before it did. If the old lord's master may
+  have been hanging, the signs of its last seconds do not count.
 
 Times are CLOCK_BOOTTIME in nanoseconds.
 """
