@@ -101,7 +101,7 @@ def parse_text(
 # YAML.
 
 
-def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
+def compose_yaml(text: str) -> Any:  # noqa: ANN401, C901  # PyYAML has no types
     """Return the root node of a YAML document, or None if the document is empty.
 
     Unlike loaded values, nodes keep their line numbers and the original text of scalars.
