@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from lowsuper.check import smart
 from lowsuper.check.command import main
 from tests.support.masters import ROOT, needs_root
 
@@ -142,6 +143,14 @@ def test_example_is_valid_apart_from_missing_host_prerequisites(path, capfd):
         for problem in report["problems"]
         if not re.match("|".join((*LACKS, *LACKS_USER, SHELL)), problem["reason"])
     ] == []
+
+
+def test_pidfile_of_the_dhcp_client_is_left_to_the_boot(check, monkeypatch):
+    checked = []
+    monkeypatch.setattr(smart, "check_pidfile", lambda _, daemon, *__: checked.append(daemon.name))
+    own = "[daemon:own]\ncommand = sleep 1\npidfile = /run/lowsuper/own.pid\n"
+    check(f"[machine]\nlink = eth0,dhcp\n{own}")
+    assert checked == ["own"]
 
 
 def test_pidfiles_of_smart_daemons(check, tmp_path):
