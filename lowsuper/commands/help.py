@@ -111,7 +111,7 @@ def _describe_uwsgi_option(word: str) -> Iterator[str]:
 def _list_other_meanings(name: str) -> str:
     """Return a paragraph about what else an exact name may mean, or "". It precedes the entry."""
     lines = (
-        textwrap.shorten(f"See also {each.name}: {each.summary}", _WIDTH, placeholder=" ...") + "\n"
+        help_search.wrap_summary(f"See also {each.name}: ", each.summary, 4) + "\n"
         for each in help_search.select(help_terms.find_names(name), _load_searchable())
     )
     text = _name_guides(name) + "".join(lines)
@@ -127,7 +127,8 @@ def _name_guides(word: str) -> str:
 def _list_related(word: str) -> str:
     """Return a list of the settings and commands that concern an everyday word, or ""."""
     entries = _load_searchable()
-    found = [*_translate(word, entries), *help_search.search(word, entries)]
+    found = _translate(word, entries)
+    found += help_search.search(word, entries, names_only=bool(found))
     if not found and not _is_misspelled(word, entries):
         found = help_search.search_parts(word, entries)
     if not found:

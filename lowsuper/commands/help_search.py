@@ -48,7 +48,7 @@ def split_words(text: str) -> set[str]:
     return set(re.findall(r"[a-z0-9]+", text.lower()))
 
 
-def search(query: str, entries: Iterable[HelpEntry]) -> list[Match]:
+def search(query: str, entries: Iterable[HelpEntry], *, names_only: bool = False) -> list[Match]:
     """Return the entries that use every word of the query, the most relevant first.
 
     A match in a name ranks first, then one in the first sentence, another supervisor's name, the
@@ -61,7 +61,7 @@ def search(query: str, entries: Iterable[HelpEntry]) -> list[Match]:
         name = next((each for each in entry.names if wanted <= _find_stems(each)), entry.names[0])
         # The name of a page, such as lowsuper-startup(5), says little about the entry.
         rest = re.sub(r"lowsuper\S*\(\d\)", "", body)
-        places = (name, sentence, _list_terms(entry), paragraph, rest)
+        places = (name,) if names_only else (name, sentence, _list_terms(entry), paragraph, rest)
         if ranks := [rank for rank, text in enumerate(places) if wanted <= _find_stems(text)]:
             ranked.append((ranks[0], Match(name, sentence)))
     return remove_repeats(match for _, match in sorted(ranked, key=lambda each: each[0]))
@@ -107,18 +107,28 @@ def _split_entry(entry: HelpEntry) -> tuple[str, str, str]:
     """Return the text below the heading, its first paragraph and its first sentence."""
     body = "\n".join(line for line in entry.lines if not line[:1].strip())
     paragraph = " ".join(body.partition("\n\n")[0].split())
-    return body, paragraph, re.split(r"(?<=\.) ", paragraph)[0]
+    return body, paragraph, re.split(r"(?<=\.) | Default: ", paragraph)[0]
 
 
 def format_matches(matches: Sequence[Match]) -> Iterator[str]:
-    """Yield a line for each of the best matches, and one that counts the others."""
+    """Yield the first match in full, a line for each of the next, and a count of the others."""
     shown = matches[:MAX_MATCHES]
     column = max(len(each.name) for each in shown)
     for each in shown:
         head = f"  {each.name:<{column}}  "
-        yield head + textwrap.shorten(each.summary, _WIDTH - len(head), placeholder=" ...")
+        if each is shown[0]:
+            yield wrap_summary(head, each.summary, len(head))
+        else:
+            yield head + textwrap.shorten(each.summary, _WIDTH - len(head), placeholder=" ...")
     if len(matches) > len(shown):
         yield f"  and {len(matches) - len(shown)} more; see the index in lowsuper.conf(5)"
+
+
+def wrap_summary(head: str, summary: str, indent: int) -> str:
+    """Return a whole summary after its head, with indented continuation lines."""
+    return textwrap.fill(
+        summary, _WIDTH, initial_indent=head, subsequent_indent=" " * indent, break_on_hyphens=False
+    )
 
 
 def _find_stems(text: str) -> set[str]:

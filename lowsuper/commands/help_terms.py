@@ -21,7 +21,7 @@ SETTINGS = {
     "requires": "depends dependencies BindsTo Requisite PartOf RequiresMountsFor condition "
     "service_healthy service_completed_successfully links require needs prerequisite",
     "after": "priority Before order service_started sequence",
-    "wants": "Upholds",
+    "wants": "depends dependencies Upholds",
     "ready": "wait wait_ready readiness notify sd_notify Type=notify started",
     "start_timeout": "listen_timeout TimeoutSec timeout start_period RuntimeMaxSec harakiri",
     "at": "cron crontab cron_restart OnCalendar timer nightly daily hourly weekly calendar",
@@ -133,6 +133,7 @@ SETTINGS = {
     "netns": "NetworkNamespacePath JoinsNamespaceOf",
     "network": "networks network_mode link links aliases",
     "publish": "port ports expose forward",
+    "namespace-publish": "port ports",
     "hosts": "extra_hosts dns",
     "hostname": "domainname",
     "name": "container_name",
@@ -174,10 +175,8 @@ COMMANDS = {
 """The words for each subcommand."""
 
 GUIDES = {
-    (
-        "server",
-        "To start daemons when the host boots",
-    ): "boot reboot enable startup resurrect WantedBy",
+    ("server", "To start daemons when the host boots"): "boot reboot enable startup resurrect "
+    "WantedBy",
     ("containers", "To run lowsuper in a container"): "docker Dockerfile entrypoint k8s",
     ("node-php", "For the settings of pm2"): "ecosystem apps cron_restart max_memory_restart",
 }

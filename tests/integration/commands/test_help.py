@@ -157,6 +157,9 @@ def read_list(text):
         ("deploy.replicas", "replicas"),
         ("affinity", "cgroup_cpuset_cpus"),
         ("InaccessibleDirectories", "mounts"),
+        ("su", "uid"),
+        ("runuser", "uid"),
+        ("docker", "image"),
     ],
 )
 def test_everyday_word_lists_the_best_match_first_and_still_fails(capfd, word, best):
@@ -174,6 +177,45 @@ def test_list_has_the_beginning_of_each_entry(capfd, word, name):
     assert " ".join(next(entry.describe(name)).split("\n", 1)[1].split()).startswith(summary)
 
 
+@pytest.mark.parametrize(("word", "name"), [("ulimit", "rlimit_nofile"), ("instances", "replicas")])
+def test_first_match_has_its_whole_first_sentence(capfd, word, name):
+    (match,) = help_search.select([name], entry.load_entries())
+    text = run_cli(capfd, "help", word)[1]
+    assert match.summary in " ".join(text.split())
+    assert max(map(len, text.splitlines())) < 80
+
+
+def test_sentence_that_introduces_a_list_ends_before_the_default():
+    entries = [help_search.HelpEntry(["key"], ["key", "    Mount these:", "    Default: false."])]
+    assert help_search.select(["key"], entries)[0].summary == "Mount these:"
+
+
+@pytest.mark.parametrize(
+    ("word", "names"),
+    [("su", ["uid"]), ("depends", ["requires", "wants"]), ("workers", ["replicas"])],
+)
+def test_translated_word_lists_no_entry_that_merely_mentions_it(capfd, word, names):
+    assert list(read_list(run_cli(capfd, "help", word)[1])) == names
+
+
+def test_translated_word_still_lists_the_settings_that_are_named_after_it(capfd):
+    assert "probe_timeout" in read_list(run_cli(capfd, "help", "timeout")[1])
+
+
+def test_background_means_the_master_and_not_the_daemon_key(capfd):
+    status, text, _ = run_cli(capfd, "help", "background")
+    assert status == 1
+    (summary,) = read_list(text).values()
+    assert "(-d)" in summary
+
+
+@pytest.mark.parametrize(("word", "guide"), [("resurrect", "server"), ("docker", "containers")])
+def test_word_that_leads_to_a_guide_still_fails(capfd, word, guide):
+    status, text, _ = run_cli(capfd, "help", word)
+    assert status == 1
+    assert f"{guide}.rst" in text.splitlines()[0]
+
+
 def test_everyday_word_that_uwsgi_has_too_gets_the_list_and_still_succeeds(capfd):
     status, text, _ = run_cli(capfd, "help", "workers")
     assert status == 0
@@ -188,12 +230,6 @@ def test_exact_name_begins_with_its_everyday_meaning_and_still_succeeds(capfd, w
     assert status == 0
     assert other in text.splitlines()[0]
     assert text.endswith("\n".join(entry.describe(word)))
-
-
-def test_word_that_leads_to_a_guide_still_fails(capfd):
-    status, text, _ = run_cli(capfd, "help", "resurrect")
-    assert status == 1
-    assert "server.rst" in text
 
 
 def test_words_of_other_supervisors_lead_to_something_that_exists():
