@@ -141,7 +141,7 @@ def explain_rollout(spec: DaemonSpec, stage: str | None, master: MasterState) ->
         serves = f", and stays down while its socket is served{serves}"
     texts = {
         "queued": "waiting for its turn in a rolling restart",
-        "active": f"the new process is on trial{serves}",
+        "active": f"checking that the new process starts and stays up{serves}",
         "failed": f"the new release has failed{serves}{advice}",
         "unconfirmed": f"the new release has failed in another replica{serves}{advice}",
         "reverted": f"the new release has failed, and the previous settings are back{advice}",

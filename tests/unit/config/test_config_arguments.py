@@ -54,6 +54,11 @@ def test_unknown_option_suggests_the_closest_match():
     ]
 
 
+def test_instance_option_of_a_client_gets_its_own_advice():
+    assert "lowsuper COMMAND FILE" in refuse("-n", "a.ini")[0]
+    assert "COMMAND" not in refuse("-%")[0]
+
+
 def test_unknown_option_without_a_close_match_suggests_a_placeholder():
     assert refuse("--qqqqqq=1") == [
         "--qqqqqq: unknown option; to define a placeholder, use --set-ph qqqqqq=VALUE"
