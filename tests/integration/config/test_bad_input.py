@@ -20,7 +20,7 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 BAD = {
     "unknown key of a daemon": (
         "attach-daemon2 = cmd=sleep 9,name=bad,pidflie=/x\n",
-        r"test\.ini:3: error: bad: pidflie=\*\*\*: unknown daemon key; did you mean pidfile\?",
+        r"test\.ini:3: error: bad: pidflie: unknown daemon key; did you mean pidfile\?",
     ),
     "unknown legion": (
         "attach-daemon2 = cmd=sleep 9,name=bad,legion=x\n",
@@ -78,12 +78,12 @@ BAD = {
     "include loop": ("include = {T}/test.ini\n", r"test\.ini:3: error: include=.*include cycle"),
     "unterminated for": (
         "for = a b\nfoo = %(_)\n",
-        r"test\.ini:3: error: for=\*\*\*: .*(end|endfor)",
+        r"test\.ini:3: error: for: .*(end|endfor)",
     ),
     "unterminated if": ("if-env = PATH\nfoo = bar\n", r"test\.ini:3: error: if-env=PATH: .*endif"),
     "option that would change what runs": (
         "resolve = db=localhost\n",
-        r"test\.ini:3: error: resolve=\*\*\*: unsupported option; write the address into",
+        r"test\.ini:3: error: resolve: unsupported option; write the address into",
     ),
     "smart daemon without a command": (
         "smart-attach-daemon = {T}/x.pid\n",
@@ -121,7 +121,7 @@ BAD = {
     "NUL byte": ("foo = \0\n", r"test\.ini.*NUL byte in line 3"),
     "strict": (
         "strict = true\nunknwon-option = 1\n",
-        r"test\.ini:4: error: unknwon-option=\*\*\*: .*",
+        r"test\.ini:4: error: unknwon-option: .*",
     ),
 }
 
@@ -187,7 +187,7 @@ def test_all_problems_are_reported_together(masters):
     )
     assert master.wait() == 78
     assert master.has_line("stopsignal=X")
-    assert master.has_line(r"foo=\*\*\*")
+    assert master.has_line(": foo: ")
 
 
 # Paths that are not configuration files.

@@ -90,7 +90,7 @@ def expect_flag_false(masters):
 def expect_unknown_key(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 9,pidflie=/x")
     assert master.wait() == 78
-    assert master.has_line(r"pidflie=\*\*\*: unknown daemon key; did you mean pidfile")
+    assert master.has_line("pidflie: unknown daemon key; did you mean pidfile")
 
 
 def expect_quotes(masters):

@@ -111,6 +111,12 @@ def test_user_with_a_group_needs_no_entry(master):
     assert enter("--user", "1000:logs", master.pid, "id").stdout.startswith("uid=1000 gid=77")
 
 
+def test_unknown_option_gets_the_right_form():
+    result = enter("-n", "a.ini")
+    assert result.returncode == 125
+    assert "lowsuper enter FILE" in result.stderr
+
+
 def test_host_user_is_unknown_in_the_jail(master):
     result = enter("--user=nobody", master.pid, "true")
     assert result.returncode == 125

@@ -14,7 +14,8 @@ COVERED = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup
 @needs_root
 def test_mount_over_the_cgroups_disables_only_cgroups(masters):
     master = masters.start("attach-daemon = sleep 1000\n", prefix=COVERED)
-    assert master.has_line("is hidden by another mount; using one shim")
+    assert master.has_line("is hidden by another mount")
+    assert master.has_event("DaemonStarted", domain_type="shim")
     assert master.stop() == 0
 
 

@@ -68,6 +68,7 @@ LINES = [
         "web: started, pid 77, uid 33, gid 34",
     ),
     (DaemonStarted("web", 77, 0, 0, "cgroup"), "web: started, pid 77"),
+    (DaemonStarted("web", 77, 0, 0, "shim"), "web: started, pid 77"),
     (DaemonStarted("web", 77, 0, 0, "pidns"), "web: started, pid 77, kill domain pidns"),
     (
         DaemonStarted("web", 77, 33, 34, "cgroup", 12 * MS),

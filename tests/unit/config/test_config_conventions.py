@@ -26,6 +26,7 @@ def test_pidfile_key_without_a_pidfile_is_a_warning(key):
     (warning,) = spec.notices
     assert (warning.origin.line, warning.is_error) == (2, False)
     assert warning.reason == "has no effect without a pidfile"
+    assert ("max_restarts" in warning.advice) == key.startswith("freq")
     (daemon,) = spec.daemons
     assert daemon.command.argv == ("sh", "-c", "echo a,b, c")
     assert (daemon.name, daemon.daemonize, daemon.notify_pid) == ("one", False, False)
