@@ -13,8 +13,9 @@ die() {
   exit 1
 }
 
+[ "$(id -u)" = 0 ] || die 'run this script as root'
 [ -x /usr/sbin/dropbear ] || die 'dropbear not found: apt-get install dropbear-bin'
-[ ! -e "$jail" ] || die "$jail already exists"
+[ ! -e "$jail" ] || die "$jail already exists; use it, or remove it first"
 for name in dev/pts etc/dropbear proc root/.ssh tmp var/run; do install -d "$jail/$name"; done
 for name in usr/sbin/dropbear usr/bin/id bin/cat bin/chown bin/hostname bin/ls bin/ps bin/sh; do
   [ -e "/$name" ] || continue
@@ -27,6 +28,6 @@ mknod -m 666 "$jail/dev/ptmx" c 5 2
 printf '%s\n' root:x:0:0::/root:/bin/sh www-data:x:33:33::/:/bin/sh >"$jail/etc/passwd"
 printf '%s\n' root:x:0: www-data:x:33: >"$jail/etc/group"
 echo /bin/sh >"$jail/etc/shells"
-dropbearkey -t ed25519 -f "$jail/etc/dropbear/dropbear_ed25519_host_key" >/dev/null 2>&1
+dropbearkey -t ed25519 -f "$jail/etc/dropbear/dropbear_ed25519_host_key" >/dev/null
 : >"$jail/root/.ssh/authorized_keys"
 chmod -R go= "$jail/root"
