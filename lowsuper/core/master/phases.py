@@ -353,7 +353,9 @@ def _on_shutdown_request(
 
     A container's engine sends SIGTERM after its preStop hook, even if the hook has asked for a
     shutdown. That is no second request, and the engine's SIGKILL limits the wait. Anywhere else,
-    a script may rely on one SIGTERM to end a shutdown that hangs.
+    a script may rely on one SIGTERM to end a shutdown that hangs. That includes a jail, an
+    appliance and a pod that shares its PID namespace: the master must be a container's PID 1, or
+    the command of its init.
     """
     if state.expects_term and request.is_sigterm:
         cause = "the master is already shutting down; another signal kills the daemons"
