@@ -20,6 +20,24 @@ from lowsuper.linux.native import ffi, lib
 from lowsuper.master.reexec import resume, state_file, state_upgrade
 
 
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("lowsuper.legion.agent", "main"),
+        ("lowsuper.network.link_helper", "main"),
+        ("lowsuper.network.dhcp", "main"),
+        ("lowsuper.cli", "main"),
+        ("lowsuper.cli", "main_and_exit"),
+        ("lowsuper.pytest_plugin", "services"),
+        ("lowsuper.linux.bytecode_archive", "ARCHIVE"),
+    ],
+)
+def test_module_that_other_releases_load_by_name_stays(module, name):
+    assert hasattr(import_module(module), name)
+    design = Path(__file__).parents[3] / "docs/design.rst"
+    assert f"``{module}``" in design.read_text(encoding="utf-8")
+
+
 def round_trip(protocol):
     fd = state_file.write({"version": state_file.VERSION, "release": "0", "tongue": protocol})
     try:
