@@ -50,11 +50,6 @@ print(list(RELEASES.values())[-1])')
   git archive "$previous" '*.rst' lowsuper/examples tests/example vagrant/project "$@" |
     tar -xC "$work"
   cd "$work"
-  for module in tests/support/*/*.py; do # 1.6.0 has them all in one directory
-    name=$(basename "$module" .py) package=$(dirname "$module" | tr / .)
-    sed -i -e "s/tests\.support\.$name\b/$package.$name/" \
-      -e "s/from tests\.support import $name\b/from $package import $name/" "$@"
-  done
   export TEST_GUIDE_DIFFERENCES="$results/guides.differences"
   : >"$TEST_GUIDE_DIFFERENCES"
   LOWSUPER_TIER=root "$python" -m pytest "$@" \

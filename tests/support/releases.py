@@ -40,6 +40,7 @@ RELEASES = {
     "1.4.0": "f3084df6",
     "1.5.0": "157c277a",
     "1.6.0": "78e9aef1",
+    "1.7.0": "b302d826",
 }
 """The commit of each supported release, oldest first."""
 
