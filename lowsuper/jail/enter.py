@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from errno import EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
+from stat import S_ISDIR, S_ISVTX, S_IWGRP, S_IWOTH
 
 from lowsuper import importer
 from lowsuper.cgroup.paths import directory_of
@@ -129,19 +130,28 @@ def _limit_root(account: User, name: str, root_fd: int) -> User:
     with suppress(OSError):
         fd = native.openat2(root_fd, "etc/passwd", os.O_PATH, resolve=native.WITHIN_ROOT)
         with closing_fd(fd):
-            file, top = os.fstat(fd), os.fstat(root_fd)
-        if not (file.st_uid or file.st_mode & 0o022):
-            return account
+            writers = _list_writers(fd)
         # Whoever can write to the root directory could as well replace the default shell.
-        is_as_safe = file.st_uid in (0, top.st_uid) and not file.st_mode & ~top.st_mode & 0o022
-        if is_as_safe and name in _ROOT_NAMES:
+        if not writers or (name in _ROOT_NAMES and writers <= _list_writers(root_fd)):
             return account
     if name not in _ROOT_NAMES:
-        raise NoJailError(f"user {name} has uid 0 in a passwd file that others can modify")
+        advice = "inspect the jail's /etc/passwd; to enter as root, omit --user"
+        raise NoJailError(f"user {name} has uid 0 in a file that others can modify; {advice}")
     # The usual values lead to no file that a daemon has chosen.
     home = "/root" if account.pw_dir == "/root" else "/"
     shell = account.pw_shell if account.pw_shell in _USUAL_SHELLS else DEFAULT_SHELL
     return account.replace(pw_name="root", pw_dir=home, pw_shell=shell)
+
+
+def _list_writers(fd: int) -> set[str]:
+    """Return who, apart from root, can modify a file or replace the entries of a directory."""
+    status = os.fstat(fd)
+    mode = 0 if S_ISDIR(status.st_mode) and status.st_mode & S_ISVTX else status.st_mode
+    group = f"group {status.st_gid}"
+    with suppress(OSError):  # with an ACL, the group's bits are the mask for all its entries
+        group = os.getxattr(f"/proc/self/fd/{fd}", "system.posix_acl_access").hex()
+    writers = {f"user {status.st_uid}": status.st_uid, group: mode & S_IWGRP, "all": mode & S_IWOTH}
+    return {name for name, can_write in writers.items() if can_write}
 
 
 def _find_identity(text: str) -> tuple[User, tuple[int, ...]]:
