@@ -14,7 +14,7 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.published_ports import is_occasional
 from lowsuper.core.spec.model import connector_name, is_connector
-from lowsuper.core.spec.publish import SHARED_PORT, select_for_pasta
+from lowsuper.core.spec.publish import SHARED_PORT, SHARED_PORT_ADVICE, select_for_pasta
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.jail import resolver
 from lowsuper.linux import proc, process_identity, sockdiag
@@ -81,7 +81,7 @@ def _find_shared_ports(ports: MemberPorts) -> Iterator[ConfigProblem]:
         owner = owners.setdefault((port.port, port.protocol), member.name)
         if owner != member.name:
             reason = SHARED_PORT.format(owner, f"{port.port}/{port.protocol}")
-            yield _report(member, port, reason, "use different inner ports or separate networks")
+            yield _report(member, port, reason, SHARED_PORT_ADVICE)
 
 
 def _find_idle_pasta_ports(spec: MasterSpec, ports: MemberPorts) -> Iterator[ConfigProblem]:

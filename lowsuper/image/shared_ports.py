@@ -21,6 +21,11 @@ if TYPE_CHECKING:
 
     ExposedPorts = Mapping[str, Collection[str]]  # such as "80/tcp", by image reference
 
+_EXPOSED_ADVICE = (
+    "give each server its own network, or ignore this if they do not collide; the exposed ports of "
+    "a daemon with its own command are not compared"
+)
+
 
 def check_ports(spec: MasterSpec, exposed: ExposedPorts, *, is_error: bool) -> list[ConfigProblem]:
     """Return the problems of a configuration whose images have not been applied yet.
@@ -31,16 +36,17 @@ def check_ports(spec: MasterSpec, exposed: ExposedPorts, *, is_error: bool) -> l
     for daemon, port, other in _find_exposed_twice(spec, exposed):
         origin = daemon.origin.of_key("image", daemon.image or "")
         reason = f"port {port} is also exposed by the image of {other.name}"
-        advice = f"{SHARED_PORT_ADVICE}; if they do not collide, set command to silence this"
-        if _names_other_ports(daemon, port) or _names_other_ports(other, port):
-            advice = "ignore this if one of the two programs is configured to use another port"
-        found[daemon.name, port] = ConfigProblem(origin, reason, daemon.name, advice, False)
+        is_moved = _names_other_ports(daemon, port) or _names_other_ports(other, port)
+        found[daemon.name, port] = ConfigProblem(
+            origin, reason, daemon.name, _EXPOSED_ADVICE, is_error=False, is_urgent=not is_moved
+        )
     for daemon, port, other in _find_published_twice(spec, exposed):
         host_port = next(x.host_port for x in daemon.publish if f"{x.port}/{x.protocol}" == port)
         origin = daemon.origin.of_key("publish", str(host_port))
         reason = SHARED_PORT.format(other.name, port)
-        advice = f"{SHARED_PORT_ADVICE}, or remove the publish line of a daemon that is no server"
-        found[daemon.name, port] = ConfigProblem(origin, reason, daemon.name, advice, is_error)
+        found[daemon.name, port] = ConfigProblem(
+            origin, reason, daemon.name, SHARED_PORT_ADVICE, is_error, is_urgent=True
+        )
     return list(found.values())
 
 

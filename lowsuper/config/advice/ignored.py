@@ -167,7 +167,11 @@ DAEMON_ADVICE = "add attach-daemon = COMMAND, or a section [daemon:NAME] with co
 
 
 def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
-    """Explain a lack of daemons caused by an unselected section or another tool's format."""
+    """Explain a lack of daemons by an unselected section, another format or an empty file."""
+    path = reading.files[0] if reading.files else ""
+    # A failed `convert >FILE` leaves an empty file. /dev/null is empty on purpose.
+    empty = [each for each in reading.empty if each != "/dev/null"]
+    is_error = False
     if reading.unread_sections:
         sections = " ".join(
             f"[{location.rpartition(':')[2]}]" for location in reading.unread_sections
@@ -176,9 +180,13 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
         advice = f"specify the section: {' or '.join(reading.unread_sections)}"
     elif reading.foreign_format:
         reason = f"{NO_DAEMON}: this looks like {reading.foreign_format}"
-        advice = advise_on_file(reading.foreign_format, reading.files[0]) or DAEMON_ADVICE
+        advice = advise_on_file(reading.foreign_format, path) or DAEMON_ADVICE
+        is_error = True  # a master that idles on another tool's file looks like a success
+    elif empty and not any(each.is_error for each in reading.problems):
+        path = empty[0]
+        reason = f"{NO_DAEMON}: the file is empty or has no section for lowsuper"
+        advice = f"{DAEMON_ADVICE}; to run without daemons, add only the line [lowsuper]"
     else:
         return []
-    origin = ConfigOrigin(reading.files[0], 0, "", "")
-    # A master that idles on another tool's file looks like a success.
-    return [ConfigProblem(origin, reason, advice=advice, is_error=not reading.unread_sections)]
+    origin = ConfigOrigin(path, 0, "", "")
+    return [ConfigProblem(origin, reason, "", advice, is_error, is_urgent=bool(empty))]

@@ -18,9 +18,11 @@ if TYPE_CHECKING:
 def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, str]:
     """Map each unread section that has a setting and a mistyped name to the intended name."""
     headers = {name for _, name in parsed.headers}
+    # A section that a line selects, as in `ini = :NAME`, has its name on purpose.
     intended = {line.value.rpartition(":")[2] for line in parsed.lines if ":" in line.value}
-    intended |= {*wanted, "wsgi"} if "uwsgi" in headers else {*wanted}  # a word of its own
-    names = [MACHINE_SECTION, *(each for each in SECTIONS if each in wanted)]
+    # Beside [uwsgi], a section [wsgi] is another program's.
+    intended |= {*wanted, "wsgi"} if "uwsgi" in headers else {*wanted}
+    names = [each for each in SECTIONS if each in wanted]
     meant = {x: _respell(x, names) for x in headers - intended if not is_daemon_or_machine(x)}
     return {
         line.section: meant[line.section]
@@ -31,12 +33,14 @@ def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, st
 
 
 def _respell(section: str, names: Collection[str]) -> str:
+    """Return the section that was probably meant, or "". `names` are the wanted main sections."""
     prefix, _, daemon = section.replace(":", " ", 1).partition(" ")
     if daemon and nearest_name(prefix.lower(), ["daemon"], 0.82):
         return f"daemon:{daemon.strip()}"
-    # These limits allow one slip, so that a site named [marine] is no [machine].
-    meant = nearest_name(section.lower(), names, 0.85 if len(section) > len("uwsgi") else 0.8)
-    added = section.lower().replace(meant, "", 1) if meant in section.lower() else ""
+    name = section.lower()
+    # Many words resemble "machine", and a site may be named [marine], so its limit is stricter.
+    meant = nearest_name(name, names, 0.8) or nearest_name(name, [MACHINE_SECTION], 0.85)
+    added = name.replace(meant, "", 1) if meant in name else ""
     return "" if len(added) > 1 or section[-1:].isdigit() else meant  # [uwsgi-dev] and [wsgi2]
 
 
@@ -56,4 +60,5 @@ def warn_unread(
         else:
             continue
         origin = ConfigOrigin(path, number, f"[{section}]", "")
-        yield ConfigProblem(origin, "unknown section is ignored", advice=advice, is_error=False)
+        reason = "unknown section is ignored"
+        yield ConfigProblem(origin, reason, "", advice, False, is_urgent=section in misspelled)

@@ -146,6 +146,22 @@ def test_quiet_prints_only_failures(run):
     assert "  broken\n" in result.stderr
 
 
+def test_quiet_prints_only_the_warnings_that_can_mean_a_false_success(run):
+    text = f"[lowsupper]\nedition = 2\n[uwsgi]\nenv = A=1,B=2\n{ONE}"
+    assert run(text, "true").stderr.count("warning") == 2
+    (line,) = run(text, "true", options=["-q"]).stderr.splitlines()
+    assert "[lowsuper]" in line
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(("name", "lines"), [("empty.ini", 1), ("/dev/null", 0)])
+def test_quiet_reports_an_empty_file_and_runs_the_command(masters, tmp_path, name, lines):
+    (tmp_path / "empty.ini").touch()
+    done = masters.run("run", "-q", "--ini", tmp_path / name, "--", "echo", "ran")
+    assert (done.returncode, done.stdout) == (0, "ran\n")
+    assert done.stderr.count(name) == len(done.stderr.splitlines()) == lines
+
+
 def test_command_inherits_caller_state(run, tmp_path):
     env = {"MINE": "1", "NOTIFY_SOCKET": "/no/such", "LISTEN_FDS": "1"}
     show = "env | grep -v ^_ | sort; pwd; umask; ulimit -n; nice; cat; "

@@ -57,6 +57,43 @@ def test_warning_names_the_line(text, lines):
     assert [each.origin.line for each in load_text(DAEMON + text).notices] == lines
 
 
+@pytest.mark.parametrize(
+    ("header", "meant"),
+    [
+        *((each, "lowsuper") for each in ("lowsupper", "Lowsuper", "low-super", "lowuser")),
+        *((each, "uwsgi") for each in ("uwgsi", "UWSGI", "uwsgii")),
+        ("mahcine", "machine"),
+        ("deamon:b", "daemon:b"),
+    ],
+)
+def test_mistyped_section_is_urgent_and_gets_the_right_name(header, meant):
+    (notice,) = load_text(f"[{header}]\nuid = 1\n{DAEMON}").notices
+    assert (notice.origin.line, notice.is_error, notice.is_urgent) == (1, False, True)
+    assert f"[{meant}]" in notice.advice
+
+
+def test_section_of_another_supervisor_is_not_urgent():
+    (notice,) = load_text(f"{DAEMON}[program:b]\ncommand = x").notices
+    assert not notice.is_urgent
+
+
+@pytest.mark.parametrize(
+    ("text", "included", "expected"),
+    [
+        ("", "", ["main.ini"]),
+        ("[pytest]\naddopts = -q", "", ["main.ini"]),
+        ("[lowsuper]\nini = %dother.ini", "\n", ["other.ini"]),
+        (f"[lowsuper]\nini = %dother.ini\n{DAEMON}", "", []),
+        ("[pytest]\n[lowsuper]", "", []),
+        ("; no services", "", []),
+    ],
+)
+def test_empty_file_is_urgent_if_no_daemon_remains(text, included, expected):
+    files = {MAIN: text, MAIN.replace("main", "other"): included}
+    urgent = [each for each in FakeEnvironment(files).load("main.ini").notices if each.is_urgent]
+    assert [each.origin.file.rpartition("/")[2] for each in urgent] == expected
+
+
 def test_json_null_is_unset_except_under_uwsgi():
     spec = load(".json", '{"daemon:a": {"command": "x", "uid": null},\n"uwsgi": {"umask": null}}')
     assert (spec.daemons[0].user, spec.umask) == (None, 0)

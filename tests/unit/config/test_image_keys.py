@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.check import networks
+from lowsuper.check.problems import deduplicate
 from lowsuper.config.daemon.images import parse_entrypoint, parse_reference
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.model import is_connector
 from lowsuper.image.shared_ports import check_ports
 
 DAEMON = "[daemon:a]\nimage = docker://example.org/a\n"
@@ -92,3 +95,34 @@ def test_only_servers_that_certainly_share_a_port_are_an_error(tmp_path, first, 
     problems = check_ports(spec, {"oci:/a": ["80/tcp"]}, is_error=True)
     assert ["error" if each.is_error else "warning" for each in problems] == expected
     assert not any(x.is_error for x in check_ports(spec, {"oci:/a": ["80/tcp"]}, is_error=False))
+
+
+def load_servers(tmp_path, second):
+    path = tmp_path / "test.ini"
+    path.write_text(
+        "[lowsuper]\nedition = 2\n[daemon:a, b]\nimage = oci:/a\nnetwork = n\n"
+        f"[daemon:a]\npublish = 80:80\n[daemon:b]\n{second}\n"
+    )
+    return load_config([str(path)], {})
+
+
+@pytest.mark.parametrize(
+    ("second", "is_urgent", "remedy"),
+    [
+        ("publish = 81:80", True, "remove the publish line"),
+        ("ready = exec:b", True, "ignore this"),
+        ("ready = tcp:81", False, "ignore this"),
+    ],
+)
+def test_shared_port_is_urgent_unless_the_file_names_another(tmp_path, second, is_urgent, remedy):
+    (problem,) = check_ports(load_servers(tmp_path, second), {"oci:/a": ["80/tcp"]}, is_error=False)
+    assert problem.is_urgent == is_urgent
+    assert remedy in problem.advice
+
+
+def test_check_reports_a_port_that_is_published_twice_once(tmp_path):
+    spec = load_servers(tmp_path, "publish = 81:80")
+    found = check_ports(spec, {"oci:/a": ["80/tcp"]}, is_error=False)
+    found += networks.list_warnings(spec, next(filter(is_connector, spec.daemons)))
+    assert sum(each.daemon == "b" for each in found) == 2
+    assert sum(each.daemon == "b" for each in deduplicate(found, spec.daemons)) == 1
