@@ -246,13 +246,14 @@ def _warn_modifiable_accounts(spec: MasterSpec, inner: StartConditions) -> Itera
     for daemon, user in _find_users(spec, inner.files):
         caps = (spec.caps if daemon.caps is None else daemon.caps) or ()
         writer = ROOT if writes_like_root(sum(1 << cap for cap in set(caps))) else user
-        remedy = "let only root modify that file, /etc and /"
+        subject, remedy = describe_user(user), "let only root modify that file, /etc and /"
         if writer is ROOT:
-            remedy = "remove the capabilities chown, dac_override and fowner"
+            subject = f"with its capabilities, {subject}"
+            remedy = "remove chown, dac_override and fowner from caps"
         with suppress(OSError):  # the other checks report it
             if user not in warned and (path := find_modifiable(writer, inner.files, is_protected)):
                 warned.add(user)
-                reason = f"{describe_user(user)} can modify the jail's {path}, and so become root"
+                reason = f"{subject} can modify the jail's {path}, and so become root"
                 yield ConfigProblem(
                     daemon.origin.of_key("uid", daemon.user)
                     if daemon.user

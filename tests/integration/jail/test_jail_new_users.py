@@ -203,6 +203,23 @@ def test_capability_to_modify_passwd_makes_no_daemon_root(masters, root):
 
 
 @pytest.mark.slow
+def test_user_that_a_capability_hides_is_found_by_the_advised_reload(masters, root):
+    text = f"namespace = {root}\n{APP}caps = chown\n"
+    master = masters.start(text)
+    (warning, _) = masters.run("check", str(masters.write(text))).stdout.splitlines()
+    assert "chown" in warning.partition("passwd")[2]
+    masters.write(text + JOB)
+    assert "reload" not in masters.run("apply").stderr  # nobody has added this user
+    add_bob(root)
+    done = masters.run("apply")
+    assert done.returncode != 0
+    assert "caps" in done.stderr
+    assert "lowsuper reload" in done.stderr
+    assert masters.run("reload").returncode == 0
+    master.wait_event("DaemonStarted", name="job", uid=1001)
+
+
+@pytest.mark.slow
 def test_capability_that_modifies_no_file_lets_a_new_user_be_learned(masters, root):
     masters.start(f"namespace = {root}\n{APP}caps = net_bind_service\n")
     add_bob(root)
