@@ -126,6 +126,16 @@ def test_check_names_a_missing_module(tmp_path, module, option, code):
     assert module.lstrip("_") in done.stdout
 
 
+@pytest.mark.slow
+def test_apply_names_the_package_that_a_first_legion_lacks(masters, tmp_path):
+    daemon = "[daemon:beat]\ncommand = sleep 600\n"
+    masters.start(daemon, env=hiding(tmp_path, "etcd3gw"))
+    masters.write(f"legion-etcd = jobs http://127.0.0.1:1\n{daemon}legion = jobs\n")
+    done = masters.run("apply")
+    assert done.returncode == 0, done.stderr  # the package may be installed afterwards
+    assert "lowsuper[legion]" in done.stderr
+
+
 @pytest.mark.parametrize("hidden", [(), ("prctl",)])
 def test_title_needs_neither_prctl_nor_an_unchanged_environment(tmp_path, hidden):
     copy = "--attach-daemon2=cmd=read pid <pid; cat /proc/$pid/cmdline >title,control=true"
@@ -264,6 +274,14 @@ def test_missing_capabilities_are_reported():
     assert "smart daemons" in rows["capability sys_ptrace"]["effect"]
     assert "SETPCAP" in rows["capability setpcap"]["advice"]
     assert "sys_ptrace" in rows["capabilities"]["seen"]  # FILE may hide the other rows
+
+
+@needs_root
+@pytest.mark.slow
+def test_capability_that_a_daemon_needs_decides_the_verdict():
+    prefix = ("setpriv", "--bounding-set=-sys_nice", "prlimit", "--nice=0")
+    for nice, expected in ((19, 0), (-20, 1)):
+        assert doctor(f"--attach-daemon2=cmd=true,nice={nice}", prefix=prefix)[0] == expected
 
 
 @needs_root

@@ -129,6 +129,15 @@ def test_failed_reload_command_leaves_the_daemon_running(masters):
 
 
 @pytest.mark.slow
+def test_reload_command_that_loses_its_daemon_is_reported_as_cancelled(masters):
+    keys = "command = sleep 600\nreload_command = kill $MAINPID; sleep 600"
+    with start(masters, keys) as (_, client):
+        code, message = client.refused("reload", "d")
+        assert code == "failed"
+        assert "cancelled" in message
+
+
+@pytest.mark.slow
 def test_running_commands_survive_reexec(masters, trace):
     steps = ("pre_start", "stop_command", "post_stop", "on_failure")
     keys = "command = sleep 600\nstop_timeout = 10m\nrestart = never\n"

@@ -342,3 +342,35 @@ def test_every_refusal_names_the_directory_of_the_guide(tmp_path):
         ):
             assert "/dev/shm" in shell.run(command)[1], command
         shell.check(Step(f"{variables} lowsuper run smart.ini -- lowsuper wait --all", "..."))
+
+
+@needs_root
+@pytest.mark.slow
+def test_client_names_a_runtime_directory_of_another_user(tmp_path):
+    with IsolatedShell(tmp_path) as shell:
+        assert "lowsuper run" in shell.run("lowsuper status")[1]
+        shell.check(Step("chown 33:33 /run"))
+        text = shell.run("lowsuper status")[1]
+        assert RUNTIME in text
+        assert "lowsuper run" not in text
+
+
+@needs_root
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    ("directory", "command"),
+    [("/proc", "check"), ("/proc", "run"), ("/dev", "run"), ("/dev", "check")],
+)
+def test_missing_proc_or_dev_is_named(masters, directory, command):
+    prefix = with_mounts(f"mount -t tmpfs tmpfs {directory}; exec <&-")
+    done = subprocess.run(
+        [*prefix, *PROGRAM, command, masters.write(ONE_DAEMON)],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE,
+        check=False,
+        env=os.environ | {RUNTIME: str(masters.runtime)},
+    )
+    assert done.returncode == 125
+    (line,) = done.stderr.splitlines()
+    assert directory in line

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from lowsuper.check.doctor import command, host, kernel_features
+from lowsuper.cgroup import paths
+from lowsuper.check.doctor import command, host
 from lowsuper.check.doctor.command import (
     all_ok,
     format_json,
@@ -14,7 +15,8 @@ from lowsuper.check.doctor.command import (
     format_verdict,
     required_features,
 )
-from lowsuper.check.doctor.kernel_features import ReportRow
+from lowsuper.check.doctor.kernel_features import ReportRow, probe_controllers
+from lowsuper.check.privileges import Privileges
 from tests.support.pure.config_world import load_text
 
 ROWS = (
@@ -29,6 +31,23 @@ def needs_of(text):
 
 
 PLAIN = needs_of("attach-daemon = true")
+
+
+@pytest.mark.parametrize(
+    ("keys", "capability"),
+    [
+        ("nice = -5", "sys_nice"),
+        ("oom_score = -5", "sys_resource"),
+        ("listen = 127.0.0.1:80", "net_bind_service"),
+        ("caps = net_raw", "net_raw"),
+    ],
+)
+def test_capability_that_check_finds_lacking_is_required(monkeypatch, keys, capability):
+    privileges = Privileges(1000, frozenset(), 0, 0, {}, 1024)
+    monkeypatch.setattr(command, "read_privileges", lambda: privileges)
+    needs = needs_of(f"[daemon:a]\ncommand = true\n{keys}")
+    assert {"capabilities", f"capability {capability}"} <= needs
+    assert "capabilities" not in needs_of("[daemon:a]\ncommand = true\nnice = 5")
 
 
 def test_plain_daemon_has_only_basic_requirements():
@@ -126,8 +145,43 @@ def test_only_features_that_the_configuration_needs_are_probed():
 @pytest.mark.parametrize("above", ["", "cpu memory"])
 def test_advice_names_the_parent_that_withholds_cgroup_controllers(tmp_path, above):
     (tmp_path / "cgroup.controllers").write_text(above)
-    row = kernel_features.probe_controllers(f"{tmp_path}/ssh")
+    row = probe_controllers(f"{tmp_path}/ssh")
     assert (f"{tmp_path}/cgroup.subtree_control" in repr(row)) == bool(above)
+
+
+@pytest.mark.parametrize(
+    ("is_booted", "path", "section", "is_ok"),
+    [
+        (True, None, "", True),
+        (True, "/etc/lowsuper/init.ini", "", True),
+        (True, "/etc/lowsuper/fallback.ini", "", True),
+        (True, "/data/other.ini", "[machine]\nhostname = a\n", True),
+        (True, "/data/second-master.ini", "", False),
+        (False, None, "", False),
+        (False, "/etc/lowsuper/init.ini", "", False),
+    ],
+)
+def test_cgroup_of_the_master_of_init_is_examined_without_moving_there(
+    tmp_path, monkeypatch, capfd, is_booted, path, section, is_ok
+):
+    """A login on a device runs in the cgroup of a daemon, which has no controllers."""
+    root, login = tmp_path / "cgroup", tmp_path / "cgroup/ssh"
+    for cgroup, controllers in ((root, "cpu memory"), (login, "")):
+        cgroup.mkdir()
+        for name in ("controllers", "subtree_control"):
+            (cgroup / f"cgroup.{name}").write_text(controllers)
+        (cgroup / "cgroup.procs").touch()
+    before = {file: file.read_text() for file in root.rglob("*.*")}
+    spec = load_text(f"{section}[daemon:a]\ncommand = a\ncgroup_memory_max = 64M\n")
+    monkeypatch.setattr(command, "BOOT_RECORD", str(tmp_path if is_booted else tmp_path / "none"))
+    monkeypatch.setattr(command, "_INIT_CGROUP", str(root))
+    monkeypatch.setattr(command, "_check", lambda _: spec.replace(files=(path,)))
+    monkeypatch.setattr(command, "_run_probes", lambda _: [probe_controllers(str(login))])
+    monkeypatch.setattr(paths, "own_directory", lambda: str(login))
+    command.main(["--json", path] if path else ["--json"])
+    (row,) = json.loads(capfd.readouterr().out)["rows"]
+    assert row["state"] == ("ok" if is_ok else "degraded")
+    assert {file: file.read_text() for file in root.rglob("*.*")} == before
 
 
 @pytest.mark.parametrize("has_file", [False, True])
