@@ -22,12 +22,19 @@ _ADVICE = {
     ),
 }
 _netns = ""  # the path of the namespace that takes the host's place
+_suggests_option = False
 
 
 def redirect(netns: str) -> None:
     """Make this process and its forks bind ports in the network namespace at a path."""
     global _netns  # noqa: PLW0603  # like a namespace, it belongs to the process
     _netns = netns
+
+
+def suggest_private_localhost() -> None:
+    """Name that option in the errors of this process and its forks about a busy TCP port."""
+    global _suggests_option  # noqa: PLW0603
+    _suggests_option = not _netns
 
 
 def is_redirected() -> bool:
@@ -75,9 +82,8 @@ def _bind(port: PublishedPort, *, listens: bool) -> _socket.socket:
         subject = f"{port.address} port {port.host_port}/{port.protocol}"
         advice = _ADVICE.get(errno, "")
         if errno == EADDRINUSE and port.is_tcp:
-            advice += ", such as %(free-port:NAME); a server on 0.0.0.0 holds it on all addresses"
-            advice += "" if _netns else "; for tests, see --private-localhost in lowsuper(8)"
-        elif errno == EADDRNOTAVAIL and _netns:
-            advice = "with --private-localhost, use a loopback address or 0.0.0.0"
+            advice += ", such as %(free-port:NAME)"
+            advice += ", or use run --private-localhost" if _suggests_option else ""
+            advice += "; a server on 0.0.0.0 holds it on all addresses"
         raise KernelError("bind", errno, subject, advice) from None
     return sock

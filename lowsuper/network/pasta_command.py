@@ -70,7 +70,8 @@ def build_command(ports: Sequence[PublishedPort], *, forwards_dns: bool) -> list
         LowsuperError: pasta is missing or a port cannot be published.
     """
     if ports and is_redirected():
-        raise UnsupportedError("without the forwarder, --private-localhost cannot publish a port")
+        reason = "without the forwarder, --private-localhost cannot publish a port"
+        raise UnsupportedError(f"{reason}; omit that option, and use %(free-port:NAME)")
     if len({(port.host_port, port.protocol) for port in ports}) < len(ports):
         raise UnsupportedError("without the forwarder, a host port can have only one address")
     # As another user, pasta could not join a namespace that root created.

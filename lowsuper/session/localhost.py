@@ -11,9 +11,12 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
+from fnmatch import fnmatch
+from glob import glob
 from stat import S_ISSOCK
 from time import monotonic
 
+from lowsuper.config.paths import find_origin
 from lowsuper.control.discovery import LOCALHOST_VARIABLE
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.base.signals import SIGKILL
@@ -21,24 +24,31 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import is_connector, uses_host_network
 from lowsuper.core.spec.protection import is_below
-from lowsuper.core.spec.publish import select_for_pasta
+from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.image.requirements import find_namespace_obstacle, find_tun_obstacle
 from lowsuper.jail import pasta, resolver
 from lowsuper.linux import mount, native, pidfd, rootless
 from lowsuper.linux.files import closing_fd, kernel_errors
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.network import host_addresses, host_ports, namespace, pasta_command, pasta_faults
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+    Refusal = tuple[ConfigOrigin, str, str]  # with the reason and the advice
 
 OPTION = "--private-localhost"
 # Clients use these sockets if they are given no host, and MySQL's also for "localhost".
 _SOCKET_DIRECTORIES = ("/run/postgresql", "/run/mysqld", "/var/lib/mysql")
-_SOCKETS = ("/tmp/.s.PGSQL.5432", "/tmp/mysql.sock")  # noqa: S108  # only hidden
+_SOCKETS = ("/tmp/.s.PGSQL.*", "/tmp/mysql.sock")  # noqa: S108  # only hidden
 _PROXY = re.compile(r"(?i)(?:https?|all)_proxy=(?:.*[/@])?(?:\[(.+)]|([^:/]+))")
 _SCRIPTS = ("/docker-entrypoint-initdb.d",)  # often mounted writable, but only read
+_REACHES = "would reach the servers on the host's localhost"
 
 
 class PrivateLocalhost:
@@ -50,6 +60,8 @@ class PrivateLocalhost:
         argv = pasta_command.build_command((), forwards_dns=forwards_dns)
         faults = pasta_faults.list_outbound_faults(argv[0], forwards_dns=forwards_dns)
         self.warnings = ([] if quiet else faults) + resolver.list_unreachable_servers()
+        if os.geteuid() and (obstacle := find_namespace_obstacle() or find_tun_obstacle()):
+            raise LowsuperError(f"it has the same requirements as images: {obstacle}")
         self._user_fd = rootless.prepare()[0] if os.geteuid() else -1  # the master inherits it
         create = namespace.create_rootless_netns if os.geteuid() else namespace.create_netns
         self._net_fd = create()
@@ -59,7 +71,8 @@ class PrivateLocalhost:
         for name, value in os.environ.items():
             match = _PROXY.match(f"{name}={value}")
             if match and ((host := (match[1] or match[2]).lower()) in own or host[:4] == "127."):
-                self.warnings.append(f"{name} names this host, which the command cannot reach")
+                reason = f"{name} names this host, which is unreachable with {OPTION}"
+                self.warnings.append(f"{reason}; unset it, or use a proxy on another host")
         self.pid, self._reader = pasta.fork(argv, self._net_fd, self._user_fd)
         self._pidfd = native.pidfd_open(self.pid)
         self._wait_for_pasta()
@@ -100,42 +113,56 @@ class PrivateLocalhost:
 def validate(spec: MasterSpec, run_directory: str) -> None:
     """Raise ConfigError for whatever could reach or change the developer's own servers."""
     problems = [
-        ConfigProblem(each.origin, f"with {OPTION}, {reason}", each.name)
+        ConfigProblem(origin, f"with {OPTION}, {reason}", replica_set_of(each) or each.name, advice)
         for each in spec.daemons
-        if not is_connector(each) and (reason := _find_obstacle(each, run_directory))
+        if not is_connector(each)
+        for origin, reason, advice in (*_check_network(each), *_check_mounts(each, run_directory))
     ]
     if spec.jail is not None:
-        origin = ConfigOrigin("run", 0, OPTION, "")
-        problems = [ConfigProblem(origin, "cannot be used with a jail")]
+        origin = find_origin(spec, (spec.jail.way, "namespace-image", "setns", "unshare2"), "")
+        advice = "remove the jail, and give each daemon a network"
+        problems = [ConfigProblem(origin, f"with {OPTION}, no jail can be used", "", advice)]
     if problems:
-        raise ConfigError(problems)
+        raise ConfigError([*dict.fromkeys(problems)])  # replicas share their lines
 
 
-def _find_obstacle(daemon: DaemonSpec, run_directory: str) -> str:
-    if uses_host_network(daemon):
-        return (
-            "a daemon without network would reach the servers on the host's localhost; add "
-            "network (without root, also image), or start the program from the command"
-        )
-    if ports := select_for_pasta(daemon.publish):
-        return f"only plain TCP ports can be published; remove {ports[0]}"
-    stops = (*daemon.stop_command, *daemon.post_stop, *daemon.on_failure)
-    for text in (*daemon.pre_start, *daemon.reload_command, *stops):
-        if parse_lifecycle_command(text).privileged:
-            return "a command with + would reach the servers on the host's localhost; remove the +"
-    # Only the busy port kept a second server from these files; see also `_find_used_volume`.
+def _check_network(daemon: DaemonSpec) -> Iterator[Refusal]:
+    locate = daemon.origin.of_key
+    if daemon.netns is not None:
+        yield locate("netns", daemon.netns), "the host's servers may be reachable", "use network"
+    elif uses_host_network(daemon):
+        advice = "add network (without root, also image), or start the program from the command"
+        yield daemon.origin, f"a daemon without network {_REACHES}", advice
+    for port in daemon.publish:
+        if not port.is_forwarded:
+            origin = locate("publish", str(port).rpartition(":")[2]).replace(value=str(port))
+            advice = "remove /pasta" if port.via_pasta else "remove this port"
+            yield origin, "only plain TCP ports can be published", advice
+        elif not (port.address in ("0.0.0.0", "::", "::1") or port.address.startswith("127.")):
+            origin = locate("publish", port.address).replace(value=str(port))
+            yield origin, "this address is unavailable", "use a loopback address or 0.0.0.0"
+    for key in ("pre_start", "reload_command", "stop_command", "post_stop", "on_failure"):
+        for text in getattr(daemon, key):
+            if parse_lifecycle_command(text).privileged:
+                yield locate(key, text), f"a command with + {_REACHES}", "remove the +"
+    for endpoint in (each.endpoint for each in daemon.listen if each.endpoint.kind != "unix"):
+        advice = "use publish instead, or a socket with a path"
+        yield locate("listen", endpoint.text), "the command cannot reach this socket", advice
+
+
+def _check_mounts(daemon: DaemonSpec, run_directory: str) -> Iterator[Refusal]:
     for bind in daemon.mounts:
-        is_private = run_directory and is_below(bind.source, [run_directory])
-        is_file = os.path.exists(bind.source) and not os.path.isdir(bind.source)
-        if not (bind.read_only or is_private or is_file or is_below(bind.target, _SCRIPTS)):
-            return (
-                f"two servers could use {bind.source} at once, and destroy its data; add :ro to "
-                "the mount, or mount a directory in %(run-dir)"
-            )
-    for each in daemon.listen:
-        if each.endpoint.kind != "unix":
-            return f"the command cannot reach listen = {each.endpoint.text}; use publish"
-    return ""
+        origin = daemon.origin.of_key("mounts", bind.source)
+        source = canonical_path(bind.source)
+        is_private = run_directory and is_below(source, [canonical_path(run_directory)])
+        is_file = os.path.exists(source) and not os.path.isdir(source)
+        # A read-only mount does not prevent connections.
+        if is_below(source, _SOCKET_DIRECTORIES) or any(fnmatch(source, x) for x in _SOCKETS):
+            yield origin, "the daemon would reach the host's database", "use %(run-dir) instead"
+        # Only the busy port kept a second server from these files; see also `_find_used_volume`.
+        elif not (bind.read_only or is_private or is_file or is_below(bind.target, _SCRIPTS)):
+            advice = "mount a directory in %(run-dir) instead, or make the mount read-only (ro)"
+            yield origin, "two servers could write here at once, and destroy the data", advice
 
 
 def _hide_servers() -> None:
@@ -145,7 +172,7 @@ def _hide_servers() -> None:
     for path in filter(os.path.isdir, _SOCKET_DIRECTORIES):
         with closing_fd(mount.create_filesystem("tmpfs")) as fd:
             mount.attach_at(fd, path)
-    for path in filter(os.path.lexists, _SOCKETS):
+    for path in (path for pattern in _SOCKETS for path in glob(pattern)):
         if S_ISSOCK(os.lstat(path).st_mode):
             _cover(path, b"")
 

@@ -42,6 +42,21 @@ def test_servers(number):
     assert subprocess.call(["psql", url.replace(":test@", ":wrong@"), "-c", ""])
     assert subprocess.check_output(["redis-cli", "-u", os.environ["REDIS"], "ping"]) == b"PONG\\n"
 """
+# Each of two runs writes its name, waits for the other run, and reads all names.
+FIXED_PORTS_SUITE = """
+sql() { PGPASSWORD=test psql -h localhost -U postgres -Atqc "$1"; }
+sql "create table names as select '$1'::text"
+redis-cli rpush names $1 >/dev/null
+touch $1.written
+timeout 60 sh -c 'until test -e first.written -a -e second.written; do sleep 0.05; done'
+echo $(sql 'table names') $(redis-cli lrange names 0 -1)
+"""
+OWN_SERVERS = """
+import select, socket
+servers = [socket.create_server(("0.0.0.0", port)) for port in (5432, 6379)]
+print("listening", flush=True)
+print("reached", select.select(servers, [], [])[0][0].accept()[0].recv(5))
+"""
 
 
 @pytest.mark.slow
@@ -119,3 +134,34 @@ def test_images_work_at_the_first_try(tmp_path):
         # The command of the guide, on a terminal.
         run = "lowsuper run images.ini -- python -m pytest"
         assert "2 passed" in host.output(f"PG_VERSION=18 ann {ON_TERMINAL} {run}")
+
+
+@pytest.mark.slow
+@needs_root
+def test_two_runs_use_the_same_ports_beside_the_developers_servers(tmp_path):
+    require("pasta")
+    steps = parse_guide((DOCS / "integration-tests.rst").read_text())
+    (write,) = (each for each in steps if each.command.endswith(">images.ini"))
+    (tmp_path / "suite").write_text(FIXED_PORTS_SUITE)
+    (tmp_path / "own.py").write_text(OWN_SERVERS)
+    with UserHost(tmp_path) as host:
+        host.set_up()
+        host.start_registry()
+        build_servers(tmp_path / "registry")
+        host.check(write)
+        host.output(r"sed -Ei '/^run-env/d; s/^publish = .*:(.*)/publish = \1:\1/' images.ini")
+        host.output("install -m 644 ~/suite .; export PG_VERSION=17")
+        host.output("ann lowsuper image pull images.ini")
+        host.output("python ~/own.py >~/own.log &")
+        host.wait("cat ~/own.log", "listening")
+
+        run = "ann lowsuper run -q --private-localhost images.ini -- sh -e suite"
+        for name in ("first", "second"):
+            host.output(f"{run} {name} >~/{name} 2>&1 & {name}=$!")
+        for name in ("first", "second"):
+            host.wait(f"! kill -0 ${name}")
+            assert host.output(f"cat ~/{name}; wait ${name}").endswith(f"{name} {name}\n")
+
+        # The listeners report their first client.
+        host.run("echo -n check >/dev/tcp/127.0.0.1/5432")
+        host.wait("cat ~/own.log", "listening\nreached b'check'")

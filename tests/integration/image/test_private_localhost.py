@@ -1,19 +1,29 @@
-"""`run --private-localhost` of an ordinary user."""
+"""`run --private-localhost` keeps a command from the host's servers."""
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import pytest
 
+from lowsuper.core.spec.publish import INTERFACE
 from tests.support.hosts.images import require
 from tests.support.hosts.rootless import IMAGE, UserHost
 from tests.support.masters import IS_ROOT, need
 
 pytestmark = pytest.mark.slow
-RUN = "ann lowsuper run -q --private-localhost app.ini --"
+OPTION = "--private-localhost"
+RUN = f"lowsuper run -q {OPTION} app.ini --"
 WEB = (
     *("[daemon:web]", IMAGE, "network = n", "publish = 8080:80"),
     *("command = httpd -f -h /var/lib/app", "ready = http://127.0.0.1:80/seed"),
 )
+GET = "curl -sS 127.0.0.1:8080/seed"
+UPLINK = """ip link add uplink up type veth peer name router && ip link set router up &&
+ip address add 10.9.0.2/24 dev uplink && ip route add default via 10.9.0.1 &&
+ip address add 169.254.7.7/16 scope link dev uplink && ip address add fe80::7/64 dev uplink nodad"""
+both_users = pytest.mark.parametrize("user", ["ann", "root"])
 
 
 @pytest.fixture
@@ -22,33 +32,102 @@ def host(tmp_path):
     require("pasta")
     with UserHost(tmp_path) as found:
         found.set_up()
+        found.output('root() { "$@"; }; mount -t tmpfs -o mode=755 lib /var/lib')
+        found.output("busybox httpd -p 8080 -h /run/etc")  # on all addresses
         yield found
 
 
-def test_hosts_port_and_default_socket_are_out_of_reach(host):
-    host.output("busybox httpd -p 0.0.0.0:8080; mkdir /run/mysqld; touch /run/mysqld/mysqld.sock")
+@both_users
+def test_command_gets_the_port_and_keeps_its_user(host, user):
+    host.write(*WEB, owner=user)
+    assert host.output(f"{user} {RUN} sh -c '{GET}; id -un'").endswith(f"seed\n{user}\n")
+
+
+@both_users
+def test_default_sockets_are_hidden(host, user):
+    shared = f"/tmp/.s.PGSQL.{100000 + os.getpid()}"  # /tmp is the real one; no port is so high
+    paths = f"/run/postgresql/.s.PGSQL.5432 /run/mysqld/mysqld.sock {shared}"
+    bind = "import socket, sys; [socket.socket(socket.AF_UNIX).bind(x) for x in sys.argv[1:]]"
+    find = f"sh -c 'for each in {paths}; do test -S $each && echo $each; done; true'"
+    try:
+        host.output(f"mkdir /run/postgresql /run/mysqld && python -c '{bind}' {paths}")
+        assert host.output(f"{user} lowsuper run -q -- {find}").split() == paths.split()
+        assert host.output(f"{user} lowsuper run -q {OPTION} -- {find}") == ""
+    finally:
+        Path(shared).unlink(missing_ok=True)
+
+
+@both_users
+def test_hosts_other_addresses_are_out_of_reach(host, user):
+    host.output(UPLINK)
+    host.write(*WEB, owner=user)
+    connect = "nc -w 5 $each 8080 </dev/null 2>&1"
+    script = f"for each; do busybox {connect}; lowsuper exec web -- {connect}; done; true"
+    addresses = f"10.9.0.2 169.254.7.7 fe80::7%{INTERFACE}"
+    output = host.output(f"{user} {RUN} sh -c '{script}' sh {addresses}")
+    assert output.count("Network is unreachable") == 6, output
+
+
+@both_users
+def test_ports_stay_private_whatever_the_master_is_told(host, user):
+    host.write(*WEB, owner=user)
+    steps = ("restart web", "restart net-n", "reload", "stop net-n", "start web")
+    script = [
+        *(f"lowsuper {each}" for each in steps),
+        "if lowsuper reexec; then exit 1; fi",
+        GET,
+        "sed -i s/=.n$/=other/ app.ini; echo publish = 8081:80 >>app.ini; lowsuper apply",
+        f"{GET}; curl -sS 127.0.0.1:8081/seed",
+    ]
+    output = host.output(f"{user} {RUN} sh -ec '{'; '.join(script)}'")
+    assert output.splitlines().count("seed") == 3, output
+
+
+@both_users
+@pytest.mark.parametrize("verb", ["apply", "reload"])
+def test_refusals_hold_for_a_new_configuration(host, user, verb):
+    host.write(*WEB, owner=user)
+    added = "mounts = %(here)/data:/data:copy\\n[daemon:job]\\ncommand = touch ran\\n"
+    script = f'printf %b "{added}" >>app.ini; ! lowsuper {verb} && {GET}'
+    output = host.output(f"{user} {RUN} sh -c '{script}' 2>&1")
+    assert "app.ini:9: error: web: " in output
+    assert f"app.ini:10: error: job: [daemon:job]: with {OPTION}" in output
+    host.output("test ! -e ran -a ! -e data")
+
+
+def test_left_out_daemon_is_refused(host):
+    host.write(*WEB, "[daemon:job]", "command = true")
+    assert OPTION in host.output(f"ann lowsuper run {OPTION} --only web app.ini -- true", 78)
+
+
+def test_missing_requirement_is_explained(host):
+    output = host.output(f"as bob lowsuper run {OPTION} -- true", 125)
+    assert OPTION in output
+    assert "usermod --add-subuids" in output
+    host.output("chmod 600 /dev/net/tun")
+    assert "chmod 666" in host.output(f"ann lowsuper run {OPTION} -- true", 125)
+
+
+def test_proxy_on_this_host_causes_a_warning(host):
+    run = f"ann lowsuper run -q {OPTION} -- true"
+    clean = "unset $(env | grep -io '^[a-z]*_proxy');"
+    output = host.output(f"{clean} https_proxy=http://ann:secret@127.0.0.1:3128 {run}")
+    assert "https_proxy" in output
+    assert OPTION in output
+    assert "secret" not in output
+    assert host.output(f"https_proxy=http://192.0.2.1:3128 {run}") == ""
+
+
+def test_nothing_changes_without_the_option(host):
     host.write(*WEB)
-    script = "lowsuper apply && curl -s 127.0.0.1:8080/seed; ls /run/mysqld; id -un"
-    assert host.output(f"{RUN} sh -c '{script}'").endswith("seed\nann\n")
+    assert OPTION in host.output("ann lowsuper run app.ini -- true", 125)
+    assert OPTION not in host.output("ann lowsuper check app.ini")
 
-
-def test_hosts_other_addresses_are_out_of_reach(host):
-    host.output("ip address add 10.7.0.1/32 dev lo; busybox httpd -p 0.0.0.0:8080")
-    host.write(*WEB)
-    connect = "nc -w 5 10.7.0.1 8080 </dev/null 2>&1"
-    script = f"busybox {connect}; lowsuper exec web -- {connect}; true"
-    assert host.output(f"{RUN} sh -c '{script}'").count("Network is unreachable") == 2
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "publish = 53:53/udp",
-        "pre_start = +true",
-        "mounts = %(here)/data:/var/lib/app:copy",
-        "[daemon:migrate]\ncommand = true",
-    ],
-)
-def test_whatever_could_reach_the_developers_servers_is_refused(host, line):
-    host.write(*WEB, line)
-    assert "with --private-localhost" in host.output(f"{RUN} true 2>&1", 78)
+    # A module of the option cannot be loaded by any fork, and a member reaches the host.
+    modules = ("lowsuper.session.localhost", "lowsuper.network.host_addresses")
+    program = f"import sys; sys.modules.update(dict.fromkeys({modules})); import lowsuper.cli as c"
+    run = f'ann python -c "{program}; sys.exit(c.main(sys.argv[1:]))" run -q'
+    host.output(f"{UPLINK} && sed -i s/8080:80/8081:80/ app.ini")
+    script = "lowsuper apply; lowsuper exec web -- nc -w 5 10.9.0.2 8080 </dev/null"
+    host.output(f"{run} app.ini -- sh -ec '{script}'")
+    assert modules[0] in host.run(f"{run} {OPTION} app.ini -- true")[1]
