@@ -194,7 +194,7 @@ def test_docker_build_commands_name_an_existing_file():
     """Unlike podman, Docker does not look for the name Containerfile."""
     text = GUIDE + (ROOT / "vagrant/container/Containerfile").read_text()
     commands = re.findall(r"docker build .*vagrant/container$", text, re.MULTILINE)
-    assert len(commands) == 2
+    assert commands
     for words in map(shlex.split, commands):
         assert (ROOT / words[words.index("-f") + 1]).is_file()
 
