@@ -2,6 +2,10 @@
 
 The tee serves the master's output, the logger serves files, and a relay serves only what the
 logger cannot. `master.output` collects the facts and carries out the decision.
+
+The logger takes no file in a jail, without a usable `state-dir`, or beyond 3,500 logs or about a
+quarter of the descriptor limit. While a rotated log can hang it, all unrotated logs get relays.
+A relay takes about 20 kB if built with musl and 70 kB with glibc, plus 40 kB of page tables.
 """
 
 from __future__ import annotations
@@ -17,6 +21,8 @@ if TYPE_CHECKING:
 TEE = "tee"
 RUN_FIFO = "run"  # a FIFO of the logger that serves one run or command at a time
 DAEMON_FIFO = "daemon"  # the logger's FIFO for all processes of a daemon; it adds no timestamps
+# A new path therefore moves them all, also the old instance of an overlap. On a busy host, the
+# first lines of the new run can still reach the previous file.
 DIRECT = "direct"  # the log itself, or the master's descriptor
 OPTIONAL = "optional"
 REQUIRED = "required"

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 WARNING = (
     "the firewall inside sees the clients of published TCP ports on lo, and may admit them all; "
-    "add /pasta to the ports, or see NOTES in lowsuper-jail(5)"
+    "add /pasta to the ports, or see FIREWALLS in lowsuper-image(5)"
 )
 
 _NETFILTER = 12  # NETLINK_NETFILTER

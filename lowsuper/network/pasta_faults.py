@@ -1,4 +1,4 @@
-"""The known faults of pasta(1) that a newer version cures; see NOTES in lowsuper-jail(5)."""
+"""The known faults of pasta(1) that a newer version cures; see lowsuper-image(5)."""
 
 from __future__ import annotations
 

@@ -131,7 +131,8 @@ static int take_error(int fd)
 
 /*
  * The end of a server's output does not show whether it still reads. A half-closed socket answers
- * these probes, whereas a closed one resets them after tcp_fin_timeout.
+ * these probes, whereas a closed one resets them after tcp_fin_timeout. Both descriptors are thus
+ * released after about 80 seconds, or later when the client has received the whole reply.
  */
 static void start_probes(int fd)
 {

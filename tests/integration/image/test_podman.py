@@ -1,6 +1,6 @@
 """A process sees the same things under podman, under the `image` key and in `namespace-image`.
 
-The exceptions are the constants below, which "Running containers" lists for users.
+The exceptions are the constants below, which lowsuper-image(5) lists for users.
 """
 
 from __future__ import annotations
