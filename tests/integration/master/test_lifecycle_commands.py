@@ -134,7 +134,7 @@ def test_reload_command_that_loses_its_daemon_is_reported_as_cancelled(masters):
     with start(masters, keys) as (_, client):
         code, message = client.refused("reload", "d")
         assert code == "failed"
-        assert "cancelled" in message
+        assert "no longer up" in message
 
 
 @pytest.mark.slow
