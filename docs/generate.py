@@ -138,26 +138,18 @@ def wrap(text: str, width: int, first: str = INDENT, rest: str = INDENT) -> list
     )
 
 
-def format_page_list(pages: Mapping[Path, str]) -> Iterator[str]:
-    """Yield the lines of a list of the topic pages and their subtitles."""
+def format_index(pages: Mapping[Path, str]) -> Iterator[str]:
+    """Yield the lines of a list of the topic pages, with their subtitles and daemon keys."""
     for path, text in pages.items():
-        if path != INDEX_PAGE:
-            topic = SUBTITLE.findall(text)[0]
-            yield f"**{page_name(path)}**\\(5)"
-            yield from (f"{INDENT}{topic[0].upper()}{topic[1:]}.", "")
-
-
-def format_index(entries: list[Entry]) -> Iterator[str]:
-    """Yield the lines of an index of all settings, grouped by scope and page."""
-    for scope in TABLES:
-        title = f"{scope.capitalize()}s"
-        yield from (title, "-" * len(title), "")
-        by_page: dict[str, list[str]] = {}
-        for entry in entries:
-            if entry.scope == scope:
-                by_page.setdefault(entry.page, []).extend(entry.names)
-        for page, names in by_page.items():
-            yield from (f"**{page}**\\(5)", *wrap(", ".join(abridge(names)), SOURCE_WIDTH), "")
+        if path == INDEX_PAGE:
+            continue
+        topic = SUBTITLE.findall(text)[0]
+        summary = f"{topic[0].upper()}{topic[1:]}."
+        entries = (each for each in read_entries(path, text) if each.scope == "daemon key")
+        # Aliases and options would double the list, and `lowsuper help` names their page.
+        if names := {keys.NAMES[name].names[0] for each in entries for name in each.names}:
+            summary += f" Keys: {', '.join(abridge([*names]))}"
+        yield from (f"**{page_name(path)}**\\(5)", *wrap(summary, SOURCE_WIDTH), "")
 
 
 def abridge(names: list[str]) -> list[str]:
@@ -244,11 +236,7 @@ def generate() -> dict[Path, str]:
     """Return the up-to-date contents of every file that this script maintains."""
     pages = {path: ENTRY.sub(update_heading, path.read_text(encoding="utf-8")) for path in PAGES}
     entries = [entry for path, text in pages.items() for entry in read_entries(path, text)]
-    blocks = {
-        "pages": format_page_list(pages),
-        "index": format_index(entries),
-        "policy": format_policy_keys(),
-    }
+    blocks = {"index": format_index(pages), "policy": format_policy_keys()}
     entries.sort(key=lambda entry: entry.scope)  # `help` prints daemon keys first
     help_data = {
         "comment": "Generated from the manual pages by docs/generate.py. Do not edit.",

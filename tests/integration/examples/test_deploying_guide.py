@@ -82,10 +82,12 @@ def shell(tmp_path):
 
 
 def start_shop(shell, file, edit):
-    """Follow the guide, with an edited file, up to the first deployment."""
-    steps = parse_guide((DOCS / "deploying.rst").read_text(encoding="utf-8"))
+    """Follow the guide, with an edited copy of its complete file, up to the first deployment."""
+    steps = [*parse_guide((DOCS / "deploying.rst").read_text(encoding="utf-8"))]
+    *_, write_complete_file = (each for each in steps if "[lowsuper]" in each.command)
     for step in takewhile(lambda each: not each.command.startswith("sh deploy.sh"), steps):
         if "--daemonize2" in step.command:
+            shell.check(write_complete_file)
             file.write_text(edit(file.read_text().replace("min_uptime = 5s", "min_uptime = 1s")))
             assert shell.run(step.command)[0] == 0  # the edit may cause a warning
         else:

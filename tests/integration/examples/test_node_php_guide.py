@@ -14,6 +14,9 @@ from tests.support.masters import need, needs_root
 pytestmark = [needs_root, pytest.mark.slow]
 
 GUIDE = (DOCS / "node-php.rst").read_text(encoding="utf-8")
+# The guide's deploy.sh continues with the lines of the guide "Deploying".
+SCRIPT = re.search(r"    deploy\(\).*\n(?: .*\n)+", (DOCS / "deploying.rst").read_text("utf-8"))[0]
+GUIDE = re.sub(r"    RELEASE=.*\n", lambda line: line[0] + SCRIPT, GUIDE)
 NODE_PART, PHP_PART = GUIDE.split("\nphp-fpm behind nginx\n")
 API = "curl -s http://127.0.0.1:3000/"
 SHOP = "curl -s http://127.0.0.1:8080/"
@@ -47,6 +50,7 @@ exit(count(file("/srv/state/events")) % 2 ? 0 : 12);
 """
 FILES = {"api": {"server.js": SERVER}, "shop": {"public/index.php": INDEX, "artisan": ARTISAN}}
 
+
 @pytest.fixture
 def srv(tmp_path):
     """The applications that the guide assumes. Version 3 of each responds with errors."""
@@ -62,16 +66,19 @@ def srv(tmp_path):
     (srv / "state").chmod(0o777)
     return srv
 
+
 @pytest.fixture
 def shell(tmp_path, srv):
     with IsolatedShell(tmp_path) as shell:
         shell.check(Step(f"chmod -R a+rX srv && mount --bind {shlex.quote(str(srv))} /srv"))
         yield shell
 
+
 def follow_node_part(shell):
     need(shell.run("command -v node")[0] == 0, "node")
     for step in add_health_checks([*parse_guide(NODE_PART)], "curl"):
         shell.check(step)
+
 
 def follow_php_part(shell):
     installed = sorted(Path("/usr/sbin").glob("php-fpm*"))
@@ -82,14 +89,17 @@ def follow_php_part(shell):
     for step in add_health_checks([*parse_guide(text)], "curl|sh deploy.sh"):
         shell.check(step)
 
+
 def wait_event(shell, text, count=1):
     shell.check(Step(f"test $(grep -c '{text}' /srv/state/events) -ge {count}", retry=True))
 
+
 def test_pm2_tables(shell, srv):
     follow_node_part(shell)
-    table = GUIDE.partition("pm2 setting")[2].replace("/etc/", "/srv/")
+    table = GUIDE.partition("\npm2 setting")[2].replace("/etc/", "/srv/")
     settings, job = (re.findall(r"``(\w+ = .*?)``", x) for x in table.split("cron_restart"))
     settings.remove("restart = never")  # it would make two others ineffective
+    settings += re.findall(r"health = exec:awk .*", (DOCS / "troubleshooting.rst").read_text())
     (srv / "api.env").write_text("TOKEN=secret\n")
     (srv / "api/src/tmp").mkdir(parents=True)
     with (srv / "api/lowsuper.ini").open("a") as file:
@@ -102,6 +112,7 @@ def test_pm2_tables(shell, srv):
     for command in (*others, API, shutdown, start, "lowsuper wait api", API):
         shell.check(Step(command, "..."))
 
+
 def test_replacement_for_pm2_reload_deploys_a_switched_link(shell):
     follow_node_part(shell)
     row = re.search(r"^reload .*\n(?: .*\n)*", NODE_PART, re.MULTILINE)[0]
@@ -109,6 +120,7 @@ def test_replacement_for_pm2_reload_deploys_a_switched_link(shell):
     shell.check(Step("ln -sfn releases/v3 current"))
     shell.check(Step(f"{commands[0]} --quiet && {API} | grep -v v3", "api ..."))
     shell.check(Step(f"{commands[-1]} --quiet && {API}", "api v3"))
+
 
 def test_smoke_test_for_node(shell, srv):
     follow_node_part(shell)
@@ -123,6 +135,7 @@ def test_smoke_test_for_node(shell, srv):
     (srv / "api/releases/v3/server.js").write_text("require('missing-module')")
     shell.check(Step("! sh deploy.sh v3", "...missing-module..."))
     shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v1"))
+
 
 def test_php_site(shell, srv):
     follow_php_part(shell)
@@ -156,6 +169,7 @@ def test_php_site(shell, srv):
     shell.check(Step(release, "shop v2"))
     wait_event(shell, "finished")
 
+
 def test_deployment_beside_another_site(shell):
     follow_node_part(shell)
     follow_php_part(shell)
@@ -171,6 +185,7 @@ def test_deployment_beside_another_site(shell):
     shell.check(Step(f"sed -i '1i {line}' deploy.sh && sh deploy.sh v1 && {SHOP}", "shop v1"))
     shell.check(Step("lowsuper exec queue -- pwd", "/srv/shop/releases/v1"))
     shell.check(Step(f"! sh deploy.sh v3 && {SHOP} && {API}", "... shop v1 api v2"))
+
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
 def test_reload_fails_with_a_pool_that_cannot_start(shell, srv, is_busy):
@@ -188,6 +203,7 @@ def test_reload_fails_with_a_pool_that_cannot_start(shell, srv, is_busy):
     shell.check(Step("lowsuper logs php", ".../run/missing/...", retry=True))
     file.write_text(good)
     shell.check(Step(f"lowsuper start php --quiet && {SHOP}", "shop v2", retry=True))
+
 
 def test_application_with_several_scripts(shell, srv):
     follow_php_part(shell)

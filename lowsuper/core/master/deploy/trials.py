@@ -4,7 +4,8 @@ A run passes once it has been ready for `min_uptime` and has then passed a healt
 restarts and overlapping restarts both wait for this result.
 
 On a shared socket, an old instance may have answered that check. The trial of an `overlap` daemon
-therefore goes on while the last old instance stops, and ends with a final, ordinary check.
+therefore goes on while the last old instance stops, and ends with a final, ordinary check. That
+check can only end an outage, not prevent it. It also makes `apply` wait for slow-loading workers.
 """
 
 from __future__ import annotations
