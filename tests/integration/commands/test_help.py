@@ -11,6 +11,7 @@ import lowsuper
 from lowsuper import cli
 from lowsuper.commands import guides, help_search, help_terms, usage
 from lowsuper.commands import help as entry
+from lowsuper.commands.subcommands import LOCAL_SUBCOMMANDS
 from lowsuper.config.advice.hints import ADVICE
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import machine, options
@@ -276,6 +277,15 @@ def test_examples_are_listed_and_printed(capfd):
         "lowsuper: example: unknown example celary; did you mean celery?\n",
     )
     assert run_cli(capfd, "example", "../cli.py")[0] == 1
+
+
+def test_no_new_subcommand_hides_a_configuration_file():
+    older = """
+        adopt apply boot check completion diff doctor enter events halt help instances is-active
+        is-failed is-ready kexec legion list logs poweroff reboot reexec reload reset-failed restart
+        run shutdown signal start status stop tree try-restart version wait why
+    """
+    assert {*SUBCOMMANDS, *LOCAL_SUBCOMMANDS} - set(older.split()) == set(cli._NEWER_SUBCOMMANDS)
 
 
 @pytest.mark.slow_matrix
