@@ -112,7 +112,7 @@ class IgnoredOptions:
         reason = "has no effect without a pidfile"
         advice = "add pidfile = FILE, or remove this key"
         if keys.normalize(origin.key) == "freq":  # uWSGI's manual calls it a number of attempts
-            advice = f"to limit the attempts, set max_restarts; otherwise {advice}"
+            advice = f"to limit the attempts, replace it with max_restarts; otherwise {advice}"
         self._problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
 
     def finish(self) -> None:
