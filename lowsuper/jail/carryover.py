@@ -86,7 +86,7 @@ class InheritedState:
         self.disabled: tuple[str, ...] = ()  # outlasts damage to the record
         self.reload_failed = False  # the next jail that comes up must raise an alert
         self.rejected_at: Ns | None = None  # the jail runs an earlier version of the files
-        self._crash = ""  # the notice that later jails show, until `reset-failed` or a reload
+        self._crash = ""  # the notice that the next jail shows, until `reset-failed` or a reload
         self._crashes = 0
 
     def note_crash(self, status: int) -> None:
