@@ -5,6 +5,7 @@ The tests of --full, ARM and the boot need TEST_PLATFORMS, the directory of vagr
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import json
 import os
@@ -15,6 +16,7 @@ import signal
 import subprocess
 import sys
 import tarfile
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -24,6 +26,7 @@ from qemu import MINIMAL
 from target import ARCHITECTURES, DEBIAN_PYTHON, HOST
 
 from lowsuper.linux.installation import BUNDLE_PREFIX
+from tests.support.guides import DOCS
 from tests.support.hosts.images import require
 from tests.support.legion.etcd import Certificates
 from tests.support.masters import ROOT, need, needs_root, private_cgroup
@@ -75,6 +78,22 @@ for name in sys.argv[1:]:
     except Exception as error:
         print(name, repr(error))
 """
+READ_YAML = """
+import json, sys, yaml
+from lowsuper.config.read.formats import FormatError, compose_yaml
+with open(sys.argv[1]) as file:
+    for text in json.load(file):
+        try:
+            node = compose_yaml(text)
+            print(ascii((text, node and yaml.serialize(node, canonical=True))))
+        except FormatError as error:
+            print(ascii((text, error.line, error.reason)))
+"""
+UNUSUAL_YAML = (
+    *("a: b\t# comment", "a:\tb", "a: [http://b/c?d=1]"),  # only libyaml reads these
+    *("a: {b:}", "a: |\n  \tb"),  # and only the pure parser these
+    *(r'a: "\ud800"', r'a: "\UFFFFFFFF"', "[" * 201),
+)
 CIPHERS = ("aes-256-gcm", "chacha20-poly1305", "aes-256-cbc", "bf-cbc")  # the last is a plugin
 OPENSSL_CONF = "/usr/lib/ssl/openssl.cnf"
 SECRET = "0123456789abcdef0123456789abcdef"
@@ -218,8 +237,10 @@ def unpack(build, tmp_path):
         yield lambda *arguments: Container(build(*arguments), tmp_path / "root", stack)
 
 
-def test_bundle_is_small_and_leaves_the_rest_of_the_image_alone(build):
-    (tarball,) = build().glob("*.tar.gz")
+@pytest.mark.parametrize("architecture", [HOST.name, *ARM])
+def test_bundle_is_small_and_leaves_the_rest_of_the_image_alone(build, architecture):
+    output = build(architecture)
+    (tarball,) = output.glob("*.tar.gz")
     with tarfile.open(tarball) as archive:
         members = archive.getmembers()
     assert tarball.stat().st_size <= 9 * MIB
@@ -227,7 +248,31 @@ def test_bundle_is_small_and_leaves_the_rest_of_the_image_alone(build):
     others = {each.name for each in members if not f"/{each.name}".startswith(BUNDLE_PREFIX)}
     assert others == {"usr/local/bin/lowsuper", "usr/local/bin/lowsuper-init"}
     assert not [each for each in members if each.uid or (each.mode & 0o022 and not each.issym())]
-    assert all(os.path.lexists(build() / "root" / each.name) for each in members)
+    assert all(os.path.lexists(output / "root" / each.name) for each in members)
+
+
+@pytest.mark.parametrize(
+    "source",
+    ["docs/containers.rst", "lowsuper/examples/container.ini", "vagrant/bundle/Containerfile", ""],
+    ids=["guide", "example", "header", "1.7.0"],
+)
+def test_copy_lines_install_the_bundle(build, unpack, source):
+    """COPY leaves its destination alone, but replaces the owner of each directory below it."""
+    text = (ROOT / source).read_text() if source else "COPY --from=lowsuper / /"
+    container = unpack()
+    for name in ("opt", "usr"):
+        shutil.rmtree(container.root / name)
+    (container.root / "usr/local/bin").mkdir(parents=True)
+    (container.root / "opt").mkdir()
+    directories = [container.root / name for name in ("opt", "usr/local", "usr/local/bin")]
+    for directory in directories:
+        os.chown(directory, 4321, 4321)
+    for origin, target in re.findall(r"(?m)^[#; ]*COPY --from=lowsuper /(\S*) /(\S*)$", text):
+        files = (build() / "root" / origin).iterdir()
+        subprocess.run(["cp", "-a", *files, container.root / target], check=True)
+    assert {each.stat().st_uid for each in directories} == {4321 if source else 0}
+    container.start(*IDLE)
+    container.run("lowsuper", "--version")
 
 
 def test_directory_of_other_files_is_not_taken_for_an_earlier_build(build, tmp_path):
@@ -267,6 +312,32 @@ def test_every_module_can_be_imported(unpack, options):
     assert {"lowsuper.convert.command", "yaml", "_cffi_backend"} <= set(names)
     output = container.run(f"{BUNDLE_PREFIX}/libexec/python", "-Wignore", "-c", IMPORT_ALL, *names)
     assert output == ""
+
+
+def list_yaml_samples() -> list[str]:
+    """Return the YAML blocks of the manual, and the tests' strings that look like YAML files."""
+    samples = set(UNUSUAL_YAML)
+    for page in DOCS.glob("*.rst"):
+        blocks = re.findall(r"code-block:: yaml\n((?:\n|    .*\n)+)", page.read_text())
+        samples.update(map(textwrap.dedent, blocks))
+    start = re.compile(r"\b(services|jobs|uwsgi|lowsuper):(\n| \{)")
+    for module in ROOT.glob("tests/**/*.py"):
+        if re.search("ya?ml", source := module.read_text()):
+            values = (x.value for x in ast.walk(ast.parse(source)) if isinstance(x, ast.Constant))
+            samples.update(x for x in values if isinstance(x, str) and start.search(x))
+    return sorted(samples)
+
+
+@pytest.mark.parametrize("architecture", [HOST.name, *ARM])
+def test_yaml_is_read_as_with_pip(unpack, architecture):
+    samples = list_yaml_samples()
+    assert len(samples) > 50
+    container = unpack(architecture)
+    container.write("/samples", json.dumps(samples))
+    container.start(*IDLE)
+    found = container.run(f"{BUNDLE_PREFIX}/libexec/python", "-c", READ_YAML, "/samples")
+    command = [sys.executable, "-c", READ_YAML, container.root / "samples"]
+    assert found.splitlines() == subprocess.check_output(command, text=True).splitlines()
 
 
 def add_musl(container: Container) -> None:
@@ -352,6 +423,27 @@ def test_settings_of_the_image_reach_only_the_daemons(unpack):
         assert sorted(each for each in found if not re.match(own, each)) == variables
         container.run("lowsuper", "reexec")
         container.run("lowsuper", "restart", "idle")
+
+
+def test_preloaded_library_gets_none_of_the_stubs_of_an_older_glibc(unpack):
+    """Before glibc 2.34, these libraries needed private symbols of their own C library."""
+    container = unpack()
+    (directory := container.root / "lib").mkdir()
+
+    def compile_library(name, source, *needed):
+        options = ("-shared", "-fPIC", f"-Wl,--no-as-needed,-soname,{name}", "-o", name)
+        command = ["gcc", *options, *needed, "-x", "c", "-"]
+        subprocess.run(command, input=source, text=True, cwd=directory, check=True)
+
+    stubs = ("libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
+    for name in stubs:
+        compile_library(name, "extern int removed; int *pointer = &removed;")
+    agent = '#include <stdio.h>\n__attribute__((constructor)) void start(void) { puts("agent"); }'
+    compile_library("agent.so", agent, *stubs)
+    container.write("/etc/ld.so.preload", "/lib/agent.so\n")
+    container.start(*IDLE)
+    assert "agent" in container.run(f"{BUNDLE_PREFIX}/libexec/python", "-uc", "pass")
+    container.run("lowsuper", "--version")
 
 
 def add_jail(container: Container) -> None:
