@@ -96,6 +96,8 @@ tar -cC base . | docker import - {base}
 (cd /src; {build} --network=host)
 cd context
 docker build -t app .
+(echo 'FROM {base}'; echo 'COPY --from=lowsuper / /') | docker build -t whole -
+docker run --rm --network=none whole lowsuper --version >../version
 docker run -d --name box --network=none --health-interval 2s --health-timeout 1m app
 while docker inspect -f '{{{{.State.Health.Status}}}}' box | tee ../health | grep starting; do
   sleep 1
@@ -241,6 +243,7 @@ def test_bundle_is_built_and_copied_into_an_image_without_python(tmp_path):
     assert (root / "work/health").read_text() == "healthy\n", output
     assert (root / "work/status").read_text() == "0\n", output
     assert "web has stopped cleanly" in output
+    assert __version__ in (root / "work/version").read_text()  # the COPY line of 1.7.0
     parts = json.loads((root / "work/parts").read_text())["components"]
     wheels = {f"{x['name']}=={x['version']}" for x in parts if x["purl"].startswith("pkg:pypi/")}
     pins = (ROOT / "tests/constraints.txt").read_text().splitlines()
