@@ -22,6 +22,13 @@ RECONFIGURE_SSH = (
     'lowsuper tree ssh | grep -q -- "- $$ " && echo ssh has kept processes; '
     "lowsuper start -q ssh && echo ssh runs again"
 )
+# A login runs in the server's cgroup, which has no controllers. doctor must not leave it.
+RUN_DOCTOR = (
+    "python3 -c 'from lowsuper.check.doctor.command import main; "
+    'main([]); print(open("/proc/self/cgroup").read())\' >/run/doctor; '
+    "grep -q '^ *ok  *cgroup controllers' /run/doctor && "
+    'grep -qxF "$(cat /proc/self/cgroup)" /run/doctor || { cat /run/doctor >&2; exit 1; }; '
+)
 
 
 @pytest.fixture
@@ -48,6 +55,7 @@ def test_example_appliance_builds_and_allows_login(appliance, images, tmp_path):
         # The same kernel, which need not decompress itself.
         *(f"--qemu={word}" for word in ("-cpu", PROCESSOR, "-kernel", images.kernel)),
         "[ $(stat -c %a:%u /) = 755:0 ] || { ls -ld / >&2; exit 1; }; "
+        f"{RUN_DOCTOR}"
         "lowsuper wait web --ready -q; wget -qO- localhost; hostname; readlink /proc/1/exe; "
         "tr '\\0' ' ' </proc/1/cmdline; echo; "
         "read master rest </run/lowsuper/init.lock; "
