@@ -163,6 +163,7 @@ def test_image_is_complete():
     expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0, "mountpoint -V": 0}
     expected |= {"/sbin/mke2fs -V": 0, "mkfs -t ext3 -q /tmp/disk 4096": 0}
     expected |= {"getent passwd root": 0, "getconf PAGESIZE": 0}
+    expected |= {"mknod /dev/null c 1 3; lowsuper example power.sh | grep -q poweroff": 0}
     expected |= {"test -L /etc/passwd": 1, "test -L /opt/time": 1}
     assert {text: run_inside(tree, text) for text in expected} == expected
     assert not [*tree.glob("usr/share/doc"), *tree.rglob("*.rst")]  # the manual stays on the host
