@@ -52,7 +52,8 @@ groupadd sensor
 echo 'KERNEL=="ttyS1", GROUP="sensor"' >/etc/udev/rules.d/90-sensor.rules
 mkdir -p /etc/tmpfiles.d
 echo 'd /run/sensor 0750 root sensor' >/etc/tmpfiles.d/sensor.conf
-echo 'vm.swappiness = 17' >/etc/sysctl.d/sensor.conf
+echo nf_conntrack >>/etc/modules
+printf '%s\\n' 'vm.swappiness = 17' 'net.nf_conntrack_max = 4321' >/etc/sysctl.d/sensor.conf
 useradd --create-home --password '*' user
 cp -r /root/.ssh /home/user
 chown -R user /home/user
@@ -139,6 +140,10 @@ def test_devices_are_set_up_and_the_button_powers_off(debian, tmp_path):
     with power_on(debian, tmp_path) as machine:
         assert machine.run("stat -c %G /dev/ttyS1 /run/sensor").split() == ["sensor", "sensor"]
         assert machine.run("cat /proc/sys/vm/swappiness") == "17\n"
+        # The setting exists only once /etc/modules has been loaded.
+        assert machine.run("cat /proc/sys/net/nf_conntrack_max") == "4321\n"
+        # Opening a static node loads its driver.
+        machine.run("test ! -e /sys/module/tun; : </dev/net/tun; test -e /sys/module/tun")
         login = ("ssh", "-F", tmp_path / "ssh-config", "-l", "user", machine.name, "true")
         subprocess.run(login, stdin=subprocess.DEVNULL, check=True)
         machine.run("touch /tmp/kept; lowsuper restart setup; test -e /tmp/kept")
