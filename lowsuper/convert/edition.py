@@ -43,7 +43,7 @@ _NAMES = {
 }
 """The placeholders for the characters that edition 2 cannot escape in every value."""
 _COMMENT = re.compile(r"(?<=[ \t])#")
-_WITH_DEFAULT = re.compile(r"\$(?=\(\w+:-)")  # only edition 2 would expand $(NAME:-TEXT)
+_WITH_DEFAULT = re.compile(r"\$(?=\([^\s$():]+:-)")  # only edition 2 expands $(NAME:-TEXT)
 _SPECIAL = re.compile(rf"""[#%;~'"]|\$(?!\()|{_WITH_DEFAULT.pattern}""")
 
 

@@ -58,8 +58,6 @@ def write(
             hooks.add(line.value)
         elif isinstance(line, Setting) and _needs_template(line):
             defaults.append(line.replace(key="env_default", value=template(line.value)))
-        elif isinstance(line, Setting) and line.is_disabled and _is_representable(line):
-            writer.add_text(f";{line.key} = {escape_value(line.value)}")
         else:
             writer.add(line)
     for daemon in config.daemons:
@@ -111,8 +109,8 @@ class _Writer:
         for line in (each for each in daemon.lines if each not in redundant):
             if isinstance(line, Comment) or line.raw:
                 self.add(line)
-            elif line.is_disabled and not daemon.disabled_by:
-                self.add_text(f";{line.key} = {escape_value(line.value)}")
+            elif line.is_disabled:
+                self.add(line.replace(is_disabled=not daemon.disabled_by))
             elif _needs_template(line):
                 self.add(line.replace(key="env_expand", value=template(line.value)))
             elif line.key in _COMMAND_KEYS:
@@ -126,6 +124,8 @@ class _Writer:
     def add(self, line: Setting | Comment) -> None:
         if isinstance(line, Comment):
             self._comments.append((len(self._lines), line, self._daemon))
+        elif line.is_disabled and _is_representable(line):
+            self.add_text(f";{line.key} = {escape_value(line.value)}")
         elif line.raw or _is_representable(line):
             text = f"{line.key} = {line.value if line.raw else escape_value(line.value)}"
             bare = line.key if line.raw else f"{line.key} ="
