@@ -6,7 +6,7 @@ from time import time
 
 from lowsuper.commands.screen import DIM, GREEN, RED, YELLOW, colorize, escape, fold
 from lowsuper.core.base.units import SECOND, format_duration
-from lowsuper.core.verbs import HEALTH_FAILING, NOT_READY, UP_PREFIX
+from lowsuper.core.verbs import HEALTH_FAILING, NOT_FETCHED, NOT_READY, UP_PREFIX
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -113,6 +113,8 @@ def has_watch_loop(daemon: Daemon, now: float) -> bool:
 
 def describe_note(daemon: Daemon, now: float, restarting: Container[str] | None = None) -> str:
     """Return the NOTE column."""
+    if not daemon.pid and f": {NOT_FETCHED}; " in daemon.words:
+        return escape(daemon.words.partition("; ")[2])
     note = _describe_state(daemon, now, restarting)
     return "; ".join(filter(None, (describe_kept(daemon), note))) if daemon.kept else note
 

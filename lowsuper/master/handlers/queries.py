@@ -358,6 +358,9 @@ class QueryHandler:
         fields = describe.describe_daemon(
             self._expand(spec), state, self._master.histories.get(name), info
         )
+        overlays = runs.resources.overlays
+        if overlays and (advice := overlays.unfetched.get(spec.image)):
+            fields["words"] += f"; image {spec.image}: {advice}"
         if keepers := runs.keepers_of(name):
             fields["keepers"] = list(keepers)
         if self._has_kept_runs(name):

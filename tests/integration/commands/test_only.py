@@ -97,3 +97,23 @@ def test_missing_image_fails_only_the_start_of_its_daemon(host):
     (host.directory / "lowsuper.ini").write_text(PROJECT + app)
     host.output("lowsuper run --only app", 78)
     assert "0" * 12 in host.output("lowsuper run -q --only db -- lowsuper start app", 1)
+
+
+@pytest.mark.slow
+def test_advice_on_an_image_that_was_not_fetched_works(host):
+    host.build(Cmd=["sleep", "1000"])
+    app = "wants = app\n[daemon:app]\nimage = oci-archive:app.tar\n"
+    options = "edition = 2\nfetch-unused-images = false\nimage-dir = /run/my cache"
+    (host.directory / "lowsuper.ini").write_text(PROJECT.replace("edition = 2", options) + app)
+    host.output("lowsuper run --only db -d log && lowsuper reexec")
+    assert "image pull" in host.output("lowsuper apply")
+    commands = {"status": 0, "why app": 0, "exec app -- true": 125, "check lowsuper.ini": 0}
+    pattern = r"lowsuper image pull .*?app\.tar"
+    [pull] = {
+        re.search(pattern, " ".join(host.output(f"lowsuper {command}", status).split()))[0]
+        for command, status in (*commands.items(), ("start app", 1), ("status", 0))
+    }
+    host.output(f"lowsuper stop app && lowsuper image prune --image-dir '/run/my cache' && {pull}")
+    assert "/nonexistent" not in host.output("lowsuper apply")
+    assert "image pull" not in host.output("lowsuper start app && lowsuper status")
+    host.output("lowsuper shutdown")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.spec.seccomp import CONTAINER_CAPS
-from lowsuper.image.resolve import _join
+from lowsuper.image.cache import join_words
 from tests.support.effort import slow_except
 from tests.support.hosts.image_host import CACHE, IMAGE, LAYOUTS, Host, in_both_layouts
 from tests.support.masters import need, needs_root
@@ -592,7 +592,7 @@ def test_start_from_the_cache_imports_no_heavy_modules(host, layout):
 
 @pytest.mark.parametrize("word", ["plain-1.0", "", "it's", "$HOME", "a b", "é", "~", "a\n", "#"])
 def test_image_command_is_quoted_like_shlex(word):
-    assert _join(["run", word]) == shlex.join(["run", word])
+    assert join_words(["run", word]) == shlex.join(["run", word])
 
 
 @pytest.mark.parametrize("option", ["", "master-as-root = true"])
