@@ -48,7 +48,9 @@ list_provisioned_packages() (
   wheels=
   . "$root/vagrant/provision/common.sh"
   . "$root/vagrant/provision/packages.sh"
-  for name in ${box_examples:-$default_examples appliance}; do list_example_packages "$name" 2>/dev/null; done
+  for name in ${box_examples:-$default_examples appliance}; do
+    list_example_packages "$name" 2>/dev/null
+  done
 )
 
 # build_box [WHEELS]
@@ -146,13 +148,20 @@ test_with_vagrant() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
-test | server | vagrant | box) ;;
+test | server | vagrant) ;;
+box)
+  for name; do
+    [ -f "$root/lowsuper/examples/$name.ini" ] ||
+      die "unknown example $name; use the name of a file in $root/lowsuper/examples, without .ini"
+  done
+  box_examples=$*
+  ;;
 *)
   sed -n '2,/^[^#]*$/s/^# \{0,1\}//p' "$0" >&2
   exit 2
   ;;
 esac
-[ "$(id -u)" -eq 0 ] || die "must be run as root: sudo sh $0 $command"
+[ "$(id -u)" -eq 0 ] || die "must be run as root: sudo sh $0 $command${1:+ $*}"
 # These traps make the EXIT trap run after a signal. Also, PID 1 of a namespace receives only the
 # signals that it handles.
 trap 'exit 129' HUP
@@ -188,7 +197,6 @@ server)
   done
   ;;
 box)
-  box_examples=$*
   build_box
   echo "$box: vagrant box add --name lowsuper $box; LOWSUPER_BOX=lowsuper vagrant up"
   echo "For the project template, this is enough: LOWSUPER_BOX=$box vagrant up"

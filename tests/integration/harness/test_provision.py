@@ -302,3 +302,28 @@ def test_release_check_repeats_only_the_stages_that_have_not_passed(tmp_path):
     assert check("vagrant", "unknown") == (2, [])
     assert check() == (0, [])
     assert check("vagrant") == (0, ["vagrant"])
+
+
+@pytest.mark.parametrize(
+    ("examples", "packages"),
+    [("quickstart nginx", {"memcached", "redis-server", "nginx"}), ("nginx quikstart", None)],
+)
+def test_box_gets_only_the_programs_of_known_examples(tmp_path, examples, packages):
+    shutil.copytree(ROOT / "vagrant/provision", tmp_path / "vagrant/provision")
+    script = shutil.copy(ROOT / "vagrant/machines.sh", tmp_path / "vagrant")
+    (tmp_path / "lowsuper").symlink_to(ROOT / "lowsuper")
+    write_script(tmp_path / "bin/id", "echo 0")
+    write_script(tmp_path / "vagrant/provision.sh", "touch provisioned")
+    write_script(tmp_path / "vagrant/machines/disk.sh", 'shift; echo "$@" >packages')
+    write_script(tmp_path / ".venv/bin/python", "")
+    command = ["sh", script, "box", *examples.split()]
+    env = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+    done = subprocess.run(
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False
+    )
+    if packages:
+        installed = {*(tmp_path / "packages").read_text().split()}
+        assert installed - {"dbus", "libpam-systemd", "rsync"} == packages
+    else:
+        assert (done.returncode, "quikstart" in done.stderr) == (1, True)
+        assert not (tmp_path / "provisioned").exists()
