@@ -318,7 +318,8 @@ def _hold(
     words = ("/bin/sh", "-c", _HOLD.format(codes), "sh", *wrapper, *main.words)
     commands["command"] = [main.replace(words=words)]
     if kind == "forking" and not unit.flag("RemainAfterExit"):
-        unit.report("Type", "an exit of the server is not detected; add PIDFile= or a health key")
+        advice = "add PIDFile= to the unit, or a health key to the result"
+        unit.report("Type", f"an exit of the server is not detected; {advice}")
     for key, name in (("reload_command", "ExecReload"), ("stop_command", "ExecStop")):
         if any("MAINPID" in word for each in commands[key] for word in each.words):
             unit.report(name, "ignored because the main process is unknown")

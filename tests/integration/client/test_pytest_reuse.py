@@ -333,3 +333,9 @@ def test_template_passes_repeatedly_and_skips_override_and_reboot(shell, tmp_pat
     assert output.count("4 passed, 2 skipped") == 2
     assert "override()" in output
     assert "reboot()" in output
+
+
+def test_machine_is_refused_before_a_run_is_looked_for(shell):
+    output = shell("rm services.ini; refused --lowsuper-vagrant=default", prefix=())
+    assert "local" in output
+    assert "does not exist" not in output

@@ -136,3 +136,8 @@ def test_template_expands_values_only_once():
 def test_invalid_template_is_refused(text):
     with pytest.raises(ValueError, match=r"expected|missing|not set|nested|exceeds"):
         expand(text, {"L": "x" * 999})
+
+
+def test_forking_unit_without_a_pidfile_is_offered_a_health_key(tmp_path):
+    (tmp_path / "a.service").write_text("[Service]\nType=forking\nExecStart=/bin/true\n")
+    assert any("health" in each for each in convert_with_losses(str(tmp_path / "a.service"))[1])

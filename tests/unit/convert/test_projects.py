@@ -357,3 +357,67 @@ def test_everything_that_uwsgi_would_also_run_is_reported(convert):
 def test_debian_application_keeps_its_user(convert, line, user):
     spec, _, _ = convert({"etc/uwsgi/apps-enabled/a.ini": f"[uwsgi]\nattach-daemon = a\n{line}\n"})
     assert (spec.user, spec.group) == (user, "www-data")
+
+
+def test_brackets_in_text_are_no_nesting(convert):
+    spec, _, _ = convert(service(f"environment: {{A: '{'[{' * 200}'}}", "# " + "[" * 200))
+    assert [each.value for each in spec.daemons[0].env] == ["[{" * 200]
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [("services: {}\n---\nservices: {}", "single document"), ("a: &x 1\nb: &x 2", "anchor")],
+)
+def test_yaml_error_has_its_subject(convert, text, words):
+    with pytest.raises(ConvertError, match=words):
+        convert({"compose.yaml": text})
+
+
+@pytest.mark.parametrize(
+    ("profiles", "dotenv", "is_manual", "is_noted"),
+    [
+        ("['']", "", False, False),
+        ("[debug, '${P:-}']", "", False, True),
+        ("['${P:-}']", "P=debug", True, False),
+        ("[debug]", "", True, False),
+    ],
+)
+def test_service_with_an_empty_profile_starts(convert, profiles, dotenv, is_manual, is_noted):
+    notes = []
+    files = service(f"profiles: {profiles}") | {".env": dotenv}
+    spec, _, _ = convert(files, on_note=notes.append)
+    assert (spec.daemons[0].start == "manual") == is_manual
+    assert any("start = manual" in each for each in notes) == is_noted
+
+
+def test_variable_in_the_service_of_extends_is_a_loss(convert):
+    files = service("extends: {file: base.yaml, service: '${MODE:-b}'}")
+    _, text, locations = convert(files | {"base.yaml": "services: {b: {user: nobody}}"})
+    assert "compose.yaml:4" in locations
+    assert f"\nuid = {UNDETERMINED_USER}\n" in text
+
+
+@pytest.mark.parametrize("override", ["", "services: {b: {restart: always}}"])
+def test_included_project_keeps_its_dotenv_below_the_outer_ones(convert, tmp_path, override):
+    included = "services: {b: {command: serve $A, user: '${U}:${G}'}}"
+    files = {
+        "compose.yaml": "include: [mid/compose.yaml]",
+        "compose.override.yaml": override,
+        "mid/compose.yaml": "include: [in/compose.yaml]",
+        "mid/.env": "G=3",
+        "mid/in/compose.yaml": included,
+        "mid/in/.env": "U=1\nG=2",
+    }
+    [daemon] = convert(files)[0].daemons
+    assert (daemon.user, daemon.group) == ("1", "3")
+    assert daemon.expand_file == tuple(f"-{tmp_path}/{x}.env" for x in ("mid/in/", "mid/", ""))
+
+
+@pytest.mark.parametrize(
+    ("value", "is_noted"),
+    [("${A:-{a: 1}}", True), ("${A:-${B}}", False), ("$${A:-{a}}", False), ("${A:-a}{b}", False)],
+)
+def test_brace_in_a_default_is_noted(convert, value, is_noted):
+    notes = []
+    convert(service(f"environment: {{V: '{value}'}}"), on_note=notes.append)
+    assert any("${#125}" in each for each in notes) == is_noted

@@ -10,6 +10,7 @@ import pytest
 from lowsuper.convert.command import main
 from lowsuper.convert.compose import publish
 from lowsuper.convert.compose.partition import Member, divide, find_hosts
+from tests.support.pure.config_world import FakeEnvironment
 from tests.support.pure.convert_suites import convert_suite, naming
 
 
@@ -317,3 +318,35 @@ def test_what_the_tests_cannot_use_is_noted(convert):
     result = convert("hidden: {image: redis}", "optional: {image: x, profiles: [more]}")
     assert naming(naming(result.notes, "publish"), "[hidden]")
     assert naming(naming(result.notes, "manual"), "optional")
+
+
+@pytest.mark.parametrize("project", ["/srv/shop", "/srv/my blog"])
+def test_data_without_a_command_is_apart_from_the_project_and_from_others(convert, project):
+    text = convert("a: {image: x, volumes: [/data]}").text
+    world = FakeEnvironment({f"{project}/services.ini": text}, {"HOME": "/home/u"})
+
+    def find_source(*options):
+        daemons = world.load(*options, f"{project}/services.ini").daemons
+        return next(each for each in daemons if each.name == "a").mounts[0].source
+
+    assert find_source() == f"/home/u/.cache/lowsuper-test-volumes{project}/a-data"
+    assert find_source("--set-placeholder=default:run-dir=/run/1") == "/run/1/a-data"  # as run does
+    assert find_source("--set-placeholder=run-dir=/own") == "/own/a-data"
+
+
+def test_file_without_a_default_for_its_data_keeps_it_in_tmp(convert):
+    result = convert("a: {image: x, volumes: [/data]}")
+    earlier = re.sub(r"\nset-placeholder = default:run-dir=.*", "", result.text)
+    assert result.load(earlier, HOME="/home/u").daemons["a"].mounts[0].source == "/tmp/a-data"
+
+
+def test_skipping_unused_images_is_left_to_the_user(convert):
+    result = convert("a: {image: x, ports: ['81:80']}", "b: {image: y, profiles: [debug]}")
+    assert naming(result.notes, "fetch-unused-images = false")
+    assert "\nfetch-unused-images" not in result.text
+
+
+def test_notes_name_the_address_to_use_and_the_effect_of_a_taken_port(convert):
+    result = convert("a: {image: x, ports: ['81:80']}", "b: {image: y, ports: ['81:82']}")
+    assert "::1" in result.text
+    assert naming(result.losses, "--only")

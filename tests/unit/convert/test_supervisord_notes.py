@@ -83,3 +83,7 @@ def test_listener_for_output_gets_advice_on_the_log_key(convert, events, key):
     text, [loss], _ = convert(f"{WEB}[eventlistener:a]\ncommand = a\nevents = {events}\n")
     assert key in loss
     assert "\nlog = stdout" not in text  # the listener may have kept the output private
+
+
+def test_listener_that_stops_the_master_is_warned_about_a_ring(convert):
+    assert any("log = stdout" in each for each in convert(WEB + LISTENER)[1])

@@ -8,7 +8,7 @@ import pytest
 
 from lowsuper.convert.command import convert_with_losses
 from lowsuper.convert.compose.docker_options import split_options
-from lowsuper.convert.compose.expressions import Translator, UnknownExpressionError
+from lowsuper.convert.compose.expressions import EXPRESSION, Translator, UnknownExpressionError
 from lowsuper.convert.model import ConvertError
 from tests.support.pure.convert_suites import convert_suite, naming
 
@@ -208,3 +208,26 @@ def test_flags_take_no_value_and_another_word_ends_the_options():
 def test_what_is_left_out_is_a_loss(convert, lines, word):
     [loss] = convert(*lines).losses
     assert word in loss
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [f"  B: '{'${{ env.A }}' * 3}'"],
+        [f"  B{number}: ${{{{ env.A }}}}" for number in range(90)],
+    ],
+    ids=["one value", "all values"],
+)
+def test_expressions_are_held_to_the_size_limits(convert, lines):
+    with pytest.raises(ConvertError, match=r"exceeds|larger than"):
+        convert(SERVICES, "env:", f"  A: {'a' * 50_000}$", *lines)
+
+
+def test_unclosed_expression_does_not_extend_over_the_next_one():
+    assert EXPRESSION.findall("${{ a ${{ b '$' }}") == [" b '$' "]
+
+
+@pytest.mark.parametrize(("options", "is_noted"), [("", True), ("--health-cmd true", False)])
+def test_health_check_of_the_image_is_said_to_be_ignored(convert, options, is_noted):
+    result = convert(f"services: {{db: {{image: x, ports: [82], options: '{options}'}}}}")
+    assert bool(naming(result.notes, "HEALTHCHECK")) == is_noted
