@@ -10,7 +10,7 @@ from lowsuper.convert.compose.mounts import Mount
 from lowsuper.convert.compose.project import as_list
 from lowsuper.convert.compose.values import locate
 from lowsuper.convert.model import variable_marker
-from lowsuper.convert.quoting import mkdirs_hook
+from lowsuper.convert.quoting import has_placeholder, mkdirs_hook
 from lowsuper.core.spec.protection import is_below
 
 TYPE_CHECKING = False
@@ -39,6 +39,8 @@ class RunData:
 
     def set_fallback(self) -> None:
         """Choose the directory for a master without a command."""
+        if has_placeholder(self._config.directory, "$@"):  # the reader expands what %(here) inserts
+            return
         name = self._config.deferred.add(_FALLBACK, _RUN_DIRECTORY_SAMPLE)
         self._config.note("Without -- COMMAND, the data stays in this directory.")
         self._config.set("set-placeholder", f"default:run-dir={variable_marker('$', name)}")

@@ -182,15 +182,15 @@ def convert(tmp_path, monkeypatch):
     return run
 
 
-def assert_inert(result):
+def assert_inert(result, path=MAIN):
     facts = dict.fromkeys(FACT_MAGIC.values(), "0")
     result = result.replace("\n;run-env", "\nrun-env")  # as its comment advises
     for value in VALUES if "$(" in result else (None,):
         environ = {} if value is None else dict.fromkeys(("V", "W", "MATRIX_V", "MATRIX_AT"), value)
-        world = FakeEnvironment({MAIN: result}, environ, facts=facts)
-        world.read(MAIN)
+        world = FakeEnvironment({path: result}, environ, facts=facts)
+        world.read(path)
         reads = (x for x in world.requests if isinstance(x, ReadFile | ReadDirectory | RunCommand))
-        assert not [x for x in reads if getattr(x, "path", "") != MAIN], (value, result)
+        assert not [x for x in reads if getattr(x, "path", "") != path], (value, result)
 
 
 def test_every_converter_is_covered():
@@ -234,6 +234,15 @@ def test_command_with_a_symbol_before_a_variable_keeps_its_words(convert):
     result = convert("supervisord", "[program:a]\ncommand = a u@%(ENV_HOME)s 'f(x)'")
     [daemon] = load_text(result, environ={"HOME": "h"}).daemons
     assert shlex.split(expand(daemon.command.text, {})) == ["a", "u@h", "f(x)"]
+
+
+def test_name_of_the_projects_directory_is_no_reference(tmp_path):
+    directory = tmp_path / "@(exec:$(W:-/)$(W:-/)ran)"
+    directory.mkdir(parents=True)
+    (directory / "a.yaml").write_text("services: {a: {image: a, volumes: [/a, ./b:/b]}}")
+    options = {"tests": True, "destination": str(directory)}
+    result, _ = command.convert_with_losses(str(directory / "a.yaml"), **options)
+    assert_inert(result, f"{directory}/a.ini")
 
 
 def test_line_to_uncomment_is_one_line():
