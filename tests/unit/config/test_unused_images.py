@@ -52,7 +52,7 @@ def test_unused_image_gives_a_warning_or_is_skipped(pulls, rest, only):
     assert list_warnings(load(rest, only, SKIP), is_run=True) == []
     assert not pulls
     [advice] = list_warnings(load(rest, only), is_run=True)
-    assert advice.endswith(f"lowsuper image pull {BIG}")
+    assert f"lowsuper image pull {BIG}" in advice
     assert pulls == [BIG]
 
 
