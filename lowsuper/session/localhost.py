@@ -83,6 +83,7 @@ class PrivateLocalhost:
         while b"\n%d\n" % self.pid not in output:
             is_readable = wait_readable(self._reader, max(0, int((deadline - monotonic()) * 1000)))
             if not is_readable or not (data := os.read(self._reader, 4096)):
+                self.disconnect()
                 reasons = pasta.list_reasons(output) or ["timed out"]
                 raise LowsuperError(": ".join(("pasta did not start", *reasons)))
             output += data
@@ -105,7 +106,7 @@ class PrivateLocalhost:
                     file.write(text.encode())
 
     def disconnect(self) -> None:
-        """Kill pasta. The caller reaps it."""
+        """Kill pasta, whose parent-death signal is lost if it has an AppArmor profile."""
         with suppress(OSError):  # it has been reaped
             pidfd.send_signal(self._pidfd, SIGKILL)
 
@@ -146,8 +147,7 @@ def _check_network(daemon: DaemonSpec) -> Iterator[Refusal]:
             if parse_lifecycle_command(text).privileged:
                 yield locate(key, text), f"a command with + {_REACHES}", "remove the +"
     for endpoint in (each.endpoint for each in daemon.listen if each.endpoint.kind != "unix"):
-        advice = "use publish instead, or a socket with a path"
-        yield locate("listen", endpoint.text), "the command cannot reach this socket", advice
+        yield locate("listen", endpoint.text), "this socket is unreachable", "use publish instead"
 
 
 def _check_mounts(daemon: DaemonSpec, run_directory: str) -> Iterator[Refusal]:

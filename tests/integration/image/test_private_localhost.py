@@ -131,3 +131,16 @@ def test_nothing_changes_without_the_option(host):
     script = "lowsuper apply; lowsuper exec web -- nc -w 5 10.9.0.2 8080 </dev/null"
     host.output(f"{run} app.ini -- sh -ec '{script}'")
     assert modules[0] in host.run(f"{run} {OPTION} app.ini -- true")[1]
+
+
+@both_users
+def test_pasta_exits_after_a_killed_run_without_its_parent_death_signal(host, user):
+    # The kernel clears that signal when it attaches pasta's AppArmor profile.
+    wrapper = f'#!/bin/sh\nexec {require("setpriv")} --pdeathsig clear {require("pasta")} "$@"\n'
+    (host.directory / "pasta").write_text(wrapper)
+    host.output("install -D ~/pasta /run/bin/pasta; PATH=/run/bin:$PATH")
+    host.output(f"{user} lowsuper run {OPTION} -- sh -c 'touch started; sleep 100' &")
+    host.wait("test -e started")
+    host.output("read -r pid _ _ front _ < <(grep -hs '^[0-9]* (pas[st]' /proc/[0-9]*/stat)")
+    host.output("kill -KILL $front")
+    host.wait("! grep -qs '^State:.[^Z]' /proc/$pid/status")
