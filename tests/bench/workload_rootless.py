@@ -96,10 +96,17 @@ def wait_for_answer(port: int) -> float:
     raise TimeoutError(f"no response on port {port}")
 
 
-def run_lowsuper(port: int) -> float:
+def start_run(port: int, *options: str) -> subprocess.Popen[str]:
+    """Return a run whose command has started, and waits for `finish`."""
     program = Path(sys.executable).with_name("lowsuper")
-    process = start(program, "run", "-q", "services.ini", "--", "sh", "-c", "echo; cat", port=port)
+    command = "sh", "-c", "echo; cat"
+    process = start(program, "run", "-q", *options, "services.ini", "--", *command, port=port)
     assert process.stdout.readline(), "the command has not started"
+    return process
+
+
+def run_lowsuper(port: int) -> float:
+    process = start_run(port)
     answered_at = wait_for_answer(port)
     finish(process)
     return answered_at
@@ -112,8 +119,8 @@ def run_podman(image: str, port: int) -> float:
     return answered_at
 
 
-def prepare(directory: str) -> dict[str, Callable[[int], float]]:
-    """Move this process to a simulated host; return the function that runs each program."""
+def enter_host(directory: str) -> None:
+    """Move this process to a simulated host with an ordinary user and an image."""
     mount.unshare(mount.NEWNS | mount.NEWNET)
     mount.make_private("/")
     os.umask(0o022)
@@ -133,6 +140,11 @@ def prepare(directory: str) -> dict[str, Callable[[int], float]]:
     # An ordinary user cannot renew the archive of bytecode.
     program = Path(sys.executable).with_name("lowsuper")
     subprocess.run([program, "check", os.devnull], capture_output=True, check=False)
+
+
+def prepare(directory: str) -> dict[str, Callable[[int], float]]:
+    """Return the function that runs each program on a simulated host."""
+    enter_host(directory)
     programs = {"lowsuper": run_lowsuper}
     if shutil.which("podman") and shutil.which("slirp4netns"):
         image = finish(start("podman", "pull", "-q", "oci-archive:redis.tar")).split()[-1]
