@@ -118,6 +118,7 @@ class Master:
         keepers_of=_ignore,
         describe_kept=lambda _name: (1, []),
         status_of=_ignore,
+        resources=SimpleNamespace(overlays=None),
         starter=SimpleNamespace(require_sockets=_ignore),
     )
     previews = SimpleNamespace(
