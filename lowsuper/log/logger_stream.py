@@ -45,6 +45,7 @@ class LoggerStream:
 
     def writer_flags(self, *, survives: bool) -> int:
         """Return the flags for open(2) by a process. One that `survives` outlives `read_fd`."""
+        # A pipe is write-only unless it could lose its last reader, which would cause SIGPIPE.
         return UNBREAKABLE_FLAGS if survives or self.read_fd < 0 else WRITER_FLAGS
 
     def has_moved(self) -> bool:
