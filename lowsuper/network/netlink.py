@@ -67,7 +67,7 @@ UNICAST = 1
 UP = 1
 NODAD = 2
 IPV6_METRIC = 1024  # the kernel's default; that of IPv4 is 0
-TIMEOUT = 5.0
+TIMEOUT = 5.0  # seconds; also how long the boot waits for the interface of a `link` key
 """Seconds to wait for an interface to appear while its driver probes the hardware."""
 
 
