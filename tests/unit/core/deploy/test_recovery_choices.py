@@ -1,0 +1,35 @@
+"""Which daemons a deployment starts again after a failure."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from lowsuper.core.daemon import Down
+from lowsuper.core.master import MasterState
+from lowsuper.core.master.dependencies import Availability
+from lowsuper.core.master.deploy import recovery, retries
+from lowsuper.core.master.states import RUNNING
+from tests.support.pure.config_world import load_text
+
+IDLE = MasterState(phase=RUNNING)
+
+
+def test_revert_starts_the_failed_replica_but_no_stopped_sibling():
+    names = ["web-1", "web-2"]
+    daemons = dict.fromkeys(names, Down(1))
+    retreat = recovery._plan_retreat(IDLE, "web-2", names, set(names), daemons)
+    assert (retreat.first, retreat.queue) == (("web-2",), ())
+
+
+def test_search_for_retries_examines_each_dependency_once():
+    """Both daemons of a layer require both of the one below, which doubles the number of paths."""
+    text = "[daemon:a0]\ncommand = x\ntype = oneshot\n[daemon:b0]\ncommand = x\n" + "".join(
+        f"[daemon:{side}{n + 1}]\ncommand = x\nrequires = a{n} b{n}\n"
+        for n in range(6)
+        for side in "ab"
+    )
+    spec = load_text(text)
+    state = IDLE.replace(failed_oneshots=frozenset({"a0"}))
+    with patch.object(Availability, "is_available", return_value=False) as is_available:
+        retries.find_retries(spec, state, ("a6",), {})
+    assert 0 < is_available.call_count <= len(spec.daemons)
