@@ -32,9 +32,10 @@ requires = migrate
 
 
 def read_health_check(text):
-    """Return the arguments of lowsuper in a HEALTHCHECK line of either form."""
-    [command] = re.findall(r"HEALTHCHECK CMD (.*)", text)
-    return re.findall(r"[\w-]+", command)[1:]
+    """Return the arguments of lowsuper on which the HEALTHCHECK lines of a text agree."""
+    lines = re.findall(r"HEALTHCHECK CMD (.*)", text)
+    [command] = {tuple(re.findall(r"[\w-]+", each)) for each in lines}
+    return command[1:]
 
 
 @pytest.mark.parametrize(
