@@ -11,44 +11,23 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from fnmatch import fnmatch
 from glob import glob
 from stat import S_ISSOCK
 from time import monotonic
 
-from lowsuper.config.paths import find_origin
 from lowsuper.control.discovery import LOCALHOST_VARIABLE
-from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.spec.lifecycle import parse_lifecycle_command
-from lowsuper.core.spec.model import is_connector, uses_host_network
-from lowsuper.core.spec.protection import is_below
-from lowsuper.core.spec.replicas import replica_set_of
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.image.requirements import find_namespace_obstacle, find_tun_obstacle
 from lowsuper.jail import pasta, resolver
 from lowsuper.linux import mount, native, pidfd, rootless
 from lowsuper.linux.files import closing_fd, kernel_errors
-from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.network import host_addresses, host_ports, namespace, pasta_command, pasta_faults
 from lowsuper.process.spawn import wait_readable
+from lowsuper.session.localhost_rules import OPTION, SOCKET_DIRECTORIES, SOCKETS
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-    Refusal = tuple[ConfigOrigin, str, str]  # with the reason and the advice
-
-OPTION = "--private-localhost"
-# Clients use these sockets if they are given no host, and MySQL's also for "localhost".
-_SOCKET_DIRECTORIES = ("/run/postgresql", "/run/mysqld", "/var/lib/mysql")
-_SOCKETS = ("/tmp/.s.PGSQL.*", "/tmp/mysql.sock")  # noqa: S108  # only hidden
 _PROXY = re.compile(r"(?i)(?:https?|all)_proxy=(?:.*[/@])?(?:\[(.+)]|([^:/]+))")
-_SCRIPTS = ("/docker-entrypoint-initdb.d",)  # often mounted writable, but only read
-_REACHES = "would reach the servers on the host's localhost"
 
 
 class PrivateLocalhost:
@@ -111,68 +90,14 @@ class PrivateLocalhost:
             pidfd.send_signal(self._pidfd, SIGKILL)
 
 
-def validate(spec: MasterSpec, run_directory: str) -> None:
-    """Raise ConfigError for whatever could reach or change the developer's own servers."""
-    problems = [
-        ConfigProblem(origin, f"with {OPTION}, {reason}", replica_set_of(each) or each.name, advice)
-        for each in spec.daemons
-        if not is_connector(each)
-        for origin, reason, advice in (*_check_network(each), *_check_mounts(each, run_directory))
-    ]
-    if spec.jail is not None:
-        origin = find_origin(spec, (spec.jail.way, "namespace-image", "setns", "unshare2"), "")
-        advice = "remove the jail, and give each daemon a network"
-        problems = [ConfigProblem(origin, f"with {OPTION}, no jail can be used", "", advice)]
-    if problems:
-        raise ConfigError([*dict.fromkeys(problems)])  # replicas share their lines
-
-
-def _check_network(daemon: DaemonSpec) -> Iterator[Refusal]:
-    locate = daemon.origin.of_key
-    if daemon.netns is not None:
-        yield locate("netns", daemon.netns), "the host's servers may be reachable", "use network"
-    elif uses_host_network(daemon):
-        advice = "add network (without root, also image), or start the program from the command"
-        yield daemon.origin, f"a daemon without network {_REACHES}", advice
-    for port in daemon.publish:
-        if not port.is_forwarded:
-            origin = locate("publish", str(port).rpartition(":")[2]).replace(value=str(port))
-            advice = "remove /pasta" if port.via_pasta else "remove this port"
-            yield origin, "only plain TCP ports can be published", advice
-        elif not (port.address in ("0.0.0.0", "::", "::1") or port.address.startswith("127.")):
-            origin = locate("publish", port.address).replace(value=str(port))
-            yield origin, "this address is unavailable", "use a loopback address or 0.0.0.0"
-    for key in ("pre_start", "reload_command", "stop_command", "post_stop", "on_failure"):
-        for text in getattr(daemon, key):
-            if parse_lifecycle_command(text).privileged:
-                yield locate(key, text), f"a command with + {_REACHES}", "remove the +"
-    for endpoint in (each.endpoint for each in daemon.listen if each.endpoint.kind != "unix"):
-        yield locate("listen", endpoint.text), "this socket is unreachable", "use publish instead"
-
-
-def _check_mounts(daemon: DaemonSpec, run_directory: str) -> Iterator[Refusal]:
-    for bind in daemon.mounts:
-        origin = daemon.origin.of_key("mounts", bind.source)
-        source = canonical_path(bind.source)
-        is_private = run_directory and is_below(source, [canonical_path(run_directory)])
-        is_file = os.path.exists(source) and not os.path.isdir(source)
-        # A read-only mount does not prevent connections.
-        if is_below(source, _SOCKET_DIRECTORIES) or any(fnmatch(source, x) for x in _SOCKETS):
-            yield origin, "the daemon would reach the host's database", "use %(run-dir) instead"
-        # Only the busy port kept a second server from these files; see also `_find_used_volume`.
-        elif not (bind.read_only or is_private or is_file or is_below(bind.target, _SCRIPTS)):
-            advice = "mount a directory in %(run-dir) instead, or make the mount read-only (ro)"
-            yield origin, "two servers could write here at once, and destroy the data", advice
-
-
 def _hide_servers() -> None:
     """Enter a mount namespace without the default sockets of the host's databases."""
     mount.unshare(mount.NEWNS)
     mount.make_slave("/")
-    for path in filter(os.path.isdir, _SOCKET_DIRECTORIES):
+    for path in filter(os.path.isdir, SOCKET_DIRECTORIES):
         with closing_fd(mount.create_filesystem("tmpfs")) as fd:
             mount.attach_at(fd, path)
-    for path in (path for pattern in _SOCKETS for path in glob(pattern)):
+    for path in (path for pattern in SOCKETS for path in glob(pattern)):
         if S_ISSOCK(os.lstat(path).st_mode):
             _cover(path, b"")
 

@@ -124,7 +124,8 @@ def test_nothing_changes_without_the_option(host):
     assert OPTION not in host.output("ann lowsuper check app.ini")
 
     # A module of the option cannot be loaded by any fork, and a member reaches the host.
-    modules = ("lowsuper.session.localhost", "lowsuper.network.host_addresses")
+    modules = ("session.localhost", "session.localhost_rules", "network.host_addresses")
+    modules = tuple(f"lowsuper.{each}" for each in modules)
     program = f"import sys; sys.modules.update(dict.fromkeys({modules})); import lowsuper.cli as c"
     run = f'ann python -c "{program}; sys.exit(c.main(sys.argv[1:]))" run -q'
     host.output(f"{UPLINK} && sed -i s/8080:80/8081:80/ app.ini")

@@ -66,6 +66,9 @@ def check_refusal(before, line, after=""):
         f"mounts = {RUN_DIR}/../data:/data",
         f"mounts = {RUN_DIR}-other:/data",
         "mounts = /run/postgresql:/run/postgresql:ro",
+        "mounts = /run:/run:ro",
+        "mounts = /tmp:/tmp:ro",
+        "mounts = /:/host:ro",
         "mounts = /run/mysqld/mysqld.sock:/tmp/mysql.sock:ro",
         "mounts = /tmp/.s.PGSQL.5433:/tmp/.s.PGSQL.5432:ro",
     ],
@@ -133,6 +136,27 @@ def test_harmless_setting_is_accepted(line):
 def test_link_out_of_the_run_directory_is_refused(tmp_path):
     (tmp_path / "data").symlink_to("/srv/data")
     assert list_refusals(f"{MAIN}{DB}mounts = {tmp_path}/data:/data\n", str(tmp_path))
+
+
+def test_single_file_is_writable_only_in_the_run_directory(tmp_path):
+    (tmp_path / "run").mkdir()
+    sources = [tmp_path / "db.sqlite3", tmp_path / "run/db.sqlite3"]
+    for each in sources:
+        each.touch()
+    runner = channel.RunnerChannel(-1, None, None)
+    runner.directory = f"{tmp_path}/run"
+    runner.has_private_localhost = True
+    spec = runner.adapt(load_text(f"{MAIN}{DB}mounts = {sources[0]}:/a;{sources[1]}:/b\n"))
+    assert [each.read_only for x in spec.daemons for each in x.mounts] == [True, False]
+
+
+def test_run_inside_the_command_needs_no_network_but_shares_no_data(monkeypatch):
+    monkeypatch.setenv("LOWSUPER_LOCALHOST", "net:[1]")
+    runner = channel.RunnerChannel(-1, None, None)
+    text = f"{MAIN}[daemon:db]\ncommand = db\n"
+    assert runner.adapt(load_text(text)).daemons
+    with pytest.raises(ConfigError):
+        runner.adapt(load_text(f"{text}mounts = /srv/data:/data\n"))
 
 
 def test_no_directory_is_private_if_the_run_has_none():

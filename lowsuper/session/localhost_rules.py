@@ -1,0 +1,110 @@
+"""What `run --private-localhost` refuses, because no busy port protects the host's servers."""
+
+from __future__ import annotations
+
+import os
+from fnmatch import fnmatch
+
+from lowsuper.config.paths import find_origin
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.model import is_connector, uses_host_network
+from lowsuper.core.spec.protection import is_below
+from lowsuper.core.spec.replicas import replica_set_of
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.linux.paths.safepath import canonical_path
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import BindMount
+
+    Refusal = tuple[ConfigOrigin, str, str]  # with the reason and the advice
+
+OPTION = "--private-localhost"
+# Clients use these sockets if they are given no host, and MySQL's also for "localhost".
+SOCKET_DIRECTORIES = ("/run/postgresql", "/run/mysqld", "/var/lib/mysql")
+SOCKETS = ("/tmp/.s.PGSQL.*", "/tmp/mysql.sock")  # noqa: S108  # only hidden
+_SCRIPTS = ("/docker-entrypoint-initdb.d",)  # often mounted writable, but only read
+_REACHES = "would reach the servers on the host's localhost"
+
+
+def restrict(spec: MasterSpec, run_directory: str, *, is_nested: bool) -> MasterSpec:
+    """Return a configuration whose mounts of the host's single files are read-only.
+
+    The master of a run that `is_nested` in the command shares its network, so only mounts matter.
+
+    Raises:
+        ConfigError: A setting could reach or change the developer's own servers.
+    """
+    problems = [
+        ConfigProblem(origin, f"with {OPTION}, {reason}", replica_set_of(each) or each.name, advice)
+        for each in spec.daemons
+        if not is_connector(each)
+        for found in (() if is_nested else _check_network(each), _check_mounts(each, run_directory))
+        for origin, reason, advice in found
+    ]
+    if spec.jail is not None:
+        origin = find_origin(spec, (spec.jail.way, "namespace-image", "setns", "unshare2"), "")
+        advice = "remove the jail, and give each daemon a network"
+        problems = [ConfigProblem(origin, f"with {OPTION}, no jail can be used", "", advice)]
+    if problems:
+        raise ConfigError([*dict.fromkeys(problems)])  # replicas share their lines
+
+    def protect(bind: BindMount) -> BindMount:
+        # Compose files rarely mark a configuration file read-only, but it may be a database.
+        is_file = os.path.isfile(bind.source) and _is_shared(bind, run_directory)
+        return bind.replace(read_only=True) if is_file else bind
+
+    daemons = (each.replace(mounts=tuple(map(protect, each.mounts))) for each in spec.daemons)
+    return spec.replace(daemons=tuple(daemons))
+
+
+def _check_network(daemon: DaemonSpec) -> Iterator[Refusal]:
+    locate = daemon.origin.of_key
+    if daemon.netns is not None:
+        yield locate("netns", daemon.netns), "the host's servers may be reachable", "use network"
+    elif uses_host_network(daemon):
+        advice = "add network (without root, also image), or let the command start it on other data"
+        yield daemon.origin, f"a daemon without network {_REACHES}", advice
+    for port in daemon.publish:
+        if not port.is_forwarded:
+            origin = locate("publish", str(port).rpartition(":")[2]).replace(value=str(port))
+            advice = "remove /pasta" if port.via_pasta else "remove this port"
+            yield origin, "only plain TCP ports can be published", advice
+        elif not (port.address in ("0.0.0.0", "::", "::1") or port.address.startswith("127.")):
+            origin = locate("publish", port.address).replace(value=str(port))
+            yield origin, "this address is unavailable", "use a loopback address or 0.0.0.0"
+    for key in ("pre_start", "reload_command", "stop_command", "post_stop", "on_failure"):
+        for text in getattr(daemon, key):
+            if parse_lifecycle_command(text).privileged:
+                yield locate(key, text), f"a command with + {_REACHES}", "remove the +"
+    for endpoint in (each.endpoint for each in daemon.listen if each.endpoint.kind != "unix"):
+        yield locate("listen", endpoint.text), "this socket is unreachable", "use publish instead"
+
+
+def _check_mounts(daemon: DaemonSpec, run_directory: str) -> Iterator[Refusal]:
+    for bind in daemon.mounts:
+        origin = daemon.origin.of_key("mounts", bind.source)
+        source = canonical_path(bind.source)
+        is_file = os.path.exists(source) and not os.path.isdir(source)
+        is_socket = is_below(source, SOCKET_DIRECTORIES) or any(fnmatch(source, x) for x in SOCKETS)
+        # A read-only mount does not prevent connections.
+        if is_socket or any(is_below(each, [source]) for each in (*SOCKET_DIRECTORIES, *SOCKETS)):
+            advice = "mount only the files that the daemon needs, or use %(run-dir) instead"
+            yield origin, "the daemon would reach the sockets of the host's databases", advice
+        # Only the busy port kept a second server from these files; see also `_find_used_volume`.
+        elif _is_shared(bind, run_directory) and not (is_file or is_below(bind.target, _SCRIPTS)):
+            advice = (
+                "write %(run-dir)/NAME:TARGET:copy, with no set-placeholder for run-dir, or make "
+                "the mount read-only (ro)"
+            )
+            yield origin, "two servers could write here at once, and destroy the data", advice
+
+
+def _is_shared(bind: BindMount, run_directory: str) -> bool:
+    """Return whether a mount can change files outside the run's directory."""
+    private = [canonical_path(run_directory)] if run_directory else []
+    return not (bind.read_only or is_below(canonical_path(bind.source), private))
