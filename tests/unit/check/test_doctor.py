@@ -38,16 +38,18 @@ PLAIN = needs_of("attach-daemon = true")
     [
         ("nice = -5", "sys_nice"),
         ("oom_score = -5", "sys_resource"),
+        ("rlimit_nofile = 2048", "sys_resource"),
         ("listen = 127.0.0.1:80", "net_bind_service"),
         ("caps = net_raw", "net_raw"),
     ],
 )
 def test_capability_that_check_finds_lacking_is_required(monkeypatch, keys, capability):
-    privileges = Privileges(1000, frozenset(), 0, 0, {}, 1024)
+    privileges = Privileges(1000, frozenset(), 0, 0, {"nofile": 1024}, 1024)
     monkeypatch.setattr(command, "read_privileges", lambda: privileges)
     needs = needs_of(f"[daemon:a]\ncommand = true\n{keys}")
     assert {"capabilities", f"capability {capability}"} <= needs
-    assert "capabilities" not in needs_of("[daemon:a]\ncommand = true\nnice = 5")
+    harmless = "nice = 5\nrlimit_nofile = unlimited"
+    assert "capabilities" not in needs_of(f"[daemon:a]\ncommand = true\n{harmless}")
 
 
 def test_plain_daemon_has_only_basic_requirements():
