@@ -20,8 +20,8 @@ def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, st
     headers = {name for _, name in parsed.headers}
     # A section that a line selects, as in `ini = :NAME`, has its name on purpose.
     intended = {line.value.rpartition(":")[2] for line in parsed.lines if ":" in line.value}
-    # Beside [uwsgi], a section [wsgi] is another program's.
-    intended |= {*wanted, "wsgi"} if "uwsgi" in headers else {*wanted}
+    # Beside a main section, [wsgi] is another program's.
+    intended |= {*wanted} if headers.isdisjoint(SECTIONS) else {*wanted, "wsgi"}
     names = [each for each in SECTIONS if each in wanted]
     meant = {x: _respell(x, names) for x in headers - intended if not is_daemon_or_machine(x)}
     return {
@@ -34,6 +34,8 @@ def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, st
 
 def _respell(section: str, names: Collection[str]) -> str:
     """Return the section that was probably meant, or "". `names` are the wanted main sections."""
+    if not section.lstrip()[:1].isalpha():
+        return ""  # switched off on purpose, as [#daemon:old] or [_uwsgi]
     prefix, _, daemon = section.replace(":", " ", 1).partition(" ")
     if daemon and nearest_name(prefix.lower(), ["daemon"], 0.82):
         return f"daemon:{daemon.strip()}"

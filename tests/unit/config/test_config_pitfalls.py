@@ -72,8 +72,9 @@ def test_mistyped_section_is_urgent_and_gets_the_right_name(header, meant):
     assert f"[{meant}]" in notice.advice
 
 
-def test_section_of_another_supervisor_is_not_urgent():
-    (notice,) = load_text(f"{DAEMON}[program:b]\ncommand = x").notices
+@pytest.mark.parametrize("header", ["program:b", "#daemon:b", "_daemon:b", "_uwsgi", "wsgi"])
+def test_foreign_or_disabled_section_is_not_urgent(header):
+    (notice,) = load_text(f"[lowsuper]\n{DAEMON}[{header}]\nuid = 1\ncommand = x").notices
     assert not notice.is_urgent
 
 
