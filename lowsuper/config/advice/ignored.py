@@ -185,7 +185,7 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
     elif empty and not any(each.is_error for each in reading.problems):
         path = empty[0]
         reason = f"{NO_DAEMON}: the file is empty or has no section for lowsuper"
-        advice = f"{DAEMON_ADVICE}; to run without daemons, add only the line [lowsuper]"
+        advice = "define a daemon; for a run that needs none, add an empty section named lowsuper"
     else:
         return []
     origin = ConfigOrigin(path, 0, "", "")

@@ -28,7 +28,7 @@ _STEP_VARIABLES = (
     "these variables of single steps are not set; uncomment the run-env lines that the tests need"
 )
 _NUMBER = "kept as written, although GitHub reads an unquoted number such as 8.0 as 8"
-_IMAGE_CHECK = "the image's HEALTHCHECK is ignored; if it has one, copy it to ready = exec:COMMAND"
+_IMAGE_CHECK = "if the image has a HEALTHCHECK, it is ignored; replace ready with exec:ITS-COMMAND"
 _CONTAINER = (
     "the tests run on the host, where the names of the services do not resolve; publish their "
     "ports, and use 127.0.0.1"
