@@ -245,6 +245,16 @@ def test_name_of_the_projects_directory_is_no_reference(tmp_path):
     assert_inert(result, f"{directory}/a.ini")
 
 
+@pytest.mark.parametrize(("name", "has_default"), [("a b", True), ("a:b", False), ("a;b", False)])
+def test_name_of_the_projects_directory_splits_no_mount(tmp_path, name, has_default):
+    directory = tmp_path / name
+    directory.mkdir()
+    (directory / "a.yaml").write_text("services: {a: {image: a, volumes: [/a]}}")
+    options = {"tests": True, "destination": str(directory)}
+    result, _ = command.convert_with_losses(str(directory / "a.yaml"), **options)
+    assert ("default:run-dir" in result) == has_default
+
+
 def test_line_to_uncomment_is_one_line():
     config = ConvertedConfig()
     config.add_daemon("a").set_disabled("requires", "b\nenv = A=@(exec://ran)")
