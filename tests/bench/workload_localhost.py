@@ -1,8 +1,7 @@
 """A private localhost
 
-An ordinary user runs a command beside Redis from a cached image, with and without
-``--private-localhost``. The command exits immediately. The values are medians of 21 alternating
-runs, and the added time is the median of the differences.
+An ordinary user runs an empty command beside Redis from a cached image, with and without
+``--private-localhost``. The values are medians of 21 alternating runs, and of their differences.
 """
 
 from __future__ import annotations

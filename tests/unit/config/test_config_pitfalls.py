@@ -72,6 +72,18 @@ def test_mistyped_section_is_urgent_and_gets_the_right_name(header, meant):
     assert f"[{meant}]" in notice.advice
 
 
+def test_mistyped_section_is_no_error_even_with_strict():
+    (notice,) = load_text(f"[uwsgi]\nstrict = true\n[lowsupper]\nuid = 1\n{DAEMON}").notices
+    assert not notice.is_error
+
+
+@pytest.mark.parametrize("selected", ["", ":uwsgi-dev", ":marine"])
+def test_sections_of_other_sites_and_programs_stay_quiet(selected):
+    sites = "".join(f"[{each}]\numask = 022\n" for each in ("uwsgi", "uwsgi-dev", "marine"))
+    text = f"{sites}[machines]\nweb = 10.0.0.1\n[loggers]\nkeys = root\n{DAEMON}"
+    assert FakeEnvironment({MAIN: text}).load(f"main.ini{selected}").notices == ()
+
+
 @pytest.mark.parametrize("header", ["program:b", "#daemon:b", "_daemon:b", "_uwsgi", "wsgi"])
 def test_foreign_or_disabled_section_is_not_urgent(header):
     (notice,) = load_text(f"[lowsuper]\n{DAEMON}[{header}]\nuid = 1\ncommand = x").notices
