@@ -167,7 +167,8 @@ def test_everyday_word_lists_the_best_match_first_and_still_fails(capfd, word, b
     status, text, error = run_cli(capfd, "help", word)
     assert (status, error) == (1, "")
     assert next(iter(read_list(text))) == best
-    assert max(map(len, text.splitlines())) < 80
+    # The path of a guide has any length.
+    assert max(len(x) for x in text.splitlines() if not x.endswith(".rst")) < 80
 
 
 @pytest.mark.parametrize(

@@ -217,7 +217,7 @@ def test_read_only_root_needs_only_a_writable_run(start, tmp_path):
 
 def test_bad_configuration_is_reported_after_valid_settings_are_applied(start):
     machine = start("[machine]\nhostname = box\nhostnam = x\n[daemon:web]\ncommand = sleep 1\n")
-    machine.wait_line("init.ini:3: error: hostnam=.*: unknown .machine. key; did you mean hostname")
+    machine.wait_line("init.ini:3: error: hostnam: unknown .machine. key; did you mean hostname")
     assert machine.wait() == 78
 
 

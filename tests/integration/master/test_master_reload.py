@@ -123,8 +123,8 @@ def test_reload_logs_only_new_warnings(masters):
     master = masters.start("nonsuch = 1\n" + ONE)
     masters.write(ONE + "nonsuch = 1\nattach-deamon = sleep 1\n")
     reload(master)
-    assert master.has_line(r"test\.ini:4: warning: attach-deamon=.* did you mean attach-daemon\?")
-    assert master.text.count("nonsuch=") == 1
+    assert master.has_line(r"test\.ini:4: warning: attach-deamon: .* did you mean attach-daemon\?")
+    assert master.text.count("nonsuch:") == 1
     assert master.stop() == 0
 
 
