@@ -76,6 +76,11 @@ def wait_stuck(masters, share, names):
     wait_until(lambda: time.sleep(1) or find_stuck(masters, share) == set(names))
 
 
+def wait_response(master, share):
+    wait_until(lambda: STATFS in dict(share.requests))
+    wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
+
+
 def crash_in_outage(masters, share, *names):
     share.is_hung = True
     time.sleep(0.2)  # a response counts for a moment
@@ -291,7 +296,9 @@ def test_soft_mount_is_tried_again_after_a_pause(masters, share, asks_at_once):
     master = masters.start(configuration(app=CHDIR))
     if not asks_at_once:  # the new program must know which shares are in use
         succeed(masters, "reexec")
+        share.requests.clear()
         succeed(masters, "is-healthy")
+        wait_response(master, share)  # a timeout counts only after statfs(2) has once succeeded
     share.delays[STATFS] = 1.1
     share.errors[STATFS] = errno.EHOSTDOWN
     wait_stuck(masters, share, {"app"})
@@ -301,8 +308,7 @@ def test_soft_mount_is_tried_again_after_a_pause(masters, share, asks_at_once):
     if asks_at_once:
         share.delays[STATFS] = 0.02
     else:
-        wait_until(lambda: STATFS in dict(share.requests))
-        wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
+        wait_response(master, share)
     succeed(masters, "is-healthy")
 
 
