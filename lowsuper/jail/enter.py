@@ -131,7 +131,7 @@ def _limit_root(account: User, name: str, root_fd: int) -> User:
         fd = native.openat2(root_fd, "etc/passwd", os.O_PATH, resolve=native.WITHIN_ROOT)
         with closing_fd(fd):
             writers = _list_writers(fd)
-        # Whoever can write to the root directory could as well replace the default shell.
+        # A user who can write to the root directory can also replace the default shell.
         if not writers or (name in _ROOT_NAMES and writers <= _list_writers(root_fd)):
             return account
     if name not in _ROOT_NAMES:
