@@ -163,10 +163,11 @@ class DiskState(Record):
         """Return the devices whose last check left errors, as far as they concern a mount.
 
         ALL_DEVICES stands for the errors of checks that name no device. Another such check may
-        examine other disks, so it clears them only if it has the same names, or names the mount.
+        examine other disks, so it clears only those that it names. Two checks without any name are
+        taken to examine the same disks.
         """
         damaged: set[str] = set()
-        unlocated: set[frozenset[str]] = set()
+        unlocated: set[frozenset[str]] = set()  # for each failure, the names yet to be cleared
         for check in self.checks:
             outcome = self.jobs[check_key(check)].outcome
             devices = self.checked_devices(check)
@@ -178,16 +179,19 @@ class DiskState(Record):
                     damaged.update(devices)
             elif outcome == DONE and ALL_DEVICES in devices:
                 is_named = mount.source in names or mount.target in names
-                unlocated = set() if is_named else unlocated - {names}
+                remaining = {x - names for x in unlocated if x - names or (names and not x)}
+                unlocated = set() if is_named else remaining
             elif outcome == DONE:
                 damaged.difference_update(devices)
         return damaged | {ALL_DEVICES} if unlocated else damaged
 
     def _find_names(self, check: Command) -> frozenset[str]:
-        """Return the mount points, labels and UUIDs in a check."""
+        """Return the mount points in a check. A label or UUID in fstab stands for its target."""
         targets = {"/", *(each.target for each in self.mounts)}
         words = (x.rstrip("/") or x for x in list_words(check))
-        return frozenset(x for x in words if x in targets or x.startswith(_TAGS))
+        names = {x for x in words if x in targets or x.startswith(_TAGS)}
+        tagged = {(x.source, x.target) for x in self.mounts if is_tagged(x) and x.source in names}
+        return frozenset(names - {x for x, _ in tagged} | {x for _, x in tagged})
 
     def find_parents(self, mount: AnyMount) -> list[AnyMount]:
         """Return the earlier mounts that hold a mount's target, source or overlay directories."""
@@ -260,7 +264,8 @@ class DiskState(Record):
         devices = self.checked_devices(check)
         if job.outcome in ("", RUNNING) or not self.busy.isdisjoint(devices):
             return False
-        if ALL_DEVICES in devices and mount.source not in check.text:
+        is_named = mount.source in check.text or self._find_names(check) == {mount.target}
+        if ALL_DEVICES in devices and not is_named:
             return False  # it might write to any mounted device
         return job.outcome == DEFERRED or job.media != self.media_of_check(check)
 

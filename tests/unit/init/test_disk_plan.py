@@ -111,6 +111,9 @@ def test_partitions_and_labels_wait_for_the_formatting_of_a_disk():
         ("fsck -A -p", "fsck -p /dev/b", [DATA, OTHER]),
         ("fsck -p /dev/a", "fsck -A -p", [DATA]),
         ("fsck -p /dev/a", "fsck -y /dev/a", []),
+        ("fsck -p /data", "fsck -y / /data", []),
+        ("fsck -p / /data", "fsck -y /data", [OTHER]),
+        ("fsck -p /data", "fsck -A -y", [DATA, OTHER]),
     ],
 )
 def test_later_check_clears_only_the_damage_that_it_examined(failed, passed, expected):
@@ -119,6 +122,44 @@ def test_later_check_clears_only_the_damage_that_it_examined(failed, passed, exp
     state = STATE.replace(checks=checks, jobs=jobs)
     found = [x for x in (DATA, OTHER) if state.find_damaged(x) & {state.device_of(x), ALL_DEVICES}]
     assert found == expected
+
+
+@pytest.mark.parametrize(
+    ("failed", "passed", "expected"),
+    [
+        ("fsck -p LABEL=data", ["fsck -y /data"], []),
+        ("fsck -p /data", ["fsck -y LABEL=data"], []),
+        ("fsck -p / /data", ["fsck -y /data", "fsck -y LABEL=root"], []),
+        ("fsck -A -p", ["fsck -p LABEL=root"], ["LABEL=data"]),
+        ("fsck -p LABEL=other", ["fsck -p /"], ["LABEL=data"]),
+    ],
+)
+def test_label_and_mount_point_name_the_same_disk(failed, passed, expected):
+    checks = tuple(map(parse_command, (failed, *passed)))
+    jobs = {check_key(x): JobState(DAMAGED if x is checks[0] else DONE) for x in checks}
+    fstab = FstabMount("LABEL=root", "/"), FstabMount("LABEL=data", "/data")
+    state = STATE.replace(
+        checks=checks, jobs=jobs, mounts=(*fstab, Mount("ext4", "/dev/root", "/"))
+    )
+    assert [each.source for each in state.mounts if state.find_damaged(each)] == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "outcome", "is_due"),
+    [
+        ("fsck -p /data", DEFERRED, True),
+        ("fsck -p /data", DONE, False),
+        ("fsck -p /other", DEFERRED, False),
+        ("fsck -p /data /other", DEFERRED, False),  # the other disk may be mounted by now
+        ("fsck -A -y", DEFERRED, False),
+    ],
+)
+def test_check_of_a_mount_point_runs_after_a_slow_check_of_all(text, outcome, is_due):
+    every, own = checks = parse_command("fsck -A -p"), parse_command(text)
+    jobs = {check_key(every): JobState(DAMAGED), check_key(own): JobState(outcome)}
+    state = STATE.replace(checks=checks, jobs=jobs)
+    assert (state.next_check(DATA) == own) == bool(state.mount_obstacle(DATA)) == is_due
+    assert state.replace(jobs=jobs | {check_key(every): JobState(RUNNING)}).check_obstacle(own)
 
 
 @pytest.mark.parametrize("outcome", [DONE, DAMAGED, FAILED, DEFERRED])
