@@ -29,6 +29,10 @@ if TYPE_CHECKING:
 
 _WHITESPACE = " \t\r"
 _COMMAND_KEYS = ("command", "ready", "health", *LIFECYCLE_KEYS)  # may be run by a shell
+_UNREPRESENTABLE = (
+    "cannot convert a newline, surrounding spaces or placeholder syntax, such as a parenthesis "
+    "after a variable; if you trust the value, set the key by hand, with $(NAME) for a variable"
+)
 
 
 def write(
@@ -131,8 +135,7 @@ class _Writer:
             bare = line.key if line.raw else f"{line.key} ="
             self.add_text(text if line.value else bare, location=line.location)
         else:
-            reason = "cannot convert a newline, surrounding spaces or placeholder syntax"
-            self.add(setting_comment(line.key, line.value, reason, line.location))
+            self.add(setting_comment(line.key, line.value, _UNREPRESENTABLE, line.location))
             if line.key in ("uid", "gid"):
                 self.add_text(f"{line.key} = {UNDETERMINED_USER}")
 
