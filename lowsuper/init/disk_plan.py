@@ -221,6 +221,10 @@ class DiskState(Record):
         """Return why a file system cannot be mounted yet, or None."""
         if self.numbers.get(mount.source) == "" and mount.target != "/":
             return None if self.device_of(mount) else _absent(mount)
+        # Both fstab and a key may remount the root, and mount(8) can restore the earlier flags.
+        for other in (x for x in self.mounts if x != mount and x.target == mount.target == "/"):
+            if self.job_of(other).outcome == RUNNING:
+                return DeviceStatus(PENDING, f"mounting {other.source}")
         for parent in self.find_parents(mount):
             if parent.target not in self.mounted:
                 is_pending = self.describe(parent).state == PENDING

@@ -57,6 +57,14 @@ def test_running_check_delays_only_the_mounts_of_its_disk():
     assert [each for each in state.mounts if state.mount_obstacle(each)] == [DATA, BIND]
 
 
+@pytest.mark.parametrize("outcome", [RUNNING, DONE, FAILED])
+def test_remounts_of_the_root_take_turns(outcome):
+    entry, key = FstabMount("/dev/b", "/"), Mount("ext4", "/dev/root", "/")
+    jobs = STATE.jobs | {mount_key(entry): JobState(outcome), mount_key(key): JobState(DEFERRED)}
+    state = STATE.replace(mounts=(entry, key, DATA), jobs=jobs)
+    assert [x for x in state.mounts if state.mount_obstacle(x)] == [key] * (outcome == RUNNING)
+
+
 def test_new_disk_is_checked_unless_it_is_mounted_elsewhere():
     assert STATE.next_check(DATA) == CHECK
     assert STATE.replace(busy=frozenset({"8:0"})).next_check(DATA) is None
