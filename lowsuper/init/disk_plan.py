@@ -221,10 +221,8 @@ class DiskState(Record):
         """Return why a file system cannot be mounted yet, or None."""
         if self.numbers.get(mount.source) == "" and mount.target != "/":
             return None if self.device_of(mount) else _absent(mount)
-        # Both fstab and a key may remount the root, and mount(8) can restore the earlier flags.
-        for other in (x for x in self.mounts if x != mount and x.target == mount.target == "/"):
-            if self.job_of(other).outcome == RUNNING:
-                return DeviceStatus(PENDING, f"mounting {other.source}")
+        if RUNNING in self._find_other_remounts(mount):  # mount(8) can restore the earlier flags
+            return DeviceStatus(PENDING, "remounting /")
         for parent in self.find_parents(mount):
             if parent.target not in self.mounted:
                 is_pending = self.describe(parent).state == PENDING
@@ -239,6 +237,11 @@ class DiskState(Record):
                 return DeviceStatus(PENDING, f"waiting for {check.text}")
         return None
 
+    def _find_other_remounts(self, mount: AnyMount) -> set[str]:
+        """Return the outcomes of the root's other mounts, as fstab and a key may both name it."""
+        others = (x for x in self.mounts if x != mount and x.target == mount.target == "/")
+        return {self.job_of(each).outcome for each in others}
+
     def is_removed(self, mount: AnyMount) -> bool:
         """Return whether a file system is still mounted although its medium is gone."""
         found = self.mounted.get(mount.target)
@@ -252,6 +255,8 @@ class DiskState(Record):
     def needs_mounting(self, mount: AnyMount) -> bool:
         """Return whether a mount was deferred, or its medium has changed since the last attempt."""
         job = self.job_of(mount)
+        if job.outcome == DEFERRED and self._find_other_remounts(mount) & {DONE, DAMAGED}:
+            return True  # the root may be writable by now, but lacks these options
         if job.outcome in ("", RUNNING) or self.find_mounted(mount) is not None:
             return False
         if job.outcome in (DONE, DAMAGED):  # an operator has unmounted it
@@ -268,8 +273,7 @@ class DiskState(Record):
         devices = self.checked_devices(check)
         if job.outcome in ("", RUNNING) or not self.busy.isdisjoint(devices):
             return False
-        is_named = mount.source in check.text or self._find_names(check) == {mount.target}
-        if ALL_DEVICES in devices and not is_named:
+        if ALL_DEVICES in devices and mount.source not in check.text:
             return False  # it might write to any mounted device
         return job.outcome == DEFERRED or job.media != self.media_of_check(check)
 

@@ -12,6 +12,7 @@ from lowsuper.init.disk_plan import (
     ALL_DEVICES,
     DAMAGED,
     DEFERRED,
+    NEEDS_REBOOT,
     RUNNING,
     DiskState,
     JobState,
@@ -19,7 +20,7 @@ from lowsuper.init.disk_plan import (
     format_key,
     mount_key,
 )
-from lowsuper.init.steps import DONE, FAILED
+from lowsuper.init.steps import DONE, FAILED, MountedFileSystem
 
 DATA, OTHER = Mount("ext4", "/dev/a", "/data"), Mount("ext4", "/dev/b", "/other")
 BIND = Mount("none", "/data/www", "/srv")
@@ -63,6 +64,19 @@ def test_remounts_of_the_root_take_turns(outcome):
     jobs = STATE.jobs | {mount_key(entry): JobState(outcome), mount_key(key): JobState(DEFERRED)}
     state = STATE.replace(mounts=(entry, key, DATA), jobs=jobs)
     assert [x for x in state.mounts if state.mount_obstacle(x)] == [key] * (outcome == RUNNING)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "expected"), [(DONE, True), (DAMAGED, True), (DEFERRED, False)]
+)
+def test_key_for_the_root_still_applies_after_fstab_has_made_it_writable(outcome, expected):
+    entry, key = FstabMount("/dev/b", "/"), Mount("ext4", "/dev/root", "/")
+    jobs = {mount_key(entry): JobState(outcome), mount_key(key): JobState(DEFERRED)}
+    state = STATE.replace(
+        mounts=(entry, key), jobs=jobs, mounted={"/": MountedFileSystem("/", "ext4")}
+    )
+    assert state.needs_mounting(key) == expected
+    assert not state.replace(jobs=jobs | {mount_key(key): JobState(DONE)}).needs_mounting(key)
 
 
 def test_new_disk_is_checked_unless_it_is_mounted_elsewhere():
@@ -152,22 +166,12 @@ def test_label_and_mount_point_name_the_same_disk(failed, passed, expected):
     assert [each.source for each in state.mounts if state.find_damaged(each)] == expected
 
 
-@pytest.mark.parametrize(
-    ("text", "outcome", "is_due"),
-    [
-        ("fsck -p /data", DEFERRED, True),
-        ("fsck -p /data", DONE, False),
-        ("fsck -p /other", DEFERRED, False),
-        ("fsck -p /data /other", DEFERRED, False),  # the other disk may be mounted by now
-        ("fsck -A -y", DEFERRED, False),
-    ],
-)
-def test_check_of_a_mount_point_runs_after_a_slow_check_of_all(text, outcome, is_due):
-    every, own = checks = parse_command("fsck -A -p"), parse_command(text)
-    jobs = {check_key(every): JobState(DAMAGED), check_key(own): JobState(outcome)}
+def test_skipped_check_of_a_mount_point_does_not_hide_a_late_demand_for_a_reboot():
+    every, own = checks = parse_command("fsck -A -p"), parse_command("fsck -p /data")
+    jobs = {check_key(every): JobState(NEEDS_REBOOT), check_key(own): JobState(DEFERRED)}
     state = STATE.replace(checks=checks, jobs=jobs)
-    assert (state.next_check(DATA) == own) == bool(state.mount_obstacle(DATA)) == is_due
-    assert state.replace(jobs=jobs | {check_key(every): JobState(RUNNING)}).check_obstacle(own)
+    assert state.next_check(DATA) is None
+    assert state.find_damaged(DATA) == {ALL_DEVICES}
 
 
 @pytest.mark.parametrize("outcome", [DONE, DAMAGED, FAILED, DEFERRED])
