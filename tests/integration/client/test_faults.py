@@ -51,7 +51,7 @@ def test_shell_with_job_control_does_not_notice_a_pause():
 
 
 def test_paused_daemon_stops_gracefully():
-    script = "trap exit TERM; echo ready; sleep 1000 & wait"
+    script = "sleep 1000 & trap exit TERM; echo ready; wait"
     daemon = {"command": ["sh", "-c", script], "ready": "log:ready", "stop_timeout": 600}
     with lowsuper.launch({"db": daemon}) as master, master.paused("db"):
         master.stop("db", timeout=DEADLINE)

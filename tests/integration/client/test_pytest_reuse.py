@@ -177,7 +177,7 @@ command = sh api.sh
 ready = log:^up
 watch = api.sh
 """
-API = "echo old >code.$$; trap 'rm code.$$; exit' TERM; echo up; sleep 1000 & wait\n"
+API = "echo old >code.$$; sleep 1000 & trap 'rm code.$$; exit' TERM; echo up; wait\n"
 NEW_CODE = """\
 import os
 from pathlib import Path

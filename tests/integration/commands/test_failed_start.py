@@ -157,7 +157,7 @@ def test_why_shows_the_output_of_a_retry_after_the_error(masters, shell):
 def test_long_farewell_of_a_reverted_release_does_not_bury_its_error(masters, shell):
     text = "[lowsuper]\nedition = 2\n[daemon:web]\nready = log:listening\nmin_uptime = 0\n"
     masters.start(f"{text}command = echo listening; exec sleep 1000\n")
-    command = "trap 'seq 60; exit' TERM; echo no database; sleep 1000 & wait"
+    command = "sleep 1000 & trap 'seq 60; exit' TERM; echo no database; wait"
     masters.write(f"{text}command = {command}\nstart_timeout = 2s\n")
     assert shell.pipe("apply").returncode == 1
     lines = json.loads(shell.pipe("why", "--json", "web").stdout)["lines"]

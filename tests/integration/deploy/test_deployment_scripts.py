@@ -16,9 +16,10 @@ WEB = f"[lowsuper]\nedition = 2\n[daemon:web]\n{QUICK}"
 OVERLAP = "overlap = true\nlisten = {T}/sockets/web.sock\n"
 # After its stop signal, it runs until the test lets it exit.
 DRAINING = """
+sleep 1000 &
 trap 'touch draining; until test -e drained; do sleep 0.02; done; exit' TERM
 echo ready >&4
-sleep 1000 & wait
+wait
 """
 
 

@@ -230,9 +230,10 @@ echo $! >>servers
 printf 'no newline: '
 """
 CLIENT = """#!/bin/sh
+sleep 1000 &
 trap 'sleep 0.2; kill -0 $(tail -n 1 servers) && touch served; exit' TERM
 touch trapped
-sleep 1000 & wait
+wait
 """
 
 

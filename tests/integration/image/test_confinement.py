@@ -96,7 +96,7 @@ def test_pid_1_gives_a_tracer_nothing(host):
 def test_orphans_are_reaped_and_get_the_stop_signal(host):
     script = """(sleep 0 & echo $! >/orphan)
         while test -e /proc/$(cat /orphan); do sleep 0.01; done
-        (trap 'echo stopped >/out/result; exit' TERM; touch /up; sleep 1000 & wait) &
+        (sleep 1000 & trap 'echo stopped >/out/result; exit' TERM; touch /up; wait) &
         until test -e /up; do sleep 0.01; done"""
     host.build_cached(Cmd=["sh", "-c", script])
     assert host.run_once(LAYOUTS["daemon"]) == "stopped"

@@ -336,9 +336,10 @@ drain() {
     until test -e /out/leave; do sleep 0.05; done
     exit
 }
+sleep 1000 &
 trap drain TERM
 echo ready >&4
-sleep 1000 & wait
+wait
 """
 
 

@@ -218,7 +218,7 @@ SLOW_TO_STOP = """
 [machine]
 link = eth0,dhcp
 [daemon:slow]
-command = sh -c 'mkfifo /run/go; trap "read _ </run/go; exit" TERM; touch /run/up; sleep 999 & wait'
+command = sh -c 'mkfifo /run/go; sleep 999 & trap "read _ </run/go; exit" TERM; touch /run/up; wait'
 ready = file:/run/up
 stop_timeout = 10m
 """

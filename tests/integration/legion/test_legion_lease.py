@@ -349,7 +349,7 @@ def test_post_stop_that_the_lease_has_killed_is_not_repeated(legion, tmp_path):
     path, script = tmp_path / "lease", tmp_path / "post"
     pid, released = tmp_path / "pid", tmp_path / "released"
     script.write_text(f"echo $LOWSUPER_LEGION_LEASE >> {path}; exec {hanging(pid)}\n")
-    command = f"trap 'sleep 0.2; exit' TERM; echo up >{tmp_path}/up; sleep 600 & wait"
+    command = f"sleep 600 & trap 'sleep 0.2; exit' TERM; echo up >{tmp_path}/up; wait"
     hook = f"legion-unlord = l cmd:sleep 0.5; echo released >> {released}"
     begin(legion, job(f"post_stop = sh {script}", command, hook))
     wait_text(tmp_path / "up", "up")

@@ -95,7 +95,7 @@ def test_smart_daemon_may_write_but_not_read_its_new_log(masters):
 @pytest.mark.parametrize(("role", "state"), [("logger", "{T}/state"), ("relay", "/dev/null/state")])
 def test_writer_is_replaced_after_reexec_and_delivers_the_last_line(masters, role, state):
     log = masters.directory / "log"
-    script = 'trap "echo last >/dev/stderr; exit" TERM; echo first; sleep 1000 & wait'
+    script = 'sleep 1000 & trap "echo last >/dev/stderr; exit" TERM; echo first; wait'
     master = masters.start(
         f"state-dir = {state}\n[daemon:web]\ncommand = sh -c '{script}'\n{USER}log = {log}\n"
     )

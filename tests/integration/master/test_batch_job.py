@@ -41,7 +41,7 @@ def drain_node(master):
         ("false", "true", 125),
         ("true", "exit 3", 3),
         (UNFINISHED, "true", 143),
-        ("trap 'exit 0' TERM; echo working; sleep 1000 & wait", "true", 143),
+        ("sleep 1000 & trap 'exit 0' TERM; echo working; wait", "true", 143),
         ("true", UNFINISHED, 143),
     ],
 )

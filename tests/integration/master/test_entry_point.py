@@ -76,7 +76,7 @@ def test_first_sigterm_after_a_prestop_hook_kills_nothing(masters, hook):
 
 @pytest.mark.slow
 def test_first_sigterm_after_a_prestop_hook_kills_nothing_under_run(masters):
-    script = "trap 'echo signaled; exit' TERM; echo socket=$LOWSUPER_SOCKET; sleep 1000 & wait"
+    script = "sleep 1000 & trap 'echo signaled; exit' TERM; echo socket=$LOWSUPER_SOCKET; wait"
     path = str(masters.write(STACK))
     master = masters.launch("run", path, "--", "sh", "-c", script, prefix=CONTAINER)
     with Client(master.wait_output("socket=(/.*)")[1]) as client:

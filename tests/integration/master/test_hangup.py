@@ -16,7 +16,7 @@ CONFIG = """
 [uwsgi]
 pidfile = pid
 [daemon:web]
-command = trap 'sleep 0.2; echo stopped >>runs; exit' TERM; echo started >>runs; sleep 1000 & wait
+command = sleep 1000 & trap 'sleep 0.2; echo stopped >>runs; exit' TERM; echo started >>runs; wait
 [daemon:late]
 command = echo output
 type = oneshot

@@ -26,9 +26,10 @@ drain() {
     until test -e leave; do sleep 0.02; done
     exit
 }
+sleep 1000 &
 trap drain TERM
 echo ready >&4
-sleep 1000 & wait
+wait
 """
 WEB = """\
 [daemon:web]
