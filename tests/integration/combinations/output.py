@@ -78,6 +78,9 @@ def check_delivery(bed: Testbed, *, previous: str) -> None:
         if subject.may_lose_output or subject.has("tty", "log-ring"):
             continue
         numbers, reported = _read_log(subject) if has_log_file(subject) else (piped, 0)
+        # If a run ends while the disk is full, only the master's log can report its loss.
+        loss = rf"\b{re.escape(subject.name)}: log: (\d+) lines were lost"
+        reported += sum(map(int, re.findall(loss, "\n".join(lines))))
         missing = []
         for run in subject.runs:
             if "write-error" in run.values:
