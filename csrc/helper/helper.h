@@ -93,6 +93,12 @@ int reaper_has_orphans(int pipe_fd, int fence_fd);
 /* reaper.c: the entry point of the reaper, which has no plan. */
 _Noreturn void reaper_run(void);
 
+/*
+ * enter.c: execute the first of several programs that works. The arguments are the beginning of the
+ * error message, the number of programs, their paths and the command's own argv.
+ */
+_Noreturn void enter_run(char **arguments);
+
 /* process.c: close all descriptors except `fds`. Sorts the array and ignores entries of -1. */
 void close_fds_except(int *fds, int count);
 

@@ -36,6 +36,8 @@ int main(int argc, char **argv)
 		return 0;
 	if (argc > 0 && !strcmp(argv[0], REAPER_NAME))
 		reaper_run();
+	if (argc > 3 && !strcmp(argv[0], "lowsuper-enter"))
+		enter_run(argv + 1);
 	for (size_t i = 0; argc > 1 && i < sizeof roles / sizeof *roles; i++) {
 		if (strcmp(argv[0], roles[i].name))
 			continue;

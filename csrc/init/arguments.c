@@ -307,6 +307,9 @@ void parse_arguments(struct system_options *system, struct container_options *op
 	for (int i = 1; i <= SIGNAL_MAX; i++)
 		options->signal_map[i] = (unsigned char)i;
 	if (*args && strcmp(*args, "--") && **args == '-' && parse_system_option(system, *args)) {
+		/* A system's shutdown signals every process, and then reboots. */
+		if (getpid() != 1)
+			usage_error(*args, ": a system init option requires PID 1");
 		while (*++args)
 			if (strcmp(*args, "--") && !parse_system_option(system, *args))
 				usage_error(*args,

@@ -7,9 +7,10 @@ import shutil
 
 from lowsuper.check.doctor import namespaces
 from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, WORKS, ReportRow, run_probe
+from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.image import requirements
+from lowsuper.image import declared, requirements
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
 from lowsuper.linux import rootless, subordinate_ids
@@ -26,8 +27,12 @@ ROOTLESS_NETWORK = "networks without root"
 
 def apply_images(spec: MasterSpec) -> tuple[MasterSpec, Sequence[ConfigProblem]]:
     """Apply the cached images to a configuration, fetching nothing; return it and the problems."""
+    file = declared.find_typed_file(spec, find_logical_directory())
+    directory = declared.find_directory(spec, file, os.environ)
     try:
-        resolved = resolve_images(spec, fetch=False, is_check=True)
+        resolved = resolve_images(
+            spec, fetch=False, is_check=True, volume_directory=directory, typed_file=file
+        )
     except ConfigError as error:
         return error.spec or spec, error.problems
     return resolved, resolved.notices[len(spec.notices) :]

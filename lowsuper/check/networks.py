@@ -7,11 +7,9 @@ from contextlib import suppress
 from errno import EADDRINUSE, EADDRNOTAVAIL
 
 from lowsuper.control import discovery
-from lowsuper.control.disabled_record import find_record
-from lowsuper.control.instance_lock import InstanceLock, sets_instance
+from lowsuper.control.instance_lock import sets_instance
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.base.record import Record
-from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.published_ports import is_occasional
 from lowsuper.core.spec.model import connector_name, is_connector
 from lowsuper.core.spec.publish import SHARED_PORT, SHARED_PORT_ADVICE, select_for_pasta
@@ -26,7 +24,7 @@ from lowsuper.probes.address_conflicts import query_sockets
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator
+    from collections.abc import Callable, Iterator
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.publish import PublishedPort
@@ -61,7 +59,6 @@ def list_warnings(spec: MasterSpec, connector: DaemonSpec) -> list[ConfigProblem
     return [
         *(ConfigProblem(connector.origin, fault, is_error=False) for fault in faults),
         *_find_shared_ports(ports),
-        *_find_idle_pasta_ports(spec, ports),
     ]
 
 
@@ -82,25 +79,6 @@ def _find_shared_ports(ports: MemberPorts) -> Iterator[ConfigProblem]:
         if owner != member.name:
             reason = SHARED_PORT.format(owner, f"{port.port}/{port.protocol}")
             yield _report(member, port, reason, SHARED_PORT_ADVICE)
-
-
-def _find_idle_pasta_ports(spec: MasterSpec, ports: MemberPorts) -> Iterator[ConfigProblem]:
-    pasta_ports = [(member, port) for member, port in ports if not port.is_forwarded]
-    disabled = _read_disabled(spec) if pasta_ports else ()
-    for member, port in pasta_ports:
-        if is_occasional(member) or is_disabled(member, disabled):
-            reason = (
-                f"{port.protocol.upper()} port {port.host_port} stays open while the daemon is "
-                f"not running, and leads to any member that uses port {port.port}"
-            )
-            yield _report(member, port, reason, "publish it only while it is needed")
-
-
-def _read_disabled(spec: MasterSpec) -> Container[str]:
-    if not spec.files:
-        return ()
-    lock = InstanceLock(spec.name, spec.files[0], has_explicit_name=sets_instance(spec))
-    return find_record(spec, lock.persistent_name(spec, "", ()), None).load(lambda _: None)
 
 
 def find_obstacles(

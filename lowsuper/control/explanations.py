@@ -80,7 +80,7 @@ def explain_next_action(
     return _explain_state(spec, state, now, legion_note, waiting=waiting, held=held)
 
 
-def _explain_state(  # noqa: PLR0911  # one case per state
+def _explain_state(  # noqa: C901, PLR0911  # one case per state
     spec: DaemonSpec, state: State, now: Ns, legion_note: str, *, waiting: bool, held: bool
 ) -> str:
     """Explain what follows from a daemon's own state, when nothing else delays its start."""
@@ -90,6 +90,8 @@ def _explain_state(  # noqa: PLR0911  # one case per state
             return f"restarts in {delay}, after {spawns} short-lived run(s)"
         case Finished(outcome="done"):
             return "completed successfully; will not restart automatically"
+        case Finished(outcome="failed") if spec.refusal:
+            return "failed; correct its configuration, then use lowsuper apply"
         case Finished(outcome="failed"):
             advice = "use lowsuper reset-failed or lowsuper start to clear this state"
             return f"failed{legion_note}; {advice}"

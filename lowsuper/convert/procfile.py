@@ -9,7 +9,7 @@ from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.convert.quoting import keep_shell
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.command import parse_command
-from lowsuper.process.env import envfile
+from lowsuper.process.env import envfile, sh_envfile
 from lowsuper.process.env.variables import parse_honcho
 
 _LINE = re.compile(r"([A-Za-z0-9_-]+):\s*(.+)")
@@ -138,6 +138,6 @@ def _try_parse(text: str, syntax: str) -> dict[str, str | None] | None:
     try:
         if syntax == "honcho":
             return {**parse_honcho(text, "")}
-        return {each.name: each.value for each in envfile.parse(os.fsencode(text), "")}
+        return {each.name: each.value for each in sh_envfile.parse(os.fsencode(text), "")}
     except KernelError:
         return None

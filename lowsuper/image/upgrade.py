@@ -1,7 +1,7 @@
-"""Convert the saved specification of a daemon with an image from version 3 of the state.
+"""Give the daemons of a master of 1.8.0 their declared volumes, and their expanded commands.
 
-An unchanged file must give an equal specification after a live upgrade, or `apply` would restart
-the daemon. The result is therefore what `image.resolve` derives today.
+Their settings then equal those of the unchanged file, so `apply` restarts nothing. Both begin
+with each daemon's next run; see `OverlayManager.prepare`.
 """
 
 from __future__ import annotations
@@ -9,49 +9,58 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.config.daemon.images import stops_group_by_default
-from lowsuper.config.daemon.keys import find_key
-from lowsuper.config.read.keyval import parse_items
+from lowsuper.config.daemon.images import IMAGE_ROOT
 from lowsuper.core.spec.command import parse_command
-from lowsuper.image.cache import ImageError
+from lowsuper.core.spec.model import is_alias
+from lowsuper.image import declared
+from lowsuper.image.cache import ImageCache, ImageError
+from lowsuper.image.entrypoint import expand_first
 from lowsuper.image.settings import read_settings
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
-    Fields = dict[str, Any]
-
-
-def upgrade_daemon(daemon: Fields, master: Fields) -> None:
-    """Convert a daemon's plain specification in place; `master` is that of its master."""
-    keys = _list_keys(daemon["origin"])
-    if "stop_group" not in keys:
-        text = None if "expand_command" in daemon else keys.get("command")
-        daemon["stop_group"] = text is not None and stops_group_by_default(parse_command(text))
-        if daemon["stop_group"]:
-            del daemon["stop_group"]  # a saved record omits the defaults
-    default_home, *env = daemon["image_env"]
-    homes = [default_home, *(each for each in env if each["name"] == "HOME")]
-    daemon["image_env"] = [*env, homes[-1]]
-    uid, gid, *groups = daemon["image_ids"]
-    is_configured = "user" in keys or ("user" in master and "group" not in keys)
-    if not is_configured and _names_group(daemon["root"]):
-        groups = []
-    daemon["image_ids"] = [uid, gid, *(groups or [gid])]
+    from lowsuper.core.reexec import ReexecSnapshot
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.image.settings import ImageSettings
 
 
-def _list_keys(origin: Fields) -> dict[str, str]:
-    """Return the values that a section or an `attach-daemon2` line sets, by field name."""
-    if "settings" in origin:
-        pairs = [(each["key"], each["value"]) for each in origin["settings"]]
-    else:
-        pairs = [(each.key, each.value or "") for each in parse_items(origin["value"])]
-    return {key.field: value for name, value in pairs if (key := find_key(name))}
+def update_containers(snapshot: ReexecSnapshot) -> ReexecSnapshot:
+    """Return the state as a master of this release would have saved it."""
+    spec = snapshot.spec
+    lock = snapshot.saved["claim"]
+    directory = declared.find_directory(spec, lock["typed"] or lock["file"], os.environ)
+
+    def add(daemon: DaemonSpec) -> DaemonSpec:
+        if daemon.original is not None:
+            daemon = daemon.replace(original=add(daemon.original))
+        if not (daemon.image and daemon.root) or daemon.root == IMAGE_ROOT or is_alias(daemon):
+            return daemon
+        cache, digest = ImageCache.containing(daemon.root)
+        with suppress(ImageError, OSError):  # the daemon cannot start again anyway
+            settings = read_settings(cache.path_of(digest))
+            return declared.add_volumes(_expand_command(daemon, settings), settings, directory)
+        return daemon
+
+    return snapshot.replace(
+        spec=spec.replace(daemons=tuple(map(add, spec.daemons))),
+        daemons=tuple((add(daemon), state) for daemon, state in snapshot.daemons),
+    )
 
 
-def _names_group(root: str) -> bool:
-    """Return whether an image's User has a group, which replaces the supplementary groups."""
-    with suppress(ImageError, OSError):
-        return bool(read_settings(os.path.dirname(root)).user.partition(":")[2])
+def _expand_command(daemon: DaemonSpec, settings: ImageSettings) -> DaemonSpec:
+    """Put the shell before the Entrypoint, unless the image or the user has named that shell."""
+    entrypoint = settings.entrypoint if daemon.entrypoint is None else daemon.entrypoint
+    arguments = daemon.command.argv[len(entrypoint) :]
+    if not entrypoint or daemon.expand_command or arguments[1:-1] != ("-c",):
+        return daemon
+    if not _has_shell_syntax(daemon):
+        return daemon
+    command = expand_first(entrypoint, daemon.command.replace(argv=arguments))
+    return daemon.replace(command=command or daemon.command)
+
+
+def _has_shell_syntax(daemon: DaemonSpec) -> bool:
+    lines = [each.value for each in daemon.origin.settings if each.key == "command"]
+    with suppress(IndexError, ValueError):  # the image's Cmd, or valid only once it is expanded
+        return parse_command(lines[-1]).shell
     return False

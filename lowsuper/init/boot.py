@@ -30,6 +30,7 @@ from lowsuper.init.disk_plan import (
 from lowsuper.init.disks import DiskManager, read_fstab
 from lowsuper.init.hotplug import configure_link
 from lowsuper.init.kmod import load
+from lowsuper.init.markers import create_marker
 from lowsuper.init.steps import (
     AGAIN,
     CGROUPS,
@@ -331,17 +332,6 @@ def read_command_line() -> str:
     """Return the kernel's command line."""
     with open(COMMAND_LINE, encoding="utf-8", errors="surrogateescape") as file:
         return file.read()
-
-
-def create_marker(name: str) -> bool:
-    """Create a marker file in the runtime directory; return False if it already exists."""
-    os.makedirs(RUNTIME_DIR, 0o755, exist_ok=True)
-    try:
-        fd = os.open(f"{RUNTIME_DIR}/{name}", os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
-    except FileExistsError:
-        return False
-    os.close(fd)
-    return True
 
 
 def retry_failed_steps() -> None:

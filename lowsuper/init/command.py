@@ -14,7 +14,6 @@ from lowsuper.init.boot import (
     BootInterruptedError,
     BootRunner,
     RebootRequiredError,
-    create_marker,
     read_command_line,
     read_system_state,
     retry_failed_steps,
@@ -28,6 +27,7 @@ from lowsuper.init.fallback import (
     require_daemons,
     select_config,
 )
+from lowsuper.init.markers import create_marker
 from lowsuper.init.roots import (
     describe_failed_root,
     describe_rollback,
@@ -268,7 +268,7 @@ def add_data_disk_settings(
 def read_machine(arguments: Sequence[str]) -> MachineSpec:
     """Return the [machine] settings, ignoring configuration errors."""
     try:
-        spec = load_config(arguments, os.environ)
+        spec = load_config(arguments, os.environ, is_machine=True)
     except ConfigError as error:
         if error.spec is None:
             return MachineSpec()

@@ -15,9 +15,9 @@ from lowsuper.core.spec.model import is_dhcp_client
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.init.boot import (
     RebootRequiredError,
-    create_marker,
     retry_failed_steps,
 )
+from lowsuper.init.markers import create_marker
 from lowsuper.init.roots import is_trial_boot, record_trial_failure
 from lowsuper.master.config_loader import ConfigLoader
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from errno import EBUSY
 from glob import glob
 
+from lowsuper.config.instance.mkfs import list_paths
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.init import jobs
 from lowsuper.init.disk_plan import JobState
@@ -47,6 +48,11 @@ def format_if_blank(action: FormatDisk) -> JobState:
     opened = filter(None, map(devices.device_number, _list_open_devices()))
     if _is_claimed(path) or any(_overlaps(number, other) for other in opened):
         raise LowsuperError(f"{path} is in use")
+    if other := _find_endangered(action, number):
+        raise LowsuperError(
+            f"the command names {other}, which is not blank, instead of {path}; "
+            "name the same device in both places"
+        )
     jobs.report(f"formatting {path}, which is blank")
     result = jobs.run_command(action.command.argv)
     if result.outcome == DONE and is_blank(path):
@@ -64,6 +70,19 @@ def is_blank(path: str) -> bool:
             return False
         chunks = (file.read(_CHUNK_BYTES) for _ in range(BLANK_BYTES // _CHUNK_BYTES))
         return all(chunk == first * len(chunk) for chunk in chunks)
+
+
+def _find_endangered(action: FormatDisk, target: str) -> str:
+    """Return a disk with data that the command names in place of the device `target`, or ""."""
+    others = []
+    for path in list_paths(action):
+        number = devices.device_number(path)
+        if not number:
+            continue
+        if target in (number, devices.find_disk(number)):
+            return ""  # any other disk is then an input, such as an image to copy
+        others.append(path)
+    return next((path for path in others if not is_blank(path)), "")
 
 
 def _overlaps(one: str, other: str) -> bool:

@@ -160,7 +160,14 @@ def _pick_unix(
 def has_connections(
     netlink: NetlinkClient, listener: _socket.socket, file: tuple[int, int] | None
 ) -> bool:
-    """Return whether any connection made to a listening socket is still open.
+    """Return whether `list_connections` finds any, or raise OSError."""
+    return next(list_connections(netlink, listener, file), None) is not None
+
+
+def list_connections(
+    netlink: NetlinkClient, listener: _socket.socket, file: tuple[int, int] | None
+) -> Iterator[int]:
+    """Yield the inode of each open connection to a listening socket; 0 until it is accepted.
 
     `netlink` and `file` are as for `find_unix`.
 
@@ -171,8 +178,10 @@ def has_connections(
     if listener.family == _socket.AF_UNIX:
         request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _CONNECTED, 0, _SHOW, 0, 0)
         name = sockname if isinstance(sockname, bytes) else sockname.encode()
-        return bool(_pick_unix(netlink, request, _CONNECTED, name, file))
-    return any(_list_connected(netlink, listener))
+        yield from (each.inode for each in _pick_unix(netlink, request, _CONNECTED, name, file))
+        return
+    for response in _list_connected(netlink, listener):
+        yield _INET_RESPONSE.unpack_from(response)[4]
 
 
 def _list_connected(netlink: NetlinkClient, listener: _socket.socket) -> Iterator[bytes]:

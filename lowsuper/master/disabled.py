@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from lowsuper.control.disabled_record import find_record
+from lowsuper.control.disabled_record import configured_directory, find_record
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.events import ControlCommand, DisabledChanged
 from lowsuper.core.master import disabled
@@ -87,7 +87,8 @@ def locate(
     uid = os.geteuid() if context.dropped else None if identity is None else identity.uid
     name = lock.persistent_name(spec, loader.start_directory, loader.arguments)
     record = find_record(spec, name, uid)
-    if must_persist and is_machine and not spec.state_dir and proc.is_in_memory(record.directory):
+    is_default = not configured_directory(spec)
+    if must_persist and is_machine and is_default and proc.is_in_memory(record.directory):
         raise NoRecordError(f"{record.directory} is in memory; set state-dir to a path on a disk")
     return record
 

@@ -19,9 +19,8 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.publish import ADDRESS
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
-from lowsuper.linux.netlink import DUMP, ROUTE, NetlinkClient, read_attributes
+from lowsuper.linux.netlink import DUMP, NetlinkClient, read_attributes
 from lowsuper.linux.primitives import _socket
-from lowsuper.network import change_watch
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -29,12 +28,13 @@ if TYPE_CHECKING:
 
 MARK = 0x6C73
 FAMILIES = _socket.AF_INET, _socket.AF_INET6
+LOOPBACK_INDEX = 1
+RULE_GROUPS = 1 << 7 | 1 << 18  # RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE
 _TABLE = 108
 _LOCAL_TABLE = 255  # RT_TABLE_LOCAL
 _MAIN_PRIORITY = 32766  # of the kernel's rule for the main table
 _MAX_RULES = 1000  # to read, so that a member cannot stall the master
 _METRIC = 1024  # after the kernel's own route to the address of the interface
-_LOOPBACK_INDEX = 1
 
 _SETTINGS = {
     _socket.AF_INET: (
@@ -53,7 +53,6 @@ _NEW_RULE = 32
 _DELETE_RULE = 33
 _GET_RULE = 34
 
-_RULE_GROUPS = 1 << 7 | 1 << 18  # RTNLGRP_IPV4_RULE, RTNLGRP_IPV6_RULE
 _CREATE_EXCLUSIVE = 0x600  # NLM_F_CREATE | NLM_F_EXCL
 _ROUTE = Struct("=BB2xBBBB4x")  # struct rtmsg: family, prefix, table, protocol, scope, type
 _RULE = Struct("=B3xB2xB4x")  # struct fib_rule_hdr: family, table, action
@@ -89,11 +88,6 @@ def create(family: int) -> None:
     if family == _socket.AF_INET:
         # Servers must be able to send from this address while pasta and its interface are gone.
         _add_local_route(family, _LOCAL_TABLE, _socket.inet_aton(ADDRESS))
-
-
-def subscribe() -> int:
-    """Return a socket that reports changes to the routing rules of the current namespace."""
-    return change_watch.subscribe(ROUTE, _RULE_GROUPS)
 
 
 def choose_priority(others: Iterable[int]) -> int:
@@ -140,7 +134,7 @@ def _read_priorities(netlink: NetlinkClient, family: int) -> tuple[set[int], set
 
 def _add_local_route(family: int, table: int, prefix: bytes) -> None:
     route = _ROUTE.pack(family, 8 * len(prefix), table, _RTPROT_STATIC, _RT_SCOPE_HOST, _RTN_LOCAL)
-    attributes = {_RTA_OIF: _NUMBER.pack(_LOOPBACK_INDEX), _RTA_PRIORITY: _NUMBER.pack(_METRIC)}
+    attributes = {_RTA_OIF: _NUMBER.pack(LOOPBACK_INDEX), _RTA_PRIORITY: _NUMBER.pack(_METRIC)}
     if prefix:
         attributes[_RTA_DST] = prefix
     try:

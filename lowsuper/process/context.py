@@ -47,6 +47,7 @@ class ProcessContext:
         self.exited: set[int] = set()
         """Children whose exit a pidfd has reported. They can be reaped without a search."""
         self.command_fences: CommandFences | None = None  # exists if a legion is configured
+        self.is_run = False  # the master serves a command of `run`, or `launch`
         self._finished: list[DaemonRun] = []
 
     def note_exit(self, run: DaemonRun) -> None:

@@ -19,6 +19,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import RESOLVE_IN_ROOT, lib, openat2
+from lowsuper.linux.paths.pathpolicy import ResolvedPath
+from lowsuper.linux.paths.safepath import make_directory
 from lowsuper.process.env import envfile
 from lowsuper.process.plan import SpawnMount
 
@@ -32,6 +34,11 @@ FILE_MODE = 0o400
 DIRECTORY_MODE = 0o500
 
 
+def as_input_path(path: str) -> str:
+    """Return a credential's path for `envfile`, to which a leading "-" would mean optional."""
+    return os.path.join(".", path)
+
+
 def read_credential(path: str, uid: int) -> bytes:
     """Read a credential file for a daemon that runs as `uid`.
 
@@ -39,12 +46,12 @@ def read_credential(path: str, uid: int) -> bytes:
         KernelError: The file is unreadable or untrusted.
     """
     try:
-        return envfile.read_bytes(os.path.join(".", path), uid)  # a leading "-" is literal
+        return envfile.read_bytes(as_input_path(path), uid)
     except KernelError as error:
         raise KernelError(CALL, error.errno or 0, error.subject, error.advice) from None
 
 
-def _read_copy(pid: int, path: str, uid: int) -> bytes:
+def read_copy(pid: int, path: str, uid: int) -> bytes:
     """Return a running daemon's copy of a credential.
 
     The daemon may have rearranged its mounts, so only a regular file that it owns is read.
@@ -68,8 +75,12 @@ def _read_all(plan: SpawnPlan, uid: int, pid: int) -> list[tuple[str, bytes]]:
         # The copies are out of reach without CAP_SYS_PTRACE, or after the daemon's chroot(2).
         with suppress(OSError):
             names = (name for name, _ in plan.credentials)
-            return [(name, _read_copy(pid, f"{directory}/{name}", uid)) for name in names]
-    return [(name, read_credential(path, uid)) for name, path in plan.credentials]
+            return [(name, read_copy(pid, f"{directory}/{name}", uid)) for name in names]
+    contents = []
+    for name, path in plan.credentials:
+        data = read_credential(path, uid)
+        contents.append((name, envfile.undo_edit(plan.edited_files, as_input_path(path), data)))
+    return contents
 
 
 def mount_credentials(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
@@ -87,7 +98,7 @@ def mount_credentials(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     if size > MAX_BYTES:
         advice = f"total size of credentials exceeds {MAX_BYTES} bytes"
         raise KernelError(CALL, EFBIG, plan.name, advice)
-    os.makedirs(plan.credentials_dir, 0o755, exist_ok=True)
+    _create_mount_point(os.fsdecode(plan.credentials_dir))
     attributes = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
     mount_fd = mount.create_filesystem("ramfs", attributes=attributes)
     try:
@@ -100,6 +111,15 @@ def mount_credentials(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     flags = lib.LOWSUPER_MOUNT_CREATE if plan.has_private_mounts else 0
     credentials_mount = SpawnMount(b"credentials", plan.credentials_dir, fd=mount_fd, flags=flags)
     return plan.replace(mounts=(*plan.mounts, credentials_mount)), mount_fd
+
+
+def _create_mount_point(path: str) -> None:
+    """Create a directory that every daemon can reach, with the parents that a jail may lack."""
+    if os.path.isdir(path):
+        return
+    _create_mount_point(os.path.dirname(path))
+    with ResolvedPath(path, "entry") as entry, suppress(FileExistsError):
+        os.close(make_directory(entry.name, entry.dir_fd, 0o755))  # whatever the umask is
 
 
 def _write_files(mount_fd: int, contents: list[tuple[str, bytes]], uid: int) -> None:

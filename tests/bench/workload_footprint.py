@@ -134,7 +134,8 @@ def run_master(daemons: int, keys: str, extra: str = "") -> Iterator[int]:
     section = f"[daemon:{{name}}]\ncommand = echo starting; exec sleep infinity\n{keys}\n"
     with tempfile.TemporaryDirectory(prefix="lowsuper-figure-") as directory:
         config = Path(directory, "footprint.ini")
-        config.write_text("".join(section.format(name=f"d{n}") for n in range(daemons)) + extra)
+        sections = "".join(section.format(name=f"d{n}") for n in range(daemons))
+        config.write_text(f"[lowsuper]\nedition = 1\n{sections}{extra}")
         with subprocess.Popen(
             [PROGRAM, config],
             cwd=directory,

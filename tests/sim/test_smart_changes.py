@@ -6,7 +6,10 @@ import pytest
 
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import PidfileChanged, ProcessFound, SmartFateChanged
+from lowsuper.core.spec.model import STOPS_REMOVED, apply_defaults
+from tests.sim import scenario
 from tests.sim.scenario import Master, Operator
+from tests.support.pure.config_world import load_text
 
 
 @pytest.fixture
@@ -40,6 +43,27 @@ def test_diff_shows_an_outdated_process_that_a_standby_node_is_still_stopping(op
     assert operator.play("diff") == "db stop-first"
 
 
-def test_removed_smart_daemon_is_left_running_in_a_container_too(operator):
+def test_removed_smart_daemon_of_edition_1_is_left_running_in_a_container_too(monkeypatch):
+    monkeypatch.setattr(scenario, "load", load_in_edition_1)
+    operator = Operator()
+    operator.play("boot db: pidfile=/db.pid; web")
     operator.master.ask(SmartFateChanged("stop"))
-    assert operator.play("apply -db") == "leave db"
+    assert operator.play("diff -db") == "db left"
+    assert operator.play("apply") == "leave db"
+
+
+def load_in_edition_1(text):
+    return apply_defaults(load_text(text.replace("edition = 2", "edition = 1")))
+
+
+def test_last_daemon_of_a_file_is_stopped_after_an_upgrade(monkeypatch):
+    operator = Operator()
+    with monkeypatch.context() as release:
+        release.setattr(scenario, "load", load_like_the_last_release)
+        operator.play("boot db: pidfile=/db.pid")
+    assert operator.play("apply -db") == "stop db"
+
+
+def load_like_the_last_release(text):
+    spec = apply_defaults(load_text(text))
+    return spec.replace(origins=tuple(x for x in spec.origins if x.key != STOPS_REMOVED))

@@ -24,6 +24,8 @@ from zlib import crc32
 
 import pytest
 
+from lowsuper.control.disabled_record import find_record
+from lowsuper.core.spec.model import MasterSpec
 from lowsuper.linux import native
 from tests.support.events import PREFIX, Event
 from tests.support.polling import DEADLINE, attempts, wait_until
@@ -345,6 +347,7 @@ class Masters:
         self._masters: list[Master] = []
         self._before = set(children_of(os.getpid()))
         self._instances: set[Path] = set()
+        self._job_records: set[Path] = set()  # a master without `state-dir` leaves them on the host
         self._survive = False
         self._cleanups: list[Callable[[], None]] = []
         self.checks_leftovers = True
@@ -377,10 +380,20 @@ class Masters:
         if match := re.search(r"^instance *= *(\S+)", text, re.MULTILINE):
             instance = match[1]
         self._instances.add(path)
+        digest = crc32(os.fsencode(path))
+        key = instance if match else f"{path.name}-{digest:08x}"
+        self._claim_job_record(key)
         if (base := own_cgroup()) is not None:
-            digest = crc32(os.fsencode(path))
             self._instances.add(base / f"lowsuper-{instance}-{digest:08x}")
         return path
+
+    def _claim_job_record(self, key: str) -> None:
+        """Remove the record of failed jobs at teardown, and now if a killed test has left one."""
+        record = Path(find_record(MasterSpec(""), key, None).directory, f"{key}.failed")
+        if record not in self._job_records:
+            self._job_records.add(record)
+            with contextlib.suppress(OSError):
+                record.unlink()
 
     def launch(self, *arguments: str, **keywords) -> Master:
         """Start a master with these arguments without waiting for readiness."""
@@ -488,6 +501,9 @@ class Masters:
             problems += [f"cgroup {path} is left" for path in self.cgroups()]
         for path in self.cgroups():
             remove_cgroup(path)
+        for record in self._job_records:
+            with contextlib.suppress(OSError):
+                record.unlink()
         assert not problems, "\n".join(problems)
 
 

@@ -17,7 +17,7 @@ from qemu import QUICK
 def test_invalid_configuration_and_damaged_disk_without_hardware_randomness(images, tmp_path):
     # The builder rejects an invalid file, so truncate a line during the boot.
     truncate = "[machine]\nfsck = sh -c 'printf [daemon:tru >>/etc/lowsuper/more.ini'\n"
-    truncate += "[lowsuper]\nini = %dmore.ini\n"
+    truncate += "[lowsuper]\nedition = 1\nini = %dmore.ini\n"
     (tmp_path / "more.ini").write_text("[lowsuper]\n")
     build(tmp_path, CONFIG.replace("link = eth0,dhcp", "") + truncate, FALLBACK)
     damage_data_disk(tmp_path)

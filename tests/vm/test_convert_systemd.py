@@ -22,6 +22,8 @@ pytestmark = pytest.mark.xdist_group("machine")
 DIRECTORY, UNITS = "/var/tmp/generated", "/run/systemd/system"
 # The services start simultaneously. In emulation, 20 can take longer than their start timeout.
 NAMES = [f"generated-{number}" for number in range(5 if FULL_VMS else 20)]
+# `convert` returns edition 1, which only the command translates.
+IDLE = "[lowsuper]\nedition = 1\n[daemon:idle]\ncommand = sleep 1000\n"
 
 
 def take_records(machine):
@@ -48,7 +50,7 @@ def host(machine):
 
 @pytest.mark.parametrize("seed", range(times(1)))
 def test_generated_services_run_as_under_systemd(host, tmp_path, seed):
-    rng, config = random.Random(seed), "[daemon:idle]\ncommand = sleep 1000\n"
+    rng, config = random.Random(seed), IDLE
     sources = {name: systemd_service(rng, name, DIRECTORY) for name in NAMES}
     for name, (unit, drop_in, variables) in sources.items():
         (tmp_path / f"{name}.service.d").mkdir()
@@ -91,8 +93,9 @@ STATES = {"running": "active", "stopped": "inactive", "failed": "failed"}
 
 def start_converted(host, config):
     """Run a master for a configuration, and return the command of its client."""
-    file = f"{DIRECTORY}/generated.ini"
+    file = f"{UNITS}/generated-master.ini"  # a daemon may be able to write to DIRECTORY
     host.write(file, config)
+    host.run(f"/usr/local/bin/lowsuper check {file}")
     host.run(f"systemd-run --unit generated-master /usr/local/bin/lowsuper {file}")
     return f"lowsuper -n {file}"
 
@@ -100,7 +103,7 @@ def start_converted(host, config):
 @pytest.mark.slow
 def test_services_exit_and_restart_as_under_systemd(host, tmp_path):
     host.write(f"{DIRECTORY}/once", EXIT_ONCE)
-    names, config = [], "[daemon:idle]\ncommand = sleep 1000\n"
+    names, config = [], IDLE
     for (policy, lines), (kind, command) in itertools.product(POLICIES.items(), EXITS.items()):
         names.append(name := f"generated-{policy}-{kind}")
         unit = (
@@ -181,7 +184,7 @@ def test_service_starts_and_stops_as_under_systemd(host):
         host.run(f"lowsuper convert {UNITS}/generated-{name}.service 2>/dev/null")
         for name in ("server", "script")
     )
-    client = start_converted(host, server + script.partition("[lowsuper]")[2])
+    client = start_converted(host, server + script.replace("edition = 2\n", "", 1))
     host.wait(f"{client} wait generated-script")
     assert observe(client) == expected
     host.run(f"{client} shutdown; rm -r /run/generated-*")

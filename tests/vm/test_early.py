@@ -40,6 +40,9 @@ os.rename("/tmp/being-written", f"/tmp/facts{run}")
 time.sleep(100000)
 """
 DAEMONS = """
+[lowsuper]
+edition = 1
+
 [machine]
 hostname = early
 

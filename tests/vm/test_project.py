@@ -106,7 +106,7 @@ def test_provision_fails_if_a_daemon_cannot_start(project):
 
 def test_provision_applies_the_changed_files(project):
     (project.path / "redis.ini").write_text(SERVICES.replace("6379", "6380"))
-    project.configure("[lowsuper]\nini = %dredis.ini\n")
+    project.configure("[lowsuper]\nedition = 1\nini = %dredis.ini\n")
     project.run("vagrant provision")
     assert "PONG" in project.run("vagrant ssh -c 'redis-cli -p 6380 ping'")
 

@@ -26,6 +26,7 @@ struct stream {
 	int64_t paused_until;		/* boot_ns() until which the master may replace a deleted file */
 	int is_mid_line;		/* the current line has its timestamp */
 	struct stream *next_mid_line;
+	int has_stamped;		/* a timestamp was written since the file was opened */
 	enum due due;			/* action to take at the next line boundary */
 	uint64_t size, limit;		/* current file size, and size that triggers rotation */
 	int64_t created_ns;		/* creation time of the file, CLOCK_REALTIME */

@@ -164,6 +164,7 @@ class IgnoredOptions:
 
 NO_DAEMON = "no daemons defined"
 DAEMON_ADVICE = "add attach-daemon = COMMAND, or a section [daemon:NAME] with command = COMMAND"
+_EMPTY_ADVICE = "define a daemon; for a run that needs none, add an empty section named lowsuper"
 
 
 def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
@@ -171,6 +172,12 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
     path = reading.files[0] if reading.files else ""
     # A failed `convert >FILE` leaves an empty file. /dev/null is empty on purpose.
     empty = [each for each in reading.empty if each != "/dev/null"]
+    blank = [each for each in reading.blank if each != "/dev/null"]
+    if blank and not any(each.is_error for each in reading.problems):
+        origin = ConfigOrigin(blank[0], 0, "", "")
+        reason = f"{NO_DAEMON}: the file is empty"
+        problem = ConfigProblem(origin, reason, "", _EMPTY_ADVICE, is_error=False, is_urgent=True)
+        return [problem.replace(is_fault=True)]
     is_error = False
     if reading.unread_sections:
         sections = " ".join(
@@ -184,8 +191,8 @@ def explain_missing_daemons(reading: RawConfig) -> list[ConfigProblem]:
         is_error = True  # a master that idles on another tool's file looks like a success
     elif empty and not any(each.is_error for each in reading.problems):
         path = empty[0]
-        reason = f"{NO_DAEMON}: the file is empty or has no section for lowsuper"
-        advice = "define a daemon; for a run that needs none, add an empty section named lowsuper"
+        reason = f"{NO_DAEMON}: the file has no section for lowsuper"
+        advice = _EMPTY_ADVICE
     else:
         return []
     origin = ConfigOrigin(path, 0, "", "")

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from lowsuper.config.read.blocks import is_block_line
+from lowsuper.config.read import repeated
+from lowsuper.config.read.ini import DAEMON_PREFIX
 from lowsuper.config.read.requests import CheckPath, FileContents, ReadFile, ResolvePath, join_path
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import CONNECTING_PROBES, ConfigOrigin, ConfigProblem
@@ -29,36 +30,23 @@ def add_warnings(
     spec: MasterSpec, config: RawConfig, environ: Mapping[str, str]
 ) -> RequestGenerator[MasterSpec]:
     """Return a specification with these warnings among its notices."""
-    warnings = [*_find_repeated_probes(spec, config.parsed), *_find_halved_dollars(config)]
+    warnings = [*_find_repeated_probes(config.parsed), *_find_halved_dollars(config)]
     warnings += _find_shared_ready(spec)
     for path in spec.dotenv_files:
         warnings += yield from _find_hidden_values(spec, path, environ)
     return spec.replace(notices=(*spec.notices, *warnings))
 
 
-def _find_repeated_probes(
-    spec: MasterSpec, files: Mapping[str, ParsedFile]
-) -> Iterator[ConfigProblem]:
-    """Report each probe that replaces another one in the same run of lines."""
-    advice = "only the last probe runs; to test both, write exec:COMMAND && COMMAND"
-    runs: dict[str, dict[int, int]] = {}
-    reported = set()  # replicas and shared sections have the same lines
-    for daemon in spec.daemons:
-        for key in ("ready", "health"):
-            lines = [each for each in daemon.origin.settings if each.key == key]
-            for index, new in enumerate(lines[1:]):
-                old = lines[index]
-                is_later_line = old.file == new.file and old.line < new.line and new.file in files
-                if not is_later_line or old.value == new.value or (new.file, new.line) in reported:
-                    continue
-                if new.file not in runs:
-                    runs[new.file] = _number_runs(files[new.file])
-                if runs[new.file].get(old.line) == runs[new.file].get(new.line):
-                    reported.add((new.file, new.line))
-                    reason = f"replaces the {key} probe of line {old.line}"
-                    name = replica_set_of(daemon) or daemon.name
-                    origin = new.replace(value="")  # it can include a secret from `dotenv`
-                    yield ConfigProblem(origin, reason, name, advice, is_error=False)
+def _find_repeated_probes(files: Mapping[str, ParsedFile]) -> Iterator[ConfigProblem]:
+    """Report each probe that replaces another one in edition 1, where that is no error."""
+    for path, parsed in files.items():
+        for line, earlier in repeated.find_repeated(parsed):
+            if line.base or line.key not in ("ready", "health"):
+                continue
+            reason, advice = repeated.describe(line, earlier)
+            name = line.section.removeprefix(DAEMON_PREFIX).strip()
+            origin = line.locate(path).replace(value="")  # it can include a secret
+            yield ConfigProblem(origin, reason, name, advice, is_error=False)
 
 
 def _find_shared_ready(spec: MasterSpec) -> Iterator[ConfigProblem]:
@@ -76,18 +64,6 @@ def _find_shared_ready(spec: MasterSpec) -> Iterator[ConfigProblem]:
         name = replica_set_of(daemon) or daemon.name
         if first.setdefault(name, address) == address and daemon.replica == 2:
             yield ConfigProblem(daemon.origin.of_key("ready", ""), reason, name, advice, False)
-
-
-def _number_runs(file: ParsedFile) -> dict[int, int]:
-    """Map each line to the last header or block directive before it."""
-    borders = {number for number, _ in file.headers}
-    borders.update(each.number for each in file.lines if is_block_line(each.key))
-    runs = {}
-    start = 0
-    for number in sorted(borders | {each.number for each in file.lines}):
-        start = number if number in borders else start
-        runs[number] = start
-    return runs
 
 
 def _find_halved_dollars(config: RawConfig) -> Iterator[ConfigProblem]:

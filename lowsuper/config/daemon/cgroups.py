@@ -61,7 +61,7 @@ def _parse_cpu(text: str) -> str:
     if quota in UNLIMITED:
         return f"max {period}"
     if len(words) == 1:
-        hint = "write 50% (doubled, 50%%, without edition = 2), or specify both QUOTA and PERIOD"
+        hint = "write 50% (doubled, 50%%, in edition 1), or specify both QUOTA and PERIOD"
         raise ValueError(f"invalid CPU limit; {hint}")
     return f"{parse_int(quota, MIN_PERIOD)} {period}"
 

@@ -7,7 +7,7 @@ starts a comment.
 from __future__ import annotations
 
 from lowsuper.config.build import build_spec
-from lowsuper.config.read.requests import FileContents, ReadFile, RequestFailure
+from lowsuper.config.read.requests import SECCOMP_FILE, FileContents, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF, SECCOMP_STRICT
@@ -81,7 +81,7 @@ def _read_policy(
     """Return the policy name followed by the rules in its file, using `cache`."""
     name = seccomp[0]
     if name not in cache:
-        response = yield ReadFile(name)
+        response = yield ReadFile(name, kind=SECCOMP_FILE)
         cache[name] = ()
         if isinstance(response, RequestFailure):
             if name == SECCOMP_STRICT:

@@ -20,15 +20,18 @@ _NOT_DISKS = (
 
 def check_target(action: FormatDisk, origin: ConfigOrigin) -> list[ConfigProblem]:
     """Warn if a command names disks, but neither the device of its key nor a partition of it."""
-    disks = [word for word in action.command.text.translate(_SEPARATORS).split() if _is_disk(word)]
+    disks = [word for word in list_paths(action) if _is_disk(word)]
     if not disks or any(_is_part_of(each, action.device) for each in disks):
         return []
-    reason = (
-        f"the command names {disks[0]} instead of {action.device}, "
-        f"and may erase it at every boot while {action.device} is blank"
-    )
+    reason = f"the command names {disks[0]} instead of {action.device}, which may be another disk"
     advice = "name the same device in both places, for example with set-ph"
     return [ConfigProblem(origin, reason, advice=advice, is_error=False)]
+
+
+def list_paths(action: FormatDisk) -> list[str]:
+    """Return the absolute paths in the command, also within a script for the shell."""
+    words = action.command.text.translate(_SEPARATORS).split()
+    return [word for word in words if word.startswith("/")]
 
 
 def _is_disk(word: str) -> bool:

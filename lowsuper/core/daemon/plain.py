@@ -17,7 +17,7 @@ from errno import EAGAIN, EMFILE, ENFILE, ENOMEM, ETXTBSY
 
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import running
+from lowsuper.core.daemon import leftovers, running
 from lowsuper.core.daemon.states import (
     DOWN,
     KILL_TIMEOUT,
@@ -250,7 +250,8 @@ def _step_spawn_aborted(
 
 
 def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result:
-    result = running.step(spec, state, event, now)
+    result = leftovers.step(spec, state, event, now) if leftovers.is_waiting(state) else None
+    result = result or running.step(spec, state, event, now)
     if result is not None:
         return result
     match event:
@@ -280,6 +281,8 @@ def _step_up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result
 
 def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
     """Handle an unrequested exit of the main process, which may have daemonized."""
+    if leftovers.must_wait(spec, event):
+        return leftovers.begin_wait(spec, state, event, now)
     age = now - state.since
     daemonized = event.has_processes and event.status == 0 and age < DAEMONIZE_WINDOW
     # For a control daemon or a oneshot, the exit is the result that the master waits for.

@@ -213,6 +213,7 @@ class Up(Record):
     probes: int = 0  # how many of them have a result
     failed_probes: int = 0
     is_rate_limited: bool = False  # HTTP status 429 has cut a check of its trial short
+    job_status: int | None = None  # the wait status of a job's command; see `leftovers`
     stale_until: Ns = 0  # not 0: it is not ready for lack of a new pidfile; see `smart_stale`
 
 
@@ -245,7 +246,7 @@ class Stopping(Record):
     forced: bool = False  # skip `post_stop`
     kills_all: bool = False  # despite `keep_children`
     first_attempt: bool = False  # a oneshot reports its success after `post_stop`
-    is_hopeless: bool = False  # the start failed, and is not retried whatever the restart policy
+    is_hopeless: bool = False  # the run has failed, and is not retried whatever the restart policy
     # An image, not known to be ready; see `master.daemons.signaller`.
     may_be_initializing: bool = False
 

@@ -56,6 +56,7 @@ from lowsuper.core.events import (
     StartOutcome,
 )
 from lowsuper.core.report.log_events import (
+    REFUSED,
     DaemonCompleted,
     DaemonDied,
     DaemonFailed,
@@ -526,7 +527,8 @@ def _finish(
     has_failed = decision.outcome == FAILED
     # The failure of a scheduled daemon is not permanent: its next run still takes place.
     is_permanent = has_failed and not is_scheduled(spec)
-    log = (Log(DaemonFailed(spec.name, decision.reason)),) if is_permanent else ()
+    reason = REFUSED if spec.refusal else decision.reason
+    log = (Log(DaemonFailed(spec.name, reason)),) if is_permanent else ()
     # Daemons that depend on a oneshot wait for its completion.
     report = (StartOutcome(spec.name, decision.outcome == DONE, True),) if first_attempt else ()
     release = (ReleaseDaemon(ended.run),) if is_smart(spec) else ()

@@ -1,4 +1,4 @@
-"""Which published TCP ports are bound.
+"""Which published ports are open.
 
 A port belongs to the member that publishes it, with the settings that this member runs with. It
 therefore changes when a deployment reaches the member, and returns if the member is reverted.
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.master.states import Daemons, MasterState
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.publish import PublishedPort
+    from lowsuper.core.spec.publish import PortProtocol, PublishedPort
 
 
 def is_connected(spec: MasterSpec, state: MasterState, connector: str, daemons: Daemons) -> bool:
@@ -82,3 +82,16 @@ def assign_ports(
                 rivals.append(port)
                 owners[port] = member
     return owners
+
+
+def decide_pasta_ports(
+    publishers: Iterable[DaemonSpec], connector: DaemonSpec, *, has_forwarder: bool
+) -> dict[tuple[int, PortProtocol], bool]:
+    """Return whether each host port that a connector's pasta carries must be open."""
+    wanted: set[tuple[int, PortProtocol]] = set()
+    for member in publishers:
+        if connector_name(member.network or "") == connector.name:
+            wanted.update((port.host_port, port.protocol) for port in member.publish)
+    carried = select_for_pasta(connector.publish) if has_forwarder else connector.publish
+    keys = [(port.host_port, port.protocol) for port in carried]
+    return {key: key in wanted for key in keys}

@@ -112,7 +112,8 @@ def is_drained(state: MasterState, daemons: Daemons) -> bool:
 def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     """Start the daemons at startup, or after a reload has stopped them and run its hooks."""
     state = forget_removed_stops(spec, state)
-    kept = survivors.find_active(state, daemons)
+    kept = survivors.find_active(state, daemons) | state.reload.held
+    state = state.with_reload(held=NONE)
     wanted = [each for each in select_autostart(state, spec.daemons) if each.name not in kept]
     if not state.booted:  # the boot master resumes the oneshots of a crashed master
         wanted = [each for each in wanted if not has_finished(daemons.get(each.name))]

@@ -2,6 +2,7 @@
 
 An old instance keeps serving in place of a broken release. A oneshot, such as a migration, may
 finish together with the daemons that it depends on; their restart is postponed until then.
+SIGHUP also spares the daemons that a failed deployment has held back.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemon
     exempt = _find_exempt(state, enabled, changes, outdated, daemons) - excluded
     # A job is not repeated for a reload.
     jobs = {n for n in index_of(spec).oneshots & needed if not starts_with_master(enabled[n])}
-    return state.with_reload(survivors=exempt | needed, postponed=needed - jobs)
+    held = state.reload.held
+    return state.with_reload(survivors=exempt | needed | held, postponed=needed - jobs - held)
 
 
 def _find_needed(

@@ -7,13 +7,15 @@ from lowsuper.core.spec.command import parse_command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.spec.values import Command
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import Command, ExpandMode
 
 PRE_START = "pre_start"
 POST_STOP = "post_stop"
 ON_FAILURE = "on_failure"
 STOP_COMMAND = "stop_command"
 RELOAD_COMMAND = "reload_command"
+LIFECYCLE_KEYS = (PRE_START, RELOAD_COMMAND, STOP_COMMAND, POST_STOP, ON_FAILURE)
 
 
 class LifecycleCommand(Record):
@@ -33,3 +35,8 @@ def parse_lifecycle_command(text: str) -> LifecycleCommand:
     if line.startswith(("@", "!/", "!!", ":/")):
         raise ValueError(f"unsupported prefix {line[0]}; expected [+][-]COMMAND")
     return LifecycleCommand(parse_command(line.lstrip()), "+" in prefixes, "-" in prefixes)
+
+
+def expand_mode_of(daemon: DaemonSpec, key: str) -> ExpandMode:
+    """Return how a daemon's lifecycle command is split as a template, or "" if it is none."""
+    return "systemd" if daemon.expand_command == "systemd" and key != ON_FAILURE else ""

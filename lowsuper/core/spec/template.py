@@ -7,7 +7,7 @@ from contextlib import suppress
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Container, Mapping
 
 MAX_LENGTH = 1 << 17  # the per-argument limit of execve(2)
 MAX_DEPTH = 32
@@ -43,6 +43,18 @@ def list_unset(text: str, variables: Mapping[str, str]) -> list[str]:
     with suppress(ValueError):
         _expand(text, 0, variables, 0, unset)
     return list(unset)
+
+
+def escape_unset(text: str, names: Container[str], own_name: str) -> str:
+    """Return a template in which each `$name` is text, unless it is `own_name` or in `names`."""
+    result = ""  # unlike `re.sub`, this keeps no object for each reference
+    position = 0
+    for token in _TOKEN.finditer(text):
+        name = token["bare"]
+        if name is not None and name != own_name and name not in names:
+            result += text[position : token.start()] + "$"
+            position = token.start()
+    return result + text[position:]
 
 
 def list_variables(text: str) -> list[str]:

@@ -120,6 +120,15 @@ def is_exposed(path: str, exposed: bytes) -> bool:
     return bool(exposed and _probe(path, lib.LOWSUPER_PATH_UNEXPOSED, exposed))
 
 
+def is_in_container(path: str, exposed: bytes) -> bool:
+    """Return whether a path passes through an exposed directory, or is itself such a mount."""
+    for source in filter(None, exposed.split(b"\0")):
+        with suppress(OSError):
+            if os.path.samefile(source, path) and os.path.isfile(path):
+                return True
+    return is_exposed(path, exposed)
+
+
 def find_left(path: str, use: PathUse, exposed: bytes) -> str:
     """Return the exposed directory because of which a path is refused now, or ""."""
     found = _probe(path, _USES[use], exposed) if exposed else None

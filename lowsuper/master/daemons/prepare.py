@@ -82,12 +82,15 @@ class StartPreparer:
         # latin-1 restores the exact bytes that `save_state` has decoded.
         return plan.replace(envp=tuple(each.encode("latin-1") for each in environment))
 
-    def move_plan(self, name: str, new_name: str | None) -> None:
-        """Keep a running daemon's plan under a new name, or with None discard it."""
+    def forget_plan(self, name: str) -> None:
+        """Discard the plan of a daemon's last start."""
+        self.started.pop(name, None)
+        self._resumed.pop(name, None)
+
+    def move_plan(self, name: str, new_name: str) -> None:
+        """Keep a running daemon's plan under a new name."""
         plan = self.started.pop(name, None)
         saved = self._resumed.pop(name, None)  # its environment from before a re-exec
-        if new_name is None:
-            return
         self.resources.rename(name, new_name)
         if plan is not None:
             self.started[new_name] = plan

@@ -96,6 +96,20 @@ def test(services):
     project({"conftest.py": settings, "test_a.py": test}, "-p", "xdist", "-n", "1")
 
 
+def test_worker_moves_a_derived_variable_that_it_inherits(project):
+    settings = 'import os\nos.environ.setdefault("DERIVED", os.environ["SERVER"] + "/1")\n'
+    settings += 'os.environ.setdefault("SITE", "domain.test")\n'
+    test = """\
+import os
+def test(services):
+    assert os.environ["DERIVED"] == services.environ["SERVER"] + "/1"
+    assert os.environ["SITE"] == "domain.test"
+"""
+    schema = "[lowsuper]\nrun-env = SCHEMA=$(PYTEST_XDIST_WORKER:-main)\n"
+    files = {"conftest.py": settings, "test_a.py": test, "services.ini": SERVICES + schema}
+    project(files, "-p", "xdist", "-n", "1")
+
+
 def test_collection_starts_nothing(project, tmp_path):
     project({}, "--collect-only")
     assert not (tmp_path / "began").exists()

@@ -584,7 +584,7 @@ def test_isolation_restores_the_state_before_the_test(project, case):
 @pytest.mark.parametrize("edition", ["", "[lowsuper]\nedition = 2\n"])
 def test_summary_names_the_crash_that_failed_the_start(project, edition):
     text = "[daemon:b]\ncommand = true\nrequires = a\n[daemon:a]\nready = file:never\n"
-    text += "command = echo reason | tr a-z A-Z; exit 9\n"
+    text += "command = sh -c 'echo reason | tr a-z A-Z; exit 9'\n"
     files = {"services.ini": edition + text, "test_a.py": "def test_a(services): pass"}
     output = project(files, code=1)
     assert "exited with 9" in output.rpartition("\nERROR ")[2].partition("\n")[0]

@@ -154,12 +154,30 @@ def test_quiet_prints_only_the_warnings_that_can_mean_a_false_success(run):
 
 
 @pytest.mark.slow_matrix
-@pytest.mark.parametrize(("name", "lines"), [("empty.ini", 1), ("/dev/null", 0)])
-def test_quiet_reports_an_empty_file_and_runs_the_command(masters, tmp_path, name, lines):
-    (tmp_path / "empty.ini").touch()
+@pytest.mark.parametrize("text", ["", " \n"])
+def test_empty_file_runs_no_command(masters, tmp_path, text):
+    (tmp_path / "empty.ini").write_text(text)
+    done = masters.run("run", "-q", tmp_path / "empty.ini", "--", "echo", "ran")
+    assert (done.returncode, done.stdout) == (78, "")
+    assert "empty.ini" in done.stderr
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize("name", ["comment.ini", "/dev/null"])
+def test_file_that_is_empty_on_purpose_runs_the_command(masters, tmp_path, name):
+    (tmp_path / "comment.ini").write_text("; no services\n")
     done = masters.run("run", "-q", "--ini", tmp_path / name, "--", "echo", "ran")
-    assert (done.returncode, done.stdout) == (0, "ran\n")
-    assert done.stderr.count(name) == len(done.stderr.splitlines()) == lines
+    assert (done.returncode, done.stdout, done.stderr) == (0, "ran\n", "")
+
+
+def test_master_with_an_empty_file_is_not_healthy_until_it_has_a_daemon(masters):
+    path = masters.directory / "test.ini"
+    path.touch()
+    masters.launch(str(path)).wait_ready()
+    assert "invalid-config" in masters.run("is-healthy", "--json").stdout
+    masters.write("attach-daemon = sleep 1000")
+    assert masters.run("apply").returncode == 0
+    assert masters.run("is-healthy").returncode == 0
 
 
 def test_command_inherits_caller_state(run, tmp_path):

@@ -37,7 +37,6 @@ _STEADY = ("ready", "starting", "stopping", "stopped", "failed", "working", "don
 class Checker:
     def __init__(self, bed: Testbed):
         self.bed = bed
-        self.since = 0.0  # earlier events belong to the release before an upgrade
         self._permitted: set[Subject] = set()
         self._run_counts: dict[Subject, int] = {}  # of the daemons that must not be started
         self._replaced: dict[Run, Subject] = {}  # runs that only a working successor may stop
@@ -73,18 +72,11 @@ class Checker:
         """Known limit: a new master assumes readiness that only the start would have shown."""
         kinds = ("ready-notify", "ready-fd", "ready-log")
         for subject in self.bed.subjects:
-            # The previous release does not record the state of the readiness file.
-            is_old = any(run.times["start"] < self.since for run in subject.active)
-            is_assumed = subject.has(*kinds) or (is_old and subject.has("ready-file"))
-            if subject.has(*SMART) and is_assumed:
+            if subject.has(*SMART) and subject.has(*kinds):
                 self._adopted.update(subject.runs)
                 # Health checks begin as soon as the pidfile names the process.
                 if subject.has("daemonize", "pid-namespace", "no-init"):
                     subject.clear("hold-ready")
-
-    def ignore_past(self) -> None:
-        self.since = time.monotonic()
-        self._replaced = {run: each for run, each in self._replaced.items() if run.is_active}
 
     def check(self) -> None:
         for subject in self.bed.subjects:
@@ -111,7 +103,7 @@ class Checker:
         if len(subject.runs) > self._run_counts.get(subject, len(subject.runs)):
             invariant = 1 if self.bed.invariant == 1 else 6
             raise ViolationError(invariant, f"{subject.runs[-1]}: started without a reason")
-        runs = [run for run in subject.runs if run.times["start"] > self.since]
+        runs = subject.runs
         for first, last in zip(runs, runs[MAX_STARTS_PER_SECOND:], strict=False):
             if last.times["start"] - first.times["start"] < 1:
                 raise ViolationError(5, f"{last}: over {MAX_STARTS_PER_SECOND} starts in a second")

@@ -279,12 +279,9 @@ def crash_during_reexec(bed, checker, targets):
 
 @operation(1)
 def upgrade(bed, checker, targets):
-    """Re-execute the previous release, which may refuse while a daemon starts or stops."""
+    """Re-execute a master of an earlier release as the program under test."""
     bed.install(bed.program)
-    request = bed.send("reexec")
-    if not bed.watch(4, request.poll) or not request.response["ok"]:
-        _release(bed, "hold-exit", "hold-ready", "crash")
-    if not bed.response(request, "reexec")["ok"] and not _reexec(bed):
+    if not _reexec(bed):
         restart_master(bed, checker, targets)
 
 
@@ -408,8 +405,7 @@ def stop_auxiliaries(bed, checker, targets):
         return not any(has_input or pid > bed.master.pid for pid in stopped)
 
     # Known limit: the guard of an earlier master has no parent or input that would continue it.
-    # After an upgrade, an earlier master's logger can still be that of the previous release.
-    _signal_auxiliaries(bed, signal.SIGSTOP, AUXILIARY if checker.since else {"lowsuper-guard"})
+    _signal_auxiliaries(bed, signal.SIGSTOP, {"lowsuper-guard"})
     bed.watch(0.5)
     bed.wait(is_resumed, 5, "an auxiliary process remains stopped")
 

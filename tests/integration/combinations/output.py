@@ -5,10 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import re
-import sysconfig
 from collections import defaultdict
 from itertools import pairwise
-from pathlib import Path
 
 from tests.integration.combinations.subject import Run, Subject
 from tests.integration.combinations.testbed import Testbed, ViolationError
@@ -51,25 +49,10 @@ def check_ring(bed: Testbed, subject: Subject) -> None:
             raise ViolationError(4, f"{run}: lines are missing from the ring")
 
 
-def is_from_previous_release(line: str, program: str) -> bool:
-    """Return whether a traceback line can belong to the release that is installed as `program`.
-
-    Its HTTP worker raises exceptions when it is disconnected. A traceback of the current release
-    always has a line that does not match.
-    """
-    directories = (Path(program).parents[1], sysconfig.get_path("stdlib"))
-    return "lowsuper-http" in line or any(f'File "{each}/' in line for each in directories)
-
-
-def check_delivery(bed: Testbed, *, previous: str) -> None:
-    """Compare the output with the daemons' records, after all processes have exited.
-
-    `previous` is the program from which the master was upgraded, or "".
-    """
+def check_delivery(bed: Testbed) -> None:
+    """Compare the output with the daemons' records, after all processes have exited."""
     lines = bed.reader.data.decode(errors="replace").splitlines()
     for line in filter(_TRACEBACK.search, lines):
-        if previous and is_from_previous_release(line, previous):
-            continue
         # The master may report the injected EMFILE in any form. Its effects are still checked.
         if os.strerror(errno.EMFILE) not in line:
             raise ViolationError(5, f"the master raised an exception: {line}")

@@ -23,28 +23,11 @@ STEPS = 3
 CATCH_UP_AFTER = 4  # scenarios of an operation; then the features that it has not met come first
 LAST_TURNS = 20  # the end of a block is for the operations that lack a successor
 
-NEW_FEATURES = {
-    "protected",
-    "alert",
-    "exponential-backoff",
-    "image",
-    "control-commands",
-    "keep-children",
-    "log-direct",
-    "log-stderr",
-    "log-timestamps",
-    "min-uptime",
-    "release",
-    "replicas",
-    "requires-device",
-    "start-stop-commands",
-    "stop-first",
-    "watch",
-}
-"""The features that the release before an upgrade does not have."""
-
 UPGRADE_PERIOD = 12
 """At least one of this many scenarios begins with an upgrade."""
+
+LATER_OPERATIONS = [name for name in OPERATIONS if name != "upgrade"]
+"""The operations that can follow another one."""
 
 _MASTER_OPTIONS = {
     "kill-domain": "shim",
@@ -66,12 +49,6 @@ class Scenario(TypedDict):
     options: dict[str, str]
     daemons: list[Daemon]  # those after the first TARGETS are bystanders
     operations: list[str]
-
-
-def can_follow(earlier: list[str], operation: str) -> bool:
-    """Return whether an operation can come after others in a scenario."""
-    # The tee of the previous release survives the upgrade, and loses output for a slow reader.
-    return operation != "upgrade" and not ("upgrade" in earlier and operation.startswith("stall"))
 
 
 def minimal_features(state: str, wanted: set[str]) -> list[set[str]]:
@@ -112,18 +89,15 @@ class _Planner:
             return "upgrade"
         lagging = set()
         if seed % BLOCK >= BLOCK - LAST_TURNS:
-            pairs = itertools.product(OPERATIONS, repeat=2)
-            lagging = {a for a, b in pairs if can_follow([a], b) and not self.counts["after", a, b]}
+            pairs = itertools.product(OPERATIONS, LATER_OPERATIONS)
+            lagging = {a for a, b in pairs if not self.counts["after", a, b]}
         return self.choose(lagging or OPERATIONS, "first")
 
     def scenario(self, seed: int) -> Scenario:
         operations = [self.first_operation(seed)]
         while len(operations) < STEPS:
-            choices = [name for name in OPERATIONS if can_follow(operations, name)]
-            operations.append(self.choose(choices, "after", operations[-1]))
+            operations.append(self.choose(LATER_OPERATIONS, "after", operations[-1]))
         available = set(FEATURES)
-        if operations[0] == "upgrade":
-            available -= NEW_FEATURES
         if self.random.random() < 0.35:  # a reload overlaps only without dependencies
             available -= DEPENDENT
         if self.choose("0123456", "legion", operations[0]) != "0":  # an election takes long

@@ -6,24 +6,21 @@ from itertools import combinations, pairwise, product
 
 from tests.integration.combinations.features import FEATURES, VALID_PAIRS
 from tests.integration.combinations.operations import OPERATIONS
-from tests.integration.combinations.plan import NEW_FEATURES, can_follow, minimal_features
+from tests.integration.combinations.plan import LATER_OPERATIONS, minimal_features
 from tests.integration.combinations.states import STATES
 
 
 class Coverage:
     def __init__(self) -> None:
         in_state = {(s, f) for s, f in product(STATES, FEATURES) if minimal_features(s, {f})}
-        during = {*product(OPERATIONS, FEATURES)} - {*product(["upgrade"], NEW_FEATURES)}
         self.possible: dict[str, set] = {
             "feature x feature": VALID_PAIRS,
             "operation x state": {*product(OPERATIONS, STATES)},
-            "operation x feature": during,
+            "operation x feature": {*product(OPERATIONS, FEATURES)},
             "state x feature": in_state,
-            "operation x next operation": {
-                (a, b) for a, b in product(OPERATIONS, repeat=2) if can_follow([a], b)
-            },
+            "operation x next operation": {*product(OPERATIONS, LATER_OPERATIONS)},
             "operation x state x feature": {
-                (o, s, f) for o, (s, f) in product(OPERATIONS, in_state) if (o, f) in during
+                (o, s, f) for o, (s, f) in product(OPERATIONS, in_state)
             },
         }
         self.missing = {kind: set(items) for kind, items in self.possible.items()}

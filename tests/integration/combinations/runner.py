@@ -13,8 +13,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 
-from tests.integration.combinations.features import FEATURES
-from tests.integration.combinations.plan import NEW_FEATURES, UPGRADE_PERIOD, Scenario
+from tests.integration.combinations.plan import UPGRADE_PERIOD, Scenario
 from tests.integration.combinations.report import Coverage
 from tests.support.masters import DAEMONS, own_cgroup
 from tests.support.releases import REEXEC_RELEASES, find_source, install_release
@@ -75,11 +74,7 @@ class Campaign:
         subject = directory / "subject"
         flags = ("-static", "-pthread", "-O1", "-Wall", "-Wextra")
         subprocess.run(["cc", *flags, "-o", subject, DAEMONS / "subject.c"], check=True)
-        self._settings = {
-            "subject": str(subject),
-            "program": str(program.absolute()),
-            "unknown_keys": [] if program == PROGRAM else _find_unknown_keys(program),
-        }
+        self._settings = {"subject": str(subject), "program": str(program.absolute())}
 
     def play(self, scenario: Scenario) -> dict:
         # Successive upgrades start from each release in turn.
@@ -135,16 +130,6 @@ class Campaign:
             (self.logs / f"{seed}.log").write_text(f"{line}\n{result['details']}")
         else:
             _print(result["details"])
-
-
-def _find_unknown_keys(program: Path) -> list[str]:
-    """Return the keys that an older release rejects."""
-    unknown = []
-    for key, value in (item for name in NEW_FEATURES for item in FEATURES[name].items()):
-        command = [program, "check", "--attach-daemon2", f"cmd=true,{key}={value}"]
-        if subprocess.run(command, capture_output=True, check=False).returncode:
-            unknown.append(key)
-    return unknown
 
 
 def _print(text: str) -> None:

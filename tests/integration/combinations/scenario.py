@@ -12,13 +12,7 @@ from pathlib import Path
 
 from tests.integration.combinations import output, states
 from tests.integration.combinations.checker import Checker
-from tests.integration.combinations.features import (
-    JOBS,
-    ON_DEMAND,
-    TIMERS,
-    reports_readiness,
-    writes_pidfile,
-)
+from tests.integration.combinations.features import JOBS, ON_DEMAND, TIMERS
 from tests.integration.combinations.operations import OPERATIONS, stop_master
 from tests.integration.combinations.plan import TARGETS, Scenario
 from tests.integration.combinations.subject import SWITCHES, Subject
@@ -39,18 +33,12 @@ class Player:
         self.bed = Testbed(base, program, [*self.plans, *dependencies], scenario["options"])
         self.checker = Checker(self.bed)
         self.is_upgrade = scenario["operations"][0] == "upgrade"
-        self.previous = ""  # the program of the release that is upgraded, if any
         self.step = "setup"
         self.observed: list[tuple[str, str, list[str]]] = []  # operation, state, features
 
     def play(self, previous: str) -> None:
         bed = self.bed
-        if self.is_upgrade:
-            self.previous = previous
-            self.avoid_previous_faults()
-            self.checker.since = float("inf")
-        else:
-            bed.check = self.checker.check
+        bed.check = self.checker.check
         bed.install(previous if self.is_upgrade else bed.program)
         self.boot()
         self.enter_states()
@@ -58,27 +46,6 @@ class Player:
             self.operate(name)
         self.recover()
         self.shut_down()
-
-    def avoid_previous_faults(self) -> None:
-        """Keep the previous release from violating the invariants before it is upgraded."""
-        has_slow_stop = any(plan["state"] == "stopping" for plan in self.plans.values())
-        overlaps = any(plan["state"] in ("replacing", "covering") for plan in self.plans.values())
-        for subject, plan in self.plans.items():
-            plan["is_cold"] &= not overlaps  # a restart during the boot would not overlap
-            if "pidfile" in subject.keys and "ready" not in subject.keys:
-                subject.remove("start-timeout", "start_timeout")  # it would be rejected
-            subject.keys |= {key: "1h" for key in ("freq", "idle_stop") if key in subject.keys}
-            if subject.has("shell") and subject.has("ready-notify", "watchdog"):
-                subject.remove("no-init", "ns_init")  # notifications would be rejected
-            if subject.has("ready-exec", "health-exec"):
-                subject.remove("tty", "tty")  # the probe would never run
-            plan["is_cold"] &= not writes_pidfile(subject.features)  # it would block the boot
-            if plan["state"] == "waiting" and subject.has("manual", *ON_DEMAND):
-                plan["state"] = "stopped"  # as it would be reported during the boot
-            if plan["state"] == "quitting" and has_slow_stop:
-                plan["state"] = "listening"  # a stop during the boot would delay its start
-            if plan["state"] == "covering" and not reports_readiness(subject.features):
-                plan["state"] = "ready"
 
     def begin(self, step: str, invariant: int) -> None:
         self.bed.observe()
@@ -122,9 +89,6 @@ class Player:
         operation.act(
             self.bed, self.checker, [each for each in subjects if not each.has("control")]
         )
-        if name == "upgrade":
-            self.checker.ignore_past()
-            self.bed.check = self.checker.check
         self.bed.watch(OBSERVATION_SECONDS)
         self.observed += observed
 
@@ -181,7 +145,7 @@ class Player:
         os.close(bed.output_fd)
         bed.reader.join()
         bed.observe()
-        output.check_delivery(bed, previous=self.previous)
+        output.check_delivery(bed)
 
     def describe(self) -> str:
         """Return the configuration and a timeline, for the analysis of a violation."""
@@ -194,9 +158,6 @@ def main(player_class: type = Player) -> None:
         sys.exit("a scenario needs a private pid namespace; use life.py")
     job = json.load(sys.stdin)
     player = player_class(job["scenario"], Path(job["base"]), job["program"])
-    for subject in player.bed.subjects:
-        for key in job["unknown_keys"]:
-            subject.keys.pop(key, None)
     player.bed.prepare(job["subject"])
     violation = details = ""
     try:

@@ -91,10 +91,6 @@ class Subject:
     def has(self, *features: str) -> bool:
         return not self.features.isdisjoint(features)
 
-    def remove(self, feature: str, key: str) -> None:
-        self.features.discard(feature)
-        self.keys.pop(key, None)
-
     def create_dependencies(self) -> list[Subject]:
         for suffix, feature in (("service", "ready-file"), ("job", "oneshot")):
             if f"{{name}}-{suffix}" in self.keys.values():

@@ -55,6 +55,7 @@ def test_variable_link_or_missing_project_needs_no_notice(shell, other, tmp_path
 
 def test_stop_in_a_legion_says_that_it_is_local(masters, shell):
     legion = f"legion = mail 127.0.0.1:{free_port()} 1 aes-128-cbc:secret\n"
+    legion += "legion-quorum = mail 0\n"
     sender = "[daemon:sender]\ncommand = /bin/sleep 1000\nlegion = mail\n"
     masters.start(HEAD + "state-dir = {T}/state\n" + legion + WEB + sender)
     assert shell.pipe("wait", "sender").returncode == 0
@@ -71,6 +72,7 @@ def test_stop_in_a_legion_says_that_it_is_local(masters, shell):
 @pytest.mark.parametrize("command", ["start", "restart"])
 def test_end_of_a_stop_in_a_legion_names_the_other_nodes(masters, shell, command):
     legion = f"legion = mail 127.0.0.1:{free_port()} 1 aes-128-cbc:secret\n"
+    legion += "legion-quorum = mail 0\n"
     sender = "[daemon:sender]\ncommand = /bin/sleep 1000\nlegion = mail\n"
     masters.start(f"{HEAD}{legion}{WEB}min_uptime = 0\n{sender}min_uptime = 0\n")
     assert shell.pipe("wait", "sender").returncode == 0

@@ -9,7 +9,7 @@ import pytest
 
 import lowsuper
 from lowsuper.check.command import read_and_check
-from lowsuper.master.problems import list_created
+from lowsuper.master.file_versions import list_created
 from tests.support.hosts.image_host import Host, in_both_layouts
 from tests.support.live.deployments import run
 from tests.support.masters import needs_root
@@ -179,21 +179,23 @@ def test_optional_file_on_a_server_is_not_examined(tmp_path):
 @needs_root
 @pytest.mark.slow
 def test_only_check_warns_about_what_may_be_intended(host):
-    web = "[daemon:web]\ncommand = sleep 1000\nready = file:never\nready = exec:true\n"
+    web = "[daemon:web]\ncommand = sleep 1000\n"
     (host.directory / "lowsuper.ini").write_text(HEAD + web)
     host.output("echo 'HASH=$$2y$$10' >>.env; echo KEY=other | tee .env.local .env.test")
-    assert host.output("lowsuper check --strict").count("warning:") == 3
+    assert host.output("lowsuper check --strict").count("warning:") == 2
     assert "warning" not in host.output("lowsuper run lowsuper.ini -- true")
 
 
 @needs_root
 @pytest.mark.slow
-def test_start_of_a_job_is_silent_about_an_edit(host):
+def test_start_of_a_job_is_silent_about_any_edit_but_that_of_a_dotenv(host):
     """Otherwise cron would send mail at each run."""
     job = "[daemon:job]\ntype = oneshot\nstart = manual\ncommand = sh -c 'echo $KEY >seen'\n"
     (host.directory / "lowsuper.ini").write_text(HEAD + job)
-    host.output(f"{START} && echo KEY=edited >.env && echo 'umask = 077' >>lowsuper.ini")
+    host.output(f"{START} && echo 'umask = 077' >>lowsuper.ini")
     assert host.output("lowsuper start job >/dev/null") == ""
+    assert ".env has changed" in host.output("echo KEY=edited >.env; lowsuper start job >/dev/null")
+    assert host.output("lowsuper start --quiet job") == ""
     assert host.output("cat seen") == f"{SECRET}1\n"
 
 

@@ -14,19 +14,34 @@ from tests.support.ports import free_port
 
 EDITION = "[lowsuper]\nedition = 2\n"
 SERVER = """
-import contextlib, itertools, os, socket, sys, time
+import contextlib, itertools, os, signal, socket, sys, time
 
 mode = sys.argv[1]
 listener = socket.socket(fileno=3)
 open("hits", "w").close()
+print(mode, end="", file=open("mode", "w"), flush=True)  # the old process shares a limit
 os.write(5, b"\\n")
+
+def stop(*_):
+    if os.path.exists("lame"):
+        seconds = int(open("lame").read())
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, seconds)
+        signal.alarm(7)  # it accepts until then
+    elif os.path.exists("busy"):
+        while True:  # with the socket still open, and new ones, as to a database
+            with socket.socket():
+                time.sleep(0.05)
+    else:
+        sys.exit()
+
+signal.signal(signal.SIGTERM, stop)
 while mode == "deaf":
     time.sleep(1000)
 for count in itertools.count():
     with listener.accept()[0] as client:
         client.recv(4096)
         print(file=open("hits", "a"), flush=True)
-        is_limited = mode == "limited" and os.path.getsize("hits") > 8
+        is_limited = open("mode").read() == "limited" and os.path.getsize("hits") > 20
         status = 429 if is_limited else 200
         time.sleep(1.3 if mode == "slow" and count < 4 else 0)
         with contextlib.suppress(OSError):
@@ -54,7 +69,7 @@ def deploy(masters):
         return (
             f"[daemon:web]\ncommand = {sys.executable} server.py {mode}\nready = fd:5\n{QUICK}"
             f"listen = 127.0.0.1:{port}\noverlap = true\nhealth = http://127.0.0.1:{port}/\n"
-            "health_every = 1s\nhealth_fails = 2\n"
+            "health_every = 1s\nhealth_fails = 2\nstop_timeout = 10m\n"
         )
 
     with start(masters, text("good")) as client:
@@ -68,6 +83,22 @@ def test_release_whose_probes_the_old_process_answers_is_reverted(masters, deplo
     assert (code, json.loads(output)["result"]["old"]) == (1, ["web"])
     with connect(masters) as client:
         assert "good" in client.status()["web"].command
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deferral", ["0", "30"])
+def test_old_process_that_still_accepts_does_not_pass_the_final_check(masters, deploy, deferral):
+    (masters.directory / "lame").write_text(deferral)
+    code, output = deploy("deaf", "--json")
+    assert (code, json.loads(output)["result"]["old"]) == (1, ["web"])
+
+
+@pytest.mark.slow
+def test_old_process_that_only_keeps_the_socket_open_does_not_delay_apply(masters, deploy):
+    (masters.directory / "busy").touch()
+    assert deploy("better")[0] == 0
+    with connect(masters) as client:
+        assert client.status()["web~1"].state == "stopping"
 
 
 @pytest.mark.slow
@@ -152,3 +183,29 @@ def test_apply_names_the_added_daemons_that_only_leaves_out(masters):
     assert code == 0, output
     assert "lowsuper start mail" in output
     assert apply(masters, f"{text}[daemon:cron]\n{SLEEP}", "-q") == (0, "")
+
+
+@pytest.mark.parametrize("directive", ["dotenv", "include-env"])
+@pytest.mark.parametrize("exists", [True, False], ids=["edited", "created"])
+def test_start_warns_only_of_a_changed_dotenv(masters, directive, exists):
+    dotenv = masters.directory / ".env"
+    if exists:
+        dotenv.write_text("V=old\n")
+    text = f"[lowsuper]\nedition = 2\n{directive} = -.env\n[daemon:web]\n{SLEEP}min_uptime = 0\n"
+    masters.start(text)
+
+    def list_warnings():
+        client.stop("web")
+        client.start("web")
+        return client.restart_warnings
+
+    with connect(masters) as client:
+        masters.write(f"{text}stop_timeout = 3s\n")
+        assert list_warnings() == []
+        dotenv.write_text("V=new\n")
+        (warning,) = list_warnings()
+        assert str(dotenv) in warning
+        client.start("web")  # it is running
+        assert client.restart_warnings == []
+        client.apply(wait=True, timeout=DEADLINE)
+        assert list_warnings() == []

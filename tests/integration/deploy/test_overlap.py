@@ -14,7 +14,7 @@ import pytest
 from tests.support.control import Client, socket_of
 from tests.support.events import exited
 from tests.support.live.tracing import suspended
-from tests.support.masters import is_alive, needs_root, send
+from tests.support.masters import is_alive, needs_root, send, status_of
 from tests.support.polling import wait_until
 
 RESTARTS = int(os.environ.get("RESTARTS", "12"))
@@ -103,10 +103,13 @@ def test_replacement_that_dies_while_the_master_is_suspended_does_not_count(mast
         client.done("restart", "web")
         new = master.wait_started("web")
         client.daemon("web")  # the master has armed its timer
+        # Without cgroups, the master learns of the exit only from the daemon's shim.
+        parent = int(status_of(new)["PPid"])
+        child = new if parent == master.pid else parent
         with suspended(master.pid):
             time.sleep(2.1)  # epoll then reports the timer before the exit
             send(new, signal.SIGKILL)
-            wait_until(lambda: not is_alive(new), "the new process survived")
+            wait_until(lambda: not is_alive(child), "the new process survived")
         master.wait_started("web")
         assert client.daemon("web~1")["pid"] == old
     assert is_alive(old)

@@ -81,9 +81,7 @@ def test_only_apply_follows_the_link(masters):
 
 
 @pytest.mark.slow_matrix
-@pytest.mark.parametrize(
-    "keys", ["chdir = /", "root = /", "image = oci-archive:/x", "[lowsuper]\nchroot = /usr"]
-)
+@pytest.mark.parametrize("keys", ["chdir = /", "root = /", "image = oci-archive:/x"])
 def test_conflicting_settings(masters, keys):
     check = masters.launch("check", str(masters.write(f"{EDITION}{WEB}{keys}\n")))
     assert check.wait() == 78, check.text
@@ -262,7 +260,7 @@ def test_plan_of_a_new_job_and_of_a_removed_smart_daemon(masters):
         masters.write(f"{EDITION}[daemon:purge]\ncommand = true\nevery = 1d\n")
         plan = client.diff()["plan"]["daemons"]
         client.stop("cache")
-    assert plan == {"purge": {"method": "add"}, "cache": {"method": "remove", "survives": True}}
+    assert plan == {"purge": {"method": "add"}, "cache": {"method": "remove"}}
 
 
 @pytest.mark.slow

@@ -81,7 +81,7 @@ def run_job(masters, text):
 
 @pytest.mark.slow
 def test_daily_job_repeats_a_failure_and_then_waits_for_the_next_day(masters, tmp_path):
-    [recipe] = re.findall(r"    \[daemon:backup\]\n    command = date.*\n.*\n", GUIDE)
+    [recipe] = re.findall(r"    \[daemon:backup\]\n    command = .*date.*\n.*\n", GUIDE)
     # The date must not change by itself during the test.
     text = f"{textwrap.dedent(recipe)}env = TZ=NOON{time.gmtime().tm_hour - 12:+}\n"
     (tmp_path / "backup.sh").write_text("echo run >>runs; test -e orders\n")

@@ -214,7 +214,7 @@ def test_compose_service_gives_its_exit_status(shell, tmp_path, original, status
     recipe = GUIDE.partition(f"``docker compose {original} tests")[2]
     key, command = re.search(r"``(\w+ = \w+)``.*?``(lowsuper .*?)``", recipe, re.DOTALL).groups()
     shell.check(Step("export LOWSUPER_IMAGE_DIR=$PWD/images LOWSUPER_STATE_DIR=$PWD/state"))
-    shell.check(Step("lowsuper convert --edition 2 --images compose.yaml >app.ini", "..."))
+    shell.check(Step("lowsuper convert --images compose.yaml >app.ini", "..."))
     shell.check(Step("sed -i 's,^image = .*,image = oci-archive:image.tar,' app.ini"))
     shell.check(Step(f"sed -i '/^.daemon:tests/a {key}' app.ini"))
     command = command.replace("FILE", "app.ini")

@@ -139,6 +139,90 @@ def test_command_finds_the_daemons_and_their_ports(machine, start):
     assert "migration" in (logs / "status").read_text()
 
 
+@pytest.mark.slow
+def test_command_gets_run_env_with_the_forwarded_ports(machine, start):
+    values = {
+        "URL=http://%(run-address):8080/page": "http://127.0.0.1:{8080}/page",
+        "LITERAL=http://localhost:8080": "http://127.0.0.1:{8080}",
+        "DEFAULT=http://user@%(run-address)/": "http://user@127.0.0.1:{80}/",
+        "HOST=%(run-address)": "127.0.0.1",
+        "NUMBER=9090": "{9090}",
+        "OWN=http://localhost:3000": "http://localhost:3000",
+        "REMOTE=db.example.com:8080": "db.example.com:8080",
+        "keep=`touch touched` it is \\n": "`touch touched` it is \\n",
+    }
+    options = "".join(f"run-env = {each}\n" for each in values)
+    start(f"[uwsgi]\n{options}run-env = SOCKETS=%(run-dir)\n{SERVICES}")
+    (machine.directory / "page").write_text("hello")
+    script = 'env; ls "$SOCKETS" && busybox wget -qO- "$URL" >&2'
+    done = machine.run("--port", "9090", "--", "sh", "-c", script)
+    assert (done.returncode, done.stderr[-5:]) == (0, "hello"), done.stderr
+    found = dict(line.partition("=")[::2] for line in done.stdout.splitlines())
+    for line, expected in values.items():
+        with_ports = re.sub(r"{(\d+)}", lambda port: found[f"PORT_{port[1]}"], expected)
+        assert found[line.partition("=")[0]] == with_ports
+    assert found["SOCKETS"] != "/tmp"
+
+
+@pytest.mark.slow
+def test_address_without_a_known_port_does_not_name_the_host(machine, start):
+    start(f"[uwsgi]\nrun-env = HOST=%(run-address)\n{SERVICES}")
+    done = machine.run("printenv", "HOST")
+    assert done.stdout.endswith(".invalid\n")
+    assert "HOST" in done.stderr
+    assert machine.run("--port", "7070:7070", "printenv", "HOST").stdout == "127.0.0.1\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["8080", "host=127.0.0.1 port=8080"])
+def test_port_that_stands_alone_does_not_name_a_server_of_the_host(machine, start, value):
+    start(f"[uwsgi]\nrun-env = DB={value}\n{SERVICES}")  # the host shares the machine's ports
+    done = machine.run("printenv", "DB")
+    assert (done.returncode, done.stdout) == (125, "")
+    assert "--port 8080" in done.stderr
+    done = machine.run("--port", "7070:8080", "printenv", "DB")
+    assert done.stdout == value.replace("8080", "7070") + "\n"
+
+
+@pytest.mark.slow
+def test_free_ports_of_the_host_keep_their_numbers(machine, start):
+    options = "run-env = SERVED=8080\nrun-env = OWN=localhost:3000\n"
+    start(f"[uwsgi]\n{options}{SERVICES.replace('127.0.0.1', '127.0.0.2')}")
+    code = "import socket; socket.socket().bind(('127.0.0.1', 3000))"
+    done = machine.run("sh", "-c", f'{sys.executable} -c "{code}" && echo $SERVED $PORT_8080 $OWN')
+    assert done.stdout == "8080 8080 localhost:3000\n", done.stderr
+
+
+@pytest.mark.slow
+def test_port_that_is_taken_only_on_the_host_is_forwarded(machine, start):
+    # Without listen(2), the socket is no server of the machine.
+    code = "s = socket.socket(); s.bind(('127.0.0.1', 6060)); print('bound', flush=True)"
+    command = f'{sys.executable} -c "import signal, socket; {code}; signal.pause()"'
+    holder = f"[daemon:holder]\ncommand = {command}\nready = log:^bound\n"
+    start(f"[uwsgi]\nrun-env = DB=localhost:6060\n{holder}")
+    done = machine.run("printenv", "DB", "PORT_6060")
+    address, port = done.stdout.split()
+    assert address == f"127.0.0.1:{port}"
+
+
+@pytest.mark.slow
+def test_run_env_uses_the_placeholders_of_the_masters_arguments(machine, masters):
+    text = (
+        "[lowsuper]\nedition = 2\nrun-env = TIME=%(time)\n[daemon:web]\ncommand = sleep %(time)\n"
+    )
+    arguments = ("--set-placeholder", "time=1000", str(masters.write(text)))
+    masters.launch(*arguments, prefix=machine.network.prefix).wait_started("web")
+    assert machine.run("printenv", "TIME").stdout == "1000\n"
+
+
+@pytest.mark.slow
+def test_free_port_in_run_env_is_refused(machine, start):
+    start(f"[uwsgi]\nrun-env = DB=%(run-address):%(free-port:db)\n{SERVICES}")
+    done = machine.run("echo", "ran")
+    assert (done.returncode, done.stdout) == (125, "")
+    assert "DB" in done.stderr
+
+
 def test_daemon_that_is_not_ready_is_explained(machine, masters):
     masters.begin(BROKEN, prefix=machine.network.prefix).wait_line("db: .*exited with 3")
     done = machine.run("--timeout", "3s", "--keep-logs", "found", "touch", "touched")
@@ -160,7 +244,7 @@ def test_current_files_are_applied_first(machine, masters):
     (local / "page").write_text("hello")
     (local / "parts").mkdir()
     (local / "parts/web.ini").write_text(text.replace("8080", "8081"))
-    (local / "services.ini").write_text("[lowsuper]\nini = %dparts/web.ini\n")
+    (local / "services.ini").write_text("[uwsgi]\nini = %dparts/web.ini\n")
     stop = f"{sys.executable} -m lowsuper stop -q web -n .run/services.sock"
     fetch = f"busybox wget -qO- http://127.0.0.1:$PORT_8081/page && {stop}"
     for _ in range(2):  # the second run finds the daemon stopped
@@ -188,7 +272,7 @@ def test_deleted_files_are_not_left_in_the_machine(machine, masters):
     masters.launch(str(guest / "services.ini"), prefix=machine.network.prefix)
     assert machine.run("true").returncode == 0  # the project has never had the file
 
-    main = "[lowsuper]\nini = %dweb.ini\nini = %dprivate.ini\n[deamon:db]\ncommand = true\n"
+    main = "[uwsgi]\nini = %dweb.ini\nini = %dprivate.ini\n[deamon:db]\ncommand = true\n"
     (local / "services.ini").write_text(main)
     for name in ("web.ini", "services.ini"):
         (local / "web.ini").write_text(text)
@@ -209,7 +293,7 @@ def test_deleted_directory_is_removed_and_commands_cause_no_warning(machine, mas
     guest.mkdir()
     (guest / "services.ini").write_text(text)
     masters.launch(str(guest / "services.ini"), prefix=machine.network.prefix)
-    optional = "[lowsuper]\nif-dir = %dmore\nini = %dmore/1.ini\nendif =\n"
+    optional = "[uwsgi]\nif-dir = %dmore\nini = %dmore/1.ini\nendif =\n"
     (local / "services.ini").write_text(optional + text)
     (local / "more").mkdir()
     (local / "more/1.ini").write_text("[daemon:b]\ncommand = sleep 1000\n")

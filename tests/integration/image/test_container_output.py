@@ -123,7 +123,8 @@ def test_input_is_not_the_null_device_of_the_host(masters, layout):
     assert master.stop() == 0
 
 
-def test_daemon_without_capabilities_cannot_inspect_the_tee_or_a_relay(masters):
+def test_daemon_without_capabilities_cannot_inspect_a_relay(masters):
+    """The tee and the logger are outside the jail, but this relay must open a path in it."""
     script = (
         "for p in /proc/[0-9]*; do grep -q lowsuper-[tr] $p/comm || continue; "
         "stat -L $p/exe >/dev/null && echo open || echo closed; done | grep -c closed"
@@ -131,7 +132,8 @@ def test_daemon_without_capabilities_cannot_inspect_the_tee_or_a_relay(masters):
     master = masters.start(
         f"[uwsgi]\nimage-dir = {{T}}/images\n{LAYOUTS['namespace-image']}\ncaps = none\n"
         f"command = sleep 0.5; {script}\nbackoff = 50ms\n"
-        "[daemon:other]\ncommand = sleep 1000\nlog = /tmp/other.log\n"
+        "[daemon:other]\ncommand = echo up; sleep 1000\nlog = /tmp/other.log\nready = log:up\n"
+        "overlap = true\n"
     )
-    master.wait_output("^2$")
+    master.wait_output("^1$")
     assert master.stop() == 0

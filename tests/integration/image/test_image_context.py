@@ -56,6 +56,15 @@ def test_enter_and_exec_get_the_environment_of_the_image(masters, tmp_path, layo
     master.stop()
 
 
+def test_enter_has_no_capability_that_controls_the_host(masters, tmp_path):
+    build_image(tmp_path / "app.tar", Env=["PATH=/bin"], Cmd=["sleep", "1000"])
+    image = "namespace-image = oci-archive:{T}/app.tar"
+    master = masters.start(f"[uwsgi]\nimage-dir = {{T}}/images\n{image}\n[daemon:app]\n")
+    status = run_client(masters, "enter", str(master.pid), "cat", "/proc/self/status")
+    assert b"CapBnd:\t00000000a00405fb" in status
+    master.stop()
+
+
 def test_users_of_a_jail_stay_those_of_its_image(masters, tmp_path):
     build_image(tmp_path / "app.tar", Env=["PATH=/bin"], Cmd=["sleep", "1000"])
     image = "namespace-image = oci-archive:{T}/app.tar"

@@ -6,12 +6,13 @@ import json
 import os
 import re
 import subprocess
+import tarfile
 
 import pytest
 
 from lowsuper.linux import proc, subordinate_ids
 from tests.support.hosts import rootless
-from tests.support.hosts.images import require
+from tests.support.hosts.images import build_image, require
 from tests.support.hosts.rootless import (
     ANN,
     ARCHIVE,
@@ -25,6 +26,7 @@ from tests.support.hosts.rootless import (
 from tests.support.masters import IS_ROOT, PROGRAM, need
 
 APP_ON_HOST = FIRST_SUBORDINATE + 4321 - 1
+DATA = {"/kept": {"type": tarfile.DIRTYPE, "uid": 4321, "mode": 0o700}}
 IDLE = "command = sleep 1000"
 SERVICE = (
     "[lowsuper]",
@@ -234,6 +236,38 @@ def test_probes_and_commands_reach_the_private_files_of_the_images_user(host):
     assert host.output(f"ls {CACHE}/scratch")
     host.run_once("command = true")
     assert host.output(f"ls {CACHE}/scratch") == ""
+
+
+@pytest.mark.slow
+def test_declared_volume_is_kept_and_its_orphan_can_be_deleted(host):
+    build_image(host.directory / "kept.tar", User="4321", Volumes={"/kept": {}}, files=DATA)
+    host.output(f"install -m 644 {host.directory}/kept.tar .")
+    keys = "image = oci-archive:kept.tar", "command = sh -c 'echo x >>/kept/f; cat /kept/f'"
+    host.write("[daemon:db]", *keys, "control = true")
+    host.output("ann lowsuper app.ini")
+    assert host.output("ann lowsuper app.ini").count("x\n") == 2
+    host.write("[daemon:other]", *keys)
+    (command,) = re.findall(r"delete it, run (.*)", host.output("ann lowsuper check app.ini"))
+    assert "/.local/share/lowsuper/volumes/" in command
+    assert "delete it" not in host.output(f"ann {command} && ann lowsuper check app.ini")
+
+
+@pytest.mark.slow
+def test_firewall_and_closed_udp_port_work_without_root(host):
+    require("pasta")
+    host.write(
+        *("[daemon:web]", IMAGE, "network = n", "publish = 8080:80"),
+        *("command = httpd -f -h /var/lib/app", "ready = tcp:80"),
+        *("[daemon:idle]", IMAGE, IDLE, "network = n", "publish = 5300:5300/udp", "start = manual"),
+    )
+    host.output("ann lowsuper app.ini --daemonize2 log && ann lowsuper wait web")
+    text = host.output("curl -s 127.0.0.1:8080/seed")
+    assert text == "seed\n"
+    host.output("echo lost >/dev/udp/127.0.0.1/5300")
+    assert host.output("awk '/:14B4 / {print $NF}' /proc/net/udp").split()[0] == "1"  # drops
+    filters = host.output("nsenter -n -t $(pgrep -x httpd) tc filter show dev lo ingress")
+    assert "tap0" in filters
+    host.output("ann lowsuper shutdown")
 
 
 @pytest.mark.slow

@@ -43,6 +43,15 @@ def test_new_volume_gets_the_files_and_owner_of_the_image_once(host, before):
     host.output("! grep /run/volumes/data log")
 
 
+def test_existing_empty_volume_gets_the_mode_that_lets_the_images_user_write(host):
+    files = {"/data": {"type": tarfile.DIRTYPE, "mode": 0o775}}
+    host.build_cached(
+        files=files, User="1001:0", Cmd=["sh", "-c", "touch /data/a; ls /data >/out/result"]
+    )
+    host.output("mkdir -p /run/volumes/data")
+    assert host.run_once(VOLUME) == "a"
+
+
 def test_copy_that_does_not_fit_is_removed(host):
     host.build_cached(files={"/data/large": "x" * 200_000}, Cmd=["id"])
     host.output("mkdir /run/volumes; mount -t tmpfs -o size=64k,mode=700 tmpfs /run/volumes")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -15,8 +16,8 @@ from lowsuper.init.boot import parse_hostname
 from lowsuper.init.mount_points import describe_mount
 from lowsuper.linux import proc
 from tests.support.events import Event, exited
-from tests.support.hosts.machines import Machine
-from tests.support.masters import PROGRAM, needs_root, wait_text
+from tests.support.hosts.machines import Machine, ctl
+from tests.support.masters import PROGRAM, RUNTIME, needs_root, wait_text
 
 pytestmark = needs_root
 
@@ -47,6 +48,20 @@ def test_boot_mounts_system_file_systems_and_runs_daemons(start):
     assert machine.run("hostname") == "box\n"
     assert "LOOPBACK,UP" in machine.run("/bin/busybox", "ip", "link", "show", "lo")
     assert channel.VARIABLE not in machine.run("cat", f"/proc/{web}/environ")
+
+
+def test_file_that_needs_an_edition_boots_with_a_problem(start, tmp_path):
+    text = "[machine]\nhostname = box\n[daemon:web]\ncommand = sleep 1000\nenv = A=%n\n"
+    machine = start(text, env={RUNTIME: "/run/test"})
+    web = machine.wait_started("web")
+    machine.wait_ready()
+    assert "A=init" in machine.run("cat", f"/proc/{web}/environ")
+    (problem,) = json.loads(ctl(machine, "status", "--json"))["problems"]
+    assert problem["reason"] == "invalid-config"
+
+    (tmp_path / "etc/lowsuper/init.ini").write_text(f"[lowsuper]\nedition = 1\n{text}")
+    ctl(machine, "apply")
+    assert not json.loads(ctl(machine, "status", "--json")).get("problems")
 
 
 def test_syslog_socket_is_served(start):

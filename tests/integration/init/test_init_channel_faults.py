@@ -42,9 +42,8 @@ def connection():
 
 
 def configure(channel, **settings):
-    channel.adapt(
-        Mock(machine=MachineSpec(**settings), daemons=(), jail=None, logto=None, logto2=None)
-    )
+    unset = dict.fromkeys(("jail", "logto", "logto2", "state_dir"))
+    channel.adapt(Mock(machine=MachineSpec(**settings), daemons=(), **unset))
 
 
 def test_shutdown_finishes_if_the_seed_and_the_log_are_unwritable(connection, tmp_path):

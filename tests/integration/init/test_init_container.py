@@ -57,6 +57,15 @@ def test_exit_code_is_that_of_the_command(entry, place, script, code):
     assert subprocess.run([*place, *command, "sh", "-c", script], check=False).returncode == code
 
 
+@pytest.mark.parametrize("option", ["--deadline=1", "--console=/dev/null", "--busybox-signals"])
+def test_system_option_is_refused_outside_pid_1(make_init_program, option):
+    # If the option were accepted, the shutdown could reach only this namespace, and not reboot.
+    confined = (*NAMESPACE, "setpriv", "--bounding-set=-sys_boot", "--inh-caps=-sys_boot")
+    below = ("timeout", "--signal=KILL", str(DEADLINE))
+    command = [*confined, *below, make_init_program("installed"), option, "--", "/bin/true"]
+    assert subprocess.run(command, check=False).returncode == 125
+
+
 def test_exit_code_distinguishes_exec_failures(entry, place, tmp_path):
     name, command = entry
     (tmp_path / "text").write_text("exit 5\n")

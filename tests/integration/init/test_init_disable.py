@@ -72,3 +72,22 @@ def test_default_directory_in_memory_is_refused(boot):
     with pytest.raises(subprocess.CalledProcessError):
         disable_ssh(machine)
     assert machine.run("ls", "/").split().count("var") == 0
+
+
+def test_boot_goes_on_without_the_disk_of_the_state_directory(boot, tmp_path):
+    smart = "[daemon:dhcp]\ncommand = sleep 1000\npidfile = /run/dhcp.pid\ndaemonize = true\n"
+    read_only = "[machine]\nmount = none:/data:tmpfs:ro\n"
+    (tmp_path / "etc/lowsuper/fallback.ini").unlink()
+    machine = boot(read_only + STATE + SSH + smart)
+    assert machine.has_event("DaemonStarted", name="ssh")
+    pid = machine.pid_of("dhcp")
+    with pytest.raises(subprocess.CalledProcessError):
+        disable_ssh(machine)
+    machine.run("mount", "-o", "remount,rw", "/data")
+    for verb in ("reexec", "apply"):
+        machine.run("env", f"{RUNTIME}=/run/test", *Machine.program, verb)
+    disable_ssh(machine)
+    assert [name.rpartition(".")[2] for name in machine.run("ls", "/data/state").split()] == [
+        "disabled"
+    ]
+    assert machine.pid_of("dhcp") == pid

@@ -133,3 +133,13 @@ def test_disk_that_stays_blank_is_reported(attach, start):
     disk = attach()
     machine, _ = list_formatted(start, [disk])
     assert f"{disk} is still blank" in machine.text
+
+
+def test_command_that_names_another_disk_with_data_does_not_run(attach, start, tmp_path):
+    (tmp_path / "used").write_bytes(b"data".ljust(SIZE, b"\0"))
+    used, blank = attach(tmp_path / "used"), attach()
+    machine = start(f"mkfs = {blank} mkfs.ext4 -qF {used}", f"mount = {blank}:/data:ext4")
+    assert machine.run("head", "-c4", used) == "data"
+    assert used in ctl(machine, "why", "mount:/data")
+    machine = start(f"mkfs = {blank} dd if={used} of={blank} conv=fsync")
+    assert machine.run("head", "-c4", blank) == "data"

@@ -16,7 +16,8 @@ from tests.support.events import JAIL_DIED, JAIL_RECREATING
 from tests.support.hosts.jails import crash_at_each_mount_step, find_jail_init, make_root
 from tests.support.hosts.mounts import MountSnapshot
 from tests.support.live.descriptors import read_idle_fds, wait_fds
-from tests.support.masters import children_of, find_program, needs_root, wait_gone
+from tests.support.masters import children_of, find_program, is_alive, needs_root, wait_gone
+from tests.support.polling import wait_until
 
 pytestmark = needs_root
 
@@ -122,7 +123,7 @@ def list_namespaces(pid: int) -> set[str]:
             for name in os.listdir(f"/proc/{pid}/{kind}"):
                 with contextlib.suppress(OSError):
                     found.add(os.readlink(f"/proc/{pid}/{kind}/{name}"))
-    return found.union(*map(list_namespaces, children_of(pid)))
+    return found.union(*map(list_namespaces, filter(is_alive, children_of(pid))))
 
 
 @pytest.mark.slow
@@ -154,7 +155,7 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
     kinds -= list_namespaces(host.pid)
     # The kernel reuses the numbers of namespaces, so only their types are predictable.
     assert {name.partition(":")[0] for name in kinds} >= {"ipc", "mnt", "net", "pid", "uts"}
-    # Orphans are reparented to the test.
-    assert kinds & list_namespaces(os.getpid()) == set()
+    # Orphans, such as each jail's tee, are reparented to the test.
+    wait_until(lambda: not kinds & list_namespaces(os.getpid()), "a namespace remains")
     assert masters.cgroups() == []
     shutil.rmtree(root)  # nothing is mounted in it

@@ -202,7 +202,7 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
                 master.wait_line(JAIL_DIED)
             else:
                 master.signal(signal.SIGHUP)
-            master.wait_event("DaemonStarted", name="sleep")
+            master.wait_ready()
             assert host.links() - before == names
         assert master.stop() == 0
         assert host.links() == before

@@ -242,7 +242,8 @@ os.execvp(sys.argv[1], sys.argv[1:])
 @pytest.mark.parametrize(("ids", "sees_it"), [("true", False), ("false", True)])
 def test_session_keyring_is_not_inherited(masters, root, ids, sees_it):
     prefix = (sys.executable, "-c", KEYS)
-    text = jail(root, "exec-as-root = cat /proc/keys", users=ids)
+    unmasked = f"namespace-privileged = {sees_it}"
+    text = jail(root, "exec-as-root = cat /proc/keys", unmasked, users=ids)
     master = masters.start(text, prefix=prefix)
     assert any("the-host-s" in line for line in master.lines) == sees_it
     command = [*prefix, *master.program, "enter", str(master.pid), "--", "cat", "/proc/keys"]

@@ -41,6 +41,26 @@ def test_existing_log_keeps_its_contents_and_permissions(masters):
     assert (log.stat().st_uid, log.stat().st_mode & 0o777) == (0, 0o600)
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        DAEMON,
+        f"state-dir = /dev/null/state\n{DAEMON}",
+        f"{DAEMON}quick_restart = true\n",
+        f"{DAEMON}pidfile = {{T}}/pid\ndaemonize = true\n",
+        f"[daemon:web]\ncommand = sleep 1000\npre_start = {WRITE}\n",
+    ],
+    ids=["plain", "relay", "quick", "smart", "command"],
+)
+def test_root_does_not_truncate_its_log(masters, text):
+    masters.allow_survivors()
+    log = masters.directory / "log"
+    log.write_text("old\n")
+    masters.start(f"{text}log = {log}\n")
+    wait_text(log, "three")
+    assert log.read_text() == f"old\n{LINES}"
+
+
 @pytest.mark.parametrize("keys", ["", "ready = log:three", "log_maxsize = 4k"])
 def test_separate_files(masters, keys):
     out, err = masters.directory / "out", masters.directory / "err"
@@ -85,7 +105,7 @@ def test_smart_daemon_may_write_but_not_read_its_new_log(masters):
     masters.allow_survivors()
     log = masters.directory / "log"
     command = "sh -c 'true </dev/stderr || echo unreadable >>/dev/stderr; exec sleep 1000'"
-    keys = f"log = {log}\npidfile = {masters.directory}/pid\ndaemonize = true\n"
+    keys = f"log = {log}\nlog_direct = true\npidfile = {masters.directory}/pid\ndaemonize = true\n"
     master = masters.start(f"[daemon:web]\ncommand = {command}\n{USER}{keys}")
     wait_text(log, "unreadable")
     assert log.samefile(f"/proc/{master.pid_of('web')}/fd/2")

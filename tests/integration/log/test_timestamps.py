@@ -26,7 +26,7 @@ STATE = "[lowsuper]\nstate-dir = {T}/state\n"
 
 
 def stamped(text):
-    return f"[lowsuper]\nlog-timestamps = true\nstate-dir = {{T}}/state\n{text}"
+    return f"[lowsuper]\nedition = 1\nlog-timestamps = true\nstate-dir = {{T}}/state\n{text}"
 
 
 @pytest.fixture(params=["logger", "relay"])
@@ -50,6 +50,28 @@ def test_each_line_starts_with_the_time(open_masters, keys, probe):
         lines = client.done("logs", name="web")["lines"]
     assert [re.fullmatch(f"{STAMP}(.*)", line)[1] for line in lines] == ["az", "", "b"]
     assert began - 0.001 <= datetime.fromisoformat(lines[0].split()[0]).timestamp() <= time.time()
+
+
+@pytest.mark.usefixtures("writer")
+@pytest.mark.parametrize("end", ["", "\0\0", "\n"], ids=["cut", "zeros", "whole"])
+@pytest.mark.parametrize("keys", ["", "ready = log:first\nlog_stderr = null"])
+def test_first_line_after_a_power_cut_begins_a_line(open_masters, keys, end):
+    check_power_cut(open_masters, keys, end)
+
+
+def test_first_line_after_a_power_cut_begins_a_line_of_a_rotated_log(open_masters):
+    check_power_cut(open_masters, "log_maxsize = 1M", "")
+
+
+def check_power_cut(masters, keys, end):
+    log, old = masters.directory / "log", f"2020-01-01T00:00:01.000Z half a lin{end}"
+    log.write_text(old)
+    log.chmod(0o600)
+    shutil.chown(log, "nobody")
+    command = "echo first; exec sleep 1000"
+    masters.start(stamped(daemon(command, f"uid = nobody\nlog = {log}\n{keys}")))
+    wait_text(log, "first\n")
+    assert re.fullmatch(f"{old.strip()}\n{STAMP}first\n", log.read_text())
 
 
 def test_key_overrides_the_option_and_an_unterminated_line_is_ended(masters, tmp_path):

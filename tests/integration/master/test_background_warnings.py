@@ -41,17 +41,3 @@ def test_missing_control_socket_is_only_logged(masters):
     output, log = run_in_background(masters, str(path), env={RUNTIME: f"{path}/run"})
     assert output == ""
     assert RUNTIME in log
-
-
-def test_second_master_behind_a_switched_link_names_the_first(masters):
-    for release, lines in (("one", "command = sleep 1000"), ("two", "type = oneshot\ncmd = true")):
-        (masters.directory / release).mkdir()
-        (masters.directory / release / "db.ini").write_text(HEAD + lines)
-    link = masters.directory / "current"
-    link.symlink_to("one")
-    first = masters.launch("current/db.ini").wait_ready()
-    link.unlink()
-    link.symlink_to("two")
-    for text in run_in_background(masters, "current/db.ini"):
-        assert text.count(f"(pid {first.pid})") == 1
-    assert first.stop() == 0

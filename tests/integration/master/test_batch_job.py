@@ -24,6 +24,7 @@ command = {step}
 """
 PROXY = "[daemon:proxy]\ncommand = sleep 1000\nmin_uptime = 10ms\n"
 UNFINISHED = "echo working; exec sleep 1000"
+GRACEFUL = "sleep 1000 & trap 'exit 0' TERM; echo working; wait"
 
 
 def drain_node(master):
@@ -41,7 +42,7 @@ def drain_node(master):
         ("false", "true", 125),
         ("true", "exit 3", 3),
         (UNFINISHED, "true", 143),
-        ("sleep 1000 & trap 'exit 0' TERM; echo working; wait", "true", 143),
+        (GRACEFUL, "true", 143),
         ("true", UNFINISHED, 143),
     ],
 )
@@ -61,11 +62,23 @@ def test_status_of_the_guides_job(masters, step, upload, status):
 
 @needs_root
 @pytest.mark.slow
-def test_interrupted_exit_when_done_keeps_its_status(masters):
-    master = masters.begin(JOB.format(step=UNFINISHED), "--exit-when-done", prefix=CONTAINER)
+@pytest.mark.parametrize(("step", "status"), [(UNFINISHED, 143), (GRACEFUL, 0)])
+def test_interrupted_exit_when_done_in_a_container(masters, step, status):
+    master = masters.begin(JOB.format(step=step), "--exit-when-done", prefix=CONTAINER)
     drain_node(master)
-    assert master.wait() == 0
-    assert master.has_event("ShutdownCompleted", code=0)
+    assert master.wait() == status
+    assert master.has_event("ShutdownCompleted", code=status)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [(), pytest.param(("--unshare", "pid"), marks=[needs_root, pytest.mark.slow])],
+    ids=["host", "jail"],
+)
+def test_interrupted_exit_when_done(masters, options):
+    master = masters.begin(JOB.format(step=UNFINISHED), "--exit-when-done", *options)
+    master.wait_output("^working")
+    assert master.stop() == 143
 
 
 @pytest.mark.parametrize(

@@ -74,10 +74,24 @@ def test_first_sigterm_after_a_prestop_hook_kills_nothing(masters, hook):
     assert (masters.directory / "db.saved").exists()
 
 
+def test_first_sigterm_after_a_prestop_hook_kills_nothing_in_a_jail(masters):
+    text = STACK.replace("[daemon:db]", "unshare = pid\n[daemon:db]")
+    master = masters.start(text, prefix=CONTAINER)
+    request_shutdown(masters)
+    master.wait_event("DaemonStopping", name="worker")
+    signal_entry_point(master, signal.SIGTERM)
+    master.wait_line("already shutting down")
+    (masters.directory / "leave").touch()
+    assert master.wait() == 0
+    assert not master.has_event("DaemonKilled")
+    assert (masters.directory / "db.saved").exists()
+
+
 @pytest.mark.slow
-def test_first_sigterm_after_a_prestop_hook_kills_nothing_under_run(masters):
+@pytest.mark.parametrize("option", ["", "unshare = pid"], ids=["host", "jail"])
+def test_first_sigterm_after_a_prestop_hook_kills_nothing_under_run(masters, option):
     script = "sleep 1000 & trap 'echo signaled; exit' TERM; echo socket=$LOWSUPER_SOCKET; wait"
-    path = str(masters.write(STACK))
+    path = str(masters.write(STACK.replace("[daemon:db]", f"{option}\n[daemon:db]")))
     master = masters.launch("run", path, "--", "sh", "-c", script, prefix=CONTAINER)
     with Client(master.wait_output("socket=(/.*)")[1]) as client:
         client.done("shutdown", wait=False)

@@ -125,6 +125,28 @@ def test_address_may_conflict_with_the_socket_that_it_replaces(masters, command,
     assert master.stop() == 0
 
 
+@pytest.mark.slow
+def test_change_of_address_is_undone_while_an_old_process_holds_the_port(masters):
+    port = free_port()
+    keys = "overlap = true\nstop_timeout = 600"
+    write_server(masters, f"127.0.0.1:{port}", keys)
+    server = masters.directory / "server.py"
+    program = server.read_text()
+    draining = "import signal, time; signal.signal(15, lambda *_: time.sleep(1000))\n"
+    server.write_text(draining + program)
+    master = masters.launch("test.ini").wait_ready()
+    wait_until(lambda: is_served("127.0.0.1", port), "no response")
+    server.write_text(program)
+    with connect(socket_of(masters)) as control:
+        control.restart("web")
+        master.wait_event("DaemonStopping")
+        write_server(masters, f":{port}", keys)
+        with pytest.raises(ClientError):
+            control.apply(wait=True)
+        wait_until(lambda: is_served("127.0.0.1", port), "the old address is not served")
+        assert control.status()["web~1"].state == "stopping"
+
+
 @pytest.mark.slow_matrix
 @pytest.mark.parametrize("command", ["apply", "reload"])
 @pytest.mark.parametrize("is_listening", [True, False])

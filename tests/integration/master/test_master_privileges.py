@@ -168,6 +168,23 @@ def test_master_as_root_drops_privileges_only_for_daemons(open_masters):
     assert master.stop() == 0
 
 
+@pytest.mark.parametrize("verb", ["status", "reexec"])
+def test_daemon_with_only_a_group_gets_the_user_of_the_option(open_masters, verb):
+    master = open_masters.start(
+        "uid = www-data\nadd-gid = 7\nmaster-as-root = true\n"
+        "attach-daemon2 = cmd=sleep 1000,name=serial,gid=daemon\n"
+        "attach-daemon2 = cmd=sleep 1000,name=plain\n"
+    )
+    assert open_masters.run(verb).returncode == 0
+    assert open_masters.run("restart", "serial").returncode == 0
+    serial = status_of(master.wait_started("serial"))
+    assert serial["Uid"].split() == ["33"] * 4
+    assert serial["Gid"].split() == ["1"] * 4
+    assert "7" in serial["Groups"].split()
+    assert status_of(master.pid_of("plain"))["Gid"].split() == ["33"] * 4
+    assert master.stop() == 0
+
+
 def test_master_uid_without_a_passwd_entry_needs_a_group(open_masters):
     master = open_masters.begin("uid = 4242\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 78

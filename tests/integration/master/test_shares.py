@@ -138,7 +138,8 @@ def test_outage_is_reported_and_ends_by_itself(masters, share):
     succeed(masters, "restart", "web")
     share.is_hung = False
     wait_state(masters, keys, "running")
-    succeed(masters, "is-healthy")
+    # A daemon that was stuck after a brief run must first outlast that run.
+    wait_until(lambda: masters.run("is-healthy").returncode == 0)
     assert {count_starts(master, name) for name in keys.keys() - {"smart"}} == {2}
     assert {count_starts(master, name) for name in WATCH_KEYS} == {1}
     succeed(masters, "stop", "smart")
@@ -607,3 +608,11 @@ def test_unused_share_is_left_alone(masters, share):
     master.drain()
     assert "lowsuper.linux.local_files" in master.text
     assert "lowsuper.linux.shares" not in master.text
+
+
+def test_envfile_on_a_hung_share_does_not_delay_the_other_daemons(masters, share):
+    share.is_hung = True
+    master = masters.begin(configuration(ssh="", app="envfile = nas/env"))
+    master.wait_started("ssh")
+    share.is_hung = False
+    master.wait_started("app")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import socket
 import stat
+import subprocess
 import sys
 from contextlib import closing
 from importlib.util import find_spec
@@ -14,7 +16,7 @@ import pytest
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux.listener import Listener
 from tests.support.control import Client, socket_of
-from tests.support.masters import need, needs_root, wait_file
+from tests.support.masters import NOBODY, need, needs_root, wait_file
 from tests.support.polling import wait_until
 
 # On SIGTERM, it removes the socket file, says so, and exits once the test lets it.
@@ -189,6 +191,124 @@ def test_status_of_a_daemon_examines_only_its_own_file(masters, path):
     assert master.stop() == 0
 
 
+@pytest.mark.slow
+def test_replica_that_keeps_a_lost_socket_is_a_problem_until_it_restarts(masters, path):
+    masters.start(f"{WEB}replicas = 2\nstop_signal = KILL\n")
+
+    def restart_and_list_problems(name):
+        old = client.done("status", name)["daemons"][0]["pid"]
+        client.done("restart", name)
+        wait_until(lambda: has_only_new_runs(client, {old}))
+        return [each["subject"] for each in client.done("status")["problems"]]
+
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        path.unlink()
+        assert restart_and_list_problems("web-1") == ["web-2"]
+        client.done("reexec")
+    with Client(socket_of(masters)) as client:
+        assert restart_and_list_problems("web-1") == ["web-2"]
+        assert restart_and_list_problems("web-2") == []
+
+
+def test_file_returns_for_another_daemon_with_the_same_path(masters, path):
+    masters.start(WEB + WEB.replace("daemon:web", "daemon:twin"))
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "web")
+    remove_while_stopping(masters)
+    connect(wait_file(path))
+    (masters.directory / "leave").touch()
+
+
+def test_file_returns_after_a_failed_release(masters, path):
+    master = masters.start(f"{WEB}overlap = true\nrestart = never\n")
+    script = masters.directory / "server.sh"
+    script.unlink()
+    script.write_text("until test -e fail; do sleep 0.02; done; rm sockets/web.sock; exit 1")
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "web")
+    wait_until(lambda: path.stat().st_nlink == 2, "the file has no spare name")
+    (masters.directory / "fail").touch()
+    master.wait_event("DaemonFailed", name="web")
+    connect(path)
+    assert os.listdir(path.parent) == [path.name]
+
+
+@needs_root
+def test_probe_reaches_a_guarded_file_of_root_in_a_shared_directory(masters, path):
+    path.parent.chmod(0o1777)
+    keys = f"listen = {path}\nready = unix:{path}\noverlap = true\nmin_uptime = 50ms\n"
+    masters.start(f"[daemon:web]\ncommand = sleep 1000\n{keys}")
+    with Client(socket_of(masters)) as client:
+        old = client.done("status")["daemons"][0]["pid"]
+        client.done("restart", "web")
+        wait_until(lambda: has_only_new_runs(client, {old}), "the new process is not ready")
+
+
+@needs_root
+def test_master_that_has_switched_users_restores_the_file(masters, path):
+    masters.directory.chmod(0o1777)
+    os.chown(path.parent, NOBODY, NOBODY)
+    options = f"uid = {NOBODY}\ngid = {NOBODY}\nchmod-socket = 666\n"
+    master = masters.start(f"{options}{WEB}overlap = true\n")
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "web")
+    remove_while_stopping(masters)
+    (masters.directory / "leave").touch()
+    master.wait_event("DaemonStopped")
+    connect(wait_file(path))
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("owner", "mode", "expected"),
+    [
+        ((NOBODY, 0), 0o755, NOBODY),
+        ((0, NOBODY), 0o775, NOBODY),
+        ((0, 0), 0o775, 0),
+        ((0, 0), 0o1777, 0),
+    ],
+)
+def test_only_a_removable_file_is_handed_over_and_is_then_replaceable(path, owner, mode, expected):
+    os.chown(path.parent, *owner)
+    path.parent.chmod(mode)
+    endpoint = Endpoint(str(path), "unix", str(path))
+    first = Listener("listen", endpoint, 0o666, (-1, -1))
+    first.hand_over(NOBODY, (NOBODY,))
+    first.close(remove=False)
+    assert (path.stat().st_uid, path.stat().st_gid) == (expected, 0)
+    with closing(Listener("listen", endpoint, 0o666, (-1, -1))):
+        connect(path)
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("group", "mode", "expected"),
+    [(0, 0o666, NOBODY), (NOBODY, 0o660, NOBODY), (0, 0o660, 0), (NOBODY, 0o755, 0)],
+)
+def test_handing_over_does_not_change_who_can_connect(path, group, mode, expected):
+    def list_clients():
+        return [each for each in (0, NOBODY, NOBODY - 1) if can_connect_as(each, path)]
+
+    need(shutil.which("setpriv") is not None, "setpriv")
+    os.chown(path.parent, NOBODY, NOBODY)
+    path.parent.chmod(0o755)
+    endpoint = Endpoint(str(path), "unix", str(path))
+    with closing(Listener("listen", endpoint, mode, (0, group))) as listener:
+        before = list_clients()
+        listener.hand_over(NOBODY, (NOBODY,))
+        assert path.stat().st_uid == expected
+        assert 0 in before
+        assert list_clients() == before
+
+
+def can_connect_as(uid, path):
+    """Return whether a user without capabilities has the permission that connect(2) needs."""
+    user = [f"--reuid={uid}", f"--regid={uid}", "--clear-groups"]
+    command = ["setpriv", *user, "--bounding-set=-all", "--inh-caps=-all", "test", "-w", path.name]
+    return subprocess.run(command, cwd=path.parent, check=False).returncode == 0
+
+
 def has_only_new_runs(client, old):
     """Return whether all processes are ready, and none of them is in `old`."""
     daemons = client.done("status")["daemons"]
@@ -218,7 +338,7 @@ def test_failed_gunicorn_keeps_the_file_if_a_script_passes_the_socket_on(masters
 def listener(path):
     """Return a socket whose file has a spare name."""
     endpoint = Endpoint(str(path), "unix", str(path))
-    with closing(Listener("listen", endpoint, 0o600, (-1, -1))) as made:
+    with closing(Listener("listen", endpoint, 0o666, (-1, -1))) as made:
         made.add_spare_name()
         yield made
 

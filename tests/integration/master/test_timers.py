@@ -38,6 +38,25 @@ def test_uwsgi_cron_runs_in_the_minute_in_which_the_master_starts(masters):
     assert master.stop() == 0
 
 
+def test_job_succeeds_when_its_background_task_has_finished(masters):
+    gate = masters.directory / "gate"
+    os.mkfifo(gate)
+    master = masters.start(f"[daemon:job]\nevery = 1h\ncommand = sh -c 'cat {gate} &'\n")
+    master.wait_event("DaemonInBackground", name="job")
+    gate.write_text("finished\n")
+    master.wait_output("^finished$")
+    master.wait_event("DaemonCompleted", name="job")
+    assert masters.run("is-healthy").returncode == 0
+
+
+def test_job_fails_if_its_background_task_is_stopped(masters):
+    master = masters.start(BEAT + "sh -c 'sleep 1000 &'\n")
+    master.wait_event("StartTimedOut", name="beat", has_leftovers=True)
+    master.wait_started("beat")
+    assert masters.run("is-healthy").returncode == 3
+    assert "left behind" in masters.run("why").stdout
+
+
 def test_active_run_skips_schedule_until_harakiri(masters):
     text = BEAT + "sleep 1000\nstart_timeout = 2500ms\n"
     master = masters.start(text)

@@ -30,21 +30,14 @@ def test_repeated_start_under_flock_is_silent(masters):
 
 
 @pytest.mark.parametrize("redirection", ["", "2>&-"], ids=["broken pipe", "closed"])
-def test_second_master_starts_although_its_caller_cannot_be_warned(masters, redirection):
-    for release, text in (("one", SERVER), ("two", f"{HEAD}type = oneshot\ncommand = true")):
-        (masters.directory / release).mkdir()
-        (masters.directory / release / "db.ini").write_text(text)
-    link = masters.directory / "current"
-    link.symlink_to("one")
-    first = masters.launch("current/db.ini").wait_ready()
-    link.unlink()
-    link.symlink_to("two")
+def test_master_starts_although_its_caller_cannot_be_warned(masters, redirection):
+    path = masters.write(f"{HEAD}type = oneshot\ncommand = true %(run-dir)")
     reader, writer = os.pipe()
     os.close(reader)
-    arguments = "run", "-d", "log", "--exit-when-done", "current/db.ini"
+    arguments = "run", "-d", "log", "--exit-when-done", str(path)
     prefix = "sh", "-c", f'exec "$@" {redirection}', "sh"
     with closing_fd(writer):
         caller = masters.launch(*arguments, prefix=prefix, wrap_output=False, stderr=writer)
     assert caller.wait() == 0
-    wait_text(masters.directory / "log", rf"(?s)\(pid {first.pid}\).*db: started")
+    wait_text(masters.directory / "log", r"(?s)warning: %\(run-dir\).*db: started")
     caller.wait_family_gone()

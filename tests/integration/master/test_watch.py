@@ -151,6 +151,15 @@ def test_daemon_that_writes_a_watched_file_is_reported(masters):
         assert f"loop: {masters.directory}/src/state" in shell.pipe(subcommand).stdout
 
 
+def test_daemon_that_writes_its_touch_file_is_reported_after_six_starts(masters):
+    edit(masters, "state")
+    command = "sleep 0.1; date >>state; exec sleep 1000"
+    master = masters.start(SETTLE + daemon("app", "touch = state", command))
+    master.wait_event("WatchLoopDetected", name="app", count=6)
+    assert len((masters.directory / "state").read_text().splitlines()) >= 6
+    assert "restarting" in masters.run("is-healthy").stdout
+
+
 def test_lists_are_split_and_own_logs_are_ignored(masters):
     for name in ("a,b/x", "src/x", "lib/x"):
         edit(masters, name)

@@ -29,6 +29,8 @@ PATH_TYPE = re.compile(
 )
 PATH_FIELDS = {"path", "source", "target"}
 DAEMON = "[daemon:app]\ncommand = sleep 60\n"
+AS_USER = f"uid = {USER}:{USER}\nchdir = /"
+CAN_CHANGE = f"uid {USER} can change this input"
 PRIVATE_MOUNTS = ("unshare", "--mount")
 ETCD = "legion-etcd = l https://127.0.0.1:1\n"
 CLIENT = ETCD + "legion-etcd-cert = l {0}\nlegion-etcd-key = l {1}"
@@ -39,6 +41,7 @@ class Example(NamedTuple):
     kind: str = "file"  # what exists at the path: file, socket, directory, root or nothing
     starts: bool = True  # the daemon starts if the path is acceptable
     follows: bool = True  # a link in the last component is followed
+    is_input: bool = False  # it controls root, so the user must not be able to replace it
 
 
 def entry(text, **fields):
@@ -50,8 +53,11 @@ KEY_EXAMPLES = {
     "chdir": [Example("chdir = PATH", "directory")],
     "release": [Example("release = PATH", "directory")],
     "pidfile": [entry("pidfile = PATH\ndaemonize = true", starts=False)],
-    "envfile": [Example("envfile = -PATH")],
-    "expand_file": [Example("expand_file = PATH\nenv_expand = A=b")],
+    "envfile": [Example("envfile = -PATH", is_input=True), Example(f"envfile = -PATH\n{AS_USER}")],
+    "expand_file": [
+        Example("expand_file = PATH\nenv_expand = A=b", is_input=True),
+        Example(f"expand_file = PATH\nenv_expand = A=b\n{AS_USER}"),
+    ],
     "credential": [Example("credential = key:PATH")],
     "listen": [entry("listen = PATH")],
     "ready": [Example("ready = unix:PATH", "socket", starts=False)],
@@ -69,12 +75,12 @@ KEY_EXAMPLES = {
         Example("log = syslog:PATH\npre_start = echo line"),
     ],
     "log_stderr": [Example("log_stderr = PATH")],
-    "seccomp": [Example("seccomp = PATH", starts=False)],
+    "seccomp": [Example("seccomp = PATH", starts=False, is_input=True)],
 }
 OPTION_EXAMPLES = {
     "smart-attach-daemon": [entry("smart-attach-daemon = PATH,1 sleep 60", starts=False)],
     "smart-attach-daemon2": [entry("smart-attach-daemon2 = PATH sleep 60", starts=False)],
-    "envdir": [Example("envdir = PATH", "directory")],
+    "envdir": [Example("envdir = PATH", "directory", is_input=True)],
     "chdir": [Example("chdir = PATH", "directory")],
     "pidfile": [entry("pidfile = PATH")],
     "pidfile2": [entry("pidfile2 = PATH")],
@@ -120,8 +126,8 @@ HOOK_EXAMPLES = {
     "ChangeDirectory": [Example("hook-asap = cd:PATH", "directory")],
 }
 READER_EXAMPLES = {
-    "value": [Example("env = A=@(PATH)")],
-    "for-readline": [Example("for-readline = PATH\nendfor =")],
+    "value": [Example("env = A=@(PATH)", is_input=True)],
+    "for-readline": [Example("for-readline = PATH\nendfor =", is_input=True)],
 }
 TESTED_ELSEWHERE = {
     # The same code as the options without a legion.
@@ -218,7 +224,7 @@ def test_link_to_what_the_user_cannot_reach_is_refused(open_masters, example):
         assert checked.returncode or "for-readline" in example.text  # a warning, as in uWSGI
         assert re.search(refusal, checked.stdout + checked.stderr)
         master = layout.start()
-        master.wait_line(refusal)
+        master.wait_line(f"{refusal}|{CAN_CHANGE}" if example.is_input else refusal)
         master.stop()
         assert layout.list_other() == before
 
@@ -230,7 +236,10 @@ def test_link_to_a_directory_of_the_user_is_followed(open_masters, example):
     checked = layout.check()
     assert f"uid {USER})" not in checked.stdout + checked.stderr
     assert f"uid {USER}," not in checked.stdout + checked.stderr
-    if example.starts:
+    if example.is_input:
+        assert checked.returncode
+        assert CAN_CHANGE in checked.stdout
+    elif example.starts:
         arguments = ("run", str(layout.file), "--timeout", "20", "--", "true")
         assert open_masters.launch(*arguments, prefix=PRIVATE_MOUNTS).wait() == 0
 

@@ -5,7 +5,14 @@ import subprocess
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.masters import domain_type_options, kill_all, wait_gone
+from tests.support.masters import (
+    NOBODY,
+    domain_type_options,
+    kill_all,
+    needs_root,
+    wait_file,
+    wait_gone,
+)
 
 CONFIG = """env = SHARED=first
 [daemon:d]
@@ -101,5 +108,78 @@ def test_settings_of_a_replaced_process_are_forgotten(masters):
                 assert master.pid_of("d") == process.pid
                 assert not find_changed(masters)
                 assert master.stop() == 0
+        finally:
+            process.kill()
+
+
+PROBED = """{options}
+[daemon:d]
+command = {command}
+pidfile = {{T}}/pid
+daemonize = true
+health = exec:id -u >{{T}}/out/new && mv {{T}}/out/new {{T}}/out/uid
+health_every = 100ms
+{keys}
+"""
+AS_NOBODY = f"setpriv --reuid {NOBODY} --regid {NOBODY} --clear-groups sleep 1000"
+
+
+def probed(options="", keys="", command="sleep 1000"):
+    return PROBED.format(options=options, keys=keys, command=command)
+
+
+@pytest.fixture
+def probe_uid(open_masters):
+    """A function that returns the user of a health check that begins after its call."""
+    directory = open_masters.directory / "out"
+    directory.mkdir()
+    directory.chmod(0o777)
+
+    def observe():
+        (directory / "new").unlink(missing_ok=True)  # a killed check may have left it
+        for _ in range(2):  # the first check may have begun earlier
+            (directory / "uid").unlink(missing_ok=True)
+            wait_file(directory / "uid")
+        return int((directory / "uid").read_text())
+
+    return observe
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("before", "after", "uid"),
+    [
+        (probed(keys="uid = nobody"), probed(), NOBODY),
+        (probed("uid = nobody\nmaster-as-root = true"), probed(), NOBODY),
+        (probed(), probed(keys="uid = nobody"), NOBODY),
+        (probed(command=AS_NOBODY), probed("env = A=1", command=AS_NOBODY), 0),
+    ],
+    ids=["key removed", "option removed", "key added", "switches itself"],
+)
+def test_probe_gains_no_privilege_by_an_adoption(open_masters, probe_uid, before, after, uid):
+    open_masters.allow_survivors()
+    master = open_masters.start(before)
+    probe_uid()
+    assert master.stop() == 0
+    master = open_masters.start(after)
+    assert probe_uid() == uid
+    ask(open_masters, "reexec")
+    master.wait_line("reexec: now running")
+    assert probe_uid() == uid
+
+
+@needs_root
+def test_probe_of_an_adopted_process_does_not_use_an_earlier_launch(open_masters, probe_uid):
+    open_masters.allow_survivors()
+    open_masters.start(probed())
+    assert probe_uid() == 0
+    assert open_masters.run("stop", "d").returncode == 0
+    open_masters.write(probed(keys="uid = nobody"))
+    assert open_masters.run("apply").returncode == 0
+    with subprocess.Popen(["sleep", "1000"], user=NOBODY, group=NOBODY) as process:
+        try:
+            (open_masters.directory / "pid").write_text(f"{process.pid}\n")
+            assert open_masters.run("start", "d").returncode == 0
+            assert probe_uid() == NOBODY
         finally:
             process.kill()

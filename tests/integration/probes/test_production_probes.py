@@ -105,6 +105,57 @@ def test_last_header_of_a_name_replaces_the_default(masters, web, tmp_path):
     assert find_advice(masters) == ""
 
 
+PAGES = """
+import http.server, sys
+class Page(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(int(open("status").read()) if self.path == "/page" else 302)
+        self.send_header("Location", "/page")
+        self.end_headers()
+    def log_message(*_): pass
+http.server.HTTPServer(("127.0.0.1", int(sys.argv[1])), Page).serve_forever()
+"""
+
+
+def start_pages(masters, path, keys=""):
+    """Start a server that redirects to /page. Return a function that sets that page's status."""
+    port = free_port()
+    (masters.directory / "pages.py").write_text(PAGES)
+
+    def set_status(status):
+        (masters.directory / "next").write_text(str(status))
+        (masters.directory / "next").rename(masters.directory / "status")
+
+    set_status(200)
+    master = masters.start(
+        f"{HEAD}command = {sys.executable} -S pages.py {port}\nready = tcp:{port}\n"
+        f"health = http://127.0.0.1:{port}{path}\nhealth_every = 100ms\nprobe_timeout = 30s\n{keys}"
+    )
+    return master, set_status
+
+
+def test_failing_page_behind_a_redirect_is_not_healthy(masters):
+    master, set_status = start_pages(masters, "/")
+    set_status(500)
+    master.wait_event("HealthCheckFailed", name="web")
+
+
+@pytest.mark.parametrize("status", [401, 403])
+def test_refused_token_is_a_problem_but_stops_nothing(masters, status):
+    master, set_status = start_pages(masters, "/page", "probe_header = X-Token: old")
+    set_status(status)
+    wait_until(lambda: "unchecked" in masters.run("is-healthy").stdout)
+    master.expect_no_event("HealthCheckFailed")
+    set_status(200)
+    wait_until(lambda: masters.run("is-healthy").returncode == 0)
+
+
+def test_denial_without_a_token_fails_the_health_check(masters):
+    master, set_status = start_pages(masters, "/page", "probe_header = Host: a")
+    set_status(403)
+    master.wait_event("HealthCheckFailed", name="web")
+
+
 @pytest.mark.slow
 def test_redirect_is_healthy_and_never_explains_a_crash(masters, web, tmp_path):
     masters.start(web(302))
@@ -165,8 +216,9 @@ def test_timeout_shortens_a_health_check_but_not_the_ready_probe(masters):
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["ready", "health"])
 def test_attempt_can_take_over_ten_seconds(masters, key):
-    keys = f"health = exec:true\n{key} = exec:sleep 10.5; touch passed\nprobe_timeout = 1m"
-    masters.begin(SLEEPER + keys)
+    probes = {"health": "exec:true", key: "exec:sleep 10.5; touch passed"}
+    keys = "".join(f"{name} = {probe}\n" for name, probe in probes.items())
+    masters.begin(f"{SLEEPER}{keys}probe_timeout = 1m")
     wait_file(masters.directory / "passed", DEADLINE + 11)
 
 

@@ -7,7 +7,6 @@ import socket
 import pytest
 
 from lowsuper.client import Client as PythonClient
-from lowsuper.client import ClientError
 from tests.support.control import Client, socket_of
 from tests.support.masters import (
     domain_type_options,
@@ -153,16 +152,6 @@ def test_stop_kill_sends_no_stop_signal_but_runs_post_stop(masters):
     assert web["exit"]["signal"] == "SIGKILL"
     assert not is_alive(job)
     assert [x for x in ("asked", "saved", "over") if (masters.directory / x).exists()] == ["over"]
-
-
-def test_client_reports_a_master_that_ignores_kill(masters, monkeypatch):
-    masters.start("[daemon:web]\ncommand = sleep 1000\n")
-    with PythonClient(socket_of(masters), "test") as client:
-        request = client.request
-        monkeypatch.setattr(client, "request", lambda do, names, **_: request(do, names=names))
-        with pytest.raises(ClientError) as caught:
-            client.stop("web", kill=True)
-    assert caught.value.code == "not-possible"
 
 
 @pytest.mark.parametrize("key", ["cgroup_memory_max = 1G", "type = oneshot", "pidfile = a"])

@@ -104,10 +104,10 @@ def test_limit_without_a_burst_does_not_leave_the_verdict_to_the_old_process(res
     assert not site.supervisor.master.deployment.in_progress
 
 
-def test_one_response_decides_if_no_other_comes_for_a_minute():
+def test_one_response_of_the_first_replica_does_not_pass_the_second():
     site = ScriptedSite(chain([OK], repeat(REFUSED)))
     assert site.deploy(GOOD, 50) == {GOOD, None}
-    assert set(serving(site.run(100 * SECOND)).values()) == {GOOD}
+    assert set(serving(site.run(200 * SECOND)).values()) == {None}
     assert not site.supervisor.master.deployment.in_progress
 
 

@@ -9,9 +9,11 @@ from heapq import heappop, heappush
 from itertools import count
 from traceback import format_exception
 from typing import NamedTuple
+from unittest.mock import patch
 
+from lowsuper.core.master.deploy import attempt_limits
 from tests.sim.exploration import properties
-from tests.sim.exploration.canonical import clear_caches
+from tests.sim.exploration.canonical import TICK, clear_caches
 from tests.sim.exploration.model import (
     DELAYED,
     FAULT,
@@ -91,10 +93,12 @@ class Exploration:
     def counterexamples(self) -> Iterator[Counterexample]:
         """Yield a shortest counterexample for each distinct problem."""
         problems = set()
-        for path, violation in self._search():
-            if str(violation) not in problems:
-                problems.add(str(violation))
-                yield Counterexample(violation.kind, str(violation), self._replay(path))
+        # Each further tick of the wait for a oneshot would multiply the number of states.
+        with patch.multiple(attempt_limits, DEFAULT_START_TIMEOUT=TICK, MARGIN=TICK):
+            for path, violation in self._search():
+                if str(violation) not in problems:
+                    problems.add(str(violation))
+                    yield Counterexample(violation.kind, str(violation), self._replay(path))
 
     def _search(self) -> Iterator[tuple[Path, Violation]]:
         choices = [Event("command", text, f"$ {text}") for text in self.system.commands]

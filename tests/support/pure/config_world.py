@@ -28,7 +28,7 @@ from lowsuper.core.spec.dotenv import parse_dotenv
 CWD = "/srv/app/conf"
 MAIN = f"{CWD}/main.ini"
 FACTS = {"cwd": CWD, "hostname": "box", "cpus": "2", "uid": "0", "user": "root", "reload": "0"}
-FACTS["quiet"] = "0"
+FACTS["quiet"] = FACTS["machine"] = "0"
 FACTS["directory"] = CWD
 
 

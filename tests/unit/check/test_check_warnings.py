@@ -34,7 +34,7 @@ def test_tight_legion_timings(freq, tolerance, count):
 def test_explicit_auto_revert_in_a_legion(keys, lines):
     spec = load_text(
         "[lowsuper]\nedition = 2\nlegion = l 127.0.0.1:9191 5 aes-256-gcm:a-secret-of-some-length\n"
-        f"[daemon:a]\ncommand = sleep 1\n{keys}\n"
+        f"[daemon:a]\ncommand = sleep 1\n{keys}\n[lowsuper]\nlegion-quorum = l 0\n"
     )
     found = effect_warnings(SimpleNamespace(spec=spec, base="/"), spec.daemons[0])
     assert [each.origin.line for each in found] == lines

@@ -13,6 +13,7 @@ from lowsuper.control.describe_changes import describe_changes
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.reload.changes import compare
+from lowsuper.core.spec.dotenv import parse_dotenv
 from lowsuper.core.spec.fingerprints import find_ignored
 from lowsuper.process.plan import Environment, with_dotenv
 from tests.support.pure.config_world import CWD, MAIN, FakeEnvironment, load_text, problems_of
@@ -155,3 +156,105 @@ def test_unreadable_file_gets_advice_that_root_accepts_at_the_next_start():
     with pytest.raises(ConfigError) as raised:
         Denying({MAIN: HEAD + WEB}).load("main.ini")
     assert "chgrp" in raised.value.problems[0].advice
+
+
+DERIVED = "BASE=development\nURL=${BASE}/1"
+
+
+def test_derived_value_follows_run_env_only_for_the_command():
+    spec = load(f"run-env = BASE=test\n{WEB}", DERIVED)
+    assert values_of(spec)["URL"] == "test/1"
+    assert values_of(spec.daemons[0])["URL"] == "development/1"
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("BASE=%(run-address) V=$(URL)?x", "127.0.0.1/1?x"),
+        ("V=$(URL)?x BASE=%(run-address)", "127.0.0.1/1?x"),
+        ("BASE=test V=$(BASE):$(BASE)", "test:test"),
+        ("BASE=test A=$(URL)/a V=$(A)/v", "test/1/a/v"),
+        ("NEW=test V=$(NEW)", "test"),
+        ("NEW=test V=$(NEW:-default)", "test"),
+        ("BASE=$(BASE)_test V=$(URL)", "development_test/1"),
+        ("BASE=%%(a) V=$(URL)", "%(a)/1"),
+        ("V=$(BASE) BASE=test", "development"),
+    ],
+)
+def test_run_env_follows_what_other_lines_replace(lines, expected):
+    text = "".join(f"run-env = {each}\n" for each in lines.split())
+    spec = load(f"{text}{WEB}replicas = 2", DERIVED)
+    assert f"V={expected}" in spec.exports
+    assert spec.notices == ()
+
+
+def test_run_env_does_not_follow_itself():
+    assert load(f"run-env = BASE=$(URL)\n{WEB}", DERIVED).exports == ("BASE=development/1",)
+
+
+def test_unset_variable_in_run_env_is_reported():
+    (notice,) = load(f"run-env = V=$(NO_SUCH)\n{WEB}").notices
+    assert "NO_SUCH" in notice.reason
+
+
+@pytest.mark.parametrize(
+    ("text", "value", "has_warning"),
+    [
+        ("KEY=k3$xq9Lm", "k3$xq9Lm", True),
+        ('KEY="k3$xq9 $SET"', "k3$xq9 1", True),
+        ("KEY=${NONE:-k3$xq9}", "k3$xq9", True),
+        ("KEY=${SET:-k3$xq9}", "1", False),
+        ("KEY='k3$xq9'", "k3$xq9", False),
+        ("KEY=k3${xq9:-}", "k3", False),
+        ("KEY=k3$$xq9", "k3$xq9", False),
+        ("KEY=k3${xq9}", "k3", True),
+        ("KEY=$KEY:a", ":a", True),
+    ],
+)
+def test_unset_bare_name_stays_text(text, value, has_warning):
+    spec = load(WEB, f"SET=1\n{text}")
+    assert values_of(spec)["KEY"] == value
+    assert [each.origin.line for each in spec.notices] == [2] * has_warning
+    assert not any("xq9" in format_problem(each) for each in spec.notices)
+
+
+def test_files_of_compose_lose_an_unset_name_as_there():
+    assert parse_dotenv("KEY=k3$xq9", "", {}) == {"KEY": "k3"}
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("# top\rA=1\rB=2\r", "2"),
+        ("# top\rA=1\rC=3\nB=2\n", "2"),
+        ("A=1\rB='x\ry'\r", "x\ny"),
+        ("A=1\nB='x\ry'\n", "x\ry"),
+    ],
+)
+def test_carriage_return_ends_a_line(text, value):
+    values = values_of(load(WEB, text))
+    assert (values["A"], values["B"]) == ("1", value)
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_refused"),
+    [
+        ("dotenv = -.env", True),
+        ("include-env = -.env", True),
+        ("dotenv = -%(here)/.env", False),
+        ("dotenv = -.env.local", False),
+        ("dotenv = -.env\ndotenv = app/.env", False),
+    ],
+)
+def test_optional_file_that_exists_only_below_chdir_is_an_error(lines, is_refused):
+    text = f"[lowsuper]\nedition = 2\nchdir = app\n{lines}\n{WEB}"
+    files = {f"{CWD}/app/.env": "KEY=1"}
+    spec = load_text(text, files)
+    assert not any(each.refusal for each in spec.daemons)
+    assert len(spec.notices) == is_refused
+    if is_refused:
+        with pytest.raises(ConfigError) as caught:
+            load_text(text, files, facts=RELOAD)
+        (problem,) = caught.value.problems
+        assert DOTENV in problem.reason
+        assert f"{CWD}/app/.env" in problem.reason

@@ -96,9 +96,10 @@ def test_local_file_without_another_value_causes_no_warning(local):
 
 @pytest.mark.parametrize("key", ["ready", "health"])
 @pytest.mark.parametrize("header", ["[daemon:web]", "[daemon:*]"])
-def test_only_check_names_a_probe_that_replaces_another(key, header):
-    text = f"{HEAD}{WEB}replicas = 2\n{header}\n{key} = exec:a\n; if\nuid = 1\n{key} = exec:hush\n"
-    assert list_warnings(text) == [("main.ini", 10)]
+def test_only_check_names_a_probe_that_replaces_another_in_edition_1(key, header):
+    probes = f"{key} = exec:a\n; if\nuid = 1\n{key} = exec:hush\n"
+    text = f"[uwsgi]\n{WEB}replicas = 2\n{header}\n{probes}"
+    assert list_warnings(text) == [("main.ini", 9)]
     assert list_warnings(text, {}, "run") == []
 
 

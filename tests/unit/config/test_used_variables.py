@@ -21,7 +21,7 @@ def reload(lines, environ):
 @pytest.mark.parametrize(
     "lines",
     [
-        f"{WEB} $(RELEASE)",
+        f"{WEB} $(RELEASE:-x)",
         f"{WEB} $RELEASE",
         f"{WEB}\nenv = RELEASE=${{RELEASE:-x}}",
         f"{WEB}\nenv_expand = RELEASE",
@@ -39,7 +39,7 @@ def test_variable_is_reported_unless_the_master_has_the_same_value(lines):
 
 
 def test_incidental_and_configured_variables_are_not_reported():
-    spec = reload(f"{WEB} $(PATH) $(HOME) $(LC_ALL) $PORT\nenv = PORT=1", {})
+    spec = reload(f"{WEB} $(PATH) $(HOME) $(LC_ALL:-C) $PORT\nenv = PORT=1", {})
     caller = dict.fromkeys(("PATH", "HOME", "LC_ALL", "PORT"), "x")
     assert find_ignored(dict(spec.variables), caller) == []
 

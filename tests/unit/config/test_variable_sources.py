@@ -125,7 +125,7 @@ def test_probe_and_daemon_must_have_the_same_value(lines):
     "lines",
     [
         f"{ENVFILE}\nready = tcp:$(PORT)\nenv = PORT=$(PORT)",
-        f"{ENVFILE}\nready = tcp:$(PORT)\nready = tcp:1",
+        f"{ENVFILE}\nready = tcp:$(PORT)\n[daemon:web]\nready = tcp:1",
         "envfile = other\nready = tcp:$(PORT)",
     ],
 )

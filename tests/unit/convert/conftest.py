@@ -40,6 +40,7 @@ def both_editions(monkeypatch, request):
         is_uwsgi = kind == "uwsgi" or _has_copied_lines(config)
         if not (is_uwsgi or is_edition_2) and len(text) < LARGE:
             edition.keep_defaults(other)
+            edition.wrap_pipelines(other)
             other_text, other_losses = writer.write(other, path, kind, *args)
             assert other_losses == losses
             assert_same_daemons(text, edition.translate(other_text))

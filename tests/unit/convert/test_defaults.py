@@ -302,7 +302,7 @@ def test_environment_file_that_the_master_would_reject_is_reported(convert, tmp_
 def test_supervisord_log_without_rotation_is_not_written_directly(convert):
     program = "[program:a]\ncommand=a\nstdout_logfile=/a/log\nstdout_logfile_maxbytes=0"
     [daemon], _ = convert({"a.conf": program})
-    assert daemon.log_maxsize > 1 << 40
+    assert (daemon.log_direct, daemon.log_maxsize) == (False, None)
 
 
 def test_masked_service_is_reported(convert, tmp_path, monkeypatch):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 
 from lowsuper.convert.command import main
+from tests.support.pure.config_world import load_text
 
 
 @pytest.fixture
@@ -45,3 +48,18 @@ def test_changed_value_is_located_but_not_shown(convert, value):
 )
 def test_ordinary_value_gets_no_note(convert, line):
     assert convert({".env": f"{line}\n"}).err == ""
+
+
+@pytest.mark.parametrize(
+    "script", ["echo $PORT | cat", "echo \"it's\" '%(a)s #' $(echo b) `echo c` | cat; exit 3"]
+)
+def test_pipeline_gets_an_explicit_shell_and_a_note(convert, script):
+    text, errors = convert({"Procfile": f"web: a\nworker: {script}\n"})
+    assert "/Procfile:2: note: " in errors
+    command = load_text(text).daemons[1].command
+    assert not command.shell
+    actual = subprocess.run(command.argv, env={"PORT": "1"}, capture_output=True, check=False)
+    expected = subprocess.run(
+        ["/bin/sh", "-c", script], env={"PORT": "101"}, capture_output=True, check=False
+    )
+    assert (actual.stdout, actual.returncode) == (expected.stdout, expected.returncode)

@@ -7,7 +7,8 @@ import signal
 import pytest
 
 from lowsuper.core import events
-from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Stopping, step
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Stopping, Up, step
 from lowsuper.core.report import log_events
 from tests.support.pure.actions import logged
 from tests.support.pure.daemon_steps import BORN, FREQ, LAUNCHING, NOW, PID, RUN, smart
@@ -106,3 +107,20 @@ def test_exit_of_a_smart_daemon_before_min_uptime_counts_as_no_uptime():
     state = CRASHED.replace(empty=False, expired=True)
     after, _ = step(smart("min_uptime = 60"), state, NOT_FOUND, NOW)
     assert after.started_at == NOW
+
+
+@pytest.mark.parametrize(
+    ("restart", "is_reloading", "status", "wait"),
+    [
+        ("on-failure", True, 0, 90 * SECOND),
+        ("on-failure", True, FAILURE, SECOND),
+        ("on-failure", False, 0, FREQ),
+        ("always", True, 0, FREQ),
+    ],
+)
+def test_time_for_the_successor_of_a_reload_command(restart, is_reloading, status, wait):
+    spec = smart().replace(restart=restart)
+    exited = events.Exited(RUN, status, has_processes=True, is_reloading=is_reloading)
+    state, _ = step(spec, Up(RUN, BORN, 1, PID), exited, NOW)
+    state, _ = step(spec, state, NOT_FOUND, NOW)
+    assert state.deadline == NOW + wait

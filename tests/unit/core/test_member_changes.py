@@ -1,16 +1,14 @@
-"""How the master follows the routing rules and the firewall inside a private network."""
+"""How the master follows the routing rules and the servers inside a private network."""
 
 from __future__ import annotations
 
-from itertools import repeat
-from socket import AF_INET, AF_INET6
+from ipaddress import ip_address
 
 import pytest
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.network import firewall
 from lowsuper.network.change_watch import pace
-from lowsuper.network.firewall import Rule, input_overlooks_mark, overlooks_mark
+from lowsuper.network.listeners import is_loopback
 from lowsuper.network.return_path import choose_priority
 
 START = 1000 * SECOND
@@ -45,33 +43,12 @@ def test_endless_changes_take_little_time(cost):
     assert count * cost < 2 * SECOND
 
 
-def test_endless_firewall_is_not_read_to_its_end():
-    assert overlooks_mark(repeat(b"rule"))
-    assert not overlooks_mark(())
-
-
-INET = 1
-PREROUTING, INPUT, FORWARD, OUTPUT, POSTROUTING = range(5)
-
-
 @pytest.mark.parametrize(
-    ("family", "hook", "is_overlooked"),
+    ("address", "expected"),
     [
-        (AF_INET, INPUT, False),
-        (AF_INET, PREROUTING, False),
-        (AF_INET, None, False),
-        (INET, INPUT, False),
-        (AF_INET6, INPUT, True),
-        (AF_INET, FORWARD, True),
-        (AF_INET, OUTPUT, True),
-        (INET, POSTROUTING, True),
+        *((each, True) for each in ("127.0.0.1", "127.0.1.1", "::1", "::ffff:127.0.0.1")),
+        *((each, False) for each in ("0.0.0.0", "192.0.0.2", "::", "7f00::1")),
     ],
 )
-def test_mark_counts_only_on_the_way_in_and_in_the_family_of_the_port(family, hook, is_overlooked):
-    marked = Rule(family, hook, firewall._NFTABLES_MARK)
-    assert input_overlooks_mark([Rule(AF_INET, INPUT, b""), marked], AF_INET) == is_overlooked
-
-
-def test_family_without_input_rules_overlooks_nothing():
-    rules = [Rule(AF_INET6, INPUT, b""), Rule(AF_INET, PREROUTING, b"")]
-    assert not input_overlooks_mark(rules, AF_INET)
+def test_loopback_addresses_are_recognized(address, expected):
+    assert is_loopback(ip_address(address).packed) == expected

@@ -8,7 +8,12 @@ from lowsuper.check.networks import list_warnings
 from lowsuper.config.instance.publish import parse_port
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.master import RELOADING, RUNNING, MasterState
-from lowsuper.core.master.published_ports import assign_ports, is_connected, list_publishers
+from lowsuper.core.master.published_ports import (
+    assign_ports,
+    decide_pasta_ports,
+    is_connected,
+    list_publishers,
+)
 from lowsuper.core.spec.model import connector_name
 from lowsuper.jail import resolver
 from tests.support.pure.config_world import load_text
@@ -81,6 +86,17 @@ def test_port_is_not_forwarded_while_either_version_gives_it_to_pasta(connector,
     assert [each.port for each in assign_ports([publisher], running)] == ports
 
 
+@pytest.mark.parametrize("has_forwarder", [True, False])
+@pytest.mark.parametrize("disabled", [(), ("db",)])
+def test_ports_of_pasta_are_open_unless_their_daemon_is_idle(disabled, has_forwarder):
+    spec = load_text(f"{MEMBERS}publish = 53:53/udp\npublish = 54:53/pasta\n")
+    publishers = list_publishers(spec, STATE.replace(disabled=disabled), spec.daemons, {})
+    expected = {(53, "udp"): not disabled, (54, "tcp"): not disabled}
+    if not has_forwarder:
+        expected[8080, "tcp"] = True
+    assert decide_pasta_ports(publishers, spec.daemons[0], has_forwarder=has_forwarder) == expected
+
+
 def test_connector_forwards_only_the_ports_of_its_own_network():
     spec = load_text(f"{WEB}[daemon:blog]\ncommand = blog\nnetwork = blog\npublish = 8081:81\n")
     started = {each.name: each for each in spec.daemons}
@@ -116,13 +132,9 @@ def test_ports_outlast_a_restart_of_the_connector_but_not_its_stop():
         (f"{TOOL}publish = 8081:80", ["tool"]),
         (f"{TOOL}publish = 80:80/udp", []),
         (f"{TOOL}publish = 8081:80".replace("shop", "far"), []),
-        (f"{TOOL}start = manual\npublish = 53:53", []),
-        (f"{TOOL}start = manual\npublish = 53:53/udp", ["tool"]),
-        (f"{TOOL}legion = l\npublish = 53:53/udp", ["tool"]),
-        (f"{TOOL}start = manual\npublish = 53:53/pasta", ["tool"]),
     ],
 )
-def test_shared_inner_ports_and_idle_udp_ports_get_a_warning(text, daemons):
+def test_shared_inner_ports_get_a_warning(text, daemons):
     spec = load_text(f"{LEGION}{WEB}{text}\n")
     assert [x.daemon for x in list_warnings(spec, spec.daemons[0]) if x.daemon] == daemons
 

@@ -11,6 +11,7 @@ from lowsuper.core.events import (
     ConfigRejected,
     ConfigReloaded,
     ConfigRestored,
+    ControlCommand,
     ExitMaster,
     FifoCommand,
     HookFinished,
@@ -391,3 +392,14 @@ def test_deferred_reload_runs_after_a_failed_setup():
 )
 def test_only_an_unrequested_death_is_a_crash(state, event, expected):
     assert is_crash(state, event) == expected
+
+
+@pytest.mark.parametrize("ends_container", [False, True])
+def test_only_a_container_ignores_one_sigterm_after_a_shutdown_command(ends_container):
+    play = Play()
+    play.state = play.state.replace(ends_container=ends_container)
+    play.do(Boot(), JailEntered(), JailReady(), ControlCommand("shutdown", (), "uid 0"))
+    play.spec = SPEC.replace(die_on_term=True)
+    if ends_container:
+        assert play.do(SignalReceived(SIGTERM)) == []
+    assert SignalJail(SIGINT) in play.do(SignalReceived(SIGTERM))

@@ -59,7 +59,7 @@ def test_longer_jitter_does_not_repeat_a_run():
     assert node.clock.alarm > DUE + DAY
 
 
-def test_delay_of_an_earlier_release_is_replaced():
+def test_delay_from_before_joining_a_legion_is_replaced():
     node = Node()
     node.table.resume({"seen": 0, "turns": {"a": (DUE, 0, SECOND)}})
     assert node.clock.alarm == Node().clock.alarm

@@ -72,7 +72,7 @@ def grow(fifo):
 def in_the_root():
     """A memory hog and a fork bomb do not affect other daemons."""
     master = Master(
-        f"[daemon:calm]\ncommand = sleep 3600\n"
+        "[uwsgi]\n[daemon:calm]\ncommand = sleep 3600\n"
         f"[daemon:hog]\ncommand = {HOG}\ncgroup_memory_max = 24M\n"
         f"[daemon:bomb]\ncommand = {BOMB}\ncgroup_pids_max = 12\n"
         "[daemon:limited]\ncommand = sleep 3600\ncgroup_cpu_max = 50%%\ncgroup_cpu_weight = 20\n"

@@ -1,9 +1,9 @@
 """Deployments: how `apply` and a rolling restart replace daemons, and recover from a failure.
 
-`plan` decides on a deployment, with `retries` and `substitutes`. `apply` begins it, and `rollout`
-replaces the daemons in turn, some of them with `overlap`. `trials` judges each new run, and
-`recovery` and `rejected` deal with one that has failed. docs/design.rst follows a failed `apply`
-step by step.
+`plan` decides on a deployment, with `edits`, `retries` and `substitutes`. `apply` begins it,
+`attempts` lets running oneshots finish, and `rollout` replaces the daemons in turn, some with
+`overlap`. `trials` judges each new run, and `recovery` and `rejected` deal with one that has
+failed. docs/design.rst follows a failed `apply` step by step.
 
 These are the words of a deployment. The first ten name fields of `core.master.states.Deployment`.
 

@@ -1,0 +1,62 @@
+"""The run of a scheduled job whose command has succeeded, but has left processes behind.
+
+They may be doing the job's work, as under cron, so the run succeeds only when they have exited.
+It stays in the Up state until then, with `background`. If they must be stopped, it has failed.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
+from lowsuper.core.daemon.states import UNREADY, Up
+from lowsuper.core.daemon.transitions import handle_exit, stop_run
+from lowsuper.core.events import Exited, KillDomainEmpty, Log, PolicyChanged, SetTimer, TimerExpired
+from lowsuper.core.report.log_events import DaemonInBackground, StartTimedOut
+from lowsuper.core.spec.model import has_succeeded, is_scheduled
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon.states import State
+    from lowsuper.core.daemon.transitions import Result
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.spec.model import DaemonSpec
+
+
+def must_wait(spec: DaemonSpec, event: Exited) -> bool:
+    """Return whether the exit of a main process leaves the result of its run open."""
+    is_job = is_scheduled(spec) and not spec.control
+    return is_job and event.has_processes and has_succeeded(spec, event.status)
+
+
+def is_waiting(state: State | None) -> bool:
+    """Return whether only the leftovers of a job's run remain."""
+    return type(state) is Up and state.job_status is not None
+
+
+def begin_wait(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
+    """Give the leftovers the rest of `start_timeout`, or else the default time."""
+    if spec.start_timeout is None:
+        deadline = now + DEFAULT_START_TIMEOUT
+    else:
+        deadline = state.since + spec.start_timeout
+    waiting = state.replace(background=True, job_status=event.status)
+    log_event = DaemonInBackground(spec.name, state.pid, now - state.since, event.status)
+    return waiting, (SetTimer(state.run, deadline), Log(log_event))
+
+
+def step(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result | None:
+    """Handle an event during the wait; return None if the wait makes no difference to it."""
+    match event:
+        case KillDomainEmpty():
+            return handle_exit(spec, state, Exited(state.run, state.job_status, False), now)
+        case TimerExpired():  # the master also sends this when the next run is due
+            log_event = StartTimedOut(
+                spec.name, state.pid, now - state.since, "", has_leftovers=True
+            )
+            stopping, actions = stop_run(spec, state, "left behind", UNREADY, now)
+            # A retry would repeat the work of a command that has succeeded.
+            return stopping.replace(is_hopeless=True), (Log(log_event), *actions)
+        case PolicyChanged():
+            return state, ()  # the limit has been set
+        case _:
+            return None

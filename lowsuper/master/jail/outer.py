@@ -1,0 +1,73 @@
+"""The requests for which a jailed master waits on the outer process; see `master.jail.runner`."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, suppress
+
+from lowsuper.jail.channel import receive, send
+from lowsuper.linux.native import move_high
+from lowsuper.linux.primitives import _socket
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.process.plan import SpawnPlan
+
+TIMEOUT = 2.0  # seconds; the outer process may be stopped
+
+
+class OuterProcess:
+    """Sends each request with a socket for its response."""
+
+    def __init__(self, channel: InnerChannel, log_line: Callable[[str], None]) -> None:
+        self._channel = channel
+        self._log_line = log_line
+        self._pid = os.getpid()
+        self._has_warned = False
+
+    def has_same_files(self) -> bool:
+        """Like the function in `master.file_versions`."""
+        fields, _ = self._request("files")
+        return fields[:1] == ["1"]
+
+    def list_changed_files(self) -> list[str]:
+        """Return the changed configuration files, unless one of them is on a file server."""
+        fields, _ = self._request("files")
+        return fields[1:]
+
+    def start_writer(self, role: int, plan: SpawnPlan, name: str) -> int:
+        """Return the channel of a new writer outside the jail, or -1; see `jail.writers`."""
+        details = (str(role), name, *map(os.fsdecode, plan.programs))
+        _, fds = self._request("writer", details, tuple(each.fd for each in plan.fds))
+        if fds:
+            return move_high(fds[0])
+        if not self._has_warned:
+            self._has_warned = True
+            self._log_line(
+                "cannot start a process that writes logs outside the jail; "
+                "if the jail is killed, the last lines of output can be lost"
+            )
+        return -1
+
+    def _request(
+        self, message: str, details: Sequence[str] = (), fds: tuple[int, ...] = ()
+    ) -> tuple[list[str], list[int]]:
+        """Return the fields and descriptors of the response, which are empty after a failure."""
+        if os.getpid() != self._pid:
+            return [], []  # a worker has closed the channel
+        with suppress(OSError):
+            own, other = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+            with closing(own):
+                with closing(other):
+                    if details:
+                        send(own, *details, fds=fds)
+                    self._channel.send(message, fds=(other.fileno(),))
+                own.settimeout(TIMEOUT)
+                response = receive(own)
+                with suppress(OSError):
+                    own.recv(1)  # end of file: the outer process has finished
+                return response
+        return [], []

@@ -1,0 +1,118 @@
+"""Finds out whether a master that was upgraded live could start again with its files.
+
+A re-exec restores the settings that the previous release has read, so it restarts nothing even if
+this release refuses the files. The operator must learn that before the next boot.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, suppress
+from stat import S_ISREG
+
+from lowsuper.config.advice import diagnostics
+from lowsuper.core.base.errors import WARNING, ConfigError, LowsuperError, SpawnPlanError
+from lowsuper.core.report.evidence import Fault
+from lowsuper.linux.local_files import LocalFiles
+from lowsuper.master.config_loader import find_checksum, read_owners
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from typing import Any
+
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import ConfigProblem
+    from lowsuper.master.context import MasterContext
+
+    FindErrors = Callable[[], Sequence[ConfigProblem]]
+
+MAX_LINES = 50  # of errors, in the log and in each `hello`
+MAX_LOCATIONS = 3  # in the text of the problem
+
+
+class FileCheck:
+    """The result of reading the files again after a re-exec.
+
+    The first request starts the check, and that is normally the `reexec` request itself.
+    """
+
+    def __init__(self, context: MasterContext) -> None:
+        self._context = context
+        self._fingerprint: list[int] | None = None  # of the inputs that were checked
+        self.lines: list[str] = []
+        """The errors, or the reason why the files could not be checked."""
+        self.fault: Fault | None = None
+        """The locations of the errors."""
+
+    def is_due(self) -> bool:
+        """Return whether the files have not been checked yet, or may have been corrected since."""
+        if self._fingerprint is None:
+            return True
+        return self.fault is not None and _take_fingerprint(self._context.spec) != self._fingerprint
+
+    def record(self, result: Mapping[str, Any]) -> None:
+        """Take the result of `check_files`, which is empty if the worker has not finished."""
+        lines = result.get("lines", [_describe_unchecked("they cannot be read in time")])
+        if lines != self.lines:
+            for line in lines:
+                self._context.log.put(line, WARNING)
+        self.lines = lines
+        self._fingerprint = result.get("fingerprint", [])
+        if locations := result.get("locations"):
+            since = self._context.loop.now() if self.fault is None else self.fault.since
+            self.fault = Fault(since, ", ".join(locations))
+        else:
+            self.fault = None
+
+
+def check_files(spec: MasterSpec, find_errors: FindErrors, *, has_dropped: bool) -> dict[str, Any]:
+    """Return the argument of `FileCheck.record`. This blocks, so it is for a worker."""
+    result: dict[str, Any] = {"fingerprint": _take_fingerprint(spec), "lines": []}
+    if any(map(_is_transient, spec.files)):
+        return result
+    try:
+        problems = find_errors()
+    except (ConfigError, SpawnPlanError) as error:
+        if has_dropped and isinstance(error, ConfigError) and error.was_denied:
+            return result | {"lines": [_describe_unchecked("the master's user cannot read them")]}
+        problems = error.problems
+    except (LowsuperError, OSError) as error:
+        return result | {"lines": [_describe_unchecked(str(error))]}
+    errors = [each for each in problems if each.is_error]
+    locations = dict.fromkeys(diagnostics.format_location(each.origin) for each in errors)
+    result["lines"] = [diagnostics.format_problem(each) for each in errors[:MAX_LINES]]
+    result["locations"] = list(locations)[:MAX_LOCATIONS]
+    return result
+
+
+def _take_fingerprint(spec: MasterSpec) -> list[int]:
+    """Return numbers that change with the text, owner or mode of an input on a local disk."""
+    from lowsuper.check.inputs import list_paths  # lazy, because the dry run does not need it
+
+    paths = {*spec.files, *spec.absent, *spec.dotenv_files, *list_paths(spec, ())}
+    local = []
+    with closing(LocalFiles()) as files:  # the master must not wait for a file server
+        for path in sorted(paths):
+            with suppress(OSError):
+                files.stat(path)
+                local.append(path)
+    numbers = [find_checksum(path) for path in local]
+    for owner_and_mode in read_owners(local).values():
+        numbers += owner_and_mode
+    return numbers
+
+
+def _is_transient(path: str) -> bool:
+    """Return whether a file was a stream or has been removed, so that a start gets another."""
+    try:
+        return not S_ISREG(os.stat(path).st_mode)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+
+
+def _describe_unchecked(reason: str) -> str:
+    return (
+        f"warning: the configuration files were not checked: {reason}; "
+        "run lowsuper check as the user who starts the master"
+    )

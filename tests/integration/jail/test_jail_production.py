@@ -1,0 +1,292 @@
+"""Releases, logs, statistics, credentials and reports work in a jail as they do outside."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import sys
+from contextlib import suppress
+
+import pytest
+
+from tests.support.hosts.jails import find_jail_init, is_namespace_init, make_root
+from tests.support.masters import (
+    DEADLINE,
+    PROGRAM,
+    ROOT,
+    children_of,
+    name_of,
+    needs_root,
+    quote,
+    replace_file,
+    status_of,
+    wait_gone,
+    wait_text,
+)
+from tests.support.polling import wait_until
+
+pytestmark = needs_root
+
+SLEEPER = "[daemon:app]\ncommand = sleep 1000\nmin_uptime = 0s\n"
+WRITERS = ("lowsuper-tee", "lowsuper-logger", "lowsuper-relay")
+
+
+@pytest.fixture
+def root(tmp_path):
+    root = make_root(tmp_path / "root")
+    (root / "tmp").chmod(0o1777)
+    return root
+
+
+def jail(root, *lines):
+    return "\n".join(["[lowsuper]", "edition = 2", f"namespace = {root}", *lines, ""])
+
+
+def succeed(masters, *words):
+    done = masters.run(*words)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+# The start.
+
+
+@pytest.mark.parametrize("option", ["--daemonize", "--daemonize2"])
+def test_daemonize_fails_with_the_setup(masters, root, option):
+    path = masters.write(jail(root, "namespace-keep-mount = /dev/null:/etc", SLEEPER))
+    assert masters.run(path, option, masters.directory / "log").returncode != 0
+
+
+# Releases.
+
+
+def switch(root, name, script="exec sleep 1000"):
+    (root / name).mkdir(exist_ok=True)
+    (root / name / "app").write_text(f"echo {name} >>/tmp/runs; {script}")
+    (root / "next").symlink_to(f"/{name}")  # meaningless on the host
+    (root / "next").rename(root / "current")
+
+
+@pytest.fixture
+def deployed(masters, root):
+    switch(root, "v1")
+    daemon = "[daemon:app]\nrelease = /current\ncommand = sh app\nmin_uptime = 300ms"
+    master = masters.start(jail(root, daemon))
+    succeed(masters, "wait", "--all")
+    return master
+
+
+def test_apply_deploys_a_release_and_reverts_a_broken_one(masters, root, deployed):
+    switch(root, "v2")
+    succeed(masters, "apply")
+    switch(root, "v3", "exit 1")
+    assert masters.run("apply").returncode != 0
+    wait_text(root / "tmp/runs", r"\Av1\nv2\n(v3\n)+v2\n\Z")
+
+
+def test_crash_keeps_the_release_and_reload_follows_the_link(masters, root, deployed):
+    switch(root, "v2")
+    os.kill(find_jail_init(deployed), signal.SIGKILL)
+    wait_text(root / "tmp/runs", r"\Av1\nv1\n\Z")
+    succeed(masters, "wait", "--all")
+    succeed(masters, "reload")
+    wait_text(root / "tmp/runs", r"\Av1\nv1\nv2\n\Z")
+
+
+def test_restart_reports_a_switched_link(masters, root, deployed):
+    switch(root, "v2")
+    assert "/current has changed" in succeed(masters, "restart", "app")
+
+
+# Changes of the file.
+
+
+def test_restart_reports_a_changed_file_until_it_is_applied(masters, root):
+    masters.start(jail(root, SLEEPER))
+    assert "has changed" not in succeed(masters, "restart", "app")
+    path = masters.write(jail(root, SLEEPER, "nice = 1"))
+    assert f"{path} has changed" in succeed(masters, "restart", "app")
+    succeed(masters, "apply")
+    assert "has changed" not in succeed(masters, "restart", "app")
+
+
+@pytest.mark.parametrize(
+    ("command", "edit"),
+    [("apply", "unknown = 1"), ("reload", "unknown = 1"), ("apply", "chdir = /missing")],
+)
+def test_refused_edit_is_a_problem_until_the_file_is_restored(masters, root, command, edit):
+    master = masters.start(jail(root, SLEEPER))
+    masters.write(jail(root, SLEEPER, edit))
+    assert masters.run(command).returncode != 0
+    assert masters.run("is-healthy").returncode != 0
+    masters.write(jail(root, SLEEPER))
+    succeed(masters, "is-healthy")
+    # The next jail does not inherit it either.
+    masters.write(jail(root, SLEEPER, "nice = 1"))
+    os.kill(find_jail_init(master), signal.SIGKILL)
+    master.wait_ready()
+    assert "not-deployed" not in masters.run("status", "--json").stdout
+
+
+def test_apply_creates_new_directories(masters, root):
+    masters.start(jail(root, SLEEPER))
+    masters.write(jail(root, "hook-as-root = mkdirs:/data/new", SLEEPER))
+    succeed(masters, "apply")
+    assert (root / "data/new").is_dir()
+
+
+@pytest.mark.parametrize(
+    ("user", "hook"),
+    [
+        ("uid = web", "hook-as-root = mkdirs:/data"),
+        ("", "hook-pre-jail = mkdirs:{T}/data"),
+        ("", "exec-as-root = true"),
+    ],
+)
+def test_apply_refuses_a_hook_that_it_would_skip(masters, root, user, hook):
+    masters.start(jail(root, user, SLEEPER))
+    masters.write(jail(root, user, hook, SLEEPER))
+    done = masters.run("apply")
+    assert done.returncode != 0
+    assert "reload" in done.stderr
+
+
+# Output.
+
+
+def find_writers():
+    """Return the writers inside and outside the jail. The test adopts the latter."""
+    family = [*children_of(os.getpid())]
+    for pid in family:
+        family += children_of(pid)
+    return [pid for pid in family if name_of(pid) in WRITERS]
+
+
+@pytest.mark.parametrize("victim", ["outer", "jail"])
+@pytest.mark.parametrize(
+    "keys",
+    ["", "log_timestamps = true", "ready = log:first", "log = /tmp/log\nlog_maxsize = 1M"],
+)
+def test_kill_loses_no_line(masters, root, keys, victim):
+    (root / "bin/app").write_text(
+        "echo first; until test -e /tmp/go; do sleep 0.02; done\n"
+        "busybox rm /tmp/go; echo last words; echo written >/tmp/done; exec sleep 1000"
+    )
+    log = root / "tmp/log" if keys.startswith("log =") else masters.directory / "log"
+    text = jail(root, "logto = {T}/log", "[daemon:app]", "command = sh /bin/app", keys)
+    master = masters.begin(text)
+    wait_text(log, "first")
+    succeed(masters, "wait", "--all")
+    writers = find_writers()
+    first = find_jail_init(master)
+    stopped = (master.pid, first, *writers)  # as on a busy host; parents continue their children
+    for pid in stopped:
+        os.kill(pid, signal.SIGSTOP)
+        wait_until(lambda pid=pid: status_of(pid)["State"].startswith("T"))
+    try:
+        (root / "tmp/go").touch()
+        wait_text(root / "tmp/done", "written")
+        os.kill(master.pid if victim == "outer" else first, signal.SIGKILL)
+        wait_until(lambda: not is_namespace_init(first) or not children_of(first))
+    finally:
+        for pid in stopped:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+    wait_text(log, "last words")
+
+
+def test_killed_tee_is_replaced(masters, root):
+    daemon = (
+        "[daemon:app]\ncommand = until test -e /tmp/go; do sleep 0.02; done; echo later; sleep 99"
+    )
+    master = masters.start(jail(root, daemon))
+    succeed(masters, "status")
+    (tee,) = (pid for pid in find_writers() if name_of(pid) == "lowsuper-tee")
+    os.kill(tee, signal.SIGKILL)
+    wait_gone(tee)
+    (root / "tmp/go").touch()
+    master.wait_output("later")
+    assert "later" in succeed(masters, "logs", "app")
+
+
+def test_ring_keeps_the_output(masters, root):
+    masters.start(jail(root, "[daemon:app]", "command = echo kept; sleep 1000", "log = ring"))
+    wait_until(lambda: "kept" in masters.run("logs", "app").stdout)
+
+
+def test_masters_log_is_rotated_on_the_host(masters, root):
+    options = ("logto = {T}/log", "log-backups = 1", "log-maxsize = 1M", "touch-logrotate = rotate")
+    masters.begin(jail(root, *options, "[daemon:app]", "command = echo before; sleep 1000"))
+    wait_text(masters.directory / "log", "before")
+    replace_file(masters.directory / "rotate", "")
+    wait_text(masters.directory / "log.1", "before")
+
+
+# Statistics.
+
+
+def fetch(path, request=b""):
+    with socket.socket(socket.AF_UNIX) as client:
+        client.settimeout(DEADLINE)
+        client.connect(str(path))
+        client.sendall(request)
+        return b"".join(iter(lambda: client.recv(1 << 16), b"")).decode()
+
+
+def test_statistics_are_served_on_the_host_and_survive_a_reload(masters, root):
+    master = masters.start(jail(root, "stats = {T}/stats", "metrics = {T}/metrics", SLEEPER))
+    for _ in range(2):
+        page = json.loads(fetch(masters.directory / "stats"))
+        assert (page["pid"], len(page["daemons"])) == (master.pid, 1)
+        metrics = fetch(masters.directory / "metrics", b"GET /metrics HTTP/1.0\r\n\r\n")
+        assert " 200 " in metrics
+        assert '"app"' in metrics
+        succeed(masters, "reload")
+
+
+@pytest.mark.slow
+def test_job_reads_the_health_of_its_master_and_changes_nothing(masters, tmp_path):
+    root = tmp_path / "bare"
+    (root / "tmp").mkdir(parents=True)
+    programs = {"/usr", "/bin", "/lib", "/lib64", sys.prefix, sys.base_prefix, str(ROOT)}
+    mounts = [f"namespace-keep-mount = ro:optional:{each}" for each in sorted(programs)]
+    lowsuper = quote(*PROGRAM)
+    (root / "report").write_text(
+        f"{lowsuper} is-healthy; echo health $?; {lowsuper} stop app; echo stop $?"
+    )
+    jobs = "[daemon:backup]\ncommand = false\nevery = 24h"
+    master = masters.start(jail(root, *mounts, SLEEPER, jobs))
+    wait_until(lambda: masters.run("is-healthy").returncode)
+    output = succeed(masters, "exec", "app", "sh", "/report")
+    assert "backup: failed" in output
+    assert "health 3\n" in output
+    assert "stop 0" not in output
+    assert not master.has_event("DaemonStopping", name="app")
+
+
+# Credentials.
+
+
+@pytest.mark.parametrize("log", ["", "log = ring"])  # the latter creates /run/lowsuper first
+def test_credential_is_private_to_its_daemon(masters, root, log):
+    (root / "etc/secret").write_text("sesame\n")
+    (root / "etc/secret").chmod(0o600)
+    text = jail(
+        root,
+        "umask = 077",
+        "[daemon:app]",
+        "uid = web",
+        "credential = key:/etc/secret",
+        "command = cat $CREDENTIALS_DIRECTORY/key >/tmp/out; sleep 1000",
+        "[daemon:other]",
+        log,
+        "uid = web",
+        "command = sleep 1000",
+    )
+    masters.start(text)
+    wait_text(root / "tmp/out", "sesame")
+    assert (
+        "sesame" not in masters.run("exec", "other", "cat", "/run/lowsuper/credentials/key").stdout
+    )

@@ -1,0 +1,69 @@
+"""The failure of a job is still a problem for the next master."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.masters import needs_root
+
+CONFIG = """\
+[uwsgi]
+state-dir = {T}/state
+[daemon:backup]
+command = test -e {T}/orders
+at = 0 0 29 2 *
+"""
+
+
+def fail_job(masters):
+    master = masters.start(CONFIG)
+    masters.run("start", "backup")
+    master.wait_event("DaemonDied", name="backup")
+    assert masters.run("is-healthy").returncode == 3
+    return master
+
+
+def is_next_healthy(masters, master):
+    assert master.stop() == 0
+    successor = masters.launch(str(masters.directory / "test.ini")).wait_ready()
+    status = masters.run("is-healthy").returncode
+    assert successor.stop() == 0
+    return status == 0
+
+
+def test_failure_is_stored(masters):
+    assert not is_next_healthy(masters, fail_job(masters))
+    (record,) = masters.directory.glob("state/*.failed")
+    assert record.read_text() == "lowsuper-disabled 1\nbackup\nend\n"
+
+
+@pytest.mark.parametrize("subcommand", ["start", "reset-failed"])
+@pytest.mark.parametrize("between", ["restart", "reexec"])
+def test_success_or_reset_clears_the_record(masters, between, subcommand):
+    master = fail_job(masters)
+    if between == "reexec":
+        assert masters.run("reexec").returncode == 0
+    else:
+        assert master.stop() == 0
+        master = masters.launch(str(masters.directory / "test.ini")).wait_ready()
+    (masters.directory / "orders").touch()
+    assert masters.run(subcommand, "backup").returncode == 0
+    assert is_next_healthy(masters, master)
+
+
+def test_record_follows_a_new_state_directory(masters):
+    master = fail_job(masters)
+    masters.write(CONFIG.replace("/state", "/other"))
+    assert masters.run("apply").returncode == 0
+    assert not is_next_healthy(masters, master)
+    assert not list(masters.directory.glob("state/*.failed"))
+
+
+@needs_root
+def test_container_stores_nothing(masters):
+    container = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+    text = CONFIG.replace("at = 0 0 29 2 *", "every = 1s")
+    master = masters.begin(text, "--kill-domain", "shim", prefix=container)
+    for _ in range(2):
+        master.wait_event("DaemonDied", name="backup")
+    assert not list(masters.directory.glob("state/*.failed"))
