@@ -128,7 +128,7 @@ mount_file_systems() {
 reset_environment() {
   for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p'); do
     case $name in
-    PIP_* | *_proxy | *_PROXY | LOWSUPER_EFFORT | LOWSUPER_REQUIRE_ALL | SEED) ;;
+    PIP_* | *_proxy | *_PROXY | LOWSUPER_COMPARE_FOR | LOWSUPER_EFFORT | LOWSUPER_REQUIRE_ALL | SEED) ;;
     *) unset "$name" ;;
     esac
   done
