@@ -47,14 +47,32 @@ def test_command_gets_the_port_and_keeps_its_user(host, user):
 def test_default_sockets_are_hidden(host, user):
     shared = f"/tmp/.s.PGSQL.{100000 + os.getpid()}"  # /tmp is the real one; no port is so high
     paths = f"/run/postgresql/.s.PGSQL.5432 /run/mysqld/mysqld.sock {shared}"
+    paths += " /run/mysql/mysql.sock"
     bind = "import socket, sys; [socket.socket(socket.AF_UNIX).bind(x) for x in sys.argv[1:]]"
     find = f"sh -c 'for each in {paths}; do test -S $each && echo $each; done; true'"
     try:
-        host.output(f"mkdir /run/postgresql /run/mysqld && python -c '{bind}' {paths}")
+        host.output(f"mkdir /run/postgresql /run/mysqld /run/mysql && python -c '{bind}' {paths}")
         assert host.output(f"{user} lowsuper run -q -- {find}").split() == paths.split()
         assert host.output(f"{user} lowsuper run -q {OPTION} -- {find}") == ""
     finally:
         Path(shared).unlink(missing_ok=True)
+
+
+@both_users
+def test_socket_behind_a_link_is_hidden_under_both_names(host, user):
+    link = f"/tmp/.s.PGSQL.{200000 + os.getpid()}"
+    paths = f"{link} /run/own/first /run/mysqld/mysqld.sock /run/own/second"
+    bind = "import socket, sys; [socket.socket(socket.AF_UNIX).bind(x) for x in sys.argv[1:]]"
+    find = f"sh -c 'for each in {paths}; do test -S $each && echo $each; done; true'"
+    try:
+        host.output(
+            f"mkdir /run/own /run/mysqld && python -c '{bind}' /run/own/first /run/own/second"
+        )
+        host.output(f"ln -s /run/own/first {link} && ln -s ../own/second /run/mysqld/mysqld.sock")
+        assert host.output(f"{user} lowsuper run -q -- {find}").split() == paths.split()
+        assert host.output(f"{user} lowsuper run -q {OPTION} -- {find}") == ""
+    finally:
+        Path(link).unlink(missing_ok=True)
 
 
 @both_users
