@@ -230,7 +230,7 @@ def prepare(channel: MasterChannel, config: AgentConfig) -> Agent:
             channel.send(messages.LogMessage(legion.name, text))
             raise
     agent = Agent(channel, drivers)
-    threads = any(legion.etcd is not None for legion in config.legions)
+    threads = sum(driver.max_threads for driver in drivers.values())
 
     def report(problem: str) -> None:
         channel.send(messages.LogMessage(config.legions[0].name, f"agent sandbox: {problem}"))

@@ -10,15 +10,16 @@ from __future__ import annotations
 import socket
 import ssl
 from base64 import b64decode, b64encode
+from time import monotonic
 from urllib.parse import quote_from_bytes, urlsplit
 
 import requests
 from etcd3gw import Etcd3Client
 from etcd3gw.exceptions import ConnectionFailedError, ConnectionTimeoutError, Etcd3Exception
-from requests.adapters import HTTPAdapter
 
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.legion.etcd.addresses import ServerAddresses
 from lowsuper.legion.etcd.responses import request_timeout
 from lowsuper.legion.etcd.states import (
     CheckHistory,
@@ -46,6 +47,7 @@ from lowsuper.legion.etcd.states import (
     WatchKeys,
 )
 from lowsuper.legion.etcd.tls import create_tls_context
+from lowsuper.legion.etcd.transport import create_session
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -87,45 +89,19 @@ class ResponseError(Exception):
     """An etcd response was invalid or reported an error."""
 
 
-class _TlsAdapter(HTTPAdapter):
-    """HTTP adapter that verifies certificates with the given SSL context only.
-
-    By default, requests adds its own CA bundle and reads it for every connection.
-    """
-
-    def __init__(self, context: ssl.SSLContext | None) -> None:
-        self._context = context
-        super().__init__(max_retries=0)
-
-    def init_poolmanager(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
-        if self._context is not None:
-            kwargs["ssl_context"] = self._context
-        super().init_poolmanager(*args, **kwargs)  # type: ignore[no-untyped-call, unused-ignore]
-
-    def build_connection_pool_key_attributes(
-        self,
-        request: requests.PreparedRequest,
-        verify: Any,  # noqa: ANN401
-        cert: Any = None,  # noqa: ANN401
-    ) -> Any:  # noqa: ANN401
-        host, _ = super().build_connection_pool_key_attributes(request, verify, cert)
-        return host, {}
-
-    def cert_verify(self, conn: object, url: object, verify: object, cert: object) -> None:
-        """Do nothing; the SSL context verifies certificates."""
-
-
 class SharedClientState:
-    """TLS context, authentication tokens and cluster ID shared by a legion's threads."""
+    """TLS context, addresses, authentication tokens and cluster ID shared by a legion's threads."""
 
-    def __init__(self, etcd: EtcdSpec) -> None:
-        """Load the certificates.
+    def __init__(self, etcd: EtcdSpec, config: ElectionConfig) -> None:
+        """Load the certificates and look up the servers, which may block.
 
         Raises:
             KernelError: A certificate or key file is unreadable or invalid.
         """
         self.etcd = etcd
         self.context = create_tls_context(etcd)
+        patience = request_timeout(config) / SECOND / 4  # half of the time for a renewal
+        self.addresses = [ServerAddresses(url, patience) for url in etcd.servers]
         self.tokens: dict[int, str] = {}  # authentication token by server index
         self.cluster = ""  # ID of the cluster that granted the last lease
 
@@ -200,12 +176,7 @@ class EtcdClient:
     def _client(self, server: int) -> Etcd3Client:
         client = self._clients.get(server)
         if client is None:
-            session = requests.Session()
-            session.trust_env = False  # ignore proxy variables and .netrc
-            session.max_redirects = 0
-            adapter = _TlsAdapter(self._shared.context)
-            session.mount("https://", adapter)
-            session.mount("http://", adapter)
+            session = create_session(self._shared.addresses[server], self._shared.context)
             url = urlsplit(self._shared.etcd.servers[server])
             client = self._clients[server] = Etcd3Client(
                 host=url.hostname or "",
@@ -388,16 +359,25 @@ class EtcdClient:
         return {"key": encode64(self._prefix), "range_end": encode64(end)}
 
     def _watch(self, client: Etcd3Client, pending: PendingRequest, revision: int) -> Response:
+        """Wait for a change, and end before the election would abandon the thread.
+
+        Each renewal of the lord key restarts the timeout of a read. The watch therefore ends at the
+        first event after `period`, or after that long without an event.
+        """
         body = {"create_request": self._key_range() | {"start_revision": revision + 1}}
-        timeouts = (request_timeout(self._config) / SECOND, pending.timeout / SECOND)
+        period = pending.timeout / SECOND / 3
+        deadline = monotonic() + period
+        timeouts = (request_timeout(self._config) / SECOND, period)
         url = client.get_url("watch")
         try:
             with client.session.post(url, json=body, stream=True, timeout=timeouts) as response:
-                return self._read_watch_stream(pending, response)
+                return self._read_watch_stream(pending, response, deadline)
         except requests.Timeout:
             return WatchEnded(pending.serial)
 
-    def _read_watch_stream(self, pending: PendingRequest, response: requests.Response) -> Response:
+    def _read_watch_stream(
+        self, pending: PendingRequest, response: requests.Response, deadline: float
+    ) -> Response:
         if response.status_code != requests.codes["ok"]:
             raise Etcd3Exception(response.text, response.reason)
         for line in response.iter_lines():
@@ -409,6 +389,8 @@ class EtcdClient:
                 if not self._is_heartbeat(event):
                     return WatchEnded(pending.serial)
                 self._emit(Heartbeat(pending.serial, read_holder(event["kv"])))
+            if monotonic() >= deadline:
+                return WatchEnded(pending.serial)
         raise ResponseError("connection closed by the server")
 
     def _is_heartbeat(self, event: dict[str, Any]) -> bool:
@@ -482,7 +464,8 @@ def describe_error(error: BaseException, timeout: Ns) -> str:
     The same cause always yields the same text, so that repeated errors can be suppressed.
     """
     causes = list(iter_causes(error))
-    if any(isinstance(item, ConnectionTimeoutError | requests.Timeout) for item in causes):
+    timeouts = (ConnectionTimeoutError, requests.Timeout, TimeoutError)
+    if any(isinstance(item, timeouts) for item in causes):
         return f"request timed out after {format_duration(timeout)}"
     text = next(filter(None, map(_explain_cause, causes)), "")
     detail = sanitize(server_message(error))

@@ -476,7 +476,7 @@ def tick():
         time.sleep(0.0001)  # it is never at rest for long
 
 # They are ended as they are, by the C library, when the interpreter ends.
-for _ in range({threads} * 8):
+for _ in range({threads}):
     threading.Thread(target=tick, daemon=True).start()
 """
 
@@ -490,7 +490,7 @@ WITH_THREADS = {**ALONE, "read": "ok", "connect": "ok", "thread": "ok"}
 
 
 @needs_root
-@pytest.mark.parametrize(("threads", "wanted"), [(False, ALONE), (True, WITH_THREADS)])
+@pytest.mark.parametrize(("threads", "wanted"), [(0, ALONE), (8, WITH_THREADS)])
 def test_system_call_that_is_not_needed_is_an_error(threads, wanted):
     need(os.uname().machine in ("x86_64", "aarch64"), "a list of system calls for this machine")
     program = CONFINED.format(uid=UID, threads=threads)
@@ -874,9 +874,31 @@ if not os.fork():
     os._exit(0)
 os.close(ready[1])
 assert os.read(ready[0], 1)
-assert not confine({uid}, {uid}, threads=True)
+assert not confine({uid}, {uid}, threads=1)
 threading.Thread(target=int).start()
 """
+
+
+MANY_THREADS = """
+import threading
+from lowsuper.legion.sandbox import confine
+assert not confine({uid}, {uid}, threads=60)
+everyone = threading.Barrier(61)
+
+def work():
+    data = bytearray(4096)  # makes glibc reserve an arena
+    everyone.wait()
+
+for _ in range(60):
+    threading.Thread(target=work, daemon=True).start()
+everyone.wait(50)
+"""
+
+
+@needs_root
+def test_agent_has_room_for_the_threads_of_many_legions():
+    command = [sys.executable, "-c", MANY_THREADS.format(uid=NOBODY)]
+    subprocess.run(command, check=True, timeout=60, env={**os.environ, "MALLOC_ARENA_MAX": "64"})
 
 
 @needs_root

@@ -19,14 +19,18 @@ from lowsuper.legion.etcd.client import EtcdClient, SharedClientState
 from lowsuper.legion.etcd.states import (
     CheckHistory,
     CheckSpace,
+    ClaimLordKey,
     ElectionConfig,
     GrantLease,
     KeepAlive,
     LeaseGranted,
     PendingRequest,
+    RenewLordKey,
     RequestDone,
     RequestFailed,
     RevokeLease,
+    WatchEnded,
+    WatchKeys,
 )
 from tests.support.legion.etcd import Certificates, Cluster, ContenderGroup, FaultyProxy, now_boot
 from tests.support.masters import need
@@ -481,7 +485,7 @@ def query_mock(mock, request, **answers):
         (f"http://127.0.0.1:{mock.server_port}",), 15 * SECOND, user="u", password=Secret("p")
     )
     rules = ElectionConfig("l", 1, "node", "uuid", etcd.servers, etcd.ttl, 0)
-    gateway = EtcdClient(SharedClientState(etcd), rules, 4096, print)
+    gateway = EtcdClient(SharedClientState(etcd, rules), rules, 4096, print)
     try:
         return gateway.execute(PendingRequest(7, 0, 0, SECOND, request))
     finally:
@@ -531,13 +535,38 @@ def test_error_of_a_stream_is_an_object(mock):
         assert GONE.partition(": ")[2] in found.reason or "lease not found" in found.reason
 
 
+def test_watch_ends_by_itself_while_the_lord_keeps_renewing(cluster):
+    config = ElectionConfig("watched", 1, "n", "uuid", (cluster.urls[0],), 100 * SECOND, 0)
+    shared = SharedClientState(EtcdSpec(config.servers, config.ttl), config)
+    heartbeats, results = [], []
+    lord = EtcdClient(shared, config, 0, print)
+    watcher = EtcdClient(shared, config, 0, heartbeats.append)
+
+    def send(client, request, timeout=config.ttl):
+        return client.execute(PendingRequest(1, 0, 0, timeout, request))
+
+    with contextlib.closing(lord), contextlib.closing(watcher):
+        send(lord, GrantLease(100))
+        watch = WatchKeys(send(lord, ClaimLordKey(1, 0)).revision)
+        thread = Thread(
+            target=lambda: results.append(send(watcher, watch, 6 * SECOND)), daemon=True
+        )
+        thread.start()
+        deadline = now_boot() + 30 * SECOND
+        while thread.is_alive() and now_boot() < deadline:
+            send(lord, RenewLordKey(1))
+            thread.join(0.1)
+    assert results == [WatchEnded(1)]
+    assert heartbeats
+
+
 def test_checks_recognize_a_compacted_and_a_full_database_without_writing(tmp_path):
     need(shutil.which("etcd") is not None, "etcd (etcd-server)")
     with contextlib.ExitStack() as stack:
         (server,) = stack.enter_context(contextlib.closing(Cluster(tmp_path, 1))).members
         config = ElectionConfig("l", 1, "n", "uuid", (server.url,), 100 * SECOND, 0)
         client = EtcdClient(
-            SharedClientState(EtcdSpec(config.servers, config.ttl)), config, 0, print
+            SharedClientState(EtcdSpec(config.servers, config.ttl), config), config, 0, print
         )
         stack.callback(client.close)
 

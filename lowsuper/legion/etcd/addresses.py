@@ -1,0 +1,97 @@
+"""Connects to an etcd server by name, even while a name server is dead.
+
+The host that has failed may have been both the lord and a name server. Each lookup then takes
+longer than a whole request may, just when another node has to take over.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from threading import Lock, Thread
+from time import monotonic
+from urllib.parse import urlsplit
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    Address = tuple[socket.AddressFamily, tuple[Any, ...]]
+
+
+class ServerAddresses:
+    """The last known addresses of one server. All of a legion's threads share them."""
+
+    def __init__(self, url: str, patience: float) -> None:
+        """Look the server up, which may block.
+
+        This also makes the C library load its resolver modules, which the sandbox prevents later.
+
+        Args:
+            url: The server's URL.
+            patience: The seconds for which a connection waits for a new lookup.
+        """
+        self._url = urlsplit(url)
+        self._patience = patience
+        self._lock = Lock()
+        self._lookup: Thread | None = None
+        self._lookup_deadline = 0.0
+        self._known: list[Address] = []
+        self._working: Address | None = None
+        self._failure = (0, "")  # the error of the last lookup, if no address is known
+        self._look_up()
+
+    def connect(self, timeout: float | None) -> socket.socket:
+        """Return a connection to the first address that accepts one.
+
+        Raises:
+            OSError: No address is known, or the last one has failed.
+        """
+        self._refresh()
+        # A dead address uses up a request's time, so begin with the one that worked last.
+        addresses = sorted(self._known, key=lambda address: address != self._working)
+        if not addresses:
+            raise socket.gaierror(*self._failure)
+        for address in addresses[:-1]:
+            with suppress(OSError):
+                return self._connect_to(address, timeout)
+        return self._connect_to(addresses[-1], timeout)
+
+    def _connect_to(self, address: Address, timeout: float | None) -> socket.socket:
+        family, target = address
+        connection = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.settimeout(timeout)
+            connection.connect(target)
+        except OSError:
+            connection.close()
+            raise
+        self._working = address
+        return connection
+
+    def _refresh(self) -> None:
+        """Wait briefly for a new lookup. If it is slow, it serves a later connection."""
+        with self._lock:
+            lookup = self._lookup
+            if lookup is None or not lookup.is_alive():
+                lookup = Thread(target=self._look_up, daemon=True)
+                try:
+                    lookup.start()
+                except RuntimeError:
+                    return  # the user has too many threads
+                self._lookup = lookup
+                self._lookup_deadline = monotonic() + self._patience
+        lookup.join(max(0, self._lookup_deadline - monotonic()))
+
+    def _look_up(self) -> None:
+        try:
+            found = socket.getaddrinfo(self._url.hostname, self._url.port, type=socket.SOCK_STREAM)
+        except UnicodeError:
+            self._failure = (socket.EAI_NONAME, "invalid name")
+        except OSError as error:
+            self._failure = (error.errno or socket.EAI_FAIL, error.strerror or "")
+            if error.errno == socket.EAI_NONAME:
+                self._known = []  # the name is gone, so its address may belong to another host
+        else:
+            self._known = [(family, target) for family, _, _, _, target in found]
