@@ -157,7 +157,7 @@ def _is_published(spec: MasterSpec, port: PublishedPort) -> bool:
 
 def _runs_file(master: discovery.RunningMaster, spec: MasterSpec) -> bool:
     if sets_instance(spec) or not spec.files:
-        return master.name == spec.name
+        return discovery.configured_name(master.name) == spec.name
     paths = (canonical_path(each) for each in (master.file, master.typed) if each)
     return canonical_path(spec.files[0]) in paths
 

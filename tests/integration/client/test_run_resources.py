@@ -81,6 +81,48 @@ def test_concurrent_runs_are_isolated(begin):
         assert mine != others or mine == "7000"
 
 
+@pytest.mark.parametrize("option", ["", "instance = services"])
+def test_run_leaves_the_name_and_the_file_to_the_developers_master(
+    begin, tmp_path, monkeypatch, option
+):
+    monkeypatch.setenv(RUNTIME, f"{tmp_path}/.run")
+    path = str(tmp_path / "services.ini")
+    text = f"[lowsuper]\nedition = 2\n{option}\n[daemon:db]\ncommand = sleep 1000\n"
+
+    def find_pids():
+        pids = set()
+        for target in (None, "services", path):
+            with lowsuper.connect(target) as master:
+                pids.add(master.pid)
+        return pids
+
+    with begin(text, "sh", "-c", "echo; read line") as run:
+        assert run.stdout.readline()
+        assert len(find_pids()) == 1  # while it is alone
+        with subprocess.Popen([*PROGRAM, path], stderr=subprocess.PIPE, text=True) as own:
+            try:
+                assert any("db" in line for line in own.stderr)
+                assert find_pids() == {own.pid}
+            finally:
+                own.terminate()
+                own.communicate(timeout=DEADLINE)
+        run.communicate("\n", timeout=3 * DEADLINE)
+    assert run.returncode == 0
+
+
+def test_client_does_not_guess_between_two_runs(begin, tmp_path, monkeypatch):
+    monkeypatch.setenv(RUNTIME, f"{tmp_path}/.run")
+    arguments = ("[lowsuper]\nedition = 2\n", "sh", "-c", "echo; read line")
+    with begin(*arguments) as one:
+        assert one.stdout.readline()
+        with begin(*arguments) as two:
+            assert two.stdout.readline()
+            for target in (None, "services"):
+                with pytest.raises(lowsuper.NoMasterError) as caught:
+                    lowsuper.connect(target)
+                assert caught.value.code == "several-masters"
+
+
 def test_port_stays_the_same_across_a_reload():
     with lowsuper.launch(PORTS) as master:
         (before,) = master.logs("other")
