@@ -16,7 +16,10 @@ MAX_TAGS = 1024
 MAX_TAG_LENGTH = 64
 
 # The priority, and then the rest of an RFC 5424 header or the timestamp of an RFC 3164 header.
-_HEADER = re.compile(rb"<\d{1,3}>(?:1 \S+ \S+ (\S+) (\S+) \S+ (?:- |-$)?|\w{3} [ \d]\d [\d:]{8} )?")
+# Some senders put their text directly after the priority, so each form must match exactly.
+_RFC_5424 = rb"1 (?:-|\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\S*) \S+ (\S+) (\S+) \S+ (?:- |-$|(?=\[))"
+_RFC_3164 = rb"(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec) [ \d]\d \d\d:\d\d:\d\d "
+_HEADER = re.compile(rb"<\d{1,3}>(?:%s|%s)?" % (_RFC_5424, _RFC_3164))
 _BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 
 
