@@ -1,13 +1,66 @@
-/* Name the backups of a rotated log, and remove the oldest. stream.c decides when to rotate. */
+/*
+ * Name the backups of a rotated log, and remove the oldest. stream.c decides when to rotate.
+ *
+ * The loggers of several masters can write to one file. Only the one that holds the file's lock,
+ * and then still finds the file under its name, may rotate it.
+ */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
+#include <sys/stat.h>
+#include <sys/xattr.h>
 #include <unistd.h>
 
 #include "helper/output/rotate.h"
 #include "helper/output/text.h"
 #include "protocol/constants.h"
+
+#define LOCK_BYTE INT32_MAX	/* tells this lock from those of other programs */
+#define START_NAME "user.lowsuper.start"
+
+enum log_name compare_name(int dir_fd, const char *name, int fd)
+{
+	struct stat named, opened;
+
+	if (fstatat(dir_fd, name, &named, AT_SYMLINK_NOFOLLOW))
+		return errno == ENOENT ? NAME_MISSING : NAME_SAME;
+	if (fstat(fd, &opened) || (named.st_dev == opened.st_dev && named.st_ino == opened.st_ino))
+		return NAME_SAME;
+	return S_ISREG(named.st_mode) ? NAME_REPLACED : NAME_MISSING;
+}
+
+/* Any reader can lock the file, and must not be able to prevent its rotation. */
+int lock_rotation(int fd)
+{
+	struct flock lock = { .l_type = F_WRLCK, .l_start = LOCK_BYTE, .l_len = 1 };
+
+	if (!fcntl(fd, F_OFD_SETLK, &lock) || fcntl(fd, F_OFD_GETLK, &lock))
+		return 1;
+	return lock.l_type != F_WRLCK || lock.l_start != LOCK_BYTE;
+}
+
+void unlock_rotation(int fd)
+{
+	struct flock lock = { .l_type = F_UNLCK, .l_start = LOCK_BYTE, .l_len = 1 };
+
+	fcntl(fd, F_OFD_SETLK, &lock);
+}
+
+void record_start(int fd, uint64_t start)
+{
+	fsetxattr(fd, START_NAME, &start, sizeof start, XATTR_CREATE);
+}
+
+uint64_t find_end(int fd)
+{
+	struct stat status;
+	uint64_t start;
+
+	if (fgetxattr(fd, START_NAME, &start, sizeof start) != sizeof start)
+		start = 0;
+	return fstat(fd, &status) ? start : start + (uint64_t)status.st_size;
+}
 
 static int exists(int dir_fd, const char *name)
 {

@@ -1,0 +1,79 @@
+"""A rotated file that has several writers, or that another program moves."""
+
+from __future__ import annotations
+
+import fcntl
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.live.logs import HEAD, daemon, request
+from tests.support.masters import wait_text
+from tests.support.polling import wait_until
+
+ROTATED = "log = {T}/log\nlog_maxsize = 4k\nlog_backups = 2\n"
+FULL = "x" * 4090 + "\n"
+
+
+def echo(name, keys):
+    return daemon("cat", f"stdin = pipe\nlog_timestamps = false\n{keys}", name)
+
+
+def say(masters, name, text):
+    with Client(socket_of(masters)) as client:
+        client.done("attach", name=name, input=text)
+
+
+@pytest.mark.parametrize("keys", ["", "log_direct = true", "log_backups = 0"])
+def test_quiet_writer_follows_the_rotation_of_another(masters, tmp_path, keys):
+    masters.start(HEAD + echo("loud", ROTATED) + echo("quiet", "log = {T}/log\n" + keys))
+    say(masters, "loud", FULL + "overflow\n")
+    wait_text(tmp_path / "log", "^overflow\n$")
+    say(masters, "quiet", "late\n")
+    wait_text(tmp_path / "log", "^overflow\nlate\n$")
+
+
+def test_master_follows_the_rotation_of_a_daemon(masters, tmp_path):
+    masters.begin(HEAD + "logto = {T}/log\n" + echo("loud", ROTATED))
+    wait_text(tmp_path / "log", "loud: started")
+    say(masters, "loud", FULL)
+    wait_until((tmp_path / "log.1").exists, "no rotation")
+    request(masters, "stop", "loud")
+    wait_text(tmp_path / "log", "loud: stop")
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_file_that_was_moved_is_not_rotated_again(masters, tmp_path, has_successor):
+    log = tmp_path / "log"
+    masters.start(HEAD + echo("web", ROTATED.replace("= 2", "= 1" if has_successor else "= 2")))
+    say(masters, "web", FULL)
+    wait_text(log, "x\n")
+    log.rename(tmp_path / "log.1")
+    if has_successor:
+        log.write_text("other\n")
+    say(masters, "web", "overflow\n")
+    wait_text(log, "overflow")
+    assert (tmp_path / "log.1").read_text() == FULL
+    assert not (tmp_path / "log.2").exists()
+
+
+def test_lock_of_a_reader_does_not_prevent_rotation(masters, tmp_path):
+    masters.start(HEAD + echo("web", ROTATED))
+    say(masters, "web", FULL)
+    wait_text(tmp_path / "log", "x\n")
+    with (tmp_path / "log").open() as reader:
+        fcntl.lockf(reader, fcntl.LOCK_SH)
+        say(masters, "web", "overflow\n")
+        wait_text(tmp_path / "log", "^overflow\n$")
+
+
+def test_file_is_left_to_the_logger_that_is_rotating_it(masters, tmp_path):
+    masters.start(HEAD + echo("web", ROTATED))
+    say(masters, "web", FULL)
+    wait_text(tmp_path / "log", "x\n")
+    with (tmp_path / "log").open("a") as other:
+        fcntl.lockf(other, fcntl.LOCK_EX, 1, 2**31 - 1)
+        say(masters, "web", "overflow\n")
+        # Reading the file would release the lock.
+        wait_until(lambda: (tmp_path / "log").stat().st_size > len(FULL), "the line is missing")
+    assert not (tmp_path / "log.1").exists()
