@@ -13,6 +13,7 @@ from lowsuper.master.daemons.plan_builder import PlanBuilder
 from lowsuper.master.daemons.resources import DaemonResources
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
 from lowsuper.process import release
+from lowsuper.process.env import envfile
 from lowsuper.process.launch import PreparedStart
 
 TYPE_CHECKING = False
@@ -39,6 +40,8 @@ class StartPreparer:
         self._exec_context = context.exec_context
         self._cache: dict[str, tuple[DaemonSpec, PreparedStart, UserIdentity | None]] = {}
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
+        # running daemons whose user could not modify their environment files at the start
+        self.protected: set[str] = set()
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, list[str]] = {}
 
@@ -82,16 +85,28 @@ class StartPreparer:
         # latin-1 restores the exact bytes that `save_state` has decoded.
         return plan.replace(envp=tuple(each.encode("latin-1") for each in environment))
 
+    def note_start(self, spec: DaemonSpec, plan: SpawnPlan) -> None:
+        """Keep the plan of a start, for the probes and commands of that run."""
+        self.started[spec.name] = plan
+        self.protected.discard(spec.name)
+        paths = (*spec.envfile, *spec.expand_file)
+        if plan.uid and paths and not spec.edited_files and all(map(envfile.is_protected, paths)):
+            self.protected.add(spec.name)
+
     def forget_plan(self, name: str) -> None:
         """Discard the plan of a daemon's last start."""
         self.started.pop(name, None)
         self._resumed.pop(name, None)
+        self.protected.discard(name)
 
     def move_plan(self, name: str, new_name: str) -> None:
         """Keep a running daemon's plan under a new name."""
         plan = self.started.pop(name, None)
         saved = self._resumed.pop(name, None)  # its environment from before a re-exec
         self.resources.rename(name, new_name)
+        if name in self.protected:
+            self.protected.remove(name)
+            self.protected.add(new_name)
         if plan is not None:
             self.started[new_name] = plan
         if saved is not None:

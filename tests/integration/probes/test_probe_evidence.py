@@ -288,7 +288,7 @@ def test_command_that_survives_sigkill_delays_the_next_attempt(context, tmp_path
     loop, events, flag = context.loop, [], tmp_path / "flag"
     prober = ProbeRunner(loop, "web", 1, lambda _, event: events.append(event), timeout=1)
     plan = make_plan("/bin/sh", "-c", f"test -e {flag} || exec sleep 1000", role=SHIM)
-    prober.probe = ExecProbe(prober, context, NamespaceView(SPEC, 0), plan)
+    prober.probe = ExecProbe(prober, context, NamespaceView(SPEC), plan)
     (shim,) = context.children
     os.kill(shim, signal.SIGSTOP)
     try:
