@@ -131,7 +131,11 @@ class EtcdResponseHandler(ElectionStep):
         """Handle a renewal of the lord key reported by the active watch."""
         node = self.node
         is_newer = event.holder.revision > node.revision
-        if is_newer and node.watch is not None and node.watch.serial == event.serial:
+        if (
+            is_newer
+            and node.watch_request is not None
+            and node.watch_request.serial == event.serial
+        ):
             self._advance_revision(event.holder.revision)
             self._update_holder(event.holder)
 
@@ -215,26 +219,26 @@ class EtcdResponseHandler(ElectionStep):
             token=token,
             last_write=-1,
             next_write=self.now,
-            title=None,
+            renewal_request=None,
             next_read=self.now,
         )
 
     def _on_lease_granted(self, pending: PendingRequest, lease: int) -> None:
         renew = pending.sent + poll_interval(self.config)
         self.node = self.node.replace(
-            lease=lease, alive=pending.sent, renew=renew, is_present=False
+            lease=lease, lease_confirmed_at=pending.sent, next_keep_alive=renew, is_present=False
         )
 
     def _on_keep_alive(self, pending: PendingRequest, event: KeepAliveResponse) -> None:
         if event.is_alive:
             renew = pending.sent + poll_interval(self.config)
-            self.node = self.node.replace(alive=pending.sent, renew=renew)
+            self.node = self.node.replace(lease_confirmed_at=pending.sent, next_keep_alive=renew)
         else:
             self.forget_lease()
 
     def forget_lease(self) -> None:
         """Forget the etcd lease and the member key attached to it."""
-        self.node = self.node.replace(lease=0, is_present=False, life=None)
+        self.node = self.node.replace(lease=0, is_present=False, lease_request=None)
 
     def _on_done(self, request: Request) -> None:
         """Update the state after a request has completed successfully."""
@@ -242,10 +246,10 @@ class EtcdResponseHandler(ElectionStep):
         match request:
             case RegisterMember():
                 self.node = node.replace(is_present=request.lease == node.lease, next_read=self.now)
-            case ReleaseLordKey() if request.term == node.dropped:
-                self.node = node.replace(dropped=0, next_read=self.now)
-            case RevokeLease() if request.lease == node.revoke:
-                self.node = node.replace(revoke=0)
+            case ReleaseLordKey() if request.term == node.term_to_release:
+                self.node = node.replace(term_to_release=0, next_read=self.now)
+            case RevokeLease() if request.lease == node.lease_to_revoke:
+                self.node = node.replace(lease_to_revoke=0)
             case CheckSpace():
                 self._set_full(is_full=False)
             case _:
@@ -287,12 +291,12 @@ class EtcdResponseHandler(ElectionStep):
         ignored = node.ignored if holder == node.holder else node.ignored - {holder_uuid(holder)}
         node = self.node = node.replace(holder=holder, changed=changed, ignored=ignored)
         term = 0 if holder is None or holder.uuid != config.uuid else holder.term
-        if node.dropped and term != node.dropped:
-            node = self.node = node.replace(dropped=0)
+        if node.term_to_release and term != node.term_to_release:
+            node = self.node = node.replace(term_to_release=0)
         if node.term and term != node.term:
-            self.node = node.replace(term=0, title=None)
+            self.node = node.replace(term=0, renewal_request=None)
             self.resign("the lord key in etcd was changed or deleted", self.now)
-        elif not node.term and term > node.lapsed and node.state == FOLLOWER:
+        elif not node.term and term > node.abandoned_term and node.state == FOLLOWER:
             # A claim that had timed out succeeded after all.
             assert holder is not None, "this node must hold the lord key"
             self._on_key_acquired(term, holder.revision)
@@ -379,12 +383,12 @@ class EtcdResponseHandler(ElectionStep):
         node = self.node
         if pending.server == node.server:
             count = len(self.config.servers)
-            fails = node.fails + 1
+            fails = node.failure_count + 1
             retry_at = node.retry_at
             if fails % count == 0:
                 retry_at = self.now + min(SECOND, request_timeout(self.config)) // 2
             server = (node.server + 1) % count
-            self.node = node.replace(server=server, fails=fails, retry_at=retry_at)
+            self.node = node.replace(server=server, failure_count=fails, retry_at=retry_at)
 
     def _record_failure(self, server: int, reason: str) -> None:
         error = self.node.server_errors[server]
@@ -399,7 +403,7 @@ class EtcdResponseHandler(ElectionStep):
     def _record_success(self, pending: PendingRequest) -> None:
         """Clear a server's error state after a successful response."""
         error = self.node.server_errors[pending.server]
-        self.node = self.node.replace(fails=0)
+        self.node = self.node.replace(failure_count=0)
         if error is not None and error.text:
             if self.now >= error.logged_at + ERROR_LOG_INTERVAL // 10 or error.logged_at < 0:
                 self.emit(
