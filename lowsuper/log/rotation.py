@@ -35,10 +35,6 @@ class FileRotations:
         """Return whether any file is rotated."""
         return bool(self._by_file)
 
-    def covers(self, path: str) -> bool:
-        """Return whether the file at an absolute path is rotated."""
-        return self._find(path) is not None
-
     def apply(self, stream: LogStream) -> LogStream:
         """Return a stream's settings with the rotation of its file, if that has one."""
         rotation = self._find(stream.path)

@@ -50,6 +50,6 @@ def test_link_leads_to_the_same_file_before_it_exists(tmp_path, path):
     files = LocalFiles()
     try:
         rotations = FileRotations([LogStream("web", f"{tmp_path}/app.log")], files.resolve)
-        assert rotations.covers(f"{tmp_path}/{path}")
+        assert rotations.apply(PLAIN.replace(path=f"{tmp_path}/{path}")).is_rotated
     finally:
         files.close()
