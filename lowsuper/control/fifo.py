@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import contextmanager
 from errno import EPERM
 
 from lowsuper.core.base.errors import KernelError
@@ -19,7 +20,7 @@ from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from lowsuper.core.saved_state import SavedFifo
     from lowsuper.linux.loop import EventLoop
@@ -43,19 +44,29 @@ class MasterFifo:
         self._path: str | None = None
         self._created_paths: set[str] = set()
 
-    def configure(self, paths: tuple[str, ...]) -> None:
-        """Set the FIFO paths, and select the first unless the current FIFO is among them.
+    @contextmanager
+    def switch(self, paths: tuple[str, ...]) -> Iterator[None]:
+        """Set the FIFO paths if the block succeeds; select the first unless the current one stays.
 
         Raises:
             KernelError: The FIFO cannot be created.
         """
-        self._slots = paths
-        if self._path in paths:
-            return
-        if paths:
-            self._select(paths[0])
+        if self._path in paths or not paths:
+            yield
+            if not paths:
+                self._close_fd()
         else:
-            self._close_fd()
+            is_new = not os.path.lexists(paths[0])
+            fd = self._open(paths[0])
+            try:
+                yield
+            except BaseException:
+                os.close(fd)
+                if is_new:
+                    self._remove(paths[0])
+                raise
+            self._read_from(paths[0], fd)
+        self._slots = paths
 
     def follow_path(self) -> None:
         """Create the current FIFO again if its path no longer names it, and log any failure."""
@@ -72,12 +83,11 @@ class MasterFifo:
             self._log_line(f"master-fifo {slot}: no such slot")
             return
         try:
-            self._select(self._slots[slot])
+            self._read_from(self._slots[slot], self._open(self._slots[slot]))
         except KernelError as error:
             self._log_line(str(error))
 
-    def _select(self, path: str) -> None:
-        fd = self._open(path)
+    def _read_from(self, path: str, fd: int) -> None:
         self._close_fd()
         self._fd = fd
         self._path = path
@@ -98,14 +108,17 @@ class MasterFifo:
         self._close_fd()
         if remove:
             for path in self._created_paths:
-                try:
-                    with pathpolicy.ResolvedPath(path, "entry") as entry:
-                        _remove_fifo(entry)
-                except FileNotFoundError:
-                    continue
-                except OSError as error:
-                    self._log_line(f"cannot remove master-fifo {path}: {error.strerror}")
+                self._remove(path)
         self._created_paths.clear()
+
+    def _remove(self, path: str) -> None:
+        try:
+            with pathpolicy.ResolvedPath(path, "entry") as entry:
+                _remove_fifo(entry)
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            self._log_line(f"cannot remove master-fifo {path}: {error.strerror}")
 
     def _open(self, path: str) -> int:
         try:

@@ -28,7 +28,6 @@ from lowsuper.core.spec.hook import (
     WriteFile,
     mount_source_use,
 )
-from lowsuper.core.spec.model import find_hooks
 from lowsuper.linux import mount, passwd, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.fork import CHANNEL_FD
@@ -36,12 +35,12 @@ from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.paths.pathpolicy import ResolvedPath
 from lowsuper.linux.paths.safepath import canonical_path
-from lowsuper.process.user import reload_phases, resolve_gid, resolve_uid
+from lowsuper.process.user import resolve_gid, resolve_uid
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.spec.hook import FileAction, Hook
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.hook import FileAction
+
 
 RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 
@@ -146,24 +145,6 @@ def make_directories(action: MakeDirectories) -> None:
         if action.user:
             os.chown(file.path, *_find_owner(action.user, action.group))
         os.chmod(file.path, action.mode)
-
-
-def list_new_directories(active: MasterSpec, spec: MasterSpec) -> list[Hook]:
-    """Return the `mkdirs` hooks that a reload would run and the active configuration lacks."""
-    known = {hook.action for hook in active.hooks}
-    hooks = find_hooks(spec, *reload_phases(spec))
-    return [x for x in hooks if isinstance(x.action, MakeDirectories) and x.action not in known]
-
-
-def make_new_directories(active: MasterSpec, spec: MasterSpec) -> None:
-    """Run the hooks of `list_new_directories`.
-
-    Raises:
-        LowsuperError: A directory cannot be created.
-    """
-    for hook in list_new_directories(active, spec):
-        assert isinstance(hook.action, MakeDirectories)
-        perform_action(hook.action)
 
 
 def _find_owner(user: str, group: str) -> tuple[int, int]:

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.linux.inotify import FileWatcher
     from lowsuper.linux.loop import EventLoop
 
@@ -99,7 +98,7 @@ class NamespaceServer:
             loop,
             watcher,
             log_line,
-            key=OPTION,
+            key=f"{OPTION} {path}",
             listen=lambda: Listener(OPTION, endpoint, MODE, (-1, -1)),
             on_client=self._on_client,
         )
@@ -143,33 +142,6 @@ class NamespaceServer:
     def _shares(self, name: str) -> bool:
         kind = name.removesuffix("_for_children")
         return kind in CLONE_FLAGS and not {name, kind} & {*self.skip}
-
-
-def update_server(
-    previous: NamespaceServer | None,
-    spec: MasterSpec,
-    *,
-    loop: EventLoop,
-    watcher: FileWatcher,
-    get_pid: Callable[[], int],
-    log_line: Callable[[str], None],
-) -> NamespaceServer | None:
-    """Keep, replace or close the namespace server to match the configuration.
-
-    Raises:
-        KernelError: The new socket cannot be bound. The previous one is already closed.
-    """
-    path = spec.setns_socket
-    skip = spec.setns_skip
-    if previous is not None:
-        if (previous.path, previous.skip) == (path, skip):
-            return previous
-        previous.close()
-    if path is None:
-        return None
-    return NamespaceServer(
-        path, skip, loop=loop, watcher=watcher, get_pid=get_pid, log_line=log_line
-    )
 
 
 # Joining.

@@ -17,7 +17,6 @@ from lowsuper.control.worker import start_task, timeout_message
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.reload.changes import reject_emptied_files
 from lowsuper.core.reload.names import keep_names
-from lowsuper.hooks.file_actions import make_new_directories
 from lowsuper.linux import passwd, ports
 from lowsuper.linux.fork import CHANNEL_FD, die_with
 from lowsuper.linux.loop import format_traceback
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import ConfigProblem
+    from lowsuper.hooks.new_directories import FormerDirectory
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.worker import Worker
 
@@ -40,21 +40,24 @@ MAX_WORKERS = 8  # includes killed workers that have not exited yet
 TIMER_KEY = "reading"
 
 
-def reread(
-    read: ReadConfig, active: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool
-) -> MasterSpec:
-    """Read the files again. `apply` runs no hooks, but needs the new directories."""
-    spec = keep_names(active, started, reject_emptied_files(active, read()))
-    if applies:
-        make_new_directories(active, spec)
-    return spec
+def reread(read: ReadConfig, active: MasterSpec, started: Mapping[str, DaemonSpec]) -> MasterSpec:
+    """Read the files again."""
+    return keep_names(active, started, reject_emptied_files(active, read()))
 
 
 class ConfigWorker:
     """Reads and checks the configuration in a worker process, one read at a time."""
 
-    def __init__(self, loop: EventLoop, on_result: ResultCallback) -> None:
-        """`on_result` receives the configuration and its new warnings, or None and the errors."""
+    def __init__(
+        self, loop: EventLoop, on_result: ResultCallback, former: list[FormerDirectory]
+    ) -> None:
+        """Set the callback.
+
+        Args:
+            on_result: Receives the configuration and its new warnings, or None and the errors.
+            former: A list that the judge may extend. The worker's entries are copied back.
+        """
+        self._former = former
         self._loop = loop
         self._on_result = on_result
         self._worker: Worker | None = None
@@ -62,20 +65,21 @@ class ConfigWorker:
         self._parts: list[bytes] = []
         self._current: dict[str, DaemonSpec] = {}
 
-    def start(self, active: MasterSpec, read: ReadConfig, judge: Judge) -> None:
+    def start(self, active: MasterSpec, read: ReadConfig, judge: Judge, unchecked: Judge) -> None:
         """Start reading the configuration, cancelling any read in progress.
 
         Args:
             active: The active configuration.
             read: Returns the new one.
             judge: Returns the problems of a change from one to the other. An error rejects it.
+            unchecked: Replaces `judge` if no worker can be started.
         """
         self.close()
         self._current = {each.name: each for each in active.daemons}
         self._parts = []
 
         def work(_: EventLoop) -> Iterator[bytes]:
-            return _run_worker(read, judge, active, self._current)
+            return _run_worker(read, judge, active, self._current, self._former)
 
         if self._worker_count >= MAX_WORKERS:
             self._on_result(
@@ -88,7 +92,7 @@ class ConfigWorker:
         except KernelError:
             # The new configuration may fix the cause of the fork failure, so read it in this
             # process even though that blocks the event loop. Only a worker may act as another user.
-            self._finish(*read_and_judge(read, lambda _old, _new: [], active))
+            self._finish(*read_and_judge(read, unchecked, active))
             return
         self._worker_count += 1
         self._loop.set_timer(TIMER_KEY, self._loop.now() + TIMEOUT, self._on_timeout)
@@ -136,7 +140,8 @@ class ConfigWorker:
         self._loop.set_timer(TIMER_KEY, self._loop.now(), lambda: self._process_batch(steps))
 
     def _unpack(self, file: BytesIO) -> Iterator[bytes]:
-        lines, reserved_ports = load(file)
+        lines, reserved_ports, former = load(file)
+        self._former += former
         if reserved_ports is None:
             self._finish(None, lines)
             return
@@ -171,6 +176,7 @@ def _run_worker(
     judge: Judge,
     active: MasterSpec,
     current: Mapping[str, DaemonSpec],
+    former: list[FormerDirectory],
 ) -> Iterator[bytes]:
     """Read and serialize the configuration. This runs in the worker process."""
     old_ports = ports.list_ports()
@@ -180,13 +186,13 @@ def _run_worker(
         spec, lines = read_and_judge(read, judge, active)
         die_with(master)
     except Exception as error:  # the worker has no log, so send the traceback to the master
-        yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None))
+        yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None, former))
         return
     if spec is None:
-        yield dump((lines, None))
+        yield dump((lines, None, former))
         return
     new_ports = ports.list_ports()
-    yield dump((lines, new_ports))
+    yield dump((lines, new_ports, former))
     yield dump(users)
     yield from pack(spec, current)
     if new_ports != old_ports:

@@ -351,11 +351,16 @@ def write_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) ->
     for path in paths:
         try:
             write_pidfile(path, os.getpid())
-            directory, name = os.path.split(path)
-            written.add(os.path.join(safepath.canonical_path(directory), name))
+            written.add(resolve_own_pidfile(path))
         except KernelError as error:
             log_line(str(error))
     return written
+
+
+def resolve_own_pidfile(path: str) -> str:
+    """Return the name under which a pidfile can be removed after links have been switched."""
+    directory, name = os.path.split(path)
+    return os.path.join(safepath.canonical_path(directory), name)
 
 
 def remove_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) -> None:

@@ -261,6 +261,7 @@ USER = "uid = 4321\ngid = 4321\n"
         (f"{USER}master-as-root = true\n", USER),
         (f"{USER}add-gid = 4400\n", USER),
         (f"{USER}cap = kill,chown\n", f"{USER}cap = kill\n"),
+        (USER, ""),
     ],
 )
 def test_privileges_that_the_master_cannot_drop_now_are_refused(open_masters, before, after):

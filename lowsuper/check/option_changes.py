@@ -1,0 +1,96 @@
+"""Decide whether a running master can take new values of its own options.
+
+The column `change` in the table of options says what each one needs. An option that is changed in
+place may still fail, as with a port that is in use: see `master.config_reloader`.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.config.instance.options import AT_START, BACKGROUND, IDENTITY, LOG_FILE, OPTIONS
+from lowsuper.config.paths import find_origin
+from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.process.user import resolve_gid, resolve_master, resolve_uid
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.config.instance.options import OptionDefinition
+    from lowsuper.core.spec.model import MasterSpec
+
+_RESTART = "restart the master"
+_ROOT = (None, "0", "root")
+
+
+def require_changeable(active: MasterSpec, spec: MasterSpec) -> None:
+    """Refuse a configuration that only a new master can have. Both include their overrides.
+
+    Raises:
+        LowsuperError: The running master cannot switch to this configuration.
+    """
+    if (active.jail is None) != (spec.jail is None):
+        raise LowsuperError(f"cannot add or remove a jail during a reload; {_RESTART}")
+    problems = []
+    for row in OPTIONS:
+        if reason := _explain_refusal(row, active, spec):
+            origin = find_origin(spec, row.names, "")
+            problems.append(ConfigProblem(origin, f"a running master {reason}", advice=_RESTART))
+    if problems:
+        raise ConfigError(problems)
+
+
+def _explain_refusal(row: OptionDefinition, active: MasterSpec, spec: MasterSpec) -> str:
+    if not row.change or getattr(active, row.field) == getattr(spec, row.field):
+        return ""
+    if row.change == AT_START:
+        return "cannot change this option"
+    if row.change == BACKGROUND and _has_any(active, BACKGROUND) != _has_any(spec, BACKGROUND):
+        return "cannot move to or from the background"
+    if row.change == LOG_FILE and not _has_any(spec, LOG_FILE, BACKGROUND):
+        return "cannot return to its standard error, which the log file has replaced"
+    if row.change == IDENTITY and spec.jail is None:  # each reload replaces a jailed master
+        return "cannot change its privileges" if _is_new_identity(row, active, spec) else ""
+    return ""
+
+
+def _has_any(spec: MasterSpec, *changes: str) -> bool:
+    return any(getattr(spec, row.field) for row in OPTIONS if row.change in changes)
+
+
+def _is_new_identity(row: OptionDefinition, active: MasterSpec, spec: MasterSpec) -> bool:
+    """Return whether a changed option would give the master itself other privileges."""
+    if row.field in ("caps", "master_as_root") and _own_caps(active) != _own_caps(spec):
+        return True
+    if row.field == "caps":
+        return False
+    has_switched = not active.master_as_root and (active.user not in _ROOT or active.group)
+    if has_switched:
+        return not _is_synonym(row.field, getattr(active, row.field), getattr(spec, row.field))
+    return row.field in _list_switching_fields(spec)
+
+
+def _own_caps(spec: MasterSpec) -> set[int] | None:
+    return None if spec.master_as_root or spec.caps is None else set(spec.caps)
+
+
+def _is_synonym(field: str, old: object, new: object) -> bool:
+    """Return whether two values of an option differ only in their spelling."""
+    if isinstance(old, tuple) and isinstance(new, tuple):
+        return set(old) == set(new)
+    if isinstance(old, str) and isinstance(new, str):
+        resolve = resolve_uid if field == "user" else resolve_gid
+        return resolve(old) == resolve(new)
+    return False
+
+
+def _list_switching_fields(spec: MasterSpec) -> Iterator[str]:
+    """Yield the fields that would make a master that has kept its first identity switch."""
+    identity = resolve_master(spec)
+    if identity is None or os.geteuid() != 0:
+        return
+    if identity.uid or identity.gid != os.getegid():
+        yield from ("user", "group", "master_as_root")
+    yield "add_groups"

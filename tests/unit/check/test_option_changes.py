@@ -1,0 +1,64 @@
+"""Which changes of its own options a running master refuses."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.check.option_changes import require_changeable
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.reload.changes import compare
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec, master_log_of
+from lowsuper.core.spec.values import NO_ORIGIN
+
+USER = {"user": "4321", "group": "4321"}
+AS_ROOT = {**USER, "master_as_root": True}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "option"),
+    [
+        ({}, {"runtime_dir": "/a"}, "runtime-dir"),
+        ({"control_socket": "/a"}, {}, "control-socket"),
+        ({}, {"daemonize": "/a"}, "daemonize"),
+        ({"daemonize2": "/a"}, {"logto": "/a"}, "daemonize2"),
+        ({"logto": "/a"}, {}, "logto"),
+        (USER, {"group": "4321"}, "uid"),
+        (USER, {**USER, "no_initgroups": True}, "no-initgroups"),
+        (USER, {**USER, "add_groups": ("5",)}, "add-gid"),
+        (USER, AS_ROOT, "master-as-root"),
+        ({"caps": (1,)}, {}, "cap"),
+    ],
+)
+def test_refusal_names_the_option(before, after, option):
+    with pytest.raises(ConfigError) as caught:
+        require_changeable(MasterSpec("a", **before), MasterSpec("a", **after))
+    assert [each.origin.key for each in caught.value.problems] == [option]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({"daemonize": "/a"}, {"daemonize2": "/b"}),
+        ({"logto": "/a"}, {"logto2": "/b"}),
+        ({}, {"logto": "/a"}),
+        ({}, AS_ROOT),
+        (AS_ROOT, {**AS_ROOT, "user": "5", "caps": (1,), "no_initgroups": True}),
+        ({**USER, "add_groups": ("5", "6")}, {**USER, "add_groups": ("6", "5")}),
+    ],
+)
+def test_change_is_made_in_place(before, after):
+    require_changeable(MasterSpec("a", **before), MasterSpec("a", **after))
+
+
+def test_daemons_inherit_no_initgroups():
+    daemon = DaemonSpec("web", parse_command("true"), NO_ORIGIN)
+    before = MasterSpec("a", daemons=(daemon,), **AS_ROOT)
+    after = before.replace(no_initgroups=True)
+    assert compare(before, {"web": daemon}, after).restarted == ("web",)
+
+
+def test_logto2_replaces_the_log_of_daemonize_after_a_switch_of_user():
+    spec = MasterSpec("a", daemonize="/first", logto2="/second")
+    assert master_log_of(spec) == "/first"
+    assert master_log_of(spec.replace(**USER)) == "/second"
