@@ -63,8 +63,10 @@ def main(args: Sequence[str]) -> int:
         if text:
             text = _list_other_meanings(word) + text
         else:
+            from lowsuper.commands.help_options import describe_option  # loads every command
+
             status = FAILED  # even with related settings, because scripts test names this way
-            text = _name_guides(word) + _list_related(word)
+            text = describe_option(word) + _name_guides(word) + _list_related(word)
         if text:
             screen.write(separator + text)
             separator = "\n"

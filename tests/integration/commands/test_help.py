@@ -129,6 +129,20 @@ def test_unknown_topic_gets_suggestions(capfd, word, near):
     assert near in error.partition("did you mean ")[2]
 
 
+@pytest.mark.parametrize(
+    ("word", "command"),
+    [
+        ("private-localhost", "run"),
+        ("--keep-logs", "run"),
+        ("images", "convert"),
+        ("rolling", "restart"),
+    ],
+)
+def test_option_of_a_command_leads_to_that_command(capfd, word, command):
+    _, text, _ = run_cli(capfd, "help", word)
+    assert f"lowsuper {command} --help" in text
+
+
 def read_list(text):
     """Return the summary of each name in a list of related settings."""
     return dict(re.findall(r"^  (\S.*?)  +(\S.*)", text, re.MULTILINE))
