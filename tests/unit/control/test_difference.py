@@ -84,6 +84,14 @@ def test_variables_are_reported_without_their_values():
     assert "secret" not in repr(found)
 
 
+def test_default_that_follows_from_another_key_has_the_name_of_its_own_key():
+    old = load_text(f"[lowsuper]\nedition = 2\n{BEFORE}")
+    new = load_text(f"[lowsuper]\nedition = 2\n{BEFORE}ready = tcp:80\n")
+    found = describe_changes(compare(old, {"web": old.daemons[0]}, new))
+    assert set(found["changed"]["web"]) == {"ready", "min_uptime"}
+    assert {each["key"] for each in found["values"]} == {"ready", "min_uptime"}
+
+
 def test_only_the_changed_variables_of_an_image_are_reported():
     def with_version(version):
         spec = load_text(BEFORE)
