@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Stopping, Up
 from lowsuper.core.master import conditions
-from lowsuper.core.master.pending import find_waiting
+from lowsuper.core.master.pending import find_serving_old_instances, find_waiting, is_set_aside
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -20,12 +20,16 @@ def summarize(spec: MasterSpec, master: MasterState, daemons: Daemons) -> str:
     """Return text such as `1 of 2 daemons up; failed: web`, or "" if all is as configured."""
     waiting = find_waiting(spec, master)
     groups = dict[str, list[str]]()
+    states = {each.name: daemons.get(each.name) for each in spec.daemons}
+    for name, old_instance in find_serving_old_instances(master, daemons).items():
+        if name in states and is_set_aside(master, name, daemons):
+            states[name] = daemons[old_instance]
     for each in spec.daemons:
-        if label := _find_label(each, daemons.get(each.name), is_waiting=each.name in waiting):
+        if label := _find_label(each, states[each.name], is_waiting=each.name in waiting):
             groups.setdefault(label, []).append(each.name)
     if not groups:
         return ""
-    up = sum(conditions.is_ready(daemons.get(each.name)) for each in spec.daemons)
+    up = sum(map(conditions.is_ready, states.values()))
     parts = [f"{up} of {len(spec.daemons)} daemons up"]
     for label, names in sorted(groups.items()):
         more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
