@@ -5,16 +5,29 @@ from __future__ import annotations
 import os
 
 from lowsuper.config.instance import options
-from lowsuper.config.read.arguments import parse_arguments, parse_command_line, parse_environment
+from lowsuper.config.read.arguments import (
+    LOG_IS_CONFIGURATION,
+    advise_on_log,
+    parse_arguments,
+    parse_command_line,
+    parse_environment,
+)
 from lowsuper.config.read.ini import FORMATS
 from lowsuper.control.discovery import DEFAULT_FILE, find_project_file
 from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.read.option import Option
 
 _NEUTRAL = ("daemonize", "daemonize2", "strict")  # they make no sense without a configuration
+# Matches [uwsgi], [daemon:web], a line "uwsgi:" of YAML, {"uwsgi": { and <uwsgi>.
+_SECTION = (
+    r"^\s*(\[(uwsgi|lowsuper|daemon:.+)]\s*$|(uwsgi|lowsuper):\s*$"
+    r'|\{?\s*"(uwsgi|lowsuper)"\s*:\s*\{|<(uwsgi|lowsuper)[ >])'
+)
+_EXAMINED_CHARACTERS = 8192
 _WORK = (options.DAEMON, options.CRON, options.HOOK, options.JAIL, options.LEGION)
 
 
@@ -26,6 +39,7 @@ def add_default_file(args: list[str]) -> list[str]:
     """
     if not _needs_default_file(args):
         return args
+    _refuse_configuration_as_log(args)
     if not os.path.isfile(DEFAULT_FILE):
         if above := find_project_file():
             raise LowsuperError(
@@ -51,6 +65,27 @@ def is_unconfigured(args: list[str]) -> bool:
         return False
     is_neutral = all(each.name in _NEUTRAL for each in given)
     return is_neutral and not any(map(_defines_work, parse_environment(os.environ)))
+
+
+def _refuse_configuration_as_log(args: list[str]) -> None:
+    """Raise ConfigError for `run -d FILE`, which is how other tools run FILE in the background."""
+    for option in parse_arguments(args):
+        if option.name in ("daemonize", "daemonize2") and _is_configuration(option.value):
+            advice = advise_on_log(option.name, option.value)
+            raise ConfigError([ConfigProblem(option.origin, LOG_IS_CONFIGURATION, advice=advice)])
+
+
+def _is_configuration(path: str) -> bool:
+    """Return whether a file opens one of our sections, in any format, and is not a log."""
+    import re
+
+    if not os.path.isfile(path):
+        return False
+    try:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
+            return bool(re.search(_SECTION, file.read(_EXAMINED_CHARACTERS), re.MULTILINE))
+    except OSError:
+        return False
 
 
 def _needs_default_file(args: list[str]) -> bool:

@@ -38,6 +38,14 @@ def test_default_file_of_another_user_is_refused(host, setup):
     assert "another user" in host.output("lowsuper check --exec", 125)
 
 
+@pytest.mark.parametrize("name", ["services.ini", "services.conf"])
+def test_configuration_is_not_taken_for_the_log(host, name):
+    host.output(f"cd a; cp lowsuper.ini {name}")
+    assert f"run {name} -d" in host.output(f"lowsuper run -d {name}", 78)
+    host.output(f"cmp lowsuper.ini {name}")
+    host.output("lowsuper status", 4)
+
+
 @pytest.mark.slow
 def test_other_configuration_replaces_the_default_file(host):
     host.output("cd a; echo invalid >>lowsuper.ini; lowsuper check", 78)
