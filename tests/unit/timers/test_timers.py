@@ -152,6 +152,38 @@ def test_zone_of_the_environment_and_of_the_daemon(begin):
     assert table.next_run("b") == at("2026-12-23 19:00")
 
 
+def reconfigure(table, job, zone="UTC0"):
+    table.configure(MasterSpec("m", daemons=(job,), env=(EnvChange("TZ", zone),)))
+
+
+@pytest.mark.parametrize(("jitter", "zone"), [(SECOND, "UTC0"), (None, "CET-1")])
+def test_other_settings_do_not_postpone_an_interval(begin, jitter, zone):
+    table, clock, _ = begin(daemon(every=DAY))
+    clock.sleep_until_alarm()
+    due = table.next_run("a")
+    clock.pass_time(HOUR)
+    reconfigure(table, daemon(every=DAY, jitter=jitter), zone)
+    assert due <= table.next_run("a") <= due + SECOND
+
+
+@pytest.mark.parametrize(("jitter", "zone"), [(3 * HOUR, "UTC0"), (2 * HOUR, "CET-1")])
+def test_other_settings_do_not_drop_a_delayed_run(begin, monkeypatch, jitter, zone):
+    monkeypatch.setattr(scheduler, "_random_delay", lambda *_: 90 * MINUTE)
+    job = daemon(at=("0 13 * * *",), jitter=2 * HOUR)
+    table, clock, _ = begin(job)
+    clock.pass_time(HOUR)
+    reconfigure(table, job.replace(jitter=jitter), zone)
+    assert table.next_run("a") == at("2026-12-23 14:30")
+
+
+def test_reload_follows_a_zone_whose_file_has_changed(begin, monkeypatch):
+    job = daemon(at=("0 14 * * *",))
+    table, _, _ = begin(job)
+    monkeypatch.setattr(zones, "find_zone", lambda *_: find_zone("CET-1"))
+    reconfigure(table, job)
+    assert table.next_run("a") == at("2026-12-23 13:00")
+
+
 def test_unknown_zone_is_reported_and_others_run(begin):
     table, _, owner = begin(daemon(at=("0 0 * * *",), timezone="No/Such"), daemon("b", every=HOUR))
     assert table.next_run("a") is None
