@@ -14,10 +14,12 @@ from contextlib import suppress
 from stat import S_IXGRP, S_IXOTH, S_IXUSR
 from zlib import crc32
 
-from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.model import has_private_mounts, uses_host_network
 from lowsuper.core.spec.protection import hides
-from lowsuper.linux import discard
+from lowsuper.linux import discard, inotify
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.namespaces import open_socket_in
 
@@ -26,7 +28,20 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.loop import EventLoop
     from lowsuper.process.plan import UserIdentity
+
+RECREATE_DELAY = SECOND // 20  # lets a cleaner finish removing the directory
+RECREATE_RETRY_DELAY = 10 * SECOND
+_FILE_TIMER = "notify file"
+
+
+class FileGuard(Record):
+    """What is needed to recreate the socket's file if a cleaner removes it."""
+
+    loop: EventLoop
+    watcher: inotify.FileWatcher
+    restore_directory: Callable[[], object]  # raises unless this master has it for itself
 
 
 def make_stable_address(identity: str) -> str:
@@ -46,6 +61,7 @@ class NotifySockets:
         identity: str,
         on_open: Callable[[_socket.socket], None],
         log_line: Callable[[str], None],
+        guard: FileGuard | None,
     ) -> None:
         """Start without any socket. See `NotifyServer` for `path` and `identity`."""
         self._path = path
@@ -55,6 +71,9 @@ class NotifySockets:
         self.bound: dict[str, _socket.socket] = {}  # by address
         self.random_address = ""
         self._has_warned = False
+        self._guard = guard
+        self._watch_id = 0
+        self._problem = ""  # the last error from recreating the file
 
     def resume(self, random_address: str, fds: Mapping[str, int]) -> None:
         """Take ownership of the sockets that were bound before a re-exec."""
@@ -62,6 +81,8 @@ class NotifySockets:
         for address, fd in fds.items():
             self.bound[address] = _socket.socket(fileno=fd)
             self._on_open(self.bound[address])
+        if self._path in self.bound:
+            self._check_file()
 
     def prepare(self) -> None:
         """Try to bind the socket in the runtime directory."""
@@ -141,8 +162,13 @@ class NotifySockets:
 
     def _open(self, address: str, netns: str = "") -> str:
         """Bind a socket unless it is already open; return its NOTIFY_SOCKET address."""
-        if address in self.bound:
-            return address
+        if address not in self.bound:
+            self.bound[address] = self._bind(address, netns)
+            if address == self._path:
+                self._check_file()
+        return address
+
+    def _bind(self, address: str, netns: str = "") -> _socket.socket:
         kind = _socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK
         sock = open_socket_in(netns, *kind) if netns else _socket.socket(*kind)
         try:
@@ -157,12 +183,48 @@ class NotifySockets:
         except OSError as error:
             sock.close()
             raise KernelError("bind", error.errno or 0, address) from None
-        self.bound[address] = sock
         self._on_open(sock)
-        return address
+        return sock
+
+    def _check_file(self) -> None:
+        """Recreate the socket's file if it is missing, and watch it."""
+        guard = self._guard
+        if guard is None:
+            return
+        guard.watcher.remove(self._watch_id)
+        try:
+            if _is_missing(self._path):
+                guard.restore_directory()
+                self._bind_again()
+            # Unlinking a bound socket only changes its link count, which raises IN_ATTRIB.
+            self._watch_id = guard.watcher.add(self._path, self._check_soon, inotify.IN_ATTRIB)
+        except (OSError, LowsuperError) as error:
+            if not _is_missing(self._path):
+                return  # the file cannot be watched
+            if str(error) != self._problem:
+                self._problem = str(error)
+                self._log_line(f"cannot recreate removed socket {self._path}: {error}; will retry")
+            self._check_soon(RECREATE_RETRY_DELAY)
+
+    def _check_soon(self, delay: int = RECREATE_DELAY) -> None:
+        if self._guard is not None:
+            loop = self._guard.loop
+            loop.set_timer(_FILE_TIMER, loop.now() + delay, self._check_file)
+
+    def _bind_again(self) -> None:
+        """Bind a new socket to the path. The old one stays open, as daemons may be connected."""
+        sock = self._bind(self._path)
+        old = self.bound[self._path]
+        self.bound[f"@removed/{old.fileno()}"] = old
+        self.bound[self._path] = sock
+        self._problem = ""
+        self._log_line(f"{self._path} was removed; recreated it")
 
     def close(self) -> None:
         """Close the sockets, and remove the file in the runtime directory."""
+        if self._guard is not None:
+            self._guard.watcher.remove(self._watch_id)
+            self._guard.loop.cancel_timer(_FILE_TIMER)
         for address, sock in self.bound.items():
             discard.close_bound(sock.detach())
             if not address.startswith("@"):
@@ -183,6 +245,14 @@ def _list_closed_directories(path: str, user: UserIdentity | None) -> list[str]:
             if not status.st_mode & bit:
                 closed.append(path)
     return closed
+
+
+def _is_missing(path: str) -> bool:
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)  # not just hidden by a privilege drop
+    return False
 
 
 def _unlink(path: str) -> None:

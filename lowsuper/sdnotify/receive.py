@@ -3,6 +3,7 @@
 A datagram is accepted from a daemon's main process or, with `notify_access = all`, from any process
 in its kill domain. The kernel identifies the sender with SCM_CREDENTIALS and, since Linux 6.5,
 SCM_PIDFD. Unprivileged processes cannot forge these; see unix(7).
+`core.daemon.notifications` decides what a message means.
 
 Any process can send, so reading time is limited per loop iteration and per time window. Excess
 senders block in the kernel.
@@ -14,7 +15,7 @@ import os
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.events import Ready, WatchdogMissed
+from lowsuper.core.daemon import AwaitingPidfile, Down, Up, notifications
 from lowsuper.linux import discard, process_identity
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
@@ -23,9 +24,11 @@ from lowsuper.linux.pidfd import has_exited, is_running
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.spawn import wait_readable
 from lowsuper.sdnotify.addresses import NotifySockets
+from lowsuper.sdnotify.messages import parse_message, parse_number, split_fields, update_status
 from lowsuper.sdnotify.peers import (
     NotifyPeer,
     NotifyPeerTable,
+    ReleasedRun,
     find_top_pid,
     is_from_command,
     is_main_process,
@@ -37,12 +40,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.saved_state import SavedNotifications, SavedPeer
+    from lowsuper.core.saved_state import SavedNotifications
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.linux.loop import EventLoop
     from lowsuper.process.plan import UserIdentity
+    from lowsuper.sdnotify.addresses import FileGuard
     from lowsuper.sdnotify.peers import TrackedRun
 
     MainPidHandler = Callable[[str, int, ProcessInfo], None]
@@ -50,29 +55,19 @@ if TYPE_CHECKING:
 
 
 MAX_DATAGRAM = 4096  # bytes, as in systemd
-MAX_STATUS = 200  # characters that are kept
 
 ITERATION_BUDGET: Ns = SECOND // 1000  # reading time per loop iteration
 WINDOW_BUDGET: Ns = SECOND // 200  # reading time per WINDOW: 10% of one CPU
 WINDOW: Ns = SECOND // 20
 EXIT_BUDGET: Ns = SECOND // 20  # reading time per WINDOW for the last messages of a process
-FLOOD_GRACE: Ns = SECOND  # extends a watchdog while reading is throttled
 LOG_INTERVAL: Ns = 60 * SECOND  # between log lines about unknown senders
-MAX_EXTENSION: Ns = 86_400 * SECOND  # per EXTEND_TIMEOUT_USEC= message
-MAX_WATCHDOG = 100 * 365 * 86_400 * SECOND
 TIMER_KEY = "notify"
 RETRY_KEY = "notify retry"
 MAX_UNIDENTIFIED = 256
 
-_DISABLED = (0, (1 << 64) - 1)  # WATCHDOG_USEC values that disable the watchdog
-RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by a re-exec
-
-RELOADING = "reloading"
-STOPPING = "stopping"
-
 
 class NotifyServer:
-    """Handles the notifications and the watchdogs of one master's daemons."""
+    """Reads the notifications of one master's daemons, and keeps their watchdog timers."""
 
     on_main_pid: MainPidHandler | None = None
 
@@ -86,19 +81,22 @@ class NotifyServer:
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
         on_change: Callable[[str], None],
+        find_spec: Callable[[str], DaemonSpec | None] = lambda _: None,
+        guard: FileGuard | None = None,
     ) -> None:
         """Create a server without opening any socket.
 
         `path` is the socket's path in a directory that only the master can write to, or "" for
         none. `identity` identifies the instance across master restarts. `instance` returns the
         instance ID in cgroup names, or "". `on_change` is called with the name of a daemon whose
-        status text or phase has changed.
+        status text or phase has changed. `find_spec` returns the settings that a daemon has now.
         """
         self._loop = loop
         self._post = post
         self._log_line = log_line
         self._on_change = on_change
-        self._sockets = NotifySockets(path, identity, self._watch, log_line)
+        self._find_spec = find_spec
+        self._sockets = NotifySockets(path, identity, self._watch, log_line, guard)
         self._peers = NotifyPeerTable(instance)
         self._window: Ns = 0  # start of the current rate limit window
         self._spent: Ns = 0  # time spent reading in this window
@@ -109,38 +107,53 @@ class NotifyServer:
         self._unidentified_at: Ns = 0  # when a sender last could not be identified
         self._stalled_at: Ns = 0  # when descriptors last held up the queue, and so the pings
         self._stall_quiet_until: Ns = 0
-        self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved before a re-exec
-        self._saved_peers: dict[str, SavedPeer] = {}  # saved before a re-exec
+        self._saved: SavedNotifications | None = None  # before a re-exec
+        self._reachable: set[str] = set()  # see `SavedNotifications`
         self._suspended: set[str] = set()  # daemons that cannot send pings
-        self._released: dict[str, NotifyPeer] = {}  # smart daemons that a reload may adopt again
+        self._released = NotifyPeerTable(instance)  # smart daemons that a reload may adopt again
 
     # Re-exec: see `master.reexec.execute`.
 
     def save_state(self) -> SavedNotifications:
         """Return the state for `resume` after a re-exec."""
-        peers = [*filter(None, map(self._peers.get, self._peers.names()))]
-        return {
+        bound = self._sockets.bound
+        saved: SavedNotifications = {
             "private": self._sockets.random_address,
-            "sockets": {
-                key: InheritedFd(sock.fileno()) for key, sock in self._sockets.bound.items()
-            },
-            "deadlines": {
-                peer.name: (
-                    self._last_ping(peer) if peer.watchdog_armed else 0,
-                    peer.extended_deadline,
-                )
-                for peer in peers
-            },
-            "peers": {
-                peer.name: (peer.main, peer.interval, peer.is_ready, peer.status, peer.phase)
-                for peer in peers
-            },
+            "sockets": {key: InheritedFd(sock.fileno()) for key, sock in bound.items()},
+            "deadlines": {},
+            "peers": {},
+            "reachable": [],
         }
+        for peer in filter(None, map(self._peers.get, self._peers.names())):
+            self._excuse_if_suspended(peer)
+            name, state = peer.name, peer.state
+            last_ping = state.last_ping if state.check_at else 0
+            reports = state.interval, state.has_sent_ready, peer.status, state.phase
+            saved["deadlines"][name] = last_ping, state.extended_until
+            saved["peers"][name] = (peer.main, *reports)
+            if not state.needs_first_ping:
+                saved["reachable"].append(name)
+        return saved
 
     def resume(self, saved: SavedNotifications) -> None:
         """Restore the sockets and peer state. Call `register` next for each running daemon."""
-        self._saved_peers, self._deadlines = saved["peers"], saved["deadlines"]
+        self._saved = saved
+        self._reachable = set(saved.get("reachable", ()))
         self._sockets.resume(saved["private"], saved["sockets"])
+
+    def _resume_peer(self, peer: NotifyPeer, saved: SavedNotifications) -> None:
+        main, interval, has_sent_ready, peer.status, phase = saved["peers"].pop(peer.name)
+        last_ping, extended_until = saved["deadlines"].pop(peer.name, (0, 0))
+        self._peers.set_main(peer, *main)
+        peer.state = peer.state.replace(
+            interval=interval,
+            needs_first_ping=peer.state.needs_first_ping and peer.name not in self._reachable,
+            has_sent_ready=has_sent_ready,
+            phase=phase,
+            extended_until=extended_until,
+        )
+        if last_ping:
+            self._step(peer, notifications.Resumed(last_ping))
 
     # The sockets.
 
@@ -182,21 +195,12 @@ class NotifyServer:
         if adopted:
             self._sockets.reopen(spec)
         else:
-            self._released.pop(spec.name, None)
+            self._released.remove(spec.name)
         peer = NotifyPeer(spec, run, daemon_run, adopted=adopted)
         self._peers.add(peer)
         daemon_run.before_exit = self._read_last_messages
-        if (saved := self._saved_peers.pop(spec.name, None)) is not None:
-            main, peer.interval, peer.is_ready, peer.status, peer.phase = saved
-            self._peers.set_main(peer, *main)
-            last_ping, peer.extended_deadline = self._deadlines.pop(spec.name, (0, 0))
-            if last_ping:
-                peer.last_ping = last_ping
-                peer.watchdog_armed = True
-                peer.needs_first_ping = False
-                # Pings may have been dropped while no program was reading the socket.
-                earliest = self._loop.now() + min(peer.interval, RESUME_GRACE)
-                self._set_watchdog_timer(peer, max(last_ping + peer.interval, earliest))
+        if self._saved is not None and spec.name in self._saved["peers"]:
+            self._resume_peer(peer, self._saved)
 
     def replace_run(self, name: str, daemon_run: TrackedRun) -> None:
         """Accept notifications from a run that another object tracks from now on."""
@@ -215,126 +219,106 @@ class NotifyServer:
         peer = self._peers.get(name)
         if peer is None:
             return
-        was_armed = peer.watchdog_armed
-        self._disarm_watchdog(peer)
+        self._loop.cancel_timer((TIMER_KEY, name))
         self._peers.rename(peer, new)
-        if was_armed:
-            peer.watchdog_armed = True
-            self._set_watchdog_timer(peer, peer.last_ping + peer.interval)
+        self._update_timer(peer)
 
     def _remove(self, name: str) -> None:
         peer = self._peers.remove(name)
-        if peer is not None:
-            self._disarm_watchdog(peer)
-            # Unlike `is_running`, this test cannot fail for lack of descriptors.
-            if peer.is_smart and os.path.exists(f"/proc/{peer.daemon_run.known_pid}"):
-                self._released[name] = peer
+        if peer is None:
+            return
+        self._loop.cancel_timer((TIMER_KEY, name))
+        pid = peer.daemon_run.known_pid
+        if peer.spec.pidfile is None or (not pid and self._released.get(name)):
+            return
+        # Unlike `is_running`, this test cannot fail for lack of descriptors.
+        if peer.is_awaited or os.path.exists(f"/proc/{pid}"):
+            peer.daemon_run = ReleasedRun(peer.daemon_run)
+            self._released.remove(name)
+            self._released.add(peer)
 
-    def _take_over_released(self, peer: NotifyPeer) -> None:
+    def _take_over_released(self, peer: NotifyPeer, state: Up | AwaitingPidfile) -> None:
         """Restore the state of a process that this master has supervised before."""
-        earlier = self._released.pop(peer.name, None)
-        if earlier is not None and earlier.daemon_run.known_pid == peer.daemon_run.known_pid:
-            peer.take_over(earlier)
-            self._peers.set_main(peer, *earlier.main)
-
-    def is_ready(self, name: str, run: RunId) -> bool:
-        """Return whether a run has sent READY=1."""
-        peer = self._peers.get(name)
-        return peer is not None and peer.run == run and peer.is_ready
+        earlier = self._released.get(peer.name)
+        if earlier is None:
+            return
+        # The pid of a daemon that was still starting may have been that of its start command.
+        if earlier.is_awaited or earlier.daemon_run.known_pid == peer.daemon_run.known_pid:
+            peer.status = peer.status or earlier.status
+            if not peer.main[0]:
+                self._peers.set_main(peer, *earlier.main)
+            self._step(peer, notifications.Readopted(earlier.spec, earlier.state))
+        if isinstance(state, Up):  # until then, only the earlier run knows the main process
+            self._released.remove(peer.name)
 
     def status_of(self, name: str) -> str | None:
         """Return the daemon's last STATUS= text, or None."""
         peer = self._peers.get(name)
         return peer.status if peer is not None and peer.status else None
 
-    def post_ready(self, name: str) -> None:
-        """Post a daemon's readiness event again."""
-        peer = self._peers.get(name)
-        if peer is not None:
-            self._post(name, Ready(peer.run))
-
     def extended_deadline(self, name: str, run: RunId) -> Ns:
-        """Return the start deadline requested with EXTEND_TIMEOUT_USEC=, or 0."""
+        """Return the deadline that a run has requested with EXTEND_TIMEOUT_USEC=, or 0."""
         peer = self._peers.get(name)
-        return (
-            0 if peer is None or peer.run != run or not peer.is_starting else peer.extended_deadline
-        )
+        return 0 if peer is None or peer.state.run != run else peer.state.extended_until
 
-    def set_readiness(self, name: str, *, ready: bool | None) -> None:
-        """Record whether a daemon is ready; None means that it is not running.
+    # The state machine.
 
-        The watchdog starts when the daemon becomes ready. For a daemon that another master started,
-        it starts with the first ping, because the daemon's socket may no longer exist.
-        """
+    def on_probe_started(self, name: str) -> None:
+        """Note that a daemon's state machine has begun to wait for readiness."""
+        if (peer := self._peers.get(name)) is not None:
+            self._step(peer, notifications.ProbeStarted())
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Follow a daemon's state machine."""
         peer = self._peers.get(name)
         if peer is None:
             return
-        if ready is not None:
-            self._take_over_released(peer)
-        peer.is_starting = ready is False
-        if peer.is_up == bool(ready):
-            return
-        peer.is_up = bool(ready)
-        if not ready:
-            self._disarm_watchdog(peer)
-        elif not (peer.watchdog_armed or peer.needs_first_ping or peer.phase == STOPPING):
-            self._ping_watchdog(peer)
-
-    # Watchdogs.
+        if isinstance(state, Up | AwaitingPidfile):
+            self._take_over_released(peer, state)
+        peer.is_awaited |= isinstance(state, Down) and bool(state.awaited_signal)
+        self._step(peer, notifications.StateChanged(state))
 
     def set_suspended(self, name: str, *, is_suspended: bool) -> None:
         """Hold a daemon's watchdog, or restart its interval."""
         if (peer := self._peers.get(name)) is not None:
-            peer.last_ping = self._last_ping(peer)
+            self._excuse_if_suspended(peer)
         if is_suspended:
             self._suspended.add(name)
         else:
             self._suspended.discard(name)
 
-    def _last_ping(self, peer: NotifyPeer) -> Ns:
-        return self._loop.now() if peer.name in self._suspended else peer.last_ping
+    def _excuse_if_suspended(self, peer: NotifyPeer) -> None:
+        if peer.name in self._suspended:
+            self._step(peer, notifications.Excused())
 
-    def _ping_watchdog(self, peer: NotifyPeer) -> None:
-        peer.last_ping = self._loop.now()
-        peer.needs_first_ping = False
-        if not peer.interval:
-            self._disarm_watchdog(peer)
-        elif not peer.watchdog_armed:
-            peer.watchdog_armed = True
-            self._set_watchdog_timer(peer, peer.last_ping + peer.interval)
+    def _step(self, peer: NotifyPeer, event: notifications.NotifyEvent) -> None:
+        check_at = peer.state.check_at
+        spec = self._find_spec(peer.name) or peer.spec
+        peer.state, events = notifications.step(spec, peer.state, event, self._loop.now())
+        if self._peers.get(peer.name) is not peer:
+            return  # what a released daemon reports takes effect when it is adopted again
+        if peer.state.check_at != check_at:
+            self._update_timer(peer)
+        for each in events:
+            self._post(peer.name, each)
 
-    def _disarm_watchdog(self, peer: NotifyPeer) -> None:
-        if peer.watchdog_armed:
-            peer.watchdog_armed = False
-            self._loop.cancel_timer((TIMER_KEY, peer.name))
-
-    def _set_watchdog_timer(self, peer: NotifyPeer, at: Ns) -> None:
-        self._loop.set_timer((TIMER_KEY, peer.name), at, lambda: self._on_watchdog_timer(peer))
+    def _update_timer(self, peer: NotifyPeer) -> None:
+        key = TIMER_KEY, peer.name
+        if peer.state.check_at:
+            self._loop.set_timer(key, peer.state.check_at, lambda: self._on_watchdog_timer(peer))
+        else:
+            self._loop.cancel_timer(key)
 
     def _on_watchdog_timer(self, peer: NotifyPeer) -> None:
         """Check a watchdog deadline, first reading any pings that are still queued."""
         for sock in self._sockets.bound.values():
             self._on_readable(sock)
-        if not peer.watchdog_armed or self._peers.get(peer.name) is not peer:
-            return
-        # A daemon that executes itself again, such as Puma, sends no pings until it is ready.
-        interval = max(peer.interval, peer.reload_timeout if peer.phase == RELOADING else 0)
-        now = self._loop.now()
-        due = max(self._last_ping(peer), self._stalled_at) + interval
-        if peer.access_all:  # the unidentified sender may have been one of its processes
-            due = max(due, self._unidentified_at + peer.interval)
-        if self._is_paused and due <= now < due + FLOOD_GRACE:
-            due = now + WINDOW  # the ping may be queued behind a flood
-        if now < due:
-            # Pings do not reset the timer, because there may be thousands per second.
-            self._set_watchdog_timer(peer, due)
-        else:
-            self._expire_watchdog(peer)
-
-    def _expire_watchdog(self, peer: NotifyPeer) -> None:
-        self._disarm_watchdog(peer)
-        silence = self._loop.now() - peer.last_ping
-        self._post(peer.name, WatchdogMissed(peer.run, silence))
+        self._excuse_if_suspended(peer)
+        throttled_until = self._loop.now() + WINDOW if self._is_paused else 0
+        due = notifications.WatchdogDue(self._stalled_at, self._unidentified_at, throttled_until)
+        self._step(peer, due)
+        if self._peers.get(peer.name) is peer:
+            self._update_timer(peer)  # the timer is used up, even if its time has not changed
 
     # Reading datagrams.
 
@@ -378,7 +362,7 @@ class NotifyServer:
     def _on_pause_end(self) -> None:
         self._is_paused = False
         for sock in self._sockets.bound.values():
-            # A flood of descriptors is read too slowly for FLOOD_GRACE.
+            # A flood of descriptors is read too slowly for `notifications.FLOOD_GRACE`.
             if self._has_read_fds and wait_readable(sock.fileno(), 0):
                 self._stalled_at = self._loop.now()
             self._watch(sock)
@@ -436,7 +420,7 @@ class NotifyServer:
         peer = self._peers.find_main(pid)
         if peer is not None and is_main_process(pidfd, peer, pid):
             return peer
-        peer = self._peers.find_by_domain(pid, pidfd)
+        peer = self._find_owner(pid, pidfd)
         if peer is None:
             now = self._loop.now()
             if now >= self._quiet_until:
@@ -449,7 +433,9 @@ class NotifyServer:
                     )
                 self._log_line(f"rejected notification from pid {pid} (uid {uid}): {reason}")
             return None
-        if peer.access_all or is_unreported_main(peer.daemon_run, pid):
+        is_released_main = peer is self._released.find_main(pid)
+        is_main = is_released_main or is_unreported_main(peer.daemon_run, pid)
+        if is_main or peer.spec.notify_access == "all":
             return peer
         if names_main and is_from_command(peer.daemon_run, pid):
             return peer
@@ -463,72 +449,48 @@ class NotifyServer:
         )
         return None
 
+    def _find_owner(self, pid: int, pidfd: int) -> NotifyPeer | None:
+        """Return the daemon that a process belongs to, even while a reload has released it."""
+        peer = self._peers.find_by_domain(pid, pidfd)
+        released = self._released.find_main(pid)
+        if released is not None and (peer is None or peer.name == released.name):
+            return released
+        if peer is None and self._released.names():
+            return self._released.find_by_domain(pid, pidfd)
+        return peer
+
     # Message handling.
 
     def _apply_message(self, peer: NotifyPeer, uid: int, data: bytes) -> None:
         if len(data) > MAX_DATAGRAM:
             self._log_once(peer, "long", f"ignored a notification longer than {MAX_DATAGRAM} bytes")
             return
-        before = peer.status, peer.phase
-        fields: dict[bytes, bytes] = {}
-        for line in data.split(b"\n"):
-            name, equals, value = line.partition(b"=")
-            if equals:
-                fields[name] = value
-        if b"STATUS" in fields:
-            peer.status = sanitize_status(fields[b"STATUS"])
-        if (number := _parse_number(fields.get(b"ERRNO"))) and number < 4096:
-            peer.status = f"{peer.status} ({os.strerror(number)})".strip()
-        self._apply_phase(peer, fields)
-        if (duration := _parse_number(fields.get(b"EXTEND_TIMEOUT_USEC"))) is not None:
-            peer.extended_deadline = self._loop.now() + min(duration * 1000, MAX_EXTENSION)
-        self._apply_watchdog(peer, fields)
+        before = peer.status, peer.state.phase
+        fields = split_fields(data)
+        peer.status = update_status(peer.status, fields)
+        self._step(peer, parse_message(fields))
+        if isinstance(peer.daemon_run, ReleasedRun):
+            self._forward_to_adopter(peer)
+            return
         if b"MAINPID" in fields:
             self._apply_main_pid(peer, uid, fields[b"MAINPID"])
         if b"FDSTORE" in fields:
             self._log_once(peer, "store", "FDSTORE is unsupported; descriptors were not stored")
-        if (peer.status, peer.phase) != before:
+        if (peer.status, peer.state.phase) != before:
             self._on_change(peer.name)
 
-    def _apply_phase(self, peer: NotifyPeer, fields: dict[bytes, bytes]) -> None:
-        if fields.get(b"STOPPING") == b"1":
-            peer.phase = STOPPING
-            self._disarm_watchdog(peer)
-        elif fields.get(b"RELOADING") == b"1":
-            self._change_phase(peer, RELOADING)
-        elif fields.get(b"READY") == b"1":
-            self._change_phase(peer, "")
-        if fields.get(b"READY") == b"1" and not peer.is_ready:
-            peer.is_ready = True
-            self._post(peer.name, Ready(peer.run))
-
-    def _change_phase(self, peer: NotifyPeer, phase: str) -> None:
-        """Begin or end a reload. Either starts a new watchdog interval."""
-        before = peer.phase
-        peer.phase = phase
-        if phase != before and peer.watchdog_armed:
-            self._disarm_watchdog(peer)
-            self._ping_watchdog(peer)
-
-    def _apply_watchdog(self, peer: NotifyPeer, fields: dict[bytes, bytes]) -> None:
-        interval = _parse_number(fields.get(b"WATCHDOG_USEC"))
-        if interval is not None:
-            peer.interval = 0 if interval in _DISABLED else min(interval * 1000, MAX_WATCHDOG)
-            self._disarm_watchdog(peer)
-            self._ping_watchdog(peer)
-        if fields.get(b"WATCHDOG") == b"1":
-            self._ping_watchdog(peer)
-        elif fields.get(b"WATCHDOG") == b"trigger":
-            if not peer.watchdog_armed:
-                peer.last_ping = self._loop.now()
-            self._expire_watchdog(peer)
+    def _forward_to_adopter(self, released: NotifyPeer) -> None:
+        """Update a run that has adopted a launch, but does not know its main process yet."""
+        peer = self._peers.get(released.name)
+        if peer is not None and released.is_awaited:
+            self._step(peer, notifications.Readopted(released.spec, released.state))
 
     def _apply_main_pid(self, peer: NotifyPeer, uid: int, value: bytes) -> None:
         """Apply MAINPID= if the process is in the daemon's kill domain or `reload_command`.
 
         The sender, `uid`, must not take over a command that runs as another user.
         """
-        number = _parse_number(value) or 0
+        number = parse_number(value) or 0
         daemon_run = peer.daemon_run
         pid = number
         is_command = is_from_command(daemon_run, number)
@@ -558,16 +520,3 @@ class NotifyServer:
         if kind not in peer.logged:
             peer.logged.add(kind)
             self._log_line(f"{peer.name}: {text}")
-
-
-def _parse_number(value: bytes | None) -> int | None:
-    if value is None or not value.isdigit() or len(value) > 20:
-        return None
-    return int(value)
-
-
-def sanitize_status(value: bytes) -> str:
-    """Decode, sanitize and truncate text from a daemon for display on one line."""
-    text = value[: 4 * MAX_STATUS].decode("utf-8", "replace")
-    kept = "".join(char if char.isprintable() else "?" for char in text)
-    return kept.strip()[:MAX_STATUS]

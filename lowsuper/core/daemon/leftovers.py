@@ -49,6 +49,8 @@ def step(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result | N
     match event:
         case KillDomainEmpty():
             return handle_exit(spec, state, Exited(state.run, state.job_status, False), now)
+        case TimerExpired() if now < event.extended_until:
+            return state, (SetTimer(state.run, event.extended_until),)
         case TimerExpired():  # the master also sends this when the next run is due
             log_event = StartTimedOut(
                 spec.name, state.pid, now - state.since, "", has_leftovers=True

@@ -78,7 +78,9 @@ def step_shared(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> 
     if isinstance(state, Down) and isinstance(event, Start):
         checking = CheckingPidfile(state.run + 1, 0, True)
         checking = checking.replace(
-            notified_until=state.notified_until, notified_with=state.notified_with
+            notified_until=state.notified_until,
+            notified_with=state.notified_with,
+            awaited_signal=state.awaited_signal,
         )
         return checking, (CancelTimer(), FindRunning(checking.run))
     if isinstance(state, Starting) and isinstance(event, ExecOk):

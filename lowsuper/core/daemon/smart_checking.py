@@ -18,6 +18,7 @@ from lowsuper.core.daemon.transitions import (
     enter_down,
     enter_starting,
     enter_up,
+    readiness_signal,
     report_failed_start,
     stop_remaining,
     stop_run,
@@ -127,7 +128,10 @@ def adopt(
     )
     up = Up(state.run, started_at, state.spawns, event.pid, restart_times=state.restart_times)
     up = up.replace(notified_until=state.notified_until, notified_with=state.notified_with)
-    up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=True, now=now)
+    is_starting = bool(state.awaited_signal) and state.awaited_signal == readiness_signal(spec)
+    up, actions = enter_up(
+        spec, up, first_attempt=state.first_attempt, adopted=not is_starting, now=now
+    )
     return up, (Log(log_event), *actions)
 
 
@@ -154,6 +158,7 @@ def _on_not_running(
             logged=True,
             detail=event.detail,
             restart_times=state.restart_times,
+            awaited_signal=state.awaited_signal,
         )
         log_event = WaitingForPidfile(spec.name, 0, waiting.status, event.detail, spec.freq)
         return waiting, (SetTimer(state.run, deadline), Log(log_event))

@@ -45,6 +45,8 @@ def step_stale(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Resu
     """Handle an event during the wait; return None if the wait makes no difference to it."""
     is_over = now >= state.stale_until
     match event:
+        case TimerExpired() if now < event.extended_until:
+            return None
         case TimerExpired() | PolicyChanged():
             return state, (FindRunning(state.run),)
         case ProcessFound() if event.pid == state.pid and (is_over or not event.is_stale):

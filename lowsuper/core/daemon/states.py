@@ -83,6 +83,7 @@ class Down(Record):
     run: RunId = 0  # the most recent run
     notified_until: Ns = 0  # an earlier exit may be due to the reload signal of `notifypid`
     notified_with: int = 0  # that signal
+    awaited_signal: str = ""  # it was released before it was ready; see `readiness_signal`
 
 
 class CheckingPidfile(Record):
@@ -107,6 +108,7 @@ class CheckingPidfile(Record):
     stop_reason: str = ""  # if set, stop the daemon if it is running, and do not start it
     notified_until: Ns = 0  # as in Down
     notified_with: int = 0
+    awaited_signal: str = ""
 
 
 class Starting(Record):
@@ -180,6 +182,8 @@ class AwaitingPidfile(Record):
     was_ready: bool = False  # with `main_lost`: a successor need not repeat a readiness message
     notified_until: Ns = 0  # as in Down
     notified_with: int = 0
+    awaited_signal: str = ""
+    extended_until: Ns = 0  # as in the last TimerExpired
 
 
 class Up(Record):

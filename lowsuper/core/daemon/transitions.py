@@ -268,6 +268,18 @@ def enter_up(
     return up.replace(ready=False, first_attempt=first_attempt), (*timer, *probe)
 
 
+def readiness_signal(spec: DaemonSpec) -> str:
+    """Name the channel on which a daemon announces its readiness once, or return "".
+
+    A running process keeps its channel, so a configuration with another one cannot wait for it.
+    """
+    if spec.ready is None or spec.ready.kind not in ONE_TIME_READINESS:
+        return ""
+    if spec.ready.kind == "log" and spec.log is not None:
+        return f"log {spec.log.kind} {spec.log.path}"
+    return spec.ready.kind
+
+
 def mark_ready(
     spec: DaemonSpec, up: Up, *, first_attempt: bool, since: Ns, now: Ns
 ) -> tuple[Up, Actions]:

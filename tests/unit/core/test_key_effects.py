@@ -14,7 +14,6 @@ from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.paths import jail_root_use
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.publish import PublishedPort, list_port_options
-from lowsuper.core.spec.values import OutputTarget
 from tests.support.pure.config_world import load_text
 
 LEGION = "legion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef"
@@ -86,26 +85,17 @@ def test_timestamps_and_syslog_need_a_process_that_reads_the_output(keys, is_pro
 
 
 @pytest.mark.parametrize(
-    ("keys", "is_reliable"),
+    ("keys", "is_captured"),
     [
-        ("log = /d.log; [daemon:e]; command = e", True),
-        ("log = /d.log; log_maxsize = 1M; pidfile = /d.pid", True),
-        ("", False),
-        ("log = ring", False),
-        ("log = /d.log; log_maxsize = 1M", False),
-        ("log = /d.log; overlap = true", False),
-        ("log = /d.log; log_stderr = /e.log", False),
-        ("log = /d.log; [daemon:e]; command = e; log = /link/d.log", False),
+        ("", True),
+        ("log = ring", True),
+        ("log = /d.log", True),
+        ("log = /d.log; log_direct = true", False),
+        ("log = /d.log; pidfile = /d.pid", False),
     ],
 )
-def test_log_probe_reads_only_a_file_that_neither_loses_nor_gains_lines(keys, is_reliable):
-    daemons = load(f"ready = log:up; {keys}").daemons
-    assert model.captures_output(daemons[0], daemons) != is_reliable
-
-
-def test_rotation_does_not_affect_the_log_probe_of_a_destination_that_is_no_file():
-    rotated = daemon("ready = log:up").replace(log=OutputTarget("stdout"), log_maxsize=1 << 20)
-    assert not model.captures_output(rotated, [rotated])
+def test_log_probe_gets_only_the_lines_of_its_run_where_a_relay_is_possible(keys, is_captured):
+    assert model.captures_output(daemon(f"ready = log:up; {keys}")) == is_captured
 
 
 def test_cap_is_a_default_for_daemons_only_with_master_as_root():

@@ -1,0 +1,63 @@
+"""Only what a daemon's own run does makes it ready or healthy."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+
+import pytest
+
+from tests.support.live.puppets import Puppet
+from tests.support.live.readiness import expect_ready, expect_unready
+from tests.support.polling import wait_until
+
+
+@pytest.fixture
+def puppet(masters):
+    masters.allow_survivors()
+    puppet = Puppet(masters.directory)
+    yield puppet
+    puppet.close()
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_removed_notification_socket_is_recreated(masters, puppet, is_connected):
+    master = masters.begin(puppet.line("ready=notify"))
+    master.wait_output("puppet at work")
+    path = puppet.do(master, "variable", "NOTIFY_SOCKET")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connected:
+        connected.connect(path)
+        os.unlink(path)
+        wait_until(lambda: os.path.exists(path))
+        if is_connected:
+            connected.send(b"READY=1")
+            master.wait_line("rejected notification")  # so it was received
+    puppet.send("notify READY=1")
+    expect_ready(master)
+
+
+def test_smart_daemon_that_is_starting_can_still_notify_after_a_reload(masters, puppet):
+    keys = "pidfile={T}/puppet.pid,daemonize,ready=notify"
+    master = masters.begin(puppet.line(keys))
+    master.wait_output("puppet at work")
+    puppet.do(master, "barrier", "STATUS=recovering")
+    masters.write(puppet.line(f"{keys},watchdog=1h"))
+    master.signal(signal.SIGHUP)
+    pid = master.wait_found("puppet")
+    expect_unready(master)
+    puppet.send("notify READY=1")
+    master.wait_event("DaemonReady", name="puppet", pid=pid)
+
+
+@pytest.mark.parametrize(("command", "is_ready"), [("cp -p template", True), ("chmod 600", False)])
+def test_old_ready_file_counts_only_if_it_is_written_again(masters, command, is_ready):
+    for name in ("template", "ready"):
+        (masters.directory / name).write_text("1.0")
+        os.utime(masters.directory / name, (1, 1))
+    master = masters.begin(
+        f"[daemon:puppet]\ncommand = sleep 0.05; {command} ready; echo done; exec sleep 1000\n"
+        "chdir = {T}\nready = file:ready\n"
+    )
+    master.wait_output("^done")
+    (expect_ready if is_ready else expect_unready)(master)
