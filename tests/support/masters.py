@@ -388,12 +388,13 @@ class Masters:
         return path
 
     def _claim_job_record(self, key: str) -> None:
-        """Remove the record of failed jobs at teardown, and now if a killed test has left one."""
-        record = Path(find_record(MasterSpec(""), key, None).directory, f"{key}.failed")
-        if record not in self._job_records:
-            self._job_records.add(record)
-            with contextlib.suppress(OSError):
-                record.unlink()
+        """Remove the records of jobs at teardown, and now if a killed test has left them."""
+        for suffix in ("failed", "succeeded"):
+            record = Path(find_record(MasterSpec(""), key, None).directory, f"{key}.{suffix}")
+            if record not in self._job_records:
+                self._job_records.add(record)
+                with contextlib.suppress(OSError):
+                    record.unlink()
 
     def launch(self, *arguments: str, **keywords) -> Master:
         """Start a master with these arguments without waiting for readiness."""

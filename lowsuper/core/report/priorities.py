@@ -28,7 +28,7 @@ def priority_of(event: events.LogEvent) -> int:
     match event:
         case events.DaemonDied(status=code) | events.ShutdownCompleted(code=code) if code != 0:
             return ERROR
-        case events.RolloutFinished(succeeded=False):
+        case events.RolloutFinished(succeeded=False) | events.ReleaseFinished(outcome="failed"):
             return ERROR
         case events.StartupCompleted() if event.failed:
             return WARNING

@@ -8,12 +8,19 @@ from itertools import takewhile
 
 import pytest
 
-from tests.support.guides import DOCS, IsolatedShell, Step, parse_guide
+from tests.support.guides import DOCS, IsolatedShell, Step, add_health_checks, parse_guide
 from tests.support.masters import need, needs_root
 
 pytestmark = needs_root
 
 GET = "curl -s http://127.0.0.1:8000/"
+DEPLOY = "lowsuper apply --release"
+# The guide of 1.8.0 used this script, which users have copied.
+SCRIPT = """
+deploy() { ln -sfn "$1" next && mv -T next current && lowsuper apply --quiet --timeout 10m; }
+previous=$(readlink current)
+deploy "releases/$1" || { deploy "$previous"; exit 1; }
+"""
 # The guide of 0.5.0 used this script with `chdir = current`.
 ROLLING_SCRIPT = """set -e
 ln -sfn "releases/$1" next && mv -T next current
@@ -85,7 +92,7 @@ def start_shop(shell, file, edit):
     """Follow the guide, with an edited copy of its complete file, up to the first deployment."""
     steps = [*parse_guide((DOCS / "deploying.rst").read_text(encoding="utf-8"))]
     *_, write_complete_file = (each for each in steps if "[lowsuper]" in each.command)
-    for step in takewhile(lambda each: not each.command.startswith("sh deploy.sh"), steps):
+    for step in takewhile(lambda each: not each.command.startswith(DEPLOY), steps):
         if "--daemonize2" in step.command:
             shell.check(write_complete_file)
             file.write_text(edit(file.read_text().replace("min_uptime = 5s", "min_uptime = 1s")))
@@ -95,8 +102,22 @@ def start_shop(shell, file, edit):
 
 
 @pytest.mark.slow
-def test_deploying_guide(shell):
-    shell.run_guide("deploying.rst", healthy_after="curl|sh deploy.sh")
+@pytest.mark.parametrize("is_jailed", [False, True], ids=["host", "jail"])
+def test_deploying_guide(shell, tmp_path, is_jailed):
+    text = (DOCS / "deploying.rst").read_text(encoding="utf-8")
+    if is_jailed:
+        text = shell.move_into_jail(text, tmp_path / "shop")
+    (tmp_path / "load.py").write_text(LOAD)
+    for step in add_health_checks([*parse_guide(text)], f"curl|{DEPLOY}"):
+        if step.command.startswith(f"{DEPLOY} releases/v2"):
+            shell.check(Step("python ../load.py >../responses & load=$!"))
+            shell.check(Step("test -s ../responses", retry=True))
+            shell.check(Step("lowsuper diff --release releases/v2", "...releases/v2..."))
+        if step.command.startswith("lowsuper shutdown"):
+            shell.check(Step("lowsuper exec worker -- printenv DB_PASSWORD", "second"))
+            shell.check(Step("touch finished; wait $load"))
+        shell.check(step)
+    assert {*(tmp_path / "responses").read_text().splitlines()} == {"during 200"}
 
 
 @pytest.mark.slow
@@ -108,7 +129,7 @@ def test_smoke_test_with_the_production_settings_of_django(shell, tmp_path):
     def deploy(name, response):
         shutil.copytree(releases / "v2", releases / name, ignore=shutil.ignore_patterns("*.pyc"))
         (releases / name / "store/urls.py").write_text(DJANGO_URLS.format(response=response))
-        return shell.run(f"sh deploy.sh {name}")
+        return shell.run(f"{DEPLOY} releases/{name}")
 
     start_shop(shell, tmp_path / "shop/shop.ini", lambda text: text)
     shell.check(Step("django-admin startproject store releases/v2"))
@@ -168,12 +189,12 @@ def test_no_request_fails_with_alembic_and_bad_releases(shell, tmp_path):
     for number, fault in enumerate(("crash", "hang", "stall", "500", "schema"), 2):
         copy_release(number, FAULTS.get(fault, "true"))
         add_revision(number, f"create table t{number} (x)" if fault in FAULTS else "bad syntax")
-        code, output = shell.run(f"sh deploy.sh v{number}")
-        assert (code, output.count("apply failed")) == (1, 1), output  # the rollback succeeds
+        code, output = shell.run(f"{DEPLOY} releases/v{number} --timeout 10m")
+        assert (code, "rolled back" in output) == (1, True), output
         shell.check(Step(f"lowsuper diff && {GET}", "no changes shop v1"))
     assert shell.run(replicas) == before
     add_revision(6, "create table t6 (x)")
-    shell.check(Step(f"sh deploy.sh v6 && {GET}", "shop v6"))
+    shell.check(Step(f"{DEPLOY} releases/v6 --quiet && {GET}", "shop v6"))
     shell.check(Step("(cd current && alembic current 2>/dev/null)", "r6 (head)"))
     shell.check(Step("touch finished; wait $load"))
     assert {*(shop / "responses").read_text().splitlines()} == {"during 200"}
@@ -207,6 +228,7 @@ def test_bad_release_under_load_without_a_smoke_test(shell, tmp_path, fault, rev
     shell.check(Step(f"(cd releases/v2 && {FAULTS[fault]}); python load.py >responses & load=$!"))
     assert shell.run("ln -sfn releases/v2 current && lowsuper apply")[0] == 1
     shell.check(Step("touch returned; test $(grep -c after responses) -gt 100", retry=True))
+    (shop / "deploy.sh").write_text(SCRIPT)
     shell.check(Step(f"sh deploy.sh v1 && lowsuper diff && {GET}", "no changes shop v1"))
     shell.check(Step("touch finished; wait $load; lowsuper is-ready --quiet web worker"))
     assert {*(shop / "responses").read_text().splitlines()} <= {

@@ -14,9 +14,7 @@ from tests.support.masters import need, needs_root
 pytestmark = [needs_root, pytest.mark.slow]
 
 GUIDE = (DOCS / "node-php.rst").read_text(encoding="utf-8")
-# The guide's deploy.sh continues with the lines of the guide "Deploying".
-SCRIPT = re.search(r"    deploy\(\).*\n(?: .*\n)+", (DOCS / "deploying.rst").read_text("utf-8"))[0]
-GUIDE = re.sub(r"    RELEASE=.*\n", lambda line: line[0] + SCRIPT, GUIDE)
+SMOKE = re.search(r"smoke\(\) .*", GUIDE)[0]
 NODE_PART, PHP_PART = GUIDE.split("\nphp-fpm behind nginx\n")
 API = "curl -s http://127.0.0.1:3000/"
 SHOP = "curl -s http://127.0.0.1:8080/"
@@ -86,8 +84,12 @@ def follow_php_part(shell):
     need(Path("/usr/sbin/nginx").exists(), "nginx")
     shell.check(Step("mount -t tmpfs tmpfs /var/lib/nginx"))
     text = re.sub(r"/usr/sbin/php-fpm\S+", str(installed[-1]), PHP_PART)
-    for step in add_health_checks([*parse_guide(text)], "curl|sh deploy.sh"):
+    for step in add_health_checks([*parse_guide(text)], "curl|smoke "):
         shell.check(step)
+
+
+def deploy(name):
+    return f"(smoke releases/{name} && lowsuper apply --quiet --release releases/{name})"
 
 
 def wait_event(shell, text, count=1):
@@ -125,15 +127,15 @@ def test_replacement_for_pm2_reload_deploys_a_switched_link(shell):
 def test_smoke_test_for_node(shell, srv):
     follow_node_part(shell)
     for step in parse_guide(PHP_PART):
-        if step.command.endswith((">smoke.ini", ">deploy.sh")):
+        if step.command.endswith((">smoke.ini", SMOKE)):
             shell.check(step)
     lines = re.search(r"For Node, write ``(.*?)`` and\s``(.*?)``", PHP_PART).groups()
     smoke = srv / "api/smoke.ini"
     smoke.write_text(re.sub("command = php .*", "\n".join(lines), smoke.read_text()))
-    shell.check(Step(f"sh deploy.sh v1 && {API}", "api v1"))
-    shell.check(Step("! sh deploy.sh v3", "...HTTP status 500..."))
+    shell.check(Step(f"{deploy('v1')} && {API}", "api v1"))
+    shell.check(Step(f"! {deploy('v3')}", "...HTTP status 500..."))
     (srv / "api/releases/v3/server.js").write_text("require('missing-module')")
-    shell.check(Step("! sh deploy.sh v3", "...missing-module..."))
+    shell.check(Step(f"! {deploy('v3')}", "...missing-module..."))
     shell.check(Step(f"lowsuper diff && lowsuper is-healthy && {API}", "no changes healthy api v1"))
 
 
@@ -145,7 +147,7 @@ def test_php_site(shell, srv):
 
     # A release whose pages work but whose worker fails is undone.
     (srv / "shop/releases/v1/artisan").write_text("<?php exit(1);")
-    shell.check(Step(f"! sh deploy.sh v1 && {SHOP}", "...queue... shop v2"))
+    shell.check(Step(f"! {deploy('v1')} && {SHOP}", "...queue... shop v2"))
 
     # A reload refuses a file with an error.
     for name, file in (("php", "fpm.conf"), ("nginx", "nginx.conf")):
@@ -180,11 +182,11 @@ def test_deployment_beside_another_site(shell):
         )
         shell.check(Step(f"(cd / && lowsuper run /run/{name}.ini -d /run/{name}.log)"))
         shell.check(Step(f"lowsuper start --all --quiet -n {name}"))
-    shell.check(Step("! sh deploy.sh v1 && readlink current", "... releases/v2"))
+    shell.check(Step(f"! {deploy('v1')} && readlink current", "... releases/v2"))
     line = re.search(r"``(export .*?)``", PHP_PART)[1].replace("/etc/lowsuper", "/run")
-    shell.check(Step(f"sed -i '1i {line}' deploy.sh && sh deploy.sh v1 && {SHOP}", "shop v1"))
+    shell.check(Step(f"{line} && {deploy('v1')} && {SHOP}", "shop v1"))
     shell.check(Step("lowsuper exec queue -- pwd", "/srv/shop/releases/v1"))
-    shell.check(Step(f"! sh deploy.sh v3 && {SHOP} && {API}", "... shop v1 api v2"))
+    shell.check(Step(f"! {deploy('v3')} && {SHOP} && {API}", "... shop v1 api v2"))
 
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])

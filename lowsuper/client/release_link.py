@@ -1,0 +1,181 @@
+"""The `release` link as a client sees it. Every change is made with the caller's own rights."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from contextlib import contextmanager, suppress
+from errno import EINVAL
+
+from lowsuper.client.connection import ClientError, NotPermittedError
+from lowsuper.linux.paths.safepath import canonical_path
+from lowsuper.linux.paths.staging import name_staged
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.control.responses import ReleaseLinkFields
+
+_LOCK = os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+_LOCK_MODE = 0o600  # a reader of the directory, such as the application, must not block deployments
+
+
+class ReleaseLink:
+    """A link, held by a descriptor of its directory. Its paths are those that the daemons see."""
+
+    def __init__(self, fields: ReleaseLinkFields, dir_fd: int) -> None:
+        """`fields` comes from the master; see `check.release_links`."""
+        self.fields = fields
+        self.dir_fd = dir_fd
+        self.path = fields["link"]
+        self._parent, self._name = os.path.split(self.path)
+        self.lock_name = name_staged(self._name, "lock")
+
+    def read(self) -> str | None:
+        """Return the link's target as it is written, or None before the first deployment."""
+        try:
+            return os.readlink(self._name, dir_fd=self.dir_fd)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            if error.errno != EINVAL:
+                raise
+        reason = f"{self.path} is not a symbolic link; let the key release name one"
+        raise ClientError("not-possible", f"--release: {reason}")
+
+    def read_owner(self) -> int:
+        """Return the link's owner, or -1 if there is no link."""
+        try:
+            return os.lstat(self._name, dir_fd=self.dir_fd).st_uid
+        except FileNotFoundError:
+            return -1
+
+    def find_target(self, directory: str) -> str:
+        """Return what the link must contain to name a directory.
+
+        That is looked up as the caller sees it, and otherwise as the link would.
+
+        Raises:
+            ClientError: There is no such directory.
+        """
+        in_link_view = os.path.normpath(os.path.join(self._parent, directory))
+        for path in (self._from_caller(directory), in_link_view) if directory else ():
+            if path is not None and os.path.isdir(self._to_host(path)):
+                return self.shorten(self._bypass(path))
+        is_unshared = os.path.isdir(directory)
+        reason = "the jail cannot see this directory" if is_unshared else "no such directory"
+        raise ClientError("not-possible", f"--release {directory}: {reason}; nothing has changed")
+
+    def _from_caller(self, directory: str) -> str | None:
+        """Return the daemons' path for one of the caller's, or None if they cannot see it."""
+        # Links below the shared part stay in the path, because the path policy must see them.
+        names = directory.split("/")
+        end = len(names) - names[::-1].index("..") if ".." in names else 0
+        try:
+            start = canonical_path("/".join(names[:end])) if end else ""
+            path = os.path.abspath(os.path.join(start, "/".join(names[end:])))
+        except OSError:  # the working directory is gone
+            return None
+        to_daemons = {host: inner for inner, host in self.fields["mounts"].items()}
+        return _translate(path, to_daemons) or _translate(canonical_path(path), to_daemons)
+
+    def _to_host(self, path: str) -> str:
+        return _translate(path, self.fields["mounts"]) or ""
+
+    def _bypass(self, path: str) -> str:
+        """Return a path that does not pass through the link, which would then name itself."""
+        target = os.path.join(self._parent, self.read() or self._name)
+        return _translate(path, {self.path: target}) or path
+
+    def shorten(self, path: str) -> str:
+        """Return a path relative to the link's directory, if it is below that."""
+        return path.removeprefix(os.path.join(self._parent, ""))
+
+    def resolve(self, target: str) -> str | None:
+        """Return the host's path for a target of the link, or None if that is no directory."""
+        path = self._to_host(os.path.normpath(os.path.join(self._parent, target)))
+        return canonical_path(path) if os.path.isdir(path) else None
+
+    @contextmanager
+    def staged(self, target: str) -> Iterator[str]:
+        """Create a second link beside this one, and yield its token; see `linux.paths.staging`."""
+        token = os.urandom(8).hex()
+        name = name_staged(self._name, token)
+        os.symlink(target, name, dir_fd=self.dir_fd)
+        try:
+            yield token
+        finally:
+            with suppress(FileNotFoundError):
+                os.unlink(name, dir_fd=self.dir_fd)
+
+    def switch(self, target: str | None, owner: int = -1) -> None:
+        """Replace the link atomically and durably, or with None remove it."""
+        if target is None:
+            os.unlink(self._name, dir_fd=self.dir_fd)
+        else:
+            with self.staged(target) as token:
+                name = name_staged(self._name, token)
+                if owner > 0 and os.geteuid() == 0:  # a link of root's would be trusted more
+                    os.chown(name, owner, -1, dir_fd=self.dir_fd, follow_symlinks=False)
+                os.rename(name, self._name, src_dir_fd=self.dir_fd, dst_dir_fd=self.dir_fd)
+        with suppress(OSError):  # not every file system can do this for a directory
+            os.fsync(self.dir_fd)
+
+    def try_lock(self) -> int | None:
+        """Return a descriptor that excludes other deployments, or None if one is in progress."""
+        try:
+            fd = os.open(self.lock_name, _LOCK, _LOCK_MODE, dir_fd=self.dir_fd)
+        except PermissionError:  # the file of another user's deployment
+            return None
+        with suppress(BlockingIOError, FileNotFoundError):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            # Race: the previous holder may have removed the file that we have opened.
+            if os.path.samestat(os.fstat(fd), os.lstat(self.lock_name, dir_fd=self.dir_fd)):
+                return fd
+        os.close(fd)
+        return None
+
+    def unlock(self) -> None:
+        """Give up the lock. Its descriptor no longer excludes anyone."""
+        with suppress(OSError):
+            os.unlink(self.lock_name, dir_fd=self.dir_fd)
+
+
+@contextmanager
+def open_link(fields: ReleaseLinkFields) -> Iterator[ReleaseLink]:
+    """Yield a link that the caller may switch, and turn any OSError into ClientError."""
+    directory = fields["directory"]
+    try:
+        dir_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            status = os.fstat(dir_fd)
+            if [status.st_dev, status.st_ino] != fields["identity"]:
+                reason = f"the master sees another {directory}; run this command on its side"
+                raise ClientError("not-possible", f"--release: {reason}")
+            if not os.access(".", os.W_OK, dir_fd=dir_fd, effective_ids=True):
+                reason = f"cannot switch {fields['link']} without write access to {directory}"
+                raise NotPermittedError("not-permitted", f"--release: {reason}")
+            link = ReleaseLink(fields, dir_fd)
+            link.read()
+            yield link
+        finally:
+            os.close(dir_fd)
+    except ClientError:
+        raise  # WaitTimeoutError is an OSError too
+    except OSError as error:
+        text = f"--release: cannot switch {fields['link']}: {error.strerror}"
+        if isinstance(error, PermissionError):
+            raise NotPermittedError("not-permitted", text) from None
+        raise ClientError("not-possible", text) from None
+
+
+def _translate(path: str, prefixes: dict[str, str]) -> str | None:
+    """Replace the longest of some directories that contains a path, or return None if none does."""
+    for prefix in sorted(prefixes, key=len, reverse=True):
+        if path == prefix:
+            return prefixes[prefix]
+        below = os.path.join(prefix, "")
+        if path.startswith(below):
+            return os.path.join(prefixes[prefix], path.removeprefix(below))
+    return None

@@ -1,0 +1,81 @@
+"""Staged links, with which `diff --release` previews a switch of the `release` link.
+
+The client creates `.current.TOKEN` beside `current`, and sends only the token. So a client can make
+the master read a directory only if it could switch the real link, and the path policy judges the
+same owner and the same directory as it would after the switch.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from stat import S_ISLNK, S_ISVTX
+
+MAX_ALIASES = 8
+
+_selected = {"token": ""}
+
+
+def name_staged(name: str, token: str) -> str:
+    """Return the name of the link that stands in for the link `name`."""
+    return f".{name}.{token}"
+
+
+def select(token: str) -> None:
+    """Let `redirect` use the links with this token. Only for a worker that exits afterwards."""
+    _selected["token"] = token
+
+
+def redirect(path: str, directory: str = "/") -> str:
+    """Return a path that passes through a staged link in place of the real one, if there is one.
+
+    A relative path starts at `directory`.
+    """
+    if not _selected["token"] or "\0" in path:
+        return path
+    return _find_staged_path(os.path.join(directory, path), MAX_ALIASES) or path
+
+
+def _find_staged_path(path: str, aliases_left: int) -> str | None:
+    names = path.split("/")
+    parent = "/"
+    for position, name in enumerate(names):
+        rest = names[position + 1 :]
+        entry = os.path.join(parent, name)
+        staged = os.path.join(parent, name_staged(name, _selected["token"]))
+        if _could_replace(staged, entry):
+            return os.path.join(staged, *rest)
+        target = _read_own_link(entry) if aliases_left else None
+        if target is not None:  # as in /etc/shop.ini -> /srv/shop/current/shop.ini
+            found = _find_staged_path(os.path.join(parent, target, *rest), aliases_left - 1)
+            if found is not None:
+                return found
+        parent = entry
+    return None
+
+
+def _could_replace(staged: str, entry: str) -> bool:
+    """Return whether `staged` is a link that its owner could rename to `entry`; see rename(2)."""
+    try:
+        link = os.lstat(staged)
+        directory = os.stat(os.path.dirname(staged))
+    except OSError:
+        return False
+    if not S_ISLNK(link.st_mode):
+        return False
+    try:
+        replaced = os.lstat(entry)
+    except FileNotFoundError:
+        return True
+    if not S_ISLNK(replaced.st_mode):
+        return False
+    is_sticky = bool(directory.st_mode & S_ISVTX)
+    return not is_sticky or link.st_uid in (0, directory.st_uid, replaced.st_uid)
+
+
+def _read_own_link(path: str) -> str | None:
+    """Return the target of a link of root's or ours. The path policy must see all others."""
+    with suppress(OSError):
+        if os.lstat(path).st_uid in (0, os.geteuid()):
+            return os.readlink(path)
+    return None
