@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from lowsuper.core.master import start_order, stop_order
+from lowsuper.core.master import start_order
 from lowsuper.core.master.conditions import is_going_down
 from lowsuper.core.master.deploy import overlap
-from lowsuper.core.master.pending import is_stopped
+from lowsuper.core.master.pending import is_stopped, map_running_specs
 from lowsuper.core.master.states import ENDED, START, STOPPING
+from lowsuper.core.spec.index import index_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,10 +49,11 @@ def _stop_dependents(spec: MasterSpec, state: MasterState, device: str, daemons:
         is_stopping = name in state.order.stop_queue or is_going_down(daemons.get(name))
         return not (is_stopping or is_stopped(state, name, daemons))
 
-    dependents = [each.name for each in spec.daemons if device in each.requires]
+    running = map_running_specs(spec, state)
+    dependents = [name for name, each in running.items() if device in each.requires]
     names = tuple(filter(is_running, dependents))
-    old = filter(is_running, overlap.find_old_instances(state, dependents))
     if START not in state.tasks:  # otherwise the pending START task queues them
-        state = state.with_order(restarting=state.order.restarting.union(names))
+        configured = index_of(spec).in_file_order(names)
+        state = state.with_order(restarting=state.order.restarting.union(configured))
     reason = f"{device} is unavailable"
-    return stop_order.stop_with_dependents(spec, state, (*names, *old), reason, daemons)
+    return overlap.stop_with_dependents(spec, state, names, reason, daemons)

@@ -84,10 +84,7 @@ class DaemonIndex:
     def _add_cohort(self, dependencies: tuple[Names, ...]) -> Cohort:
         """Add the edges to these dependencies, except for mounts and links."""
         cohort = Cohort(
-            *(
-                tuple(node for node in nodes if node in self.by_name or node in self.sets)
-                for nodes in dependencies
-            )
+            *(tuple(node for node in nodes if self.has_node(node)) for nodes in dependencies)
         )
         for node in dict.fromkeys(cohort.nodes):
             self._dependents.setdefault(node, []).append(cohort)
@@ -111,6 +108,10 @@ class DaemonIndex:
         """Like `find_named`, but also accept a pattern."""
         matching = (each for each in self.daemons if wildcards.matches(name, each.name))
         return self.find_named(name) or list(matching)
+
+    def has_node(self, node: str) -> bool:
+        """Return whether a dependency names a configured daemon or replica set."""
+        return node in self.by_name or node in self.sets
 
     def members(self, node: str) -> NameSet:
         """Return the daemons that a node stands for."""

@@ -15,16 +15,17 @@ from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
 from lowsuper.core.master import start_order, stop_order
 from lowsuper.core.master.conditions import is_healthy, is_serving
-from lowsuper.core.master.dependencies import find_unmet
+from lowsuper.core.master.dependencies import find_unmet, with_dependents
 from lowsuper.core.master.deploy import trials
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,
     find_previous,
     find_serving_old_instances,
+    is_set_aside,
     is_stopped,
 )
-from lowsuper.core.master.states import FAILED, START, TERMINATE, MasterState
+from lowsuper.core.master.states import FAILED, RETIRE, START, TERMINATE, MasterState
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
 
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.spec.model import MasterSpec
 
-STOP_REASON = "the next one is ready"
 MAX_CONCURRENT_RUNS = 100  # per daemon, so that a job that never exits cannot exhaust the host
 
 
@@ -170,7 +170,41 @@ def stop_old_instances(
         if name in owners and alias not in state.order.stopping
         if is_alias_of(alias, name) or not find_previous(state, name)  # surplus replicas stay
     }
-    return stop_order.stop(spec, state, aliases, STOP_REASON, daemons)
+    return stop_order.stop(spec, state, aliases, RETIRE, daemons)
+
+
+def stop_with_dependents(
+    spec: MasterSpec,
+    state: MasterState,
+    names: Names,
+    mode: str,
+    daemons: Daemons,
+    *,
+    spared: Names = (),
+) -> Result:
+    """Like `stop_order.stop_with_dependents`, including the old instances that serve for good.
+
+    After a failed deployment, such an instance is the daemon. It stops with its requirements, and
+    the daemon starts with the same settings when they are back.
+    """
+    stand_ins = {
+        name: alias
+        for name, alias in find_serving_old_instances(state, daemons).items()
+        if needs_fallback(spec, state, alias, daemons) and name not in spared
+    }
+    if not stand_ins:
+        return stop_order.stop_with_dependents(spec, state, names, mode, daemons, spared=spared)
+    owners = tuple(name for name, alias in stand_ins.items() if alias in names)
+    lost = with_dependents(spec, state, (*names, *owners), daemons, is_stop=True)
+    aliases = [stand_ins[name] for name in lost if name in stand_ins]
+    state = stop_order.enqueue(spec, state, {*aliases}.difference(names), TERMINATE, daemons)
+    state, actions = stop_order.stop_with_dependents(
+        spec, state, (*names, *owners), mode, daemons, spared=spared
+    )
+    for alias in aliases:
+        state, more = fall_back(spec, state, alias, daemons)
+        actions = (*actions, *more)
+    return state, actions
 
 
 def needs_fallback(spec: MasterSpec, state: MasterState, alias: str, daemons: Daemons) -> bool:
@@ -184,8 +218,10 @@ def needs_fallback(spec: MasterSpec, state: MasterState, alias: str, daemons: Da
     is_working = (
         isinstance(current, Up) and current.ready and (is_credible or not current.confirm_at)
     )
-    is_refused = (name, FAILED) in state.deployment.outcomes or _is_blocked_by_change(
-        spec, state, name, daemons
+    is_refused = (
+        (name, FAILED) in state.deployment.outcomes
+        or is_set_aside(state, name, daemons)  # also for the failure of another daemon
+        or _is_blocked_by_change(spec, state, name, daemons)
     )
     return is_refused and not is_working and name not in state.manually_stopped
 
@@ -202,12 +238,14 @@ def _is_blocked_by_change(
 
 
 def fall_back(spec: MasterSpec, state: MasterState, alias: str, daemons: Daemons) -> Result:
-    """Restart a daemon with the configuration of its old instance, which has exited."""
+    """Restart a daemon with the configuration of its old instance, which exits."""
     name = find_owner(state, alias)
     assert name is not None, "only an old instance has a configuration to return to"
     state = state.with_deployment(pinned=state.deployment.pinned | {name})
     actions: Actions = ()
-    if not is_stopped(state, name, daemons):
+    if name in state.order.restarting:
+        pass
+    elif not is_stopped(state, name, daemons):
         state, actions = stop_order.stop_and_start(spec, state, (name,), TERMINATE, daemons)
     elif name not in state.order.waiting:
         state, actions = start_order.start(state, index_of(spec).select((name,)))
