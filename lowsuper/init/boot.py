@@ -16,12 +16,14 @@ from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import BOOT_RECORD, RUNTIME_DIR, FormatDisk, MachineSpec
 from lowsuper.hooks.file_actions import perform_action
-from lowsuper.init import jobs, mount_points
+from lowsuper.init import check_plan, disk_plan, jobs, mount_points
 from lowsuper.init.clock import load_seed, set_clock
-from lowsuper.init.disk_plan import (
+from lowsuper.init.disk_state import (
     DAMAGED,
     NEEDS_REBOOT,
+    PROTECTED,
     RUNNING,
+    SKIPPED,
     JobState,
     check_key,
     format_key,
@@ -48,17 +50,14 @@ from lowsuper.init.steps import (
     SetClock,
     SetHostname,
     SystemState,
-    list_devices,
     parse_progress,
 )
 from lowsuper.linux import proc
-from lowsuper.linux.devices import device_number
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.network.namespace import bring_up_loopback
 from lowsuper.network.resolv_conf import CONFIGURED, update_name_servers
-from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -66,6 +65,8 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.values import Command
     from lowsuper.init.channel import InitChannel
+    from lowsuper.init.check_plan import Scope
+    from lowsuper.init.disk_state import DiskState
     from lowsuper.init.steps import BootAction, BootProgress, BootStep
 
 HOSTNAME = "/etc/hostname"
@@ -94,11 +95,14 @@ class BootRunner:
         self.failures: list[str] = []  # logged error messages
         self._machine = MachineSpec()
         self._disks: DiskManager | None = None  # None while the base system is set up
+        self._is_resumed = False  # an earlier master has begun this boot
         self._debug_lines: list[str] = []  # success messages, logged only if debugging is enabled
 
     def configure(self, machine: MachineSpec, system: SystemState) -> None:
         """Prepare for the steps of a [machine] section."""
-        self._machine, self._disks = machine, DiskManager(machine, system.fstab)
+        self._machine = machine
+        self._disks = DiskManager(machine, system.fstab)
+        self._is_resumed = system.progress.is_started
 
     def allow_writes(self) -> None:
         """Stop protecting unused mount points for this boot, in case the master needs them."""
@@ -112,7 +116,9 @@ class BootRunner:
 
         Otherwise, repeated failures could reboot the system before a long check ever finishes.
         """
-        if self._disks is None or not os.path.exists(f"{RUNTIME_DIR}/{mount_points.UNPROTECTED}"):
+        if self._disks is None or self.channel.is_stopping:
+            return
+        if not os.path.exists(f"{RUNTIME_DIR}/{mount_points.UNPROTECTED}"):
             return
         while keys := [
             k for k, job in self._disks.advance().jobs.items() if job.outcome == RUNNING
@@ -124,16 +130,18 @@ class BootRunner:
         """Execute steps in order and record their outcomes.
 
         Raises:
-            LowsuperError: An essential step failed.
+            LowsuperError: An essential step failed, or a shutdown was requested.
         """
         for step in steps:
+            if step.key and self.channel.is_stopping:
+                raise BootInterruptedError(f"{step.title}: interrupted by shutdown")
             started = monotonic_ns()
             outcome = FAILED
             try:
                 detail = self._execute(step.action)
             except (RebootRequiredError, BootInterruptedError):
                 raise
-            except (LowsuperError, OSError) as error:
+            except (LowsuperError, OSError, ValueError) as error:  # as for a NUL byte in a file
                 if step.is_essential:
                     raise LowsuperError(f"boot: {step.title}: {error}") from error
                 self.report_failure(f"{step.title}: {error}")
@@ -195,18 +203,45 @@ class BootRunner:
                 return _execute_lazy(action)
 
     def _check(self, command: Command) -> str:
-        """Run fsck. There is no timeout for the root file system, which every daemon needs."""
+        """Run an fsck key."""
         assert self._disks is not None, "the base system has no fsck step"
-        state = self._disks.read_state()
+        while tag := check_plan.next_lookup(state := self._disks.read_state(), command):
+            self._wait(self._disks.start_step(tag, state), self._machine.disk_timeout)
+        if busy := check_plan.find_busy(state, command, is_resumed=self._is_resumed):
+            raise LowsuperError(f"skipped because {busy} is mounted")
         self._disks.start_check(command, state)
-        root = state.mounted.get("/")
-        is_root = root is not None and root.device in state.checked_devices(command)
-        job = self._wait(check_key(command), None if is_root else self._machine.disk_timeout)
+        return self._finish_check(check_key(command), check_plan.find_scope(state, command), state)
+
+    def _finish_check(self, key: str, scope: Scope, state: DiskState) -> str:
+        """Wait for a check. There is no timeout for the root, which every daemon needs."""
+        names_root = state.root_disk in scope.disks
+        job = self._wait(key, None if names_root else self._machine.disk_timeout)
         if job.outcome == NEEDS_REBOOT:
-            if state.checks_only_data_disks(command):  # the result could recur at every boot
-                raise LowsuperError("ignoring the reboot request; treating the disk as damaged")
-            raise RebootRequiredError(job.detail)
+            if names_root or not scope.disks:
+                raise RebootRequiredError(job.detail)
+            # No other disk is mounted during its check, so the result could recur at every boot.
+            raise LowsuperError("ignoring the reboot request; treating the disk as damaged")
+        if job.outcome == SKIPPED:  # the job has told the console
+            self.failures.append(f"boot: {job.detail}")
+            return job.detail
         return _result_of(job)
+
+    def _prepare_mount(self, disks: DiskManager, mount: Mount | FstabMount) -> DiskState:
+        """Find and check a mount's disk, as far as that is possible in time."""
+        if self._is_resumed:
+            disks.forget_fault(mount)
+        while (step := disk_plan.next_preparation(state := disks.read_state(), mount)) is not None:
+            key = disks.start_step(step, state)
+            if isinstance(step, check_plan.Lookup):
+                self._wait(key, self._machine.disk_timeout)
+                continue
+            try:
+                self._finish_check(key, check_plan.find_scope(state, step), state)
+            except (RebootRequiredError, BootInterruptedError):
+                raise
+            except LowsuperError as error:
+                self.report_failure(f"check of {mount.source}: {error}")
+        return state
 
     def _mount(self, mount: Mount | FstabMount) -> str:
         """Mount a file system, or else protect its mount point."""
@@ -214,9 +249,9 @@ class BootRunner:
             assert isinstance(mount, Mount), "the base system does not use fstab"
             mount_points.create(mount.target)
             return perform_action(mount)
-        self._disks.start_mount(mount, self._disks.read_state())
+        self._disks.start_mount(mount, self._prepare_mount(self._disks, mount))
         job = self._wait(mount_key(mount), self._machine.disk_timeout)
-        if job.outcome == DAMAGED:
+        if job.outcome in (DAMAGED, PROTECTED):
             self.report_failure(job.detail)
             return ""
         if job.outcome != DONE:
@@ -251,7 +286,7 @@ def _result_of(job: JobState) -> str:
 
 def _load_modules(names: tuple[str, ...]) -> JobState:
     """Load kernel modules, with modprobe(8) if available."""
-    if find_program("modprobe"):
+    if jobs.find_program("modprobe"):
         job = jobs.run_command(("modprobe", "-a", *names))
         return job.replace(detail=job.detail or "loaded by modprobe")
     return JobState(DONE, load(names))
@@ -270,14 +305,6 @@ def _execute_lazy(  # noqa: RET503  # ends in assert_never
             return f"wrote {update_name_servers(CONFIGURED, servers)}"
         case _:
             assert_never(action)
-
-
-def find_program(name: str) -> str:
-    """Search PATH for a program; return "" if it is not found."""
-    for directory in os.environ.get("PATH", DEFAULT_PATH).split(":"):
-        if os.access(f"{directory}/{name}", os.X_OK):
-            return f"{directory}/{name}"
-    return ""
 
 
 def wait_for_exit(pidfd: int, channel: InitChannel, timeout: Ns | None) -> bool:
@@ -308,7 +335,7 @@ def wait_for_exit(pidfd: int, channel: InitChannel, timeout: Ns | None) -> bool:
 def read_system_state(machine: MachineSpec | None = None) -> SystemState:
     """Collect the system state needed to plan the boot, mounting /proc if necessary.
 
-    With `machine`, also look up the devices and fstab entries that its settings refer to.
+    With `machine`, also look up the paths and fstab entries that its settings refer to.
 
     Raises:
         LowsuperError: /proc cannot be mounted.
@@ -321,11 +348,8 @@ def read_system_state(machine: MachineSpec | None = None) -> SystemState:
     system = SystemState(mounts, progress=read_progress())
     if machine is None:
         return system
-    devices = list_devices(machine)
-    return system.replace(
-        devices=tuple((path, number) for path in devices if (number := device_number(path))),
-        fstab=read_fstab(machine),
-    )
+    fstab = read_fstab(machine)
+    return system.replace(fstab=fstab, real_paths=DiskManager(machine, fstab).resolve_paths())
 
 
 def read_command_line() -> str:
@@ -357,6 +381,8 @@ def set_hostname(name: str) -> str:
     name = name or parse_hostname(proc.read_optional(HOSTNAME))
     if not name:
         return "not configured"
+    if "\0" in name:
+        raise LowsuperError(f"{HOSTNAME} contains NUL bytes; write the host name to it again")
     _socket.sethostname(name)
     return name
 

@@ -7,13 +7,16 @@ import os
 from lowsuper.core.base.signals import SIGUSR1
 from lowsuper.core.daemon import Up
 from lowsuper.core.spec.devices import LINK, MOUNT
+from lowsuper.core.spec.fsck import is_remote
 from lowsuper.core.spec.machine import LEASE_SCRIPT, dhcp_daemon_name
-from lowsuper.init import dhcp_names, jobs, mount_points
-from lowsuper.init.disk_plan import DEFERRED, RUNNING, JobState
+from lowsuper.init import dhcp_names, disk_plan, jobs, mount_points
+from lowsuper.init.disk_state import DEFERRED, RUNNING, JobState
 from lowsuper.init.disks import DiskManager, read_fstab
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import devices
+from lowsuper.linux.inotify import FileWatcher
 from lowsuper.linux.loop import READ
+from lowsuper.linux.netlink import ROUTE
 from lowsuper.master.devices import RETRY_DELAY, observe_link
 from lowsuper.network.netlink import TIMEOUT, configure, find_index, restore
 
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.devices import DeviceStatus
     from lowsuper.core.spec.machine import MachineSpec
     from lowsuper.core.spec.values import NetworkLink
-    from lowsuper.init.disk_plan import DiskState
+    from lowsuper.init.disk_state import DiskState
     from lowsuper.master.master import MasterProcess
 
 TIMER = "hotplug"
@@ -41,8 +44,19 @@ def configure_link(link: NetworkLink, machine: MachineSpec, *, waits: bool) -> J
         dhcp_names.record_addresses(link)
     except OSError as error:
         job = JobState(FAILED, str(error))
-    jobs.write(LINK + link.name, job.replace(media=str(index)))
+    position = _list_settings(machine, link.name).index(link)
+    jobs.write(_link_key(link.name, position), job.replace(media=str(index)))
     return job
+
+
+def _list_settings(machine: MachineSpec, name: str) -> list[NetworkLink]:
+    """Return the link keys of an interface, of which there can be several."""
+    return [each.link for each in machine.links if each.link.name == name]
+
+
+def _link_key(name: str, position: int) -> str:
+    """Return the job key of one of an interface's link keys."""
+    return f"{LINK}{name} {position}" if position else LINK + name
 
 
 class HotplugManager:
@@ -67,6 +81,8 @@ class HotplugManager:
         self._is_started = False
         self._watched_jobs: set[str] = set()
         self._mounts: dict[str, DeviceStatus] = {}
+        self._watcher = FileWatcher(master.loop)
+        self._awaited_paths: list[str] = []
         self._carriers: dict[str, tuple[str, str]] = {}  # the state and its number of changes
 
     def list_names(self) -> list[str]:
@@ -99,17 +115,16 @@ class HotplugManager:
         return not (self._is_stopping() or self._master.context.dropped)
 
     def _subscribe(self) -> None:
-        fd = devices.subscribe(devices.UEVENT)
+        self._follow(devices.subscribe(devices.UEVENT))
+        if any(map(is_remote, self._disks.mounts)):
+            self._follow(devices.subscribe(ROUTE, devices.NETWORK_GROUPS))
 
-        def on_uevent() -> None:
+    def _follow(self, fd: int) -> None:
+        def on_message() -> None:
             devices.discard_messages(fd)
             self._on_change()
 
-        self._loop.watch(fd, READ, on_uevent)
-
-    def _list_settings(self, name: str) -> list[NetworkLink]:
-        """Return the link keys of an interface, of which there can be several."""
-        return [each.link for each in self._machine.links if each.link.name == name]
+        self._loop.watch(fd, READ, on_message)
 
     def _update_link(self, link: NetworkLink) -> DeviceStatus:
         key = LINK + link.name
@@ -119,16 +134,23 @@ class HotplugManager:
             if os.path.exists(lease := f"{LEASE_SCRIPT}.{link.name}"):
                 os.unlink(lease)  # the address was lost with the old interface
             if index:
-                for each in self._list_settings(link.name):
+                for each in _list_settings(self._machine, link.name):
                     configure_link(each, self._machine, waits=False)
             else:
                 jobs.write(key, JobState(DEFERRED, media=str(index)))
-            job = jobs.read(key)
         status = observe_link(link.name)
         self._follow_carrier(link, status.state)
-        if index and job.outcome == FAILED:  # it may be partly usable, so it can stay available
-            return status.replace(state=FAILED, detail=job.detail)
+        if index and (failure := self._find_failure(link.name)):
+            return status.replace(state=FAILED, detail=failure)  # it may be partly usable
         return status
+
+    def _find_failure(self, name: str) -> str:
+        """Return why one of an interface's link keys has failed, or ""."""
+        for position in range(len(_list_settings(self._machine, name))):
+            job = jobs.read(_link_key(name, position))
+            if job.outcome == FAILED:
+                return job.detail
+        return ""
 
     def _follow_carrier(self, link: NetworkLink, state: str) -> None:
         """Restore the routes and renew the lease when the carrier returns.
@@ -140,7 +162,7 @@ class HotplugManager:
         self._carriers[link.name] = current
         if state != "up" or current == previous:
             return
-        for each in self._list_settings(link.name) if self._may_set_up else ():
+        for each in _list_settings(self._machine, link.name) if self._may_set_up else ():
             try:
                 restore(each, [entry.link for entry in self._machine.links])
             except OSError as error:
@@ -161,7 +183,8 @@ class HotplugManager:
         self._loop.set_timer(RETRY_TIMER, self._loop.now() + RETRY_DELAY, self._on_change)
         state = self._disks.advance() if self._may_set_up else self._disks.read_state()
         self._watch_jobs(state)
-        mounts = {each.target: state.describe(each) for each in state.mounts}
+        self._watch_paths(state)
+        mounts = {each.target: disk_plan.describe(state, each) for each in state.mounts}
         changed = {key: each for key, each in mounts.items() if each != self._mounts.get(key)}
         self._mounts = mounts
         if changed and self._may_set_up:
@@ -171,6 +194,19 @@ class HotplugManager:
             self._on_mounts(changed)
         self._loop.cancel_timer(RETRY_TIMER)
 
+    def _watch_paths(self, state: DiskState) -> None:
+        """Wait for the files that appear only after the kernel's notification."""
+        paths = disk_plan.list_missing_paths(state)  # udev or mdev may create them
+        if any(is_remote(x) and x.target not in state.mounted for x in state.mounts):
+            paths += self._disks.list_leases()
+        if paths != self._awaited_paths:
+            self._awaited_paths = paths
+            self._watcher.replace((), [(path, self._schedule_update) for path in paths])
+            self._schedule_update()  # one may have appeared meanwhile
+
+    def _schedule_update(self) -> None:
+        self._loop.set_timer(TIMER, self._loop.now(), self._on_change)
+
     def _watch_jobs(self, state: DiskState) -> None:
         for key, job in state.jobs.items():
             if job.outcome == RUNNING and key not in self._watched_jobs:
@@ -179,7 +215,7 @@ class HotplugManager:
     def _watch_job(self, key: str) -> None:
         pidfd = jobs.open_pidfd(key)
         if pidfd < 0:  # it has just finished
-            self._loop.set_timer(TIMER, self._loop.now(), self._on_change)
+            self._schedule_update()
             return
 
         def on_exit() -> None:

@@ -14,13 +14,14 @@ from zlib import crc32
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.report.messages import format_status
 from lowsuper.core.spec.machine import RUNTIME_DIR
-from lowsuper.init.disk_plan import RUNNING, JobState
+from lowsuper.init.disk_state import RUNNING, JobState
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import native, proc
 from lowsuper.linux.files import kernel_errors
 from lowsuper.linux.fork import set_name
 from lowsuper.linux.primitives import _signal
 from lowsuper.process import oom
+from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ def perform(key: str, work: Work, media: str = "") -> None:
     """Do a job's work in this process and store the result."""
     try:
         state = work()
-    except (LowsuperError, OSError) as error:
+    except (LowsuperError, OSError, ValueError) as error:
         state = JobState(FAILED, str(error))
     write(key, state.replace(media=state.media or media))
 
@@ -152,6 +153,26 @@ def execute(argv: Sequence[str], stdout: int = 1) -> int:
         if _signal.sigwait((_signal.SIGTERM, _signal.SIGCHLD)) == _signal.SIGTERM:
             os.kill(pid, _signal.SIGTERM)
     return result[1]
+
+
+def read_output(argv: Sequence[str]) -> tuple[int, str]:
+    """Run a program from a job, and return its wait status and its output.
+
+    Raises:
+        KernelError: The program cannot be executed.
+    """
+    with open(native.memfd_create("output"), "rb") as output:
+        status = execute(argv, output.fileno())
+        output.seek(0)
+        return status, os.fsdecode(output.read()).strip()
+
+
+def find_program(name: str) -> str:
+    """Search PATH for a program; return "" if it is not found."""
+    for directory in os.environ.get("PATH", DEFAULT_PATH).split(":"):
+        if os.access(f"{directory}/{name}", os.X_OK):
+            return f"{directory}/{name}"
+    return ""
 
 
 def run_command(argv: Sequence[str]) -> JobState:

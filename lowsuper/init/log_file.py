@@ -39,6 +39,8 @@ def follow_mounts(
     """Move the log to memory when its disk goes away, and back to the `wanted` file later."""
     path = wanted.logto2 or wanted.logto or ""
     states = [each for key, each in changed.items() if key != "/" and is_within(path, key)]
+    if (root := changed.get("/")) is not None and root.is_available:
+        states.append(root)  # an unavailable root need not hold the log, and cannot go away
     is_available = all(each.is_available for each in states)
     if not states or is_available != (master.spec.logto == MEMORY_LOG):
         return

@@ -14,7 +14,7 @@ from glob import glob
 from lowsuper.config.instance.mkfs import list_paths
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.init import jobs
-from lowsuper.init.disk_plan import JobState
+from lowsuper.init.disk_state import JobState
 from lowsuper.init.steps import DONE
 from lowsuper.linux import devices, proc
 

@@ -7,7 +7,7 @@ not mislead programs that read the mount table.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import closing, suppress
 from fcntl import ioctl
 from struct import Struct, calcsize
 
@@ -15,16 +15,17 @@ from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.hook import MakeDirectories
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.hooks.file_actions import make_directories
-from lowsuper.init.steps import DONE, MountedFileSystem
+from lowsuper.init.disk_state import ATTACHED
+from lowsuper.init.steps import MountedFileSystem
 from lowsuper.linux import devices, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.paths import pathpolicy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
-    from lowsuper.init.disk_plan import JobState
+    from lowsuper.init.disk_state import JobState
 
 UNPROTECTED = ".unprotected"
 """A marker in the runtime directory: the master has failed to start, so nothing is protected."""
@@ -37,9 +38,16 @@ _IMMUTABLE = 0x10
 def describe_mount(mount: proc.MountInfo) -> MountedFileSystem:
     """Return the facts about a mount that the boot plan depends on."""
     is_writable = "rw" in mount.super_options.split(",")
+    is_restricted = is_writable and "ro" in mount.options.split(",")
     return MountedFileSystem(
-        mount.mount_point, mount.fstype, mount.source, mount.device, is_writable
+        mount.mount_point, mount.fstype, mount.source, mount.device, is_writable, is_restricted
     )
+
+
+def resolve_all(paths: Iterable[str]) -> dict[str, str]:
+    """Map paths to where they lead through the links of the root file system."""
+    points = {each.mount_point for each in proc.mounts()}
+    return {path: devices.resolve_mount_point(path, points) for path in paths}
 
 
 def create(path: str) -> None:
@@ -57,14 +65,13 @@ def create(path: str) -> None:
 
 
 def protect(path: str) -> None:
-    """Make an empty, unused mount point immutable, if the root file system allows that."""
+    """Make an unused mount point immutable, if the root file system allows that."""
     # An SSH server must be able to create a temporary host key in /etc.
     if is_within(path, "/etc") or os.path.exists(f"{RUNTIME_DIR}/{UNPROTECTED}"):
         return
     if (fd := _open_unused(path)) >= 0:
         with closing_fd(fd):
-            if not os.listdir(fd):
-                _set_immutable(fd, is_immutable=True)
+            _set_immutable(fd, is_immutable=True)
 
 
 def unprotect(path: str) -> None:
@@ -80,7 +87,7 @@ def mount_over(path: str, mount: Callable[[], JobState]) -> JobState:
         return mount()
     with closing_fd(fd):
         result = mount()
-        if result.outcome == DONE:
+        if result.outcome in ATTACHED:
             _set_immutable(fd, is_immutable=False)
         return result
 
@@ -107,6 +114,22 @@ def _open_unused(path: str) -> int:
 
 
 def _set_immutable(fd: int, *, is_immutable: bool) -> None:
+    """Set the flag of a directory. If its tree holds no file, set that of every subdirectory."""
+    _set_flag(fd, is_immutable=is_immutable)
+    with suppress(OSError):
+        if _is_skeleton(fd):
+            for *_, inner_fd in os.fwalk(dir_fd=fd):
+                _set_flag(inner_fd, is_immutable=is_immutable)
+
+
+def _is_skeleton(fd: int) -> bool:
+    """Return whether a tree consists only of directories of one file system."""
+    device = os.fstat(fd).st_dev
+    with closing(os.fwalk(dir_fd=fd)) as tree:  # type: ignore[type-var]  # it is a generator
+        return all(not files and os.fstat(inner).st_dev == device for *_, files, inner in tree)
+
+
+def _set_flag(fd: int, *, is_immutable: bool) -> None:
     with suppress(OSError):  # the file system is read-only or has no such flag
         (flags,) = _FLAGS.unpack(ioctl(fd, _GET_FLAGS, bytes(_FLAGS.size)))
         if bool(flags & _IMMUTABLE) != is_immutable:

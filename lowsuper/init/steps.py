@@ -13,19 +13,21 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.spec.devices import is_within
-from lowsuper.core.spec.fstab import FstabMount
+from lowsuper.core.spec.fstab import FstabEntry, FstabMount
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import FormatDisk, MachineSpec
 from lowsuper.core.spec.values import Command
+from lowsuper.init.mount_order import order_mounts
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from lowsuper.core.spec.values import NetworkLink
 
 
 CGROUPS = "/sys/fs/cgroup"
+RUN = "/run"
 
 # MS_*, see mount(2).
 READ_ONLY = 0x1
@@ -162,16 +164,22 @@ class MountedFileSystem(Record):
     fstype: str
     source: str = ""
     device: str = ""  # MAJOR:MINOR
-    is_writable: bool = True
+    is_writable: bool = True  # the file system is, whatever this mount of it allows
+    is_restricted: bool = False  # only this mount of it is read-only
+
+    @property
+    def accepts_writes(self) -> bool:
+        """Whether a program can write here."""
+        return self.is_writable and not self.is_restricted
 
 
 class SystemState(Record):
-    """The mounts, devices and boot progress from which the boot steps are planned."""
+    """The mounts and the boot progress from which the boot steps are planned."""
 
     mounts: tuple[MountedFileSystem, ...] = ()  # in mount order
-    devices: tuple[tuple[str, str], ...] = ()  # path and MAJOR:MINOR of each fsck device
     progress: BootProgress = BootProgress()
-    fstab: tuple[FstabMount, ...] = ()
+    fstab: tuple[FstabEntry, ...] = ()
+    real_paths: Mapping[str, str] = {}  # of the configured directories and mount points
 
 
 class KernelOptions(Record):
@@ -276,13 +284,14 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
         )
     steps += map(_plan_sysctl, machine.sysctl)
     steps += (_recorded_step(f"mkfs {each.device}", each) for each in machine.mkfs)
-    steps += (_plan_fsck(command, system) for command in machine.fsck)
+    steps += (_recorded_step(each.text, RunCommand(each, is_fsck=True)) for each in machine.fsck)
+    mounts = list_mounts(machine, system.fstab)
+    steps += _plan_mounts(mounts, system)
     if machine.fstab:
-        steps += _plan_fstab(system)
-    steps += _plan_mounts(machine, system)
+        steps.append(_recorded_step(SWAPON.text, RunCommand(SWAPON)))
     steps += (
         _recorded_step(f"directory {each.path}", each)
-        for each in list_directories(machine, (*system.fstab, *machine.mounts), "")
+        for each in list_directories(machine, mounts, "", system.real_paths)
     )
     steps.append(_recorded_step("clock", SetClock(machine.rtc, machine.random_seed)))
     if machine.random_seed is not None:
@@ -337,87 +346,69 @@ def _was_attempted(step: BootStep, system: SystemState) -> bool:
     return step.key in progress.failed or step.key in progress.done
 
 
+def list_mounts(
+    machine: MachineSpec, fstab: Iterable[FstabEntry]
+) -> tuple[Mount | FstabMount, ...]:
+    """Return the file systems that the boot mounts, in order."""
+    automatic = [each.mount for each in fstab if machine.fstab and each.is_automatic]
+    return order_mounts((*automatic, *machine.mounts))
+
+
 def list_directories(
-    machine: MachineSpec, mounts: Iterable[Mount | FstabMount], target: str
+    machine: MachineSpec,
+    mounts: Iterable[Mount | FstabMount],
+    target: str,
+    real_paths: Mapping[str, str],
 ) -> list[MakeDirectories]:
-    """Return the directories to create on the file system at `target`, or with "" on none."""
-    targets = sorted((each.target for each in mounts), key=len, reverse=True)
-    return [
-        each
-        for each in machine.directories
-        if next((path for path in targets if is_within(each.path, path)), "") == target
-    ]
+    """Return the directories to create on the file system at `target`.
 
-
-def list_devices(machine: MachineSpec) -> Iterable[str]:
-    """Yield the device paths named in the mkfs keys and the fsck commands."""
-    yield from (each.device for each in machine.mkfs)
-    for command in machine.fsck:
-        yield from device_arguments(command)
-
-
-def list_words(command: Command) -> list[str]:
-    """Return the words of a command, including those in a shell script argument."""
-    return [word.strip("'\";()&|") for argument in command.argv for word in argument.split()]
-
-
-def device_arguments(command: Command) -> list[str]:
-    """Return the device paths in a command."""
-    return [x for x in list_words(command) if x.startswith("/dev/") and _is_literal_disk(x)]
-
-
-def _is_literal_disk(path: str) -> bool:
-    return path not in ("/dev/null", "/dev/console") and {*path}.isdisjoint("*?[$`")
-
-
-def _plan_fstab(system: SystemState) -> Iterable[BootStep]:
-    """Yield a step for each entry that is not mounted yet, so that no disk delays another."""
-    mounted = {each.target: each for each in system.mounts if each.target != "/"}
-    for entry in system.fstab:
-        found = mounted.get(entry.target)
-        if found is None or (is_standard_mount(found) and found.source != entry.source):
-            yield _recorded_step(f"mount {entry.target}", entry)
-    yield _recorded_step(SWAPON.text, RunCommand(SWAPON))
-
-
-def _plan_fsck(command: Command, system: SystemState) -> BootStep:
-    """Return an fsck step, or a failing step if fsck could corrupt a mounted file system."""
-    step = _recorded_step(command.text, RunCommand(command, is_fsck=True))
-    busy = _find_busy(command, system)
-    if not busy:
-        return step
-    return step.replace(action=FailStep(f"skipped because {busy} is mounted"))
-
-
-def _find_busy(command: Command, system: SystemState) -> str:
-    """Return a mounted device that an fsck command might write to, or "" if there is none.
-
-    A read-only root is safe to check. A command that names no device might check any, so once the
-    boot has begun it may run only if no other device is mounted.
+    With "", return those that wait for no configured mount.
     """
-    mounts = [entry for entry in system.mounts if entry.target != "/" or entry.is_writable]
-    if named := device_arguments(command):
-        numbers = dict(system.devices)
-        in_use = {entry.device for entry in mounts}
-        return next((path for path in named if numbers.get(path) in in_use), "")
-    if not system.progress.is_started:
-        return ""
-    return next((entry.source for entry in mounts if entry.source.startswith("/dev/")), "")
+    owners = {mount.target: "" for mount, _ in FILE_SYSTEMS}
+    for mount in mounts:
+        owners[real_paths.get(mount.target, mount.target)] = mount.target
+    owners[RUN] = ""  # it is never replaced
+    found = []
+    for directory in machine.directories:
+        path = real_paths.get(directory.path, directory.path)
+        holder = max((each for each in owners if is_within(path, each)), key=len, default="")
+        if owners.get(holder, "") == target:
+            found.append(directory)
+    return found
 
 
-def _plan_mounts(machine: MachineSpec, system: SystemState) -> Iterable[BootStep]:
-    """Yield the mount steps, without stacking mounts on those of an earlier attempt."""
+def _plan_mounts(mounts: Iterable[Mount | FstabMount], system: SystemState) -> Iterable[BootStep]:
+    """Yield a step for each mount, so that no disk delays another."""
     types = {entry.target: entry.fstype for entry in system.mounts}
-    for mount in machine.mounts:
-        step = _recorded_step(f"mount {mount.target}", mount)
-        earlier = _find_earlier(mount.target, system)
-        if earlier is not None and earlier.source != mount.source:
-            step = step.replace(action=FailStep(f"{earlier.source} is already mounted there"))
-        elif earlier or mount.target == "/" or types.get(mount.target) == mount.fstype:
-            # The file system is already mounted, so only change its options.
-            step = step.replace(action=mount.replace(flags=mount.flags | REMOUNT))
+    for mount in mounts:
+        if isinstance(mount, FstabMount):
+            yield from _plan_entry(mount, system)
+        else:
+            yield _plan_key(mount, types.get(mount.target), system)
+            types[mount.target] = mount.fstype
+
+
+def _plan_entry(mount: FstabMount, system: SystemState) -> Iterable[BootStep]:
+    """Yield the step of an fstab entry, unless an initramfs or an earlier master has mounted it."""
+    found = next((each for each in reversed(system.mounts) if each.target == mount.target), None)
+    step = _recorded_step(f"mount {mount.target}", mount)
+    if found is None or found.target == "/" or is_standard_mount(found):
         yield step
-        types[mount.target] = mount.fstype
+    elif any(each.wants_check and each.mount == mount for each in system.fstab):
+        reason = FailStep(f"skipped because {mount.target} is mounted")
+        yield step.replace(title=f"fsck -p {mount.source}", action=reason)
+
+
+def _plan_key(mount: Mount, mounted_type: str | None, system: SystemState) -> BootStep:
+    """Return the step of a mount key, without stacking it on that of an earlier attempt."""
+    step = _recorded_step(f"mount {mount.target}", mount)
+    earlier = _find_earlier(mount.target, system)
+    if earlier is not None and earlier.source != mount.source:
+        return step.replace(action=FailStep(f"{earlier.source} is already mounted there"))
+    if earlier or mount.target == "/" or mounted_type == mount.fstype:
+        # The file system is already mounted, so only change its options.
+        return step.replace(action=mount.replace(flags=mount.flags | REMOUNT))
+    return step
 
 
 def _find_earlier(target: str, system: SystemState) -> MountedFileSystem | None:

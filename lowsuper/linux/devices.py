@@ -27,6 +27,7 @@ IFF_RUNNING = 0x40
 BLOCK_DEVICES = "/sys/dev/block"
 INTERFACES = "/sys/class/net"
 _GROUP = 1  # RTMGRP_LINK, and also the group of the kernel's uevents
+NETWORK_GROUPS = 0x551  # RTMGRP_LINK, and the addresses and routes of IPv4 and IPv6
 
 # SIOCGIF*, see netdevice(7).
 _GET_FLAGS = 0x8913
@@ -38,11 +39,11 @@ _MAX_MESSAGES = 256
 _ABORTING_TYPES = ("btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "msdos", "ubifs", "vfat")
 
 
-def subscribe(protocol: int) -> int:
+def subscribe(protocol: int, groups: int = _GROUP) -> int:
     """Return a netlink socket for link changes (ROUTE) or uevents. The caller closes it."""
     sock = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_NONBLOCK, protocol)
     with closing(sock):
-        sock.bind((0, _GROUP))
+        sock.bind((0, groups))
         return sock.detach()
 
 
@@ -71,6 +72,16 @@ def count_carrier_changes(name: str) -> str:
     return proc.read_optional(f"{INTERFACES}/{name}/carrier_changes").strip()
 
 
+def describe_network() -> str:
+    """Return a text that changes with the routes, the IPv6 addresses and the carriers."""
+    parts = [proc.read_optional(f"/proc/net/{name}") for name in ("route", "if_inet6")]
+    for line in proc.read_optional("/proc/net/ipv6_route").splitlines():
+        parts += line.split()[:5]  # the later columns count the uses
+    for _, name in _socket.if_nameindex():
+        parts.append(str(query_link(name)[1] & IFF_RUNNING))
+    return " ".join(parts)
+
+
 def device_number(path: str) -> str:
     """Return MAJOR:MINOR of a block device, or "" if the path is not a block device."""
     try:
@@ -80,6 +91,17 @@ def device_number(path: str) -> str:
     if not S_ISBLK(status.st_mode):
         return ""
     return f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+
+
+def find_node(number: str) -> str:
+    """Return the path in /dev that the kernel gives to a block device."""
+    name = _attribute(number, "uevent").partition("DEVNAME=")[2].partition("\n")[0]
+    return f"/dev/{name}"
+
+
+def is_write_protected(number: str) -> bool:
+    """Return whether a block device refuses writes."""
+    return _attribute(number, "ro") == "1"
 
 
 def list_root_paths() -> list[str]:

@@ -1,4 +1,4 @@
-"""No disk is checked or mounted twice, however often a boot is interrupted and resumed."""
+"""No disk is mounted twice, however often a boot is interrupted and resumed."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ from hypothesis import strategies as st
 
 from lowsuper.core.spec.hook import Mount, WriteFile
 from lowsuper.core.spec.machine import MachineSpec
-from lowsuper.core.spec.values import Command
 from lowsuper.init.steps import (
     FILE_SYSTEMS,
     REMOUNT,
     FailStep,
     MountedFileSystem,
-    RunCommand,
     SystemState,
     parse_progress,
     plan_machine,
@@ -27,12 +25,10 @@ PLACES = ("/data", "/srv", "/tmp")  # a tmpfs is at the last one
 
 disks, places = st.sampled_from([*DISKS]), st.sampled_from(PLACES)
 machines = st.builds(
-    lambda checked, mounted, values: MachineSpec(
-        fsck=tuple(Command("", ("fsck", disk)) for disk in checked),
+    lambda mounted, values: MachineSpec(
         mounts=tuple(Mount("ext4", disk, place) for disk, place in mounted.items()),
         sysctl=tuple(WriteFile(f"/proc/sys/{value}", "1") for value in values),
     ),
-    st.lists(disks, unique=True),
     st.dictionaries(disks, places).filter(lambda found: len({*found.values()}) == len(found)),
     st.sets(st.integers(0, 3)),
 )
@@ -49,10 +45,10 @@ class World:
     """A booting machine and its boot record."""
 
     def __init__(self):
-        self.mounts, self.record, self.checked = [*COMMON, ROOT], "", []
+        self.mounts, self.record = [*COMMON, ROOT], ""
 
     def plan(self, machine):
-        facts = SystemState(tuple(self.mounts), tuple(DISKS.items()), parse_progress(self.record))
+        facts = SystemState(tuple(self.mounts), parse_progress(self.record))
         return plan_machine(machine, facts)
 
     def boot(self, machine, failing=(), last=99):
@@ -69,10 +65,6 @@ class World:
         match action:
             case FailStep():
                 return False
-            case RunCommand(command=command):
-                device = command.argv[-1]
-                assert all(each.source != device for each in self.mounts), "checked while mounted"
-                self.checked.append(device)
             case Mount(flags=flags, source=source, target=target):
                 there = [
                     each for each in self.mounts if each.target == target and each not in COMMON

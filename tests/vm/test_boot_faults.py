@@ -16,7 +16,7 @@ from qemu import QUICK
 @on_demand
 def test_invalid_configuration_and_damaged_disk_without_hardware_randomness(images, tmp_path):
     # The builder rejects an invalid file, so truncate a line during the boot.
-    truncate = "[machine]\nfsck = sh -c 'printf [daemon:tru >>/etc/lowsuper/more.ini'\n"
+    truncate = "[machine]\nfsck = sh -c 'printf [daemon:tru >>/etc/lowsuper/more.ini' /\n"
     truncate += "[lowsuper]\nedition = 1\nini = %dmore.ini\n"
     (tmp_path / "more.ini").write_text("[lowsuper]\n")
     build(tmp_path, CONFIG.replace("link = eth0,dhcp", "") + truncate, FALLBACK)

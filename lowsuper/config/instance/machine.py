@@ -16,7 +16,8 @@ from lowsuper.config.read.requests import FileContents, ReadFile, ResolvePath
 from lowsuper.core.base import units
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.devices import is_within
-from lowsuper.core.spec.fstab import FSTAB, parse_fstab
+from lowsuper.core.spec.fsck import list_named, map_names
+from lowsuper.core.spec.fstab import FSTAB, parse_entries, parse_fstab
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import (
     DATA_DISK_FIELDS,
@@ -240,6 +241,31 @@ def find_data_files(options: Sequence[Option], main: str) -> RequestGenerator[fr
         if any(is_within(file, each) or is_within(resolved, each) for each in targets):
             found.add(file)
     return frozenset(found)
+
+
+def find_unclear_checks(options: Sequence[Option]) -> RequestGenerator[list[ConfigProblem]]:
+    """Return an error for each fsck key that does not name exactly one file system."""
+    machine = read_machine(options)[0]
+    if not machine.fsck:
+        return []
+    fstab = yield ReadFile(FSTAB, is_trusted=True)  # fsck(8) reads it even without the fstab key
+    entries = parse_entries(fstab.text) if isinstance(fstab, FileContents) else ()
+    sources = map_names((*machine.mounts, *(each.mount for each in entries)))
+    advice = (
+        "write one key for each disk, with its device, label, UUID or mount point, "
+        f"or use the sixth field of {FSTAB}"
+    )
+    problems = []
+    for option in options:
+        if normalize(option.name) != "fsck":
+            continue
+        for command in read_machine([option])[0].fsck:
+            count = len(list_named(command, sources))
+            if count != 1:
+                reason = "names several file systems" if count else "names no file system"
+                problem = ConfigProblem(option.origin, reason, advice=advice, is_error=False)
+                problems.append(problem.replace(spares_boot=True))
+    return problems
 
 
 def read_machine(

@@ -18,18 +18,33 @@ class FstabMount(Record):
     data: str = "defaults"  # the options
 
 
-def parse_fstab(text: str) -> tuple[FstabMount, ...]:
-    """Return the entries of an fstab(5) file that are mounted at boot, with / first."""
+class FstabEntry(Record):
+    """A line of fstab(5) that has a mount point."""
+
+    mount: FstabMount
+    is_automatic: bool = True  # it is mounted at boot
+    wants_check: bool = False  # the sixth field is not zero
+
+
+def parse_entries(text: str) -> tuple[FstabEntry, ...]:
+    """Return the file systems of an fstab(5) file."""
     entries = []
     for line in text.split("\n"):
-        fields = [unescape(field) for field in line.split()[:4]]
+        fields = [unescape(field) for field in line.strip("\0").split()]
         if len(fields) < 2 or fields[0].startswith("#") or not fields[1].startswith("/"):
             continue
-        entry = FstabMount(fields[0].replace('"', ""), fields[1].rstrip("/") or "/", *fields[2:])
-        is_manual = "noauto" in entry.data.split(",") and entry.target != "/"
-        if entry.fstype not in ("swap", "ignore") and not is_manual:
-            entries.append(entry)
-    return tuple(sorted(entries, key=lambda entry: entry.target != "/"))
+        mount = FstabMount(fields[0].replace('"', ""), fields[1].rstrip("/") or "/", *fields[2:4])
+        if mount.fstype in ("swap", "ignore") or "\0" in "".join(fields):
+            continue
+        is_automatic = mount.target == "/" or "noauto" not in mount.data.split(",")
+        sixth = fields[5] if len(fields) > 5 else "0"
+        entries.append(FstabEntry(mount, is_automatic, sixth.isdecimal() and int(sixth) > 0))
+    return tuple(entries)
+
+
+def parse_fstab(text: str) -> tuple[FstabMount, ...]:
+    """Return the entries of an fstab(5) file that are mounted at boot."""
+    return tuple(each.mount for each in parse_entries(text) if each.is_automatic)
 
 
 def unescape(field: str) -> str:

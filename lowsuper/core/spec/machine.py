@@ -68,7 +68,7 @@ class MachineSpec(Record):
     hostname: str | None = None  # None: read /etc/hostname
     modules: tuple[str, ...] = ()  # kernel modules, loaded with their dependencies
     sysctl: tuple[WriteFile, ...] = ()  # writes to /proc/sys
-    fsck: tuple[Command, ...] = ()  # run before any file system is mounted
+    fsck: tuple[Command, ...] = ()  # each runs before its disk is mounted
     mounts: tuple[Mount, ...] = ()
     fstab: bool = False
     random_seed: str | None = None

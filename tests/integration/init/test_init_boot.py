@@ -429,6 +429,13 @@ def test_ordinary_master_loads_no_init_modules(masters):
     assert master.stop() == 0
 
 
+def test_shutdown_that_precedes_the_master_is_obeyed(start):
+    machine = start("[daemon:web]\ncommand = sleep 1000\n")
+    machine.send(channel.SHUTDOWN, HALT, 20_000)
+    assert machine.receive(channel.DOWN) == (HALT, 0)
+    assert machine.wait() == 0
+
+
 def test_shutdown_does_not_wait_for_a_check_of_disks(start):
     machine = start("[machine]\nfsck = sh -c 'echo looking; exec sleep 1000'\n")
     machine.wait_output("looking")

@@ -27,7 +27,10 @@ def start(tmp_path):
     machines = []
     (tmp_path / "etc/lowsuper").mkdir(parents=True)
     (tmp_path / "etc/fstab").write_text("LABEL=lowsuper-test /data ext4 rw\n")
-    for name, script in (("mount", '/bin/mount -t tmpfs -o "$4" disk "$6"'), ("findfs", "false")):
+    for name, script in (
+        ("mount", '/bin/mount -t tmpfs -o "$4" disk "$6"'),
+        ("findfs", "exit 127"),
+    ):
         (tmp_path / "etc" / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "etc" / name).chmod(0o755)
 
@@ -102,6 +105,29 @@ def test_master_that_cannot_start_without_a_slow_disk_waits_for_it(start):
     machine.wait_line("failed to start; waiting")
     machine.run("touch", "/run/go")
     machine.wait_started("app")
+
+
+def test_failed_link_key_is_not_hidden_by_the_next(start):
+    failing = "link = eth0,mtu=600,address=fd00::1/64"  # too small for IPv6
+    machine = start(f"{failing}\nlink = eth0,address=10.1.3.3/24")
+    machine.run("ip", "link", "add", "eth0", "type", "veth")
+    machine.wait_event("DeviceStateChanged", device="link:eth0", state="failed")
+
+
+def test_share_is_mounted_when_the_network_arrives(start, tmp_path):
+    (tmp_path / "etc/fstab").write_text("server:/export /data nfs _netdev\n")
+    script = 'ip route | grep -q 10.1.2 && /bin/mount -t tmpfs share "$6"'
+    (tmp_path / "etc/mount").write_text(f"#!/bin/sh\n{script}\n")
+    machine = start("fstab = true", "requires = mount:/data")
+    assert states(machine)["mount:/data"] == "failed"
+    machine.run("sh", "-ec", "ip link add eth0 type veth; ip link set eth0 up")
+    machine.run("ip", "address", "add", "10.1.2.3/24", "dev", "eth0")
+    machine.wait_started("app")
+
+
+def test_host_name_of_nul_bytes_does_not_end_the_boot(start, tmp_path):
+    (tmp_path / "etc/hostname").write_bytes(bytes(8))
+    ctl(start("rtc = false"), "is-active", "ssh")
 
 
 def test_link_is_configured_each_time_it_appears(start):

@@ -1,39 +1,167 @@
-"""When late disks are checked and mounted."""
+"""When disks are checked and mounted, and which of them may be written to."""
 
 from __future__ import annotations
 
 import pytest
 
 from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.fsck import list_named, map_names
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import Mount
 from lowsuper.core.spec.machine import FormatDisk
-from lowsuper.init.disk_plan import (
-    ALL_DEVICES,
+from lowsuper.init import check_plan, disk_plan
+from lowsuper.init.check_plan import ListedCheck, Lookup
+from lowsuper.init.disk_state import (
     DAMAGED,
     DEFERRED,
     NEEDS_REBOOT,
+    PROTECTED,
     RUNNING,
+    SKIPPED,
     DiskState,
     JobState,
     check_key,
+    disk_key,
     format_key,
+    lookup_key,
     mount_key,
 )
+from lowsuper.init.mount_order import list_visible, order_mounts
 from lowsuper.init.steps import DONE, FAILED, MountedFileSystem
+from lowsuper.linux.proc import MountInfo
 
-DATA, OTHER = Mount("ext4", "/dev/a", "/data"), Mount("ext4", "/dev/b", "/other")
-BIND = Mount("none", "/data/www", "/srv")
-CHECK = parse_command("fsck -p /dev/a")
+ROOT = Mount("ext4", "/dev/root", "/")
+DATA = Mount("ext4", "/dev/a", "/data")
+OTHER = FstabMount("LABEL=b", "/other", "ext4")
+BIND = Mount("none", "/data/www", "/srv", 0x1000)
+DISKS = (ROOT, DATA, OTHER)
 STATE = DiskState(
-    checks=(CHECK,),
-    mounts=(DATA, OTHER, BIND),
-    jobs={check_key(CHECK): JobState(FAILED)},
-    mounted={},
-    numbers={"/dev/a": "8:0", "/dev/b": "8:16"},
-    media={"8:0": "8:0@2", "8:16": "8:16@3"},
-    busy=frozenset(),
+    mounts=(*DISKS, BIND),
+    jobs={lookup_key("LABEL=b"): JobState(DONE, "/dev/b", "8:16@3")},
+    mounted={"/": MountedFileSystem("/", "ext4", "/dev/root", "8:32", is_writable=False)},
+    numbers={"/dev/a": "8:0", "/dev/link": "8:0", "/dev/b": "8:16", "/dev/c": "8:32"},
+    media={"8:0": "8:0@2", "8:16": "8:16@3", "8:32": "8:32@1"},
 )
+
+
+def with_jobs(state, jobs):
+    return state.replace(jobs=state.jobs | jobs)
+
+
+def after_keys(*results, state=STATE):
+    """Return the state after fsck keys have had these outcomes on the present media."""
+    checks = tuple(parse_command(text) for text, _ in results)
+    names = map_names(state.mounts)
+    state = state.replace(checks=checks, named={check_key(x): list_named(x, names) for x in checks})
+    for check, (_, outcome) in zip(checks, results, strict=True):
+        job = JobState(outcome, media=check_plan.media_of_check(state, check))
+        state = with_jobs(state, {check_key(check): job})
+    return state
+
+
+def list_faulty(state):
+    return [each for each in DISKS if check_plan.find_fault(state, state.disk_of(each))]
+
+
+def list_blocked(state):
+    return [each for each in state.mounts if disk_plan.find_obstacle(state, each)]
+
+
+@pytest.mark.parametrize("outcome", [DAMAGED, FAILED, NEEDS_REBOOT, RUNNING])
+@pytest.mark.parametrize(
+    ("failed", "passed", "expected"),
+    [
+        ("fsck -p /", "fsck -A -R -p", [ROOT]),
+        ("fsck -p /dev/c", "fsck -y /", []),
+        ("fsck -p LABEL=b", "fsck -y /data", [OTHER]),
+        ("fsck -p LABEL=b", "e2fsck -y /dev/b", []),
+        ("fsck -p /dev/link", "sh -c 'fsck -y /data/ >/dev/null'", []),
+        ("fsck -A -p", "fsck -A -y", [ROOT, DATA, OTHER]),
+        ("fsck -A -p", "fsck -p /", [DATA, OTHER]),
+        ("fsck -A -p", 'fsck -p LABEL="b"', [ROOT, DATA]),
+        ("fsck -p /dev/a LABEL=b", "fsck -y /data", [OTHER]),
+        ("fsck -p /data", "fsck -y / /data", [DATA]),
+        ("fsck -p /dev/a /dev/sd?", "true", [ROOT, DATA, OTHER]),
+    ],
+)
+def test_only_a_key_for_one_disk_clears_it(failed, outcome, passed, expected):
+    assert list_faulty(after_keys((failed, outcome), (passed, DONE))) == expected
+
+
+def test_sixth_field_clears_no_key_but_counts_under_every_name_of_its_disk():
+    state = STATE.replace(listed=(FstabMount("/dev/link", "/elsewhere"),))
+    assert disk_plan.next_preparation(state, DATA) == ListedCheck("8:0", state.listed[0])
+    assert list_blocked(state) == [DATA, BIND]
+    for outcome, expected in ((DONE, []), (SKIPPED, []), (FAILED, [DATA])):
+        checked = with_jobs(state, {disk_key("8:0"): JobState(outcome, media="8:0@2")})
+        assert (list_faulty(checked), list_blocked(checked)) == (expected, [BIND])
+        assert DATA in list_faulty(after_keys(("/check", DAMAGED), state=checked))
+    assert not disk_plan.next_preparation(after_keys(("fsck /data", DONE), state=state), DATA)
+
+
+def test_writable_root_is_not_blamed_for_a_check_that_refuses_it():
+    state = STATE.replace(busy=frozenset({"8:32"}))
+    assert list_faulty(after_keys(("fsck -A", FAILED), state=state)) == [DATA, OTHER]
+    assert ROOT in list_faulty(after_keys(("fsck -A", DAMAGED), state=state))
+
+
+def test_new_medium_is_checked_unless_it_is_mounted_elsewhere():
+    state = after_keys(("fsck /data", DONE))
+    assert disk_plan.next_preparation(state, DATA) is None
+    state = state.replace(media=state.media | {"8:0": "8:0@9"})
+    assert disk_plan.next_preparation(state, DATA) == state.checks[0]
+    assert disk_plan.next_preparation(state.replace(busy=frozenset({"8:0"})), DATA) is None
+
+
+def test_disk_that_a_shared_key_has_missed_is_not_writable():
+    absent = STATE.replace(numbers=STATE.numbers | {"/dev/a": ""})
+    state = after_keys(("fsck /dev/a /dev/b", DONE), state=absent)
+    state = state.replace(numbers=STATE.numbers, busy=frozenset({"8:16"}))
+    assert disk_plan.next_preparation(state, DATA) is None
+    assert list_faulty(state) == [DATA]
+
+
+def test_pending_check_delays_only_its_disk_and_the_later_keys_for_it():
+    state = after_keys(("fsck /dev/a", RUNNING), ("fsck -y /data", DEFERRED), ("fsck /", DONE))
+    assert list_blocked(state) == [DATA, BIND]
+    assert [x for x in state.checks if check_plan.check_obstacle(state, x)] == [state.checks[1]]
+
+
+def test_repeated_key_outdates_the_later_ones_that_cleared_it():
+    state = after_keys(("fsck /data /other", FAILED), ("fsck /data", DONE), ("fsck /", DONE))
+    assert check_plan.list_outdated(state, state.checks[0]) == [state.checks[1]]
+
+
+def test_check_skips_mounted_disks_except_a_read_only_root():
+    state = after_keys(("fsck /", ""), ("fsck /data", ""), ("fsck -A", ""))
+
+    def list_skipped(*busy, is_resumed=False):
+        now = state.replace(busy=frozenset(busy))
+        return [
+            x.argv[1] for x in now.checks if check_plan.find_busy(now, x, is_resumed=is_resumed)
+        ]
+
+    assert list_skipped(is_resumed=True) == []
+    assert list_skipped("8:32") == ["/"]
+    assert list_skipped("8:0", is_resumed=True) == ["/data", "-A"]
+
+
+def test_check_may_run_without_its_device_because_it_may_create_it():
+    state = after_keys(("fsck /dev/a", ""), state=STATE.replace(numbers={"/dev/a": ""}))
+    assert not check_plan.check_obstacle(state, state.checks[0])
+
+
+def test_label_is_sought_once_for_each_set_of_media():
+    assert disk_plan.next_preparation(STATE.replace(jobs={}), OTHER) == Lookup("LABEL=b")
+    state = STATE.replace(jobs={lookup_key("LABEL=b"): JobState(FAILED, media=STATE.all_media)})
+    assert disk_plan.next_preparation(state, OTHER) is None
+    assert disk_plan.describe(state, OTHER).state == "missing"
+    assert disk_plan.next_preparation(state.replace(media={}), OTHER) == Lookup("LABEL=b")
+
+
+def test_label_that_cannot_be_looked_up_may_be_any_damaged_disk():
+    state = STATE.replace(jobs={lookup_key("LABEL=b"): JobState(SKIPPED)})
+    assert list_faulty(after_keys(("fsck /dev/b", DAMAGED), state=state)) == [OTHER]
 
 
 @pytest.mark.parametrize(
@@ -46,51 +174,50 @@ STATE = DiskState(
         (DATA, DONE, "8:0@2", False),
         (DATA, DONE, "8:0@1", True),
         (BIND, DONE, "8:0@2", False),
+        (FstabMount("nas:/export", "/nas"), FAILED, "online", False),
+        (FstabMount("nas:/export", "/nas"), FAILED, "offline", True),
+        (FstabMount("nas:/export", "/nas"), DONE, "offline", False),
     ],
 )
-def test_mount_is_repeated_only_for_a_new_medium(mount, outcome, media, expected):
-    state = STATE.replace(jobs={mount_key(mount): JobState(outcome, media=media)})
-    assert state.needs_mounting(mount) == expected
+def test_mount_is_repeated_only_for_a_new_medium_or_network(mount, outcome, media, expected):
+    state = STATE.replace(jobs={mount_key(mount): JobState(outcome, media=media)}, network="online")
+    assert disk_plan.needs_mounting(state, mount) == expected
 
 
-def test_running_check_delays_only_the_mounts_of_its_disk():
-    state = STATE.replace(jobs={check_key(CHECK): JobState(RUNNING)})
-    assert [each for each in state.mounts if state.mount_obstacle(each)] == [DATA, BIND]
-
-
-@pytest.mark.parametrize("outcome", [RUNNING, DONE, FAILED])
-def test_remounts_of_the_root_take_turns(outcome):
-    entry, key = FstabMount("/dev/b", "/"), Mount("ext4", "/dev/root", "/")
-    jobs = STATE.jobs | {mount_key(entry): JobState(outcome), mount_key(key): JobState(DEFERRED)}
-    state = STATE.replace(mounts=(entry, key, DATA), jobs=jobs)
-    assert [x for x in state.mounts if state.mount_obstacle(x)] == [key] * (outcome == RUNNING)
+@pytest.mark.parametrize("outcome", [RUNNING, DONE, DAMAGED, DEFERRED])
+def test_key_for_the_root_applies_after_its_entry_in_fstab(outcome):
+    entry = FstabMount("/dev/c", "/")
+    jobs = {mount_key(entry): JobState(outcome), mount_key(ROOT): JobState(DEFERRED)}
+    mounted = {"/": STATE.mounted["/"].replace(is_writable=True)}
+    state = STATE.replace(mounts=(entry, ROOT, DATA), jobs=jobs, mounted=mounted)
+    assert list_blocked(state) == [ROOT] * (outcome == RUNNING)
+    assert disk_plan.needs_mounting(state, ROOT) == (outcome in (DONE, DAMAGED))
 
 
 @pytest.mark.parametrize(
-    ("outcome", "expected"), [(DONE, True), (DAMAGED, True), (DEFERRED, False)]
+    ("found", "expected"),
+    [
+        (None, FAILED),
+        (MountedFileSystem("/other", "ext4"), DONE),
+        (MountedFileSystem("/other", "ext4", is_writable=False), PROTECTED),
+        (MountedFileSystem("/other", "squashfs", is_writable=False), DONE),
+    ],
 )
-def test_key_for_the_root_still_applies_after_fstab_has_made_it_writable(outcome, expected):
-    entry, key = FstabMount("/dev/b", "/"), Mount("ext4", "/dev/root", "/")
-    jobs = {mount_key(entry): JobState(outcome), mount_key(key): JobState(DEFERRED)}
-    state = STATE.replace(
-        mounts=(entry, key), jobs=jobs, mounted={"/": MountedFileSystem("/", "ext4")}
-    )
-    assert state.needs_mounting(key) == expected
-    assert not state.replace(jobs=jobs | {mount_key(key): JobState(DONE)}).needs_mounting(key)
+def test_kernel_decides_whether_a_mount_has_succeeded(found, expected):
+    after = STATE.replace(mounted={"/other": found} if found else {})
+    assert disk_plan.judge(OTHER, "", STATE, after).outcome == expected
 
 
-def test_new_disk_is_checked_unless_it_is_mounted_elsewhere():
-    assert STATE.next_check(DATA) == CHECK
-    assert STATE.replace(busy=frozenset({"8:0"})).next_check(DATA) is None
-
-
-def test_check_may_run_without_its_device_because_it_may_create_it():
-    assert not STATE.replace(numbers={"/dev/a": ""}).check_obstacle(CHECK)
+def test_run_is_remounted_and_never_replaced():
+    state = STATE.replace(mounted={"/var/run": MountedFileSystem("/run", "tmpfs", "run")})
+    assert disk_plan.is_remount(state, FstabMount("tmpfs", "/var/run", "tmpfs"))
+    assert disk_plan.hides_records(state, FstabMount("LABEL=x", "/var/run"))
 
 
 def with_format(job, device="/dev/a", **changes):
     action = FormatDisk(device, parse_command("mkfs"))
-    return STATE.replace(formats=(action,), jobs=STATE.jobs | {format_key(action): job}, **changes)
+    state = after_keys(("fsck /dev/a", DONE), state=STATE.replace(formats=(action,), **changes))
+    return with_jobs(state, {format_key(action): job})
 
 
 @pytest.mark.parametrize(
@@ -107,78 +234,29 @@ def with_format(job, device="/dev/a", **changes):
 def test_each_medium_is_formatted_once_before_its_check_and_mount(job, is_due, waits):
     state = with_format(job)
     assert state.is_format_due(state.formats[0]) == is_due
-    assert bool(state.check_obstacle(CHECK)) == bool(state.mount_obstacle(DATA)) == waits
-    assert state.mount_obstacle(OTHER) is None
+    assert bool(check_plan.check_obstacle(state, state.checks[0])) == waits
+    assert list_blocked(state) == [DATA] * waits + [BIND]
 
 
 def test_partitions_and_labels_wait_for_the_formatting_of_a_disk():
-    numbers = {"/dev/disk": "8:0", "/dev/a": "8:1", "/dev/b": "8:16"}
-    state = with_format(JobState(RUNNING), "/dev/disk", numbers=numbers, disks={"8:1": "8:0"})
-    assert state.check_obstacle(CHECK)
-    assert state.mount_obstacle(DATA)
-    assert state.mount_obstacle(FstabMount("LABEL=data", "/labeled"))
-    assert state.mount_obstacle(OTHER) is None
+    numbers = STATE.numbers | {"/dev/disk": "8:64"}
+    state = with_format(JobState(RUNNING), "/dev/disk", numbers=numbers, wholes={"8:0": "8:64"})
+    assert check_plan.check_obstacle(state, state.checks[0])
+    assert list_blocked(state) == [DATA, BIND]
+    assert disk_plan.next_preparation(state, FstabMount("LABEL=new", "/new")) is None
 
 
-@pytest.mark.parametrize(
-    ("failed", "passed", "expected"),
-    [
-        ("fsck -p /", "fsck -A -R -p", [DATA, OTHER]),
-        ("fsck -p LABEL=a", "fsck -p LABEL=b", [DATA, OTHER]),
-        ("fsck -p LABEL=a", "e2fsck -y LABEL=a", []),
-        ("fsck -A -p", "fsck -A -y", []),
-        ("fsck -A -p", "fsck -p /", [DATA, OTHER]),
-        ("fsck -A -p", "fsck -p /other", [DATA]),
-        ("fsck -A -p", "sh -c 'fsck -p /other/'", [DATA]),
-        ("fsck -A -p", "fsck -p /dev/b", [DATA, OTHER]),
-        ("fsck -p /dev/a", "fsck -A -p", [DATA]),
-        ("fsck -p /dev/a", "fsck -y /dev/a", []),
-        ("fsck -p /data", "fsck -y / /data", []),
-        ("fsck -p / /data", "fsck -y /data", [OTHER]),
-        ("fsck -p /data", "fsck -A -y", [DATA, OTHER]),
-    ],
-)
-def test_later_check_clears_only_the_damage_that_it_examined(failed, passed, expected):
-    first, second = checks = parse_command(failed), parse_command(passed)
-    jobs = {check_key(first): JobState(DAMAGED), check_key(second): JobState(DONE)}
-    state = STATE.replace(checks=checks, jobs=jobs)
-    found = [x for x in (DATA, OTHER) if state.find_damaged(x) & {state.device_of(x), ALL_DEVICES}]
-    assert found == expected
+def test_mount_follows_the_one_that_would_cover_it_unless_that_uses_it():
+    inner = FstabMount("LABEL=x", "/data/www")
+    assert order_mounts((inner, BIND, OTHER, DATA, ROOT)) == (ROOT, OTHER, DATA, inner, BIND)
+    overlay = Mount("overlay", "none", "/data", 0, "lowerdir=/data,upperdir=/data/www/up")
+    assert order_mounts((inner, overlay)) == (inner, overlay)
 
 
-@pytest.mark.parametrize(
-    ("failed", "passed", "expected"),
-    [
-        ("fsck -p LABEL=data", ["fsck -y /data"], []),
-        ("fsck -p /data", ["fsck -y LABEL=data"], []),
-        ("fsck -p / /data", ["fsck -y /data", "fsck -y LABEL=root"], []),
-        ("fsck -A -p", ["fsck -p LABEL=root"], ["LABEL=data"]),
-        ("fsck -p LABEL=other", ["fsck -p /"], ["LABEL=data"]),
-    ],
-)
-def test_label_and_mount_point_name_the_same_disk(failed, passed, expected):
-    checks = tuple(map(parse_command, (failed, *passed)))
-    jobs = {check_key(x): JobState(DAMAGED if x is checks[0] else DONE) for x in checks}
-    fstab = FstabMount("LABEL=root", "/"), FstabMount("LABEL=data", "/data")
-    state = STATE.replace(
-        checks=checks, jobs=jobs, mounts=(*fstab, Mount("ext4", "/dev/root", "/"))
-    )
-    assert [each.source for each in state.mounts if state.find_damaged(each)] == expected
-
-
-def test_skipped_check_of_a_mount_point_does_not_hide_a_late_demand_for_a_reboot():
-    every, own = checks = parse_command("fsck -A -p"), parse_command("fsck -p /data")
-    jobs = {check_key(every): JobState(NEEDS_REBOOT), check_key(own): JobState(DEFERRED)}
-    state = STATE.replace(checks=checks, jobs=jobs)
-    assert state.next_check(DATA) is None
-    assert state.find_damaged(DATA) == {ALL_DEVICES}
-
-
-@pytest.mark.parametrize("outcome", [DONE, DAMAGED, FAILED, DEFERRED])
-def test_root_is_exempt_from_the_damage_of_other_disks_only_if_its_check_passes(outcome):
-    root = Mount("ext4", "/dev/root", "/")
-    every, own = checks = parse_command("fsck -A -p"), parse_command("fsck -p /")
-    jobs = {check_key(every): JobState(DAMAGED), check_key(own): JobState(outcome)}
-    state = STATE.replace(checks=checks, jobs=jobs, mounts=(root, DATA))
-    assert state.find_damaged(root) == (set() if outcome == DONE else {ALL_DEVICES})
-    assert state.find_damaged(DATA) == {ALL_DEVICES}
+def test_covered_mounts_are_not_visible():
+    places = [(0, "/"), (1, "/a/b"), (2, "/a/b/c"), (1, "/a"), (4, "/a/d")]
+    table = [
+        MountInfo(number, "", "/", point, "", "", "", parent)
+        for number, (parent, point) in enumerate(places, 1)
+    ]
+    assert [each.mount_point for each in list_visible(table)] == ["/", "/a", "/a/d"]

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from lowsuper.config.instance import machine
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec import model
-from lowsuper.core.spec.fstab import parse_fstab
-from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.fstab import parse_entries
+from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import LEASE_SCRIPT, MachineSpec
 from lowsuper.core.spec.values import Command, NetworkLink, ProbeSpec
 from lowsuper.init import steps as boot
@@ -78,19 +78,18 @@ COMMON = tuple(
 )
 ROOT = MountedFileSystem("/", "ext4", "/dev/root", "254:1", is_writable=False)
 DATA = MountedFileSystem("/data", "ext4", "/dev/vda2", "254:2")
-DEVICES = (("/dev/vda1", "254:1"), ("/dev/vda2", "254:2"))
 
 
 def go_on(wanted, lines, *mounts):
     """Return the boot actions that remain according to the boot record."""
     record = "".join(f"{line}\n" for line in lines)
-    facts = SystemState((*COMMON, *mounts), DEVICES, parse_progress(record))
+    facts = SystemState((*COMMON, *mounts), parse_progress(record))
     return [step.action for step in plan_machine(wanted, facts)]
 
 
 def keys(wanted, *mounts):
     """Return the keys of all steps of a machine."""
-    return [step.key for step in plan_machine(wanted, SystemState((*COMMON, *mounts), DEVICES))]
+    return [step.key for step in plan_machine(wanted, SystemState((*COMMON, *mounts)))]
 
 
 def test_booted_machine_is_not_set_up_again():
@@ -137,34 +136,48 @@ def test_fstab_entries_are_mounted_separately_with_the_root_first():
         '#/dev/sda1 / ext4 ro\n\nUUID="1" /a\\040b/ ext4 ro\nUUID=2\t/ ext4 rw,noatime 0 1\nproc\n'
         "/dev/sr0 /cd auto noauto\n/swap none swap sw\nproc /proc proc\nLABEL=x /data ext4 rw\n"
     )
-    system = SystemState((*COMMON, ROOT, DATA), fstab=parse_fstab(text))
+    system = SystemState((*COMMON, ROOT, DATA), fstab=parse_entries(text))
     assert [step.action for step in plan_machine(MachineSpec(fstab=True), system)[1:-1]] == [
         boot.FstabMount("UUID=2", "/", "ext4", "rw,noatime"),
         boot.FstabMount("UUID=1", "/a b", "ext4", "ro"),
+        boot.FstabMount("proc", "/proc", "proc"),
         RunCommand(boot.SWAPON),
     ]
 
 
-def test_check_skips_mounted_file_systems_except_a_read_only_root():
-    one, two, every = (
-        Command(text, tuple(text.split()))
-        for text in ("fsck -p /dev/vda1", "fsck -p /dev/vda2", "fsck -A")
-    )
-    wanted = MachineSpec(fsck=(one, two, every))
-    root = ROOT.replace(is_writable=True)
+def test_sixth_field_of_fstab_asks_for_a_check():
+    text = "a /a ext4 rw 0 2\nb /b ext4 rw 1 0\nc /c ext4\nd /d ext4 noauto 0 1\ne\0 /e\n\0\0"
+    found = [(each.wants_check, each.is_automatic) for each in parse_entries(text)]
+    assert found == [(True, True), (False, True), (False, True), (True, False)]
 
-    def check(lines, *mounts):
-        deeds = go_on(wanted, lines, *mounts)[1:4]
-        assert all(isinstance(action, (RunCommand, FailStep)) for action in deeds)
-        return [action.command.argv[-1] for action in deeds if isinstance(action, RunCommand)]
 
-    assert check([], ROOT) == ["/dev/vda1", "/dev/vda2", "-A"]
-    assert check([], root) == ["/dev/vda2", "-A"]
-    assert check(["again "], ROOT) == ["/dev/vda1", "/dev/vda2", "-A"]
-    assert check(["again "], ROOT, DATA) == ["/dev/vda1"]
-    assert check(["again "], root) == ["/dev/vda2"]
-    done = [f"done {key}" for key in keys(wanted, ROOT)]
-    assert go_on(wanted, [*done, "over ", "again "], ROOT) == []
+@pytest.mark.parametrize(
+    ("command", "is_valid"),
+    [
+        ("fsck -p /", True),
+        ("fsck -p /boot", True),
+        ("sh -c 'e2fsck -p /dev/a || fsck -y /data 2> /dev/null'", True),
+        ("fsck -p UUID=1", True),
+        ("fsck -A -p", False),
+        ("fsck -p /unknown", False),
+        ("fsck -p /dev/sd?1", False),
+        ("fsck -p /data /boot", False),
+    ],
+)
+def test_fsck_key_must_name_one_file_system(command, is_valid):
+    text = f"[machine]\nmount = /dev/a:/data:ext4\nfsck = {command}\n"
+    world = FakeEnvironment({"/etc/init.ini": text, "/etc/fstab": "/dev/b /boot vfat noauto\n"})
+    spec = world.load("/etc/init.ini")
+    assert len(spec.machine.fsck) == 1  # a boot runs it anyway
+    assert [each.origin.line for each in spec.notices] == ([] if is_valid else [3])
+
+
+def test_directories_in_memory_do_not_wait_for_the_root():
+    directories = tuple(map(MakeDirectories, ("/run/sshd", "/var/run/app", "/var/lib/app")))
+    wanted = MachineSpec(mounts=(Mount("ext4", "/dev/root", "/"),), directories=directories)
+    system = SystemState((*COMMON, ROOT), real_paths={"/var/run/app": "/run/app"})
+    actions = [step.action for step in plan_machine(wanted, system)]
+    assert [each for each in actions if isinstance(each, MakeDirectories)] == [*directories[:2]]
 
 
 def test_mount_of_a_mounted_file_system_changes_its_options():
@@ -175,8 +188,8 @@ def test_mount_of_a_mounted_file_system_changes_its_options():
     deeds = [step.action for step in plan_machine(MachineSpec(mounts=(root, data, same)), facts)]
     assert [action for action in deeds if isinstance(action, Mount)] == [
         Mount("ext4", "/dev/vda1", "/", 0x400 | boot.REMOUNT, "data=journal"),
-        Mount("ext4", "/dev/vda2", "/data", 0, ""),
         Mount("auto", "/dev/root", "/", 1 | boot.REMOUNT, ""),
+        Mount("ext4", "/dev/vda2", "/data", 0, ""),
     ]
 
 

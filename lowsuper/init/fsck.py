@@ -1,0 +1,84 @@
+"""Finds and checks disks. This code runs in a job; see `init.jobs`."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.report.messages import format_status
+from lowsuper.init import jobs
+from lowsuper.init.disk_state import DAMAGED, NEEDS_REBOOT, SKIPPED, JobState
+from lowsuper.init.steps import DONE, FAILED
+from lowsuper.linux import devices
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.init.check_plan import ListedCheck
+    from lowsuper.init.disk_state import DiskState
+
+SHELL_ERRORS = (126, 127)  # the shell could not execute the program
+
+# Bits of the exit status of fsck(8).
+CORRECTED = 1
+REBOOT = 2
+UNCORRECTED = 4
+
+
+def look_up(tag: str, state: DiskState) -> JobState:
+    """Find the device that has a label or UUID."""
+    if not jobs.find_program("findfs"):
+        return JobState(SKIPPED)
+    status, path = jobs.read_output(("findfs", tag))
+    if os.waitstatus_to_exitcode(status) in SHELL_ERRORS:
+        return JobState(SKIPPED)
+    medium = state.media.get(devices.device_number(path))
+    return JobState(DONE, path, medium) if medium else JobState(FAILED, f"{tag} is not present")
+
+
+def run(argv: Sequence[str]) -> JobState:
+    """Run a check, and interpret its exit status as fsck(8) defines it."""
+    status = jobs.execute(argv)
+    code = os.waitstatus_to_exitcode(status)
+    if code >= 0 and not code & ~(CORRECTED | REBOOT):
+        if code & REBOOT:
+            return JobState(NEEDS_REBOOT, "fsck repaired a mounted file system")
+        return JobState(DONE, "errors were corrected" if code else "")
+    is_damaged = code > 0 and code & UNCORRECTED and code not in SHELL_ERRORS
+    return JobState(DAMAGED if is_damaged else FAILED, format_status(status))
+
+
+def run_listed(check: ListedCheck, state: DiskState) -> JobState:
+    """Run the check that fstab asks for, or report why that is impossible."""
+    path = state.path_of(check.entry.source)
+    if check.disk in state.media and devices.device_number(path) != check.disk:
+        path = devices.find_node(check.disk)  # the root, whatever fstab calls it
+    if state.is_in_use(check.disk):
+        return _skip(path, "it is already mounted")
+    if check.disk in state.media and devices.is_write_protected(check.disk):
+        return _skip(path, "it is write-protected")
+    fstype = _find_type(check, path, state)
+    checker = f"fsck.{fstype}" if fstype else "fsck"
+    if not jobs.find_program(checker):
+        return _skip(path, f"{checker} is not installed")
+    if fstype and jobs.find_program("fsck"):
+        return run(("fsck", "-p", path, "-t", fstype))  # BusyBox's cannot detect the type
+    return run((checker, "-p", path))
+
+
+def _find_type(check: ListedCheck, path: str, state: DiskState) -> str:
+    """Return the type of a disk's file system, or "" if it is unknown."""
+    if check.disk == state.root_disk:
+        return state.mounted["/"].fstype
+    if check.entry.fstype != "auto" and "," not in check.entry.fstype:
+        return check.entry.fstype
+    if not jobs.find_program("blkid"):
+        return ""
+    _, output = jobs.read_output(("blkid", path))
+    return output.partition(' TYPE="')[2].partition('"')[0]
+
+
+def _skip(path: str, reason: str) -> JobState:
+    text = f"fsck -p {path}: skipped because {reason}"
+    jobs.report(text)
+    return JobState(SKIPPED, text)

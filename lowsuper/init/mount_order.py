@@ -1,0 +1,75 @@
+"""Which mounts need others, and which hide others. Nothing here does any I/O."""
+
+from __future__ import annotations
+
+from lowsuper.core.spec.devices import is_within
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from lowsuper.core.spec.fsck import AnyMount
+    from lowsuper.linux.proc import MountInfo
+
+
+def order_mounts(mounts: Iterable[AnyMount]) -> tuple[AnyMount, ...]:
+    """Keep the given order, except that a mount follows those that would cover it."""
+    ordered: list[AnyMount] = []
+    for mount in mounts:
+        staying: list[AnyMount] = []
+        following: list[AnyMount] = []
+        for earlier in ordered:
+            is_inner = _is_below(earlier, mount) and not uses(mount, earlier)
+            if is_inner or any(_needs(earlier, each) for each in following):
+                following.append(earlier)
+            else:
+                staying.append(earlier)
+        ordered = [*staying, mount, *following]
+    return tuple(ordered)
+
+
+def find_parents(mount: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
+    """Return the earlier mounts, other than the root, that a mount needs."""
+    parents = []
+    for other in mounts:
+        if other.target == mount.target:
+            break
+        if other.target != "/" and _needs(mount, other):
+            parents.append(other)
+    return parents
+
+
+def is_underlay(mount: AnyMount, mounts: Sequence[AnyMount]) -> bool:
+    """Return whether a mount is meant to be covered, by an overlay that keeps its files there."""
+    return any(_is_below(mount, other) and uses(other, mount) for other in mounts)
+
+
+def uses(mount: AnyMount, other: AnyMount) -> bool:
+    """Return whether a mount's source or one of its overlay directories is on another mount."""
+    options = mount.data.replace("=", ",").replace(":", ",").split(",")
+    paths = (mount.source, *options)
+    return mount.target != "/" and any(is_within(path, other.target) for path in paths)
+
+
+def _needs(mount: AnyMount, other: AnyMount) -> bool:
+    return is_within(mount.target, other.target) or uses(mount, other)
+
+
+def _is_below(mount: AnyMount, other: AnyMount) -> bool:
+    return mount.target != other.target and is_within(mount.target, other.target)
+
+
+def list_visible(table: Sequence[MountInfo]) -> list[MountInfo]:
+    """Return the entries of a mount table that no mount on a directory above them hides."""
+    by_id = {each.mount_id: each for each in table}
+    places = {(each.parent_id, each.mount_point) for each in table}
+
+    def is_covered(mount: MountInfo) -> bool:
+        above = mount.mount_point
+        while above := above.rpartition("/")[0]:
+            if (mount.parent_id, above) in places:
+                return True
+        parent = by_id.get(mount.parent_id, mount)
+        return parent is not mount and is_covered(parent)
+
+    return [each for each in table if not is_covered(each)]
