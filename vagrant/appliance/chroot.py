@@ -72,6 +72,7 @@ class Chroot:
         """
         self._archive.extract(self._tree)
         command: tuple[str | Path, ...] = (
+            *("setpriv", "--bounding-set=-sys_boot", "--inh-caps=-sys_boot"),
             *("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child"),
             # `lowsuper check` reports a machine's problems as errors only under lowsuper-init.
             PACKAGE / "lowsuper-init",

@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.effort import slow_except
 from tests.support.hosts.init_process import NAMESPACE, Console
+from tests.support.hosts.reboot import WITHOUT_REBOOT
 from tests.support.masters import DEADLINE, ROOT, children_of, need, needs_root, wait_file
 from tests.support.terminals import Terminal
 
@@ -60,9 +61,8 @@ def test_exit_code_is_that_of_the_command(entry, place, script, code):
 @pytest.mark.parametrize("option", ["--deadline=1", "--console=/dev/null", "--busybox-signals"])
 def test_system_option_is_refused_outside_pid_1(make_init_program, option):
     # If the option were accepted, the shutdown could reach only this namespace, and not reboot.
-    confined = (*NAMESPACE, "setpriv", "--bounding-set=-sys_boot", "--inh-caps=-sys_boot")
     below = ("timeout", "--signal=KILL", str(DEADLINE))
-    command = [*confined, *below, make_init_program("installed"), option, "--", "/bin/true"]
+    command = [*NAMESPACE, *below, make_init_program("installed"), option, "--", "/bin/true"]
     assert subprocess.run(command, check=False).returncode == 125
 
 
@@ -314,6 +314,7 @@ def test_image_starts_in_order_and_stops_within_the_docker_timeout(
     options = [word.strip('"') for word in entry[1].split(", ")]
     spaces = ("--mount-proc", "--ipc", "--uts", "--net", "--cgroup")
     prefix = (
+        *WITHOUT_REBOOT,
         "unshare",
         "--pid",
         "--fork",

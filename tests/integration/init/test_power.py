@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import signal
 import subprocess
 
 import pytest
 
 from tests.support.hosts.power import CONFIG, Appliance
+from tests.support.hosts.reboot import REBOOTED, STOPPED
 from tests.support.masters import PROGRAM, needs_root
 
 pytestmark = needs_root
@@ -24,7 +24,7 @@ def appliance(tmp_path):
     found.close()
 
 
-@pytest.mark.parametrize(("verb", "end"), [("poweroff", signal.SIGINT), ("reboot", signal.SIGHUP)])
+@pytest.mark.parametrize(("verb", "end"), [("poweroff", STOPPED), ("reboot", REBOOTED)])
 def test_power_command_waits_for_all_daemons(appliance, verb, end):
     appliance.expect(READY)
     appliance.run(verb)
@@ -48,7 +48,7 @@ def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance
     # On a busy machine, the status may be logged after the restart.
     appliance.expect(rf"smart: .*pid {pid.decode()} exited with 7")
     appliance.run("poweroff")
-    assert appliance.wait() == signal.SIGINT
+    assert appliance.wait() == STOPPED
 
 
 def test_subcommand_has_no_effect_under_another_init():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.guides import Step
+from tests.support.hosts.init_process import NAMESPACE
 from tests.support.live.bash_masters import HEADER, SLEEP, start_master
 from tests.support.masters import ROOT, needs_root
 
@@ -51,7 +52,7 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(bash, systemctl, sto
 )
 def test_master_whose_exit_ends_the_container_stops_smart_daemons(bash, wrapper, stopped):
     text = "[daemon:db]\ncommand = sleep 1000\npidfile = /run/db.pid\ndaemonize = true\n"
-    container = f"touch stopped; unshare --pid --fork --mount-proc --kill-child {wrapper}"
+    container = f"touch stopped; {' '.join(NAMESPACE)} {wrapper}"
     start_master(bash, f"kill-domain = shim\n{text}post_stop = echo db >>stopped\n", container)
     inside = "nsenter --pid=/proc/$!/ns/pid_for_children --mount=/proc/$!/ns/mnt lowsuper"
     bash.check(Step(f"{inside} reload -q && {inside} reexec -q && cat stopped", ""))

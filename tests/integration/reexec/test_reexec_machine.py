@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-
 import pytest
 
 from lowsuper.core.spec.machine import POWEROFF
@@ -11,6 +9,7 @@ from lowsuper.init import channel
 from tests.support.events import REEXECUTED
 from tests.support.hosts.machines import Machine
 from tests.support.hosts.power import CONFIG, Appliance
+from tests.support.hosts.reboot import STOPPED
 from tests.support.masters import PROGRAM, RUNTIME, needs_root
 
 pytestmark = needs_root
@@ -79,6 +78,6 @@ def test_init_reports_exit_statuses_after_reexec(tmp_path):
         appliance.expect(r"smart: started, pid \d+")
         appliance.run("poweroff")
         appliance.expect("shutdown complete")
-        assert appliance.wait() == signal.SIGINT
+        assert appliance.wait() == STOPPED
     finally:
         appliance.close()

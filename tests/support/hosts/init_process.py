@@ -10,6 +10,7 @@ import struct
 import subprocess
 import sys
 
+from tests.support.hosts.reboot import WITHOUT_REBOOT, report_reboots
 from tests.support.masters import DEADLINE, children_of
 from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
@@ -19,7 +20,7 @@ PING, REAPED, SHUTDOWN, RESUME = range(16, 20)
 HALT, POWEROFF, REBOOT, KEXEC = range(1, 5)
 SIGHALT = signal.SIGRTMIN + 3
 MESSAGE = struct.Struct("=iiq")
-NAMESPACE = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
+NAMESPACE = (*WITHOUT_REBOOT, "unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
 
 # The stub master passes its init channel to the test, then evaluates the test's expressions.
 SCRIPT = """#!{python} -IS
@@ -94,7 +95,7 @@ class Console(Terminal):
 
 
 class Init:
-    """A lowsuper-init running as PID 1 of a namespace, which reboot(2) terminates."""
+    """A lowsuper-init running as PID 1 of a namespace."""
 
     def __init__(self, program, directory, *arguments, master=None):
         self.console = Console()
@@ -115,6 +116,7 @@ class Init:
                 stdout=subprocess.DEVNULL,
                 stderr=errors,
                 env={"PATH": os.environ["PATH"]},
+                preexec_fn=report_reboots,  # noqa: PLW1509  # it takes no lock
             )
 
     @property
@@ -134,7 +136,7 @@ class Init:
         os.kill(self.pid, number)
 
     def wait(self):
-        """Wait for init to exit; return SIGHUP for a reboot, SIGINT for halt or poweroff."""
+        """Wait for init to exit; return REBOOTED, or STOPPED for a halt or poweroff."""
         code = self.process.wait(DEADLINE)
         return -code if code < 0 else code
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init.channel import MESSAGE, SHUTDOWN, VARIABLE
+from tests.support.hosts.reboot import WITHOUT_REBOOT
 from tests.support.masters import DEADLINE, RUNTIME, Master
 
 BARE = Path(__file__).parents[2] / "daemons/bare_machine.py"
@@ -37,7 +38,7 @@ class Machine(Master):
             env: Additional environment variables.
         """
         self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        prefix = (sys.executable, str(BARE), str(files))
+        prefix = (*WITHOUT_REBOOT, sys.executable, str(BARE), str(files))
         super().__init__(
             "boot",
             *arguments,

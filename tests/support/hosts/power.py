@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 from lowsuper.process import spawn
 from tests.support.hosts.init_process import Console
 from tests.support.hosts.machines import BARE, unique_instance_name
+from tests.support.hosts.reboot import WITHOUT_REBOOT, report_reboots
 from tests.support.masters import DEADLINE, children_of
 
 LAUNCHER = f"""#!{sys.executable}
@@ -41,7 +41,7 @@ class Appliance:
         self.console = Console()
         init = str(Path(spawn.HELPER).with_name("lowsuper-init"))
         self._process = subprocess.Popen(
-            [sys.executable, str(BARE), str(files), "/etc/lowsuper/start"],
+            [*WITHOUT_REBOOT, sys.executable, str(BARE), str(files), "/etc/lowsuper/start"],
             env={
                 **os.environ,
                 "TEST_INIT": init,
@@ -49,6 +49,7 @@ class Appliance:
                 "UWSGI_INSTANCE": unique_instance_name(),
             },
             stdin=subprocess.DEVNULL,
+            preexec_fn=report_reboots,  # noqa: PLW1509  # it takes no lock
         )
 
     def expect(self, pattern):
@@ -64,8 +65,8 @@ class Appliance:
         return done.returncode, done.stdout + done.stderr
 
     def wait(self):
-        """Return the signal caused by reboot(2): SIGHUP for a reboot, otherwise SIGINT."""
-        return signal.Signals(256 - self._process.wait(DEADLINE))
+        """Wait for init to exit; return REBOOTED, or STOPPED for a halt or poweroff."""
+        return -self._process.wait(DEADLINE) % 256
 
     def close(self):
         self._process.kill()
