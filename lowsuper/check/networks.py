@@ -165,7 +165,7 @@ def _runs_file(master: discovery.RunningMaster, spec: MasterSpec) -> bool:
 def _has_connector(spec: MasterSpec) -> bool:
     """Return whether a master with the same name runs pasta."""
     namespace = pasta_command.locate_namespace(f"{spec.name}.{connector_name('')}")[1]
-    for pid in filter(str.isdigit, os.listdir("/proc")):
+    for pid in proc.list_pids():
         with suppress(OSError):
             if f"\0{namespace}" in proc.read_file(f"/proc/{pid}/cmdline"):
                 return True

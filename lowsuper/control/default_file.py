@@ -88,6 +88,15 @@ def _is_configuration(path: str) -> bool:
         return False
 
 
+def names_file(args: list[str]) -> bool:
+    """Return whether a master's arguments are known to name a configuration file."""
+    try:
+        given = parse_command_line(args).options
+    except ConfigError:
+        return False
+    return any(_find_name(each) in FORMATS for each in given)
+
+
 def _needs_default_file(args: list[str]) -> bool:
     try:
         command_line = parse_command_line(args)

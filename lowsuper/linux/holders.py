@@ -47,7 +47,7 @@ def search_holders(inodes: Iterable[int], first: int) -> Iterator[tuple[int, str
     """
     names = frozenset(map(link_target, inodes))
     scanned = 0
-    pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    pids = proc.list_pids()
     for pid in (first, *(pid for pid in pids if pid != first)):
         try:
             fds = os.listdir(f"/proc/{pid}/fd")

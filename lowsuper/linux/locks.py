@@ -75,9 +75,7 @@ def try_lock(fd: int) -> None:
     locker = find_lock_holder(fd)
     users = (0, status.st_uid, os.geteuid())
     holders = [
-        pid
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
-        if _holds_lock(pid, users, fd, is_locker=pid == locker)
+        pid for pid in proc.list_pids() if _holds_lock(pid, users, fd, is_locker=pid == locker)
     ]
     if holders:
         raise LockedError(locker if locker in holders else 0)

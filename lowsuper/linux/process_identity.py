@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from errno import EACCES, EINVAL, ENOENT, ENOTTY, EPERM, ESRCH
 from fcntl import ioctl
 
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 
 MAX_CMDLINE = 4096
+MAX_ENVIRON = 64 * 1024
 
 _PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_CLOEXEC
@@ -134,10 +136,32 @@ def _read_process(pid: int, pidfd: int) -> ProcessInfo | None:
         is_kernel=is_kernel,
         inner_pid=int(inner[-1]) if inner else pid,
         comm=stat.comm,
-        since=monotonic_start_time(start)
-        + time.clock_gettime_ns(time.CLOCK_REALTIME)
-        - time.monotonic_ns(),
+        since=_to_real_time(start),
     )
+
+
+def read_start_time(pid: int) -> int:
+    """Return when a process or thread started, like `ProcessInfo.since`, or raise OSError."""
+    return _to_real_time(proc.stat(pid).starttime)
+
+
+def _to_real_time(ticks: int) -> int:
+    offset = time.clock_gettime_ns(time.CLOCK_REALTIME) - time.monotonic_ns()
+    return monotonic_start_time(ticks) + offset
+
+
+def list_start_directories(pid: int) -> list[str]:
+    """Return the directories in which a process may have been started. It controls them."""
+    directories = []
+    with suppress(OSError):
+        directories.append(os.readlink(f"/proc/{pid}/cwd"))
+    # A daemon often changes to /, but its original environment remains.
+    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
+        for variable in file.read(MAX_ENVIRON).split(b"\0"):
+            if variable.startswith(b"PWD=/"):
+                directories.append(decode(variable.removeprefix(b"PWD=")))
+                break
+    return directories
 
 
 def _open_directory(pid: int) -> int:

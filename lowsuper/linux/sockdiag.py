@@ -25,6 +25,7 @@ _CLOSE = 1 << 7
 _LISTEN = 1 << 10
 
 _CONNECTED = 1 << 1 | 1 << 3 | 1 << 8  # established, being established, or closed by the other side
+_HALF_CLOSED = 1 << 4 | 1 << 5  # FIN_WAIT1 and FIN_WAIT2: this side no longer sends
 _PORT = Struct("!H")
 _NUMBER = Struct("=I")
 _LONG = Struct("=Q")
@@ -33,6 +34,7 @@ _LONG = Struct("=Q")
 _INET_REQUEST = Struct("=BBBxI2s46x")
 # struct inet_diag_msg: family, local address, interface, UID, inode.
 _INET_RESPONSE = Struct("=B3x4x16s16xI8x12xII")
+_STATE_OFFSET = 1  # of idiag_state in struct inet_diag_msg
 _COOKIE_OFFSET = 44  # of idiag_cookie in struct inet_diag_msg
 
 # INET_DIAG_*.
@@ -188,9 +190,13 @@ def _list_connected(netlink: NetlinkClient, listener: _socket.socket) -> Iterato
     """Yield the response for each open connection to a TCP socket."""
     sockname = listener.getsockname()
     target = _socket.inet_pton(listener.family, sockname[0])
-    request = _INET_REQUEST.pack(listener.family, _TCP, 0, _CONNECTED, _PORT.pack(sockname[1]))
+    states = _CONNECTED | _HALF_CLOSED
+    request = _INET_REQUEST.pack(listener.family, _TCP, 0, states, _PORT.pack(sockname[1]))
     for response in netlink.query(_BY_FAMILY, DUMP, request):
-        address = _INET_RESPONSE.unpack_from(response)[1]
+        _, address, _, _, inode = _INET_RESPONSE.unpack_from(response)
+        # After shutdown(2), the server may still be reading. After close(2), there is no inode.
+        if 1 << response[_STATE_OFFSET] & _HALF_CLOSED and not inode:
+            continue
         if not any(target) or address.startswith(target):
             yield response
 

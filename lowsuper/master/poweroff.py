@@ -63,7 +63,7 @@ def _is_container_init() -> bool:
 def _find_oldest_child() -> int:
     """Return the process that PID 1 has started. Its other children are adopted orphans."""
     children = []
-    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+    for pid in proc.list_pids():
         with suppress(OSError):
             if (status := proc.stat(pid)).ppid == 1:
                 children.append((status.starttime, pid))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.core.spec.model import script_shell_of
@@ -122,6 +123,10 @@ class EvidenceCollector:
             entry.program = program.look_up_program(
                 spec.command, self._search_path, directory, script_shell_of(spec)
             )
+        expected = None if isinstance(entry.program, bool) else entry.program
+        has_script_file = False
+        if expected is not None and not in_domain:
+            has_script_file = program.names_script_file(named.process, expected)
         identity = self._identities.get(spec.name)
         # A pidfile owned by the daemon's user may select any process in the kill domain, but not
         # another user's process outside it or in a privileged `reload_command`.
@@ -131,12 +136,14 @@ class EvidenceCollector:
             os.getpid(),
             in_domain,
             other,
-            program=None if isinstance(entry.program, bool) else entry.program,
+            program=expected,
             text=spec.command.text,
             owners=(os.geteuid(), *users),
             helpers=(self.helper,),
             has_init=spec.ns_pid and spec.ns_init,
             user=0 if identity is None or identity.uid == os.geteuid() else identity.uid,
+            now=time.time_ns(),
+            has_script_file=has_script_file,
         )
 
     def _locate(self, entry: SmartDaemonEntry, named: OpenedProcess) -> tuple[bool, bool, str]:

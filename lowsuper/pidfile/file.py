@@ -143,7 +143,6 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
                 owner=min(writers, default=status.st_uid),
                 safe=not writers and safepath.is_owned(fd, status),
                 complete=complete,
-                changed=status.st_ctime_ns,
                 written=status.st_mtime_ns,
             )
     return PidfileContents(reason="keeps being replaced")

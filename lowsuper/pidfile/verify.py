@@ -53,7 +53,6 @@ class PidfileContents(Record):
     owner: int = -1  # uid of the file; -1: unknown
     safe: bool = False  # only root or the master's user can write the file and its ancestors
     complete: bool = False  # its first line ends in a newline
-    changed: int = 0  # st_ctime_ns; 0: unknown
     written: int = 0  # st_mtime_ns, which chown does not change; 0: unknown
 
 
@@ -96,6 +95,8 @@ class PidfileClaim(Record):
     has_init: bool = False  # inner pid 1 of the process's namespace is lowsuper's init
     zombie_parent: str = ""  # if the pid is a zombie: "its parent, pid 1 (sleep)"
     user: int = 0  # the uid with which the daemon is started, or 0 if that is the master's
+    now: int = 0  # by CLOCK_REALTIME; 0: unknown
+    has_script_file: bool = False  # the process names `program.script_path` in another way
 
 
 class VerificationResult(Record):
@@ -110,6 +111,8 @@ RECORDED = "recorded by lowsuper"
 _MAX_SHOWN = 200  # characters of untrusted text in a message
 _CLOCK_SLACK = 5_000_000_000
 """Nanoseconds by which a process may be newer than its pidfile, to allow for clock changes."""
+_WRITE_TIME = 250_000_000
+"""Nanoseconds after which a pidfile without a newline is no longer being written."""
 
 
 def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationResult:
@@ -140,8 +143,7 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     reading = claim.reading
     if doubt := _doubt_file(process, claim):
         return VerificationResult(False, doubt)
-    # A line that is still being written may hold only the first digits of the pid.
-    if reading.safe and reading.complete:
+    if reading.safe and _is_finished(reading, claim.now):
         writers = "root"
         if reading.owner > 0:
             writers += f" and uid {reading.owner}"
@@ -149,11 +151,17 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     return _verify_program(process, claim)
 
 
+def _is_finished(reading: PidfileContents, now: int) -> bool:
+    """Return whether a pidfile has its whole pid, and not just the first digits."""
+    # Programs such as php-fpm write no newline. A time in the future stems from another clock.
+    return reading.complete or (now > 0 and abs(now - reading.written) > _WRITE_TIME)
+
+
 def _verify_program(process: ProcessInfo, claim: PidfileClaim) -> VerificationResult:
     """Decide by what a process runs, because the pidfile alone proves nothing."""
     if _is_uwsgi_shell(process, claim.text):
         return VerificationResult(True, "the process is a shell running the configured command")
-    if mismatch := find_mismatch(process, claim.program):
+    if mismatch := _find_mismatch_with_claim(process, claim):
         return VerificationResult(False, mismatch)
     return VerificationResult(True, f"the process runs {_name_of(claim.program)}")
 
@@ -162,7 +170,7 @@ def _doubt_file(process: ProcessInfo, claim: PidfileClaim) -> str:
     """Return why a pidfile cannot identify a process outside the daemon's kill domain, or ""."""
     reading = claim.reading
     # Such a file was written for an earlier process with the same pid.
-    if reading.changed and process.since > reading.changed + _CLOCK_SLACK:
+    if reading.written and process.since > reading.written + _CLOCK_SLACK:
         return "the file is older than the process"
     # A trusted owner proves nothing if others could have renamed any of its files to this path.
     is_privileged = reading.owner in (0, *claim.owners)
@@ -224,6 +232,13 @@ def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
     """
     is_shell = _basename(process.exe) in ("sh", "dash", "bash", "busybox")
     return is_shell and bool(text) and process.argv == ("/bin/sh", "-c", text)
+
+
+def _find_mismatch_with_claim(process: ProcessInfo, claim: PidfileClaim) -> str:
+    program = claim.program
+    if program is not None and claim.has_script_file:
+        program = program.replace(script="")  # only the interpreter remains to be compared
+    return find_mismatch(process, program)
 
 
 def find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
@@ -318,12 +333,12 @@ def _doubt_succession(claim: PidfileClaim, named: ProcessInfo, main: ProcessInfo
     is_older = named.id.start < main.id.start
     if claim.in_domain:
         # After a handover with MAINPID=, the pidfile may still name the predecessor.
-        is_outdated = 0 < claim.reading.changed < main.since
+        is_outdated = 0 < claim.reading.written < main.since
         if is_older and is_outdated:
             return "the file is older than the main process"
         return ""
     # Outside the kill domain, only a newer copy of the daemon with the same user is a successor.
-    is_configured_program = not find_mismatch(named, claim.program)
+    is_configured_program = not _find_mismatch_with_claim(named, claim)
     has_same_exe = named.exe != "" and named.exe == main.exe
     is_same_program = is_configured_program or has_same_exe
     if is_same_program and named.uid == main.uid and not is_older:

@@ -16,11 +16,13 @@ from lowsuper.linux.process_identity import (
     MAX_INTERPRETERS,
     READ,
     decode,
+    list_start_directories,
 )
 from lowsuper.process.script import find_script, needs_script
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.values import Command
 
 
@@ -62,6 +64,18 @@ def look_up_program(
             return None
         argv = (*interpreter, program, *argv[1:])
     return None
+
+
+def names_script_file(process: ProcessInfo, program: ExpectedProgram) -> bool:
+    """Return whether a process names the program's script, by a relative path or through a link."""
+    if not program.script_path or process.exe_id not in program.exe_ids:
+        return False
+    script = find_script(process.argv, program.interpreter)
+    if not script:
+        return False
+    directories = ["/"] if os.path.isabs(script) else list_start_directories(process.id.pid)
+    wanted = canonical_path(program.script_path)
+    return any(canonical_path(os.path.join(each, script)) == wanted for each in directories)
 
 
 def _skip_env(argv: tuple[str, ...]) -> tuple[str, ...]:

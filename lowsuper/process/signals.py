@@ -21,6 +21,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from lowsuper.core.saved_state import SavedRecipients
+
 PF_FORKNOEXEC = 0x40
 BATCH_SIZE = 64  # each process needs one pidfd
 _STOPPED = "TtZX"  # see proc_pid_stat(5)
@@ -40,6 +42,11 @@ class SignalRecipients(Record):
     signal: int
     members: dict[int, ProcessSnapshot]  # by pid
 
+    def save_state(self) -> SavedRecipients:
+        """Return the argument of `resume_recipients`, for a re-exec."""
+        members = [(pid, x.group, x.start, x.forked) for pid, x in self.members.items()]
+        return self.signal, members
+
     def has_received(self, pid: int) -> bool:
         """Return whether the process received the stop signal."""
         before = self.members.get(pid)
@@ -48,6 +55,15 @@ class SignalRecipients(Record):
             return False
         # Race: between fork and exec a process has its parent's handlers and loses the signal.
         return now.forked or not before.forked
+
+
+def resume_recipients(saved: SavedRecipients) -> SignalRecipients:
+    """Restore the result of `SignalRecipients.save_state`."""
+    signal, members = saved
+    snapshots = {
+        pid: ProcessSnapshot(group, start, forked) for pid, group, start, forked in members
+    }
+    return SignalRecipients(signal, snapshots)
 
 
 def record_recipients(signal: int, group: int, pids: Iterable[int]) -> SignalRecipients | None:

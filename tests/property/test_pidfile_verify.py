@@ -58,7 +58,7 @@ READINGS = st.builds(
     owner=st.sampled_from((-1, 0, 33, 1000)),
     safe=st.booleans(),
     complete=st.booleans(),
-    changed=st.sampled_from((0, 1, 10**12)),
+    written=st.sampled_from((0, 1, 10**12)),
 )
 NOTHING = st.builds(
     PidfileContents, reason=st.sampled_from(("is empty", "is a FIFO")), missing=st.booleans()

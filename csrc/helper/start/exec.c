@@ -107,7 +107,7 @@ static void exec_file(struct task *task, char *path)
 
 /*
  * Try each candidate path as execvp(3) does: skip missing and non-executable files, and report
- * EACCES in preference to ENOENT.
+ * EACCES in preference to ENOENT, but only for a file that exists.
  *
  * A record with err 0 is sent first. End of file after that record tells the master that the exec
  * succeeded; end of file without it means that this process was killed earlier.
@@ -130,6 +130,9 @@ int step_execve(struct task *task, int32_t *arg)
 		exec_file(task, task->programs[i]);
 		switch (errno) {
 		case EACCES:
+			/* A directory of PATH that the user cannot search, as below /root. */
+			if (task->plan->programs > 1 && access(task->programs[i], F_OK))
+				break;
 			*arg = (int32_t)i;
 			err = EACCES;
 			break;

@@ -339,6 +339,8 @@ def _on_exit_during_stop(spec: DaemonSpec, state: Stopping, event: Exited, now: 
         return on_stopped(spec, exited, now)
     if state.killed:
         return exited, ()
+    # Those that got `reloadsignal` with the group are spared now, and get the stop signal later.
+    exited = exited.replace(escalates=state.escalates and spec.stop_group)
     # Signal the remaining processes too, since they may not notice the main process's exit.
     return exited, (SendSignal(state.run, spec.stop_signal),)
 
@@ -359,7 +361,7 @@ def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     The first of these applies only if the stop began with a different reload signal (`escalates`).
     """
     if not state.killed:
-        if state.escalates and not state.main_exited:
+        if state.escalates:
             reason = "still running after reloadsignal"
             return send_stop_signal(spec, state, graceful_signal(spec), reason, now)
         return _escalate_to_sigkill(spec, state, now)

@@ -132,6 +132,8 @@ def adopt(
     up, actions = enter_up(
         spec, up, first_attempt=state.first_attempt, adopted=not is_starting, now=now
     )
+    if not up.ready:
+        up = up.replace(adopted_at=now)
     return up, (Log(log_event), *actions)
 
 

@@ -219,6 +219,7 @@ class Up(Record):
     is_rate_limited: bool = False  # HTTP status 429 has cut a check of its trial short
     job_status: int | None = None  # the wait status of a job's command; see `leftovers`
     stale_until: Ns = 0  # not 0: it is not ready for lack of a new pidfile; see `smart_stale`
+    adopted_at: Ns = 0  # when a process was adopted that still had to become ready
 
 
 class Stopping(Record):

@@ -49,8 +49,9 @@ def find_changed(masters):
         ("cgroup", EDITED, ["command"]),
         ("shim", CONFIG.replace("secret", "other"), ["env"]),
         ("shim", CONFIG.replace("first", "second"), []),
+        ("shim", CONFIG + "env_expand = A=1\n", ["env"]),
     ],
-    ids=["command", "env", "inherited"],
+    ids=["command", "env", "inherited", "template"],
 )
 def test_change_is_reported_and_left_to_apply(masters, domain, config, keys):
     option = domain_type_options(domain)

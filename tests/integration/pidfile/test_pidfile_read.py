@@ -94,8 +94,7 @@ def any_kernel(request, monkeypatch):
 def test_number_on_the_first_line_is_the_pid(path, text, pid, complete):
     path.write_text(text)
     reading = read_pidfile(str(path))
-    changed = path.stat().st_ctime_ns
-    expected = PidfileContents(pid, owner=US, complete=complete, safe=reading.safe, changed=changed)
+    expected = PidfileContents(pid, owner=US, complete=complete, safe=reading.safe)
     assert reading == expected.replace(written=path.stat().st_mtime_ns)
 
 

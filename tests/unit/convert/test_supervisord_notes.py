@@ -87,3 +87,9 @@ def test_listener_for_output_gets_advice_on_the_log_key(convert, events, key):
 
 def test_listener_that_stops_the_master_is_warned_about_a_ring(convert):
     assert any("log = stdout" in each for each in convert(WEB + LISTENER)[1])
+
+
+def test_only_celery_loses_the_pidfile_of_an_earlier_container(convert):
+    beat = WEB.partition("command")[0] + "command=celery -A shop beat --pidfile=beat.pid\n"
+    assert "rm -f beat.pid" in convert(beat)[0]
+    assert "rm -f" not in convert(beat.replace("celery", "database"))[0]

@@ -768,3 +768,10 @@ def test_request_for_a_waiting_daemon_resets_its_failures(event):
     waiting = Backoff(RUN, spawns=4, until=NOW, restart_times=(1,), awaits_dependencies=True)
     after, _ = step(spec, waiting, event, NOW + 1)
     assert (after.spawns, after.restart_times, after.awaits_dependencies) == (0, (), True)
+
+
+def test_stop_signal_follows_the_reload_signal_after_the_main_process_has_exited():
+    stopping, _ = step(SPEC, STATES["Up"], Reload(), NOW)
+    stopping, _ = step(SPEC, stopping, events.Exited(RUN, 0, True), NOW)
+    _, actions = step(SPEC, stopping, events.TimerExpired(RUN), NOW + TIMEOUT)
+    assert only(actions, SendSignal) == SendSignal(RUN, 2, send_cont=True)

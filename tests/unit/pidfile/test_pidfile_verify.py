@@ -37,7 +37,7 @@ PROGRAM = ExpectedProgram("/usr/bin/memcached", (MEMCACHED,))
 APP = ExpectedProgram(
     "/srv/app.py", (PYTHON,), script="./app.py", script_path="/srv/app.py", interpreter="python3"
 )
-READING = PidfileContents(123, owner=1000, complete=True, changed=2 * SECOND)
+READING = PidfileContents(123, owner=1000, complete=True, written=2 * SECOND)
 CLAIM = PidfileClaim(READING, MASTER, program=PROGRAM)
 SAFE = CLAIM.replace(reading=READING.replace(owner=0, safe=True))
 BELIEVED = "the process is in the daemon's kill domain"
@@ -176,16 +176,16 @@ def test_inner_pid_1_is_accepted_if_it_is_the_daemon():
 
 
 def test_pidfile_older_than_the_process_indicates_pid_reuse():
-    young = DAEMON.replace(since=READING.changed + 6 * SECOND)
+    young = DAEMON.replace(since=READING.written + 6 * SECOND)
     stale = VerificationResult(False, "the file is older than the process")
     assert verify_process(young, CLAIM) == stale
     assert verify_process(young, SAFE) == stale
     assert verify_process(young, SAFE.replace(in_domain=True)).trusted
     assert verify_process(
-        DAEMON.replace(since=READING.changed + 4 * SECOND), SAFE
+        DAEMON.replace(since=READING.written + 4 * SECOND), SAFE
     ).trusted  # a clock set
     assert verify_process(
-        young, SAFE.replace(reading=SAFE.reading.replace(changed=0))
+        young, SAFE.replace(reading=SAFE.reading.replace(written=0))
     ).trusted  # unknown
 
 
@@ -382,3 +382,16 @@ def test_process_is_shown_with_its_local_pid_and_an_escaped_name():
     assert describe_process(123, hostile) == "123 (a?b?[2J?, uid 1000)"
     assert len(describe_process(123, NAMED.replace(exe="/" + "x" * 5000))) < 300
     assert "\n" not in verify_process(hostile, CLAIM).reason
+
+
+@pytest.mark.parametrize(("age", "is_trusted"), [(SECOND // 1000, False), (SECOND, True)])
+def test_pid_without_a_newline_counts_once_the_write_is_over(age, is_trusted):
+    reading = SAFE.reading.replace(complete=False)
+    claim = SAFE.replace(reading=reading, now=reading.written + age)
+    assert verify_process(NAMED, claim).trusted == is_trusted
+
+
+def test_another_name_of_the_script_still_needs_the_right_interpreter():
+    claim = CLAIM.replace(program=APP, has_script_file=True)
+    assert verify_process(script("python3", "../srv/app.py"), claim).trusted
+    assert not verify_process(NAMED, claim).trusted

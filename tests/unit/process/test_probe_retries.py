@@ -75,7 +75,12 @@ def test_failing_command_backs_off(monkeypatch):
     monkeypatch.setattr(ExecProbe, "_spawn", lambda probe: probe._on_result(failure))
     loop = ClosedPort("tcp")
     runner = ProbeRunner(loop, "db", 1, lambda *_: None, starting=range(1))
-    ExecProbe(runner, SimpleNamespace(loop=loop), None, SimpleNamespace(argv=[b"login"]))
+    ExecProbe(
+        runner,
+        SimpleNamespace(loop=loop),
+        None,
+        SimpleNamespace(argv=[b"login"], command_shell="/bin/sh"),
+    )
     assert loop.intervals_until(3) == BACKOFF
 
 

@@ -225,14 +225,19 @@ def test_execve_is_described_by_the_path_of_the_program():
 def test_master_of_a_system_ends_no_container(monkeypatch, command, is_host, expected):
     """Which command of an init ends a container, and so stops smart daemons and ignores SIGTERM."""
     namespace = SimpleNamespace(st_ino=poweroff.INITIAL_PID_NAMESPACE + (not is_host))
-    system = SimpleNamespace(
-        getpid=lambda: 2, getppid=lambda: 1, listdir=lambda _: ["2"], stat=lambda _: namespace
-    )
+    system = SimpleNamespace(getpid=lambda: 2, getppid=lambda: 1, stat=lambda _: namespace)
     words = command.split()
     proc = SimpleNamespace(
         stat=lambda _: SimpleNamespace(comm=words[0], ppid=1, starttime=0),
         read_file=lambda _: "\0".join((*words, "")),
+        list_pids=lambda: [2],
     )
     monkeypatch.setattr(poweroff, "os", system)
     monkeypatch.setattr(poweroff, "proc", proc)
     assert poweroff.ends_pid_namespace() == expected
+
+
+def test_parent_does_not_cover_a_mount_that_is_written_before_it():
+    mounts = (BindMount("/c", "/app/conf", True), BindMount("/a", "/app/", False))
+    plan = isolate(plan_of(), DaemonSpec("web", COMMAND, ORIGIN, mounts=mounts))
+    assert [each.source for each in plan.mounts] == [b"/a", b"/c"]

@@ -1,0 +1,24 @@
+"""Keeps the pidfile of a killed container from blocking a converted daemon."""
+
+from __future__ import annotations
+
+import re
+
+from lowsuper.convert.model import ConvertedConfig
+
+# For example, "celery -A shop beat --pidfile=celery.pid". Celery expands %n and %I itself.
+_CELERY_PIDFILE = re.compile(r"\bcelery\s.*--pidfile[= ]([\w./][\w./-]*)(?:\s|$)")
+
+
+def remove_stale(config: ConvertedConfig) -> None:
+    """Add a `pre_start` that removes Celery's pidfile if it is older than the container or boot.
+
+    Celery does not start if another process has the PID in that file. Other supervisors get away
+    with it, because they give it the same PID in each container. A daemon with the `pidfile` key
+    needs no help; see `pidfile.leftover`.
+    """
+    for daemon in config.daemons:
+        match = _CELERY_PIDFILE.search(daemon.get("command"))
+        if match is not None and not daemon.find("pidfile", "image"):
+            path = match[1]
+            daemon.set("pre_start", f"-[ {path} -nt /proc/1 ] || rm -f {path}")
