@@ -108,7 +108,7 @@ def test_master_that_cannot_start_without_a_slow_disk_waits_for_it(start):
 
 
 def test_failed_link_key_is_not_hidden_by_the_next(start):
-    failing = "link = eth0,mtu=600,address=fd00::1/64"  # too small for IPv6
+    failing = "sysctl = net.ipv6.conf.default.disable_ipv6=1\nlink = eth0,address=fd00::1/64"
     machine = start(f"{failing}\nlink = eth0,address=10.1.3.3/24")
     machine.run("ip", "link", "add", "eth0", "type", "veth")
     machine.wait_event("DeviceStateChanged", device="link:eth0", state="failed")
