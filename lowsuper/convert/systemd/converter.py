@@ -383,9 +383,6 @@ def _announce_smart_daemon(unit: Unit) -> None:
     unit.assignments("PIDFile")
     text = "the daemon is ready once its pidfile is valid, even if its command is still running"
     daemon.announce(f"{text}; if that is too early, set the ready key", "PIDFile")
-    if not daemon.find("log", "tty"):
-        text = "the output goes to that of the master, so lowsuper logs and why cannot show it"
-        daemon.announce(f"{text}; to see it there instead, add log = ring", "PIDFile")
     # Removing the file before a start is no remedy: it may be the lock of a running server.
     if daemon.get("restart") == "never" and daemon.get("pidfile").startswith(_RUN_DIRECTORIES):
         text = "a stale pidfile from a killed container can fail the start, which is not retried"
