@@ -49,7 +49,7 @@ def follow_mounts(
     else:  # an open file would also keep the kernel from reusing the device name
         spec = wanted.replace(**_MEMORY_SETTINGS)
     master.log.configure(spec.logto2 or spec.logto, spec.log_date, spec.log_format)
-    master.supervisor.spec = spec
+    master.supervisor.switch_log_settings(spec)
     master.config.configure_logs(spec)
 
 
