@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.check.problems import check_options, check_settings
 from lowsuper.check.start import check_start
+from lowsuper.config.instance.options import SPEC, find_row, name_in_key
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.machine import MEMORY_LOG, NOT_FOR_DATA_DISKS
 
@@ -50,7 +51,8 @@ def judge_change(
     if old.spec.logto == MEMORY_LOG and _list_log_options(old) == _list_log_options(new):
         # The master already runs without this log file, and goes on logging to memory.
         problems = [each for each in problems if each.origin.key not in _LOG_OPTIONS]
-    problems = _grade(problems, is_vital=restarts_master and bool(vital))
+    if not (restarts_master and vital):
+        problems = [x if _is_opened(x) else x.replace(is_error=False) for x in problems]
     # These are repeated, because the master announces that [machine] changes at the next boot.
     problems += (each for each in new.spec.notices if each.reason == NOT_FOR_DATA_DISKS)
     previous = index_of(old.spec).by_name
@@ -69,6 +71,12 @@ def judge_change(
             found += [each for each in start if each.is_error]
         problems += _grade(found, is_vital=is_vital)
     return problems
+
+
+def _is_opened(problem: ConfigProblem) -> bool:
+    """Return whether a problem is that of a file which the master opens before it accepts."""
+    row = find_row(name_in_key(problem.origin.key))
+    return row is not None and row.target == SPEC and row.path in ("entry", "master-log")
 
 
 def _list_log_options(conditions: StartConditions) -> set[tuple[str, str]]:
