@@ -35,7 +35,7 @@ def install_previous(directory: Path, cache: Path) -> list[Path]:
 
 
 @contextlib.contextmanager
-def _private_cgroup() -> Iterator[str]:
+def private_cgroup() -> Iterator[str]:
     """Yield the cgroup.procs file of a temporary cgroup; /dev/null without cgroup v2."""
     parent = own_cgroup()
     if parent is None:
@@ -80,7 +80,7 @@ class Campaign:
         # Successive upgrades start from each release in turn.
         previous = self._previous[scenario["seed"] // UPGRADE_PERIOD % len(self._previous)]
         job = {"scenario": scenario, "previous": previous, **self._settings}
-        with tempfile.TemporaryDirectory(prefix="lowsuper-") as base, _private_cgroup() as cgroup:
+        with tempfile.TemporaryDirectory(prefix="lowsuper-") as base, private_cgroup() as cgroup:
             try:
                 process = subprocess.run(
                     [*_UNSHARE, "sh", "-c", _INIT, "init", cgroup, sys.executable, self._module],

@@ -1,0 +1,86 @@
+"""A master after `apply` of B equals a fresh master of B, or has refused and equals A."""
+
+from __future__ import annotations
+
+import re
+
+from tests.integration.comparisons.configurations import (
+    DAEMONS,
+    Configuration,
+    Generator,
+    belongs_to,
+)
+from tests.integration.comparisons.sandbox import call_in_sandbox
+from tests.integration.comparisons.seeds import play_rounds
+from tests.integration.comparisons.sites import Site, describe_round, observe_fresh
+from tests.integration.comparisons.snapshot import HISTORY_FIELDS, Snapshot, compare
+from tests.support.masters import needs_root
+
+
+def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
+    """Return whether a fact depends on the past, as it would if the master had been restarted."""
+    subject, _, fact = name.rpartition(": ")
+    for daemon in DAEMONS:
+        # `apply` does not stop a daemon that a new master would start only on request.
+        was_started = before.get(f"status {daemon}: ready")
+        is_unstarted = fresh.get(f"status {daemon}: run") == 0
+        if was_started and is_unstarted and belongs_to(daemon, subject):
+            return True
+    if subject.startswith("status"):
+        return fact in HISTORY_FIELDS
+    old_type = before.get(f"{subject}: type")
+    if old_type is None or old_type == "s" or fact == "pid":
+        return False
+    # A log or a directory is neither removed nor created again.
+    return fact == "access" or name not in fresh
+
+
+def apply(old: Configuration, new: Configuration, fresh: Snapshot | None) -> None:
+    site = Site(old)
+    if not site.start():
+        return
+    before = site.observe()
+    site.write(new)
+    response = site.run("apply")
+    if "changes" not in response:
+        assert response["exit"], response
+        differences = compare(before, site.await_snapshot(before, is_refusal), is_refusal)
+        assert not differences, describe_round(
+            old, new, details=[response.get("warnings"), *differences]
+        )
+    elif fresh is not None and not announces_difference(response):
+
+        def is_exempt(name: str) -> bool:
+            return is_history(name, before, fresh)
+
+        assert not response["exit"], describe_round(old, new, details=f"{response}\n{site.log}")
+        differences = compare(fresh, site.await_snapshot(fresh, is_exempt), is_exempt)
+        assert not differences, describe_round(
+            old, new, details=[response.get("warnings"), *differences]
+        )
+
+
+def is_refusal(name: str) -> bool:
+    return name == "problems"  # which include the refusal itself
+
+
+def announces_difference(response: dict) -> bool:
+    """Return whether `apply` has said which part of the change is still to come."""
+    pattern = "apply does not run this hook|until it is restarted|not serving"
+    is_warned = any(re.search(pattern, each) for each in response.get("warnings", ()))
+    plan = response["changes"].get("plan", {}).get("daemons", {})
+    return is_warned or any(each.get("survives") for each in plan.values())
+
+
+def play(seed: int) -> None:
+    generator = Generator(seed)
+    old = generator.draw()
+    new = generator.edit(old)
+    if generator.random.random() < 0.25:
+        new = generator.add_mistake(new)
+    call_in_sandbox(apply, old, new, observe_fresh(new))
+
+
+@needs_root
+def test_apply_equals_a_fresh_master():
+    play_rounds(play)
