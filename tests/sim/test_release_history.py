@@ -1,0 +1,48 @@
+"""Each deployment of a release gets the outcome that its daemons have shown."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.report.releases import MAX_KEPT, ReleaseTracker
+from tests.sim.scenario import Operator
+
+BOOT = "boot web: release=/v1 replicas=2"
+
+
+def list_outcomes(*steps):
+    """Play some steps, and return the kept deployments other than the first."""
+    operator = Operator()
+    tracker = ReleaseTracker()
+    for step in (BOOT, *steps):
+        operator.play(step)
+        supervisor = operator.master.supervisor
+        daemons = (each.replace(release="/current") for each in supervisor.spec.daemons)
+        spec = supervisor.spec.replace(daemons=tuple(daemons))
+        tracker.update(spec, supervisor.master, supervisor.table, supervisor.evidence, 0)
+    return [f"{x.old} {x.new} {x.outcome}" for x in supervisor.evidence.releases["/current"][1:]]
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        (["apply web: release=/v2"], ["/v1 /v2 succeeded"]),
+        (["reload web: release=/v2"], ["/v1 /v2 succeeded"]),
+        (["apply web: v2"], []),
+        (["apply web: release=/v2 (7s)"], ["/v1 /v2 deploying"]),
+        (["apply web: release=/v2 --crash=0.5"], ["/v1 /v2 failed"]),
+        (["apply web: release=/v2 --crash=0.5", "stop web"], ["/v1 /v2 failed"]),
+        (["apply web: release=/v2 --crash=0.5", "apply web: v2"], ["/v1 /v2 succeeded"]),
+        (
+            ["apply web: release=/v2 (1s)", "apply web: release=/v1"],
+            ["/v1 /v2 superseded", "/v2 /v1 succeeded"],
+        ),
+    ],
+)
+def test_outcome(steps, expected):
+    assert list_outcomes(*steps) == expected
+
+
+def test_history_is_limited():
+    steps = [f"apply web: release=/v{number}" for number in range(2, 2 * MAX_KEPT)]
+    assert len(list_outcomes(*steps)) == MAX_KEPT - 1
