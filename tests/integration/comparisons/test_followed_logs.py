@@ -208,10 +208,14 @@ class Round:
             self.apply_keys: 2,
             self.reexec: 1,
         }
-        for step in self._rng.choices([*steps], [*steps.values()], k=STEPS):
-            print(step.__name__, self._keys, "after line", self._written)  # noqa: T201
-            step()
-        self.catch_up()
+        history = []
+        try:
+            for step in (*self._rng.choices([*steps], [*steps.values()], k=STEPS), self.catch_up):
+                history.append(f"{step.__name__} at line {self._written} with {self._keys}")
+                step()
+        except AssertionError as error:
+            error.add_note("\n".join(history))
+            raise
 
     def _configure(self, *, keeps_log):
         """Write a valid file with new log keys. Its `env` makes `apply` restart the daemon."""
