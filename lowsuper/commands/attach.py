@@ -54,6 +54,7 @@ class AttachedSession:
         self._outputs: dict[Client, bool] = {}  # whether each stream is standard error
         self._held: dict[Client, str] = {}  # output that the next write may complete
         self._unsent = b""
+        self._has_input = False
         self._detach_at: float | None = None
         self._is_mid_line = False
 
@@ -95,6 +96,7 @@ class AttachedSession:
                 return
             if STDIN in ready:
                 self._unsent = os.read(STDIN, READ_BYTES)
+                self._has_input |= bool(self._unsent)
                 if not self._unsent:
                     self._detach_at = monotonic() + (0 if screen.is_terminal(STDIN) else REPLY_TIME)
             self._send()
@@ -145,7 +147,26 @@ class AttachedSession:
             while monotonic() < end and (lines := stream.take_lines()):
                 self._show(stream, lines)
         self.finish_line()
+        if self._has_lost_input():
+            raise ClientError("failed", f"{self._name} has exited, and may not have read all input")
         self._notify("exited; detaching")
+
+    def _has_lost_input(self) -> bool:
+        """Return whether an exit has cut off input that does not come from a terminal."""
+        if screen.is_terminal(STDIN):
+            return False
+        poller = poll()
+        poller.register(STDIN, POLLIN)
+        if self._unsent or (poller.poll(0) and os.read(STDIN, 1)):
+            return True
+        if not self._has_input:
+            return False
+        # What a daemon has left in its pipe is lost too, but a clean exit is what `quit` asks for.
+        reasons = None
+        with suppress(ClientError):  # the master may have exited
+            reasons = self._master.why(self._name)
+        has_ended_itself = reasons and reasons.exit and reasons.exit.after is not None
+        return bool(reasons and has_ended_itself and not reasons.clean_exit)
 
     def _show(self, stream: Client, responses: list[str]) -> None:
         for response in map(stream.parse, responses):

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from lowsuper.commands.subcommands import Invocation
 
 NOTICE_DELAY = 10.0  # seconds; a script may be about to start the daemon
-OPERATOR_WORDS = " by an operator"  # in the decision of `why`, from masters of every release
 
 
 def make_wait_reporter(
@@ -52,7 +51,7 @@ class OperatorStops:
 
     def _examine(self, name: str) -> None:
         with self._master.open_another() as master:  # the first connection is waiting
-            decision = master.why(name).decision
-        if OPERATOR_WORDS in decision:
+            reasons = master.why(name)
+        if reasons.operator_stop:
             self._reported.add(name)
-            self._progress.print_error(f"still waiting for {name}: {decision}")
+            self._progress.print_error(f"still waiting for {name}: {reasons.decision}")

@@ -118,7 +118,7 @@ class EventReporter:
         now = monotonic_ns()
         for name, state in states.items():
             entry = self.histories.get(name)
-            line = f"{name}: {messages.describe_state(state, now, entry)}"
+            line = f"{name}: {messages.describe_state_at(state, now, entry)}"
             if entry is not None:
                 last = entry.exit
                 past = (None, None, "") if last is None else (last.status, now - last.at, last.oom)

@@ -19,6 +19,7 @@ from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import leftovers, running
 from lowsuper.core.daemon.states import (
+    CRASHED,
     DOWN,
     KILL_TIMEOUT,
     RELOADED,
@@ -84,9 +85,10 @@ from lowsuper.core.report.log_events import (
     MainPidChanged,
     SpawnStalled,
     StartFailed,
+    StartTimedOut,
 )
 from lowsuper.core.spec.lifecycle import PRE_START
-from lowsuper.core.spec.model import has_restart_policy
+from lowsuper.core.spec.model import has_restart_policy, has_succeeded
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -364,8 +366,21 @@ def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
         if state.escalates:
             reason = "still running after reloadsignal"
             return send_stop_signal(spec, state, graceful_signal(spec), reason, now)
+        if spec.kind == ONESHOT and state.then == CRASHED and has_succeeded(spec, state.status):
+            return _kill_leftovers(spec, state, now)
         return _escalate_to_sigkill(spec, state, now)
     return _on_stuck(spec, state, now)
+
+
+def _kill_leftovers(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+    """Fail a oneshot whose leftovers outlast their stop signal, since SIGKILL may cut work off."""
+    if spec.control:  # the master exits with its status in any case
+        return _escalate_to_sigkill(spec, state, now)
+    # A retry would repeat the work of a command that has succeeded.
+    failed = state.replace(then=UNREADY, is_hopeless=True)
+    killed, actions = _escalate_to_sigkill(spec, failed, now)
+    cause = StartTimedOut(spec.name, state.pid, now - state.since, "", has_leftovers=True)
+    return killed, (Log(cause), *actions)
 
 
 def _on_stuck(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:

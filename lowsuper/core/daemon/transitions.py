@@ -187,7 +187,10 @@ def decide_restart(spec: DaemonSpec, ended: Stopping, now: Ns) -> RestartDecisio
     if is_final:
         return RestartDecision(outcome=FAILED, reason="the exit status is in no_restart_codes")
     if ended.is_hopeless:
-        return RestartDecision(outcome=FAILED, reason="a control daemon could not be executed")
+        reason = "its leftover processes had to be stopped"
+        if spec.control:
+            reason = "a control daemon could not be executed"
+        return RestartDecision(outcome=FAILED, reason=reason)
     if _starts_over(spec, ended):
         return RestartDecision(0, ended.restart_times)
     return _decide_retry(spec, ended, now)

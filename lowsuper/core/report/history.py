@@ -157,6 +157,8 @@ class DaemonHistory:
                 self.failure = event
                 self.failures += 1
                 self._count_restart(event.retry_delay)
+                if isinstance(event, PidfileWaitFailed) and event.launcher_status:
+                    self.exit = LastExit(event.launcher_status, 0, event.waited, now)
             case StartTimedOut() | WatchdogExpired() | HealthCheckFailed():
                 self.failure = event
                 self.failures += 1

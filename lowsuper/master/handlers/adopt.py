@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lowsuper.control import describe
 from lowsuper.control.protocol import (
     FAILED,
     NOT_PERMITTED,
@@ -17,6 +16,7 @@ from lowsuper.core.base.errors import AdoptionError
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Up
 from lowsuper.core.master import RUNNING
 from lowsuper.core.master.dependencies import Availability, find_unmet_devices
+from lowsuper.core.report.messages import describe_state
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -
     elif isinstance(state, CheckingPidfile) and state.locked:
         reason = f"{name}: another master manages its pidfile; send the request to that master"
     elif not isinstance(state, Down | Finished | Backoff):
-        reason = f"{name}: {describe.describe(state, None)}; run lowsuper stop {name} first"
+        reason = f"{name}: {describe_state(state, None)}; run lowsuper stop {name} first"
     elif devices := find_unmet_devices(spec, master):
         reason = f"{name} is waiting for {', '.join(devices)}"
     else:

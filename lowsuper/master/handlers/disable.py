@@ -6,14 +6,15 @@ stopped or started with the ordinary commands. In a jail, the outer process writ
 
 from __future__ import annotations
 
-from lowsuper.control import describe
 from lowsuper.control.disable import RecordWriter, change_names
 from lowsuper.control.protocol import NOT_POSSIBLE, RequestError, success_response
 from lowsuper.control.server import LATER
 from lowsuper.core.daemon import Stopping
 from lowsuper.core.events import DisabledChanged
 from lowsuper.core.master import disabled, has_finished, is_inactive
+from lowsuper.core.master.conditions import run_of
 from lowsuper.core.master.legion import is_disallowed
+from lowsuper.core.master.verdicts import Goal
 from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
@@ -54,7 +55,9 @@ class DisableHandler:
         after = change(supervisor.master.disabled)
         if request.command == "disable":
             # A completed oneshot keeps its outcome, on which its running dependents rely.
-            context.post(connection, "stop", *(x for x in names if not has_finished(states[x])))
+            stopped = [name for name in names if not has_finished(states[name])]
+            goals = dict.fromkeys(stopped, Goal("stop"))
+            context.post(connection, "stop", *stopped)
             supervisor.post(DisabledChanged(after))
         else:
             starting = [name for name in names if self._starts_when_enabled(name)]
@@ -63,13 +66,14 @@ class DisableHandler:
             context.post(connection, "start", *starting)
             blocked = disabled.find_blocked(supervisor.spec, after)
             runs = {
-                name: describe.run_of(states[name])
+                name: run_of(states[name])
                 for name in starting
                 if name not in blocked
                 and (is_inactive(states[name]) or isinstance(states[name], Stopping))
             }
+            goals = {name: Goal("start", run) for name, run in runs.items()}
         yield LATER
-        yield success_response(names=names, runs=runs)
+        yield success_response(names=names, runs=runs, ticket=context.verdicts.open(goals))
 
     def _starts_when_enabled(self, name: str) -> bool:
         """Return whether a new master would start the daemon, and it has not completed."""

@@ -11,6 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import RunId
     from lowsuper.core.daemon import State
+    from lowsuper.core.saved_state import SavedUnproven
     from lowsuper.core.supervisor import Supervisor
 
 
@@ -51,6 +52,15 @@ class UnprovenStarts:
             self._started.add(name)
         if name in self._started and not find_pending(self._supervisor.master, name).rollout:
             del self._old_runs[name]
+
+    def save_state(self) -> SavedUnproven:
+        """Return the state for a re-exec."""
+        return {"runs": self._old_runs, "started": sorted(self._started)}
+
+    def resume(self, saved: SavedUnproven) -> None:
+        """Take over the result of the previous program's `save_state`."""
+        self._old_runs = saved["runs"]
+        self._started = set(saved["started"])
 
     def _is_unresolved(self, name: str) -> bool:
         pending = find_pending(self._supervisor.master, name)

@@ -10,27 +10,30 @@ from time import monotonic_ns
 from lowsuper.control import describe
 from lowsuper.control.describe import seconds
 from lowsuper.control.protocol import (
+    EXITED,
     FAILED,
     READY,
-    RUNNING,
     STOPPED,
     TIMEOUT,
     RequestError,
     success_response,
 )
 from lowsuper.control.server import PARK
+from lowsuper.core.base.aliases import is_alias_of, strip_alias
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Stopping
-from lowsuper.core.master import kept
-from lowsuper.core.master.pending import find_stand_in
+from lowsuper.core.master import milestones
+from lowsuper.core.master.conditions import has_finished, run_of
+from lowsuper.core.master.pending import find_owner, find_stand_in
 from lowsuper.linux import pidfd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping
+    from collections.abc import Set as AbstractSet
 
-    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.protocol import ControlRequest, Goal
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.report.log_events import LogEvent
@@ -62,15 +65,38 @@ class WaitingClients:
         self._waiters: dict[ClientConnection, tuple[dict[str, RunId], set[str]]] = {}
         """For each client, its pending daemons and those among them that have changed state."""
         self._watchers: set[ClientConnection] = set()  # clients that follow the shutdown
+        self._settled = supervisor.master  # as of the last `on_settled`
+        self._has_lost_daemon = False  # since then
+        self._given_up: dict[str, str] | None = None  # cached `find_given_up`
 
     def on_state_change(self, name: str) -> None:
         """Wake the clients that are waiting for this daemon or for shutdown."""
-        for connection, (pending, changed) in self._waiters.items():
-            if name in pending:
-                changed.add(name)
-                connection.wake()
+        self._given_up = None
+        state = self._supervisor.states.get(name)
+        self._has_lost_daemon |= isinstance(state, Finished) and not has_finished(state)
+        if self._waiters:
+            # The owner of a removed old instance is only in the state from before.
+            owner = find_owner(self._supervisor.master, name) or find_owner(self._settled, name)
+            self._wake({name, owner or strip_alias(name)})
         for connection in self._watchers:
             connection.wake()
+
+    def on_settled(self) -> None:
+        """Wake the clients whose daemons may now be waiting for one that has given up."""
+        order = self._supervisor.master.order
+        before, self._settled = self._settled, self._supervisor.master
+        self._given_up = None
+        if self._waiters and self._has_lost_daemon:
+            self._wake(order.blocked | order.restart_waiting)
+        elif self._waiters and order.blocked is not before.order.blocked:
+            self._wake(order.blocked - before.order.blocked)
+        self._has_lost_daemon = False
+
+    def _wake(self, names: AbstractSet[str]) -> None:
+        for connection, (pending, changed) in self._waiters.items():
+            if awaited := [name for name in names if name in pending]:
+                changed.update(awaited)
+                connection.wake()
 
     def wait(
         self, request: ControlRequest, connection: ClientConnection, names: list[str]
@@ -84,7 +110,7 @@ class WaitingClients:
         past = dict(request.past)
         pending = connection.pending  # set if the wait began before a re-exec
         if pending is None:
-            pending = {name: describe.run_of(states[name]) for name in names if name in states}
+            pending = {x: self._find_initial_run(x, request) for x in names if x in states}
             connection.pending = pending
         changed = set(pending)
         self._waiters[connection] = pending, changed
@@ -95,7 +121,9 @@ class WaitingClients:
         try:
             while pending:
                 if changed:
-                    self._check_goal(request, changed.pop(), pending, past)
+                    name = changed.pop()
+                    if self._has_reached(request.goal, name, past.get(name), pending[name]):
+                        del pending[name]
                     yield b""
                 elif deadline is not None and monotonic_ns() >= deadline:
                     break
@@ -106,44 +134,47 @@ class WaitingClients:
             del self._waiters[connection]
             self._loop.cancel_timer(_timer_key(connection))
         return (
-            WaitTimeout(list(pending), self._timeout_error(request, list(pending)))
+            WaitTimeout(list(pending), self.describe_timeout(request.goal, [*pending]))
             if pending
             else None
         )
 
-    def _check_goal(
-        self,
-        request: ControlRequest,
-        name: str,
-        pending: dict[str, RunId],
-        past: Mapping[str, RunId],
-    ) -> None:
-        """Remove a daemon from `pending` if it has reached the requested state."""
-        if name not in pending:
-            return
+    def _find_initial_run(self, name: str, request: ControlRequest) -> RunId:
         states = self._supervisor.states
-        process = name
-        if request.goal in (RUNNING, READY) and name not in past:
-            process = find_stand_in(self._supervisor.master, name, states)
-        state = states.get(process)
-        if state is None:
-            if request.goal != STOPPED:
-                raise RequestError(FAILED, f"{name} was removed from the configuration")
-            del pending[name]
-        elif request.goal == STOPPED and kept.is_ending(self._supervisor.master, name):
-            return
-        elif describe.has_reached(request.goal, state, past.get(name), pending[name]):
-            del pending[name]
-        elif describe.is_unreachable(request.goal, state):
-            raise RequestError(FAILED, f"{name}: {self._describe_state(process)}")
+        process = find_stand_in(self._supervisor.master, name, states)
+        awaits_old_instance = request.goal == EXITED and is_alias_of(process, name)
+        return run_of(states[process if awaits_old_instance and not request.past else name])
 
-    def _timeout_error(self, request: ControlRequest, pending: list[str]) -> RequestError:
+    def _has_reached(self, goal: Goal, name: str, past: RunId | None, initial_run: RunId) -> bool:
+        """Return whether a daemon is in the requested state; raise RequestError if it cannot be."""
+        master = self._supervisor.master
+        states = self._supervisor.states
+        if goal == STOPPED:
+            return milestones.is_gone(master, name, states)
+        if name not in states:
+            raise RequestError(FAILED, f"{name} was removed from the configuration")
+        if goal == EXITED:
+            return milestones.has_exited(name, states, past, initial_run)
+        process = find_stand_in(master, name, states) if past is None else name
+        if milestones.is_up(states[process], past, initial_run, needs_ready=goal == READY):
+            return True
+        if isinstance(states[process], Finished):
+            raise RequestError(FAILED, f"{name}: {self._describe_state(process)}")
+        if self._given_up is None:
+            self._given_up = milestones.find_given_up(self._supervisor.spec, master, states)
+        if cause := self._given_up.get(name):
+            text = f"{name} is waiting for {cause}: {self._describe_state(cause)}"
+            raise RequestError(FAILED, text)
+        return False
+
+    def describe_timeout(self, goal: str, pending: list[str]) -> RequestError:
+        """Return the error for a wait that these daemons have outlasted."""
         states = self._supervisor.states
         details = "; ".join(
             f"{name}: {self._describe_state(name)}" for name in pending[:10] if name in states
         )
         details += f"; and {len(pending) - 10} more" if len(pending) > 10 else ""
-        return RequestError(TIMEOUT, f"timed out waiting for state {request.goal}: {details}")
+        return RequestError(TIMEOUT, f"timed out waiting for state {goal}: {details}")
 
     def watch_shutdown(
         self, connection: ClientConnection, losses: Mapping[tuple[str, str], tuple[Ns, LogEvent]]

@@ -316,14 +316,14 @@ def test_timeout_lists_unready_daemons(run):
     text = ONE + "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\n"
     result = run(text, "echo", "hi", options=["--timeout=3s"])
     assert (result.returncode, result.stdout) == (125, "")
-    assert "web is not ready: up, pid" in result.stderr
+    assert "web is not ready: up, not ready" in result.stderr
     assert "/no/such does not exist" in result.stderr
     assert re.search(r"run: timed out after ([3-9]|\d\d)[\d.]* s", result.stderr)
 
 
 def test_progress_includes_reason(begin, tmp_path):
     front = begin(READY.replace("touch {T}/there; ", ""), "echo", "hi")
-    front.wait_line(r"run: waiting for web: up, pid \d+, not ready for .*/there does not exist")
+    front.wait_line(r"run: waiting for web: up, not ready: .*/there does not exist")
     (tmp_path / "there").touch()
     front.wait_output("^hi$")
     assert front.wait() == 0

@@ -83,7 +83,7 @@ def test_usr1_logs_daemon_states(masters):
     master.signal(signal.SIGUSR1)
     master.wait_line(rf"one: up, pid {master.pid_of('one')}, for \d+")
     master.wait_line(rf"two: up, pid {master.pid_of('two')}, for \d+")
-    master.wait_line("three: (waiting, retrying in|starting for|up, )")
+    master.wait_line("three: (waiting to restart in|starting, for|up, )")
 
 
 def test_usr2_changes_nothing(masters):

@@ -213,7 +213,7 @@ class Walk:
             up = [pid for pid in map(pid_up, said) if pid]
             if len(up) != 1 or running != {up[0]}:
                 return f"{daemon.name}: {said}, and there run {show(running)}"
-            others = len(said) - said.count("pidfile managed by another master")
+            others = len(said) - said.count("another master manages its pidfile")
             if others != 1:
                 return f"{daemon.name}: {said}"
             may_lie = daemon.name in self.spoiled and daemon.name != "fore"

@@ -81,14 +81,14 @@ def query_states(master: Master, names) -> dict[str, str]:
 
 
 STATE = (
-    r"(down|pidfile managed by another master|checking for a running process|start failed"
-    r"|(?:waiting for its pidfile|starting|stopping|waiting|up), [^;]*|starting for [^;]*)(?:;|$)"
+    r"(down|another master manages its pidfile|checking its pidfile"
+    r"|(?:start failed|not ready, waiting|waiting|starting|stopping)[^;]*|up, [^;]*)(?:;|$)"
 )
 
 
 def pid_up(state: str) -> int:
     """Return the PID in a state description, or 0 if the daemon is not up."""
-    match = re.match(r"up, pid (\d+),", state)
+    match = re.match(r"up, (?:waiting for min_uptime, )?pid (\d+),", state)
     return int(match[1]) if match else 0
 
 

@@ -1,0 +1,196 @@
+"""The master's verdict on a request, and the conditions of `wait`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Finished
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.master import milestones
+from lowsuper.core.master.tickets import MAX_TICKETS, Ticket, Tickets
+from lowsuper.core.master.verdicts import Goal
+from lowsuper.core.spec.values import Command
+from lowsuper.master.handlers.verdicts import VerdictDesk
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+from tests.support.pure.sim_setups import GOOD
+
+STEP = SECOND // 10
+SLOW = Behaviour(exec_after=2 * SECOND, stops_after=2 * SECOND)
+BROKEN = Behaviour(fails=("execve", 2))
+CRASHING = Behaviour(lives=SECOND, status=3 << 8)
+
+
+class Office:
+    """A simulated master whose tickets are judged as by the main loop."""
+
+    def __init__(self, *daemons, options=None, **scripts):
+        self.world = SimulatedMaster(config(*daemons, **options or {}), scripts=scripts)
+        self.desk = VerdictDesk(None, self.world.supervisor)
+        observe = self.world.on_state_changed
+
+        def on_state_changed(name, state):
+            observe(name, state)
+            self.desk.tickets.on_changed(name)
+
+        self.world.on_state_changed = on_state_changed
+        self.world.boot().run(30 * SECOND)
+
+    def ask(self, command, *names, kind=None):
+        goals = {name: Goal(kind or command, self.world.state(name).run) for name in names}
+        self.world.steer(command, names)
+        self.world.run()
+        key = self.desk.open(goals)
+        self.desk.on_settled()
+        return key
+
+    def run(self, duration):
+        for _ in range(duration // STEP):
+            self.world.run(STEP)
+            self.desk.on_settled()
+
+    def result(self, key):
+        ticket = self.desk.tickets.get(key)
+        if ticket.is_open:
+            return "open"
+        verdict = self.desk.conclude(ticket)
+        return "succeeded" if verdict is None else f"{verdict.reason} {verdict.cause}".strip()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "results"),
+    [
+        ("restart", "stop", ("stopped", "succeeded")),
+        ("stop", "start", ("started", "succeeded")),
+        ("stop", "restart", ("started", "succeeded")),
+        ("restart", "start", ("succeeded", "succeeded")),
+        ("stop", "stop", ("succeeded", "succeeded")),
+    ],
+)
+def test_later_request_replaces_a_contrary_one(first, second, results):
+    office = Office(daemon("web"), web=[SLOW])
+    keys = office.ask(first, "web"), office.ask(second, "web")
+    assert office.result(keys[1]) == "open"
+    office.run(10 * SECOND)
+    assert tuple(map(office.result, keys)) == results
+
+
+def test_failure_counts_although_a_retry_succeeds_before_the_client_asks():
+    office = Office(daemon("web", min_uptime=2 * SECOND), web=[GOOD, CRASHING, GOOD])
+    key = office.ask("restart", "web")
+    office.run(20 * SECOND)
+    assert office.world.state("web").ready
+    assert office.result(key) == "run"
+
+
+def test_start_fails_if_a_daemon_gives_up_before_the_others_are_ready():
+    daemons = daemon("a", restart="never"), daemon("b", min_uptime=5 * SECOND)
+    office = Office(*daemons, a=[GOOD, CRASHING])
+    key = office.ask("restart", "a", "b")
+    office.run(2 * SECOND)
+    assert office.result(key) == "run"
+
+
+def test_indirect_requirement_fails_a_start_and_a_wait():
+    office = Office(
+        daemon("db", restart="never"),
+        daemon("api", requires=("db",)),
+        daemon("web", requires=("api",)),
+        db=[BROKEN],
+    )
+    key = office.ask("start", "web")
+    office.run(SECOND)
+    assert office.result(key) == "dependency db"
+    supervisor = office.world.supervisor
+    given_up = milestones.find_given_up(supervisor.spec, supervisor.master, supervisor.states)
+    assert given_up == {"api": "db", "web": "db"}
+
+
+def test_wait_goes_on_while_a_requirement_is_retried():
+    office = Office(daemon("db"), daemon("web", requires=("db",)), db=[BROKEN])
+    supervisor = office.world.supervisor
+    assert not milestones.find_given_up(supervisor.spec, supervisor.master, supervisor.states)
+
+
+def test_old_instance_has_neither_exited_nor_stopped():
+    office = Office(daemon("web", overlap=True, restart="never"), web=[GOOD, BROKEN])
+    key = office.ask("restart", "web", kind="overlap")
+    office.run(SECOND)
+    supervisor = office.world.supervisor
+    assert office.result(key) == "trial"
+    assert not milestones.is_gone(supervisor.master, "web", supervisor.states)
+    assert not milestones.has_exited("web", supervisor.states, None, 1)
+
+
+@pytest.mark.parametrize(("command", "result"), [("new", "open"), ("newer", "reconfigured")])
+def test_only_other_settings_replace_a_deployment(command, result):
+    def version(text):
+        return config(daemon("web", min_uptime=SECOND).replace(command=Command(text, (text,))))
+
+    office = Office(*version("old").daemons, web=[SLOW])
+    office.world.next_spec = version("new")
+    office.world.ask(ControlCommand("apply"))
+    office.run(SECOND)
+    key = office.desk.open({"web": Goal("deploy", 1)}, is_apply=True)
+    office.desk.on_loaded(version(command), office.world.supervisor.compare(version(command)))
+    assert office.result(key) == result
+
+
+@pytest.mark.parametrize(("replicas", "result"), [(True, "succeeded"), (False, "stopped")])
+def test_rollout_succeeds_without_a_stopped_daemon_only_if_a_replica_remains(replicas, result):
+    names = ("web-1", "web-2")
+    daemons = [daemon(name, min_uptime=SECOND) for name in names]
+    if replicas:
+        daemons = [x.replace(replica=n, groups=("web",)) for n, x in enumerate(daemons, 1)]
+    office = Office(*daemons)
+    key = office.ask("rolling-restart", *names, kind="deploy")
+    office.ask("stop", "web-2")
+    office.run(10 * SECOND)
+    assert office.result(key) == result
+
+
+def test_ticket_survives_a_reexec():
+    office = Office(daemon("web", min_uptime=2 * SECOND), web=[GOOD, CRASHING, GOOD])
+    key = office.ask("restart", "web")
+    office.run(STEP)
+    saved = json.loads(json.dumps(office.desk.save_state()))
+    office.world.run(20 * SECOND)
+    office.desk = VerdictDesk(None, office.world.supervisor)
+    office.desk.resume(saved)
+    office.run(STEP)
+    assert office.result(key) == "run"
+
+
+def test_stop_fails_if_a_process_may_remain():
+    office = Office(daemon("db", has_refused_pidfile=True), daemon("web"), web=[SLOW])
+    refused, stuck = office.ask("stop", "db"), office.ask("stop", "web")
+    office.desk.on_abandoned("web")
+    office.run(5 * SECOND)
+    assert (office.result(refused), office.result(stuck)) == ("refused", "stuck")
+
+
+def test_only_tickets_without_a_client_are_discarded():
+    tickets = Tickets()
+    for number in range(MAX_TICKETS + 1):
+        tickets.add(str(number), Ticket({}), awaited={"0"})
+    assert tickets.get("0") is not None
+    assert tickets.get("1") is None
+
+
+@pytest.mark.parametrize(("delay", "outcome"), [(SECOND, "done"), (None, "failed")])
+def test_oneshot_fails_if_its_leftovers_need_sigkill(delay, outcome):
+    task = Behaviour(lives=SECOND, leaves=1, leaves_stop_after=delay)
+    office = Office(daemon("task", kind="oneshot", stop_timeout=5 * SECOND), task=[task])
+    assert office.world.state("task") == Finished(1, outcome, 0)
+    assert bool(office.world.supervisor.master.failed_oneshots) == (outcome == "failed")
+
+
+def test_batch_fails_if_a_task_could_not_run():
+    office = Office(
+        daemon("db", start="manual"),
+        daemon("task", kind="oneshot", requires=("db",)),
+        options={"exit_when_done": True},
+    )
+    assert office.world.code == 1
