@@ -11,6 +11,7 @@ import os
 from lowsuper.config.instance.options import AT_START, BACKGROUND, IDENTITY, LOG_FILE, OPTIONS
 from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import ConfigError, LowsuperError
+from lowsuper.core.spec.model import keeps_root
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.process.user import resolve_gid, resolve_master, resolve_uid
 
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
 
 _RESTART = "restart the master"
-_ROOT = (None, "0", "root")
 
 
 def require_changeable(active: MasterSpec, spec: MasterSpec) -> None:
@@ -66,7 +66,7 @@ def _is_new_identity(row: OptionDefinition, active: MasterSpec, spec: MasterSpec
         return True
     if row.field == "caps":
         return False
-    has_switched = not active.master_as_root and (active.user not in _ROOT or active.group)
+    has_switched = not keeps_root(active) or (active.group and not active.master_as_root)
     if has_switched:
         return not _is_synonym(row.field, getattr(active, row.field), getattr(spec, row.field))
     return row.field in _list_switching_fields(spec)

@@ -116,6 +116,11 @@ def test_master_that_switches_user_limits_set_user_id_programs(masters, root):
     assert int(status_of(find_jail_init(master))["CapBnd"], 16) == JAIL_MASK
 
 
+def test_master_that_switches_only_its_group_can_isolate_a_confined_daemon(masters, root):
+    masters.start(jail(root, "gid = web", script="sh /bin/attempts", keys="namespaces = mount"))
+    assert read_output(root) == []
+
+
 def test_check_names_a_hidden_device_and_its_advice_works(masters, root):
     make_zero(root / "dev/zero")
     make_zero(root / "dev/extra/zero")

@@ -51,6 +51,14 @@ def test_add_gid_adds_a_group(dropped):
     assert master.stop() == 0
 
 
+def test_add_gid_alone_does_not_hold_back_a_smart_daemon(masters):
+    daemon = "attach-daemon2 = cmd=sleep 1000,name=one,pidfile={T}/pid,daemonize=1"
+    master = masters.start(f"add-gid = daemon\n{daemon}")
+    master.pid_of("one")
+    assert masters.run("stop", "one").returncode == 0
+    assert master.stop() == 0
+
+
 def test_environment_of_the_daemons_follows_the_user(dropped, open_masters):
     master = dropped("attach-daemon2 = cmd={D}/show.py {T}/shown")
     env = shown(open_masters.directory / "shown")["env"]
