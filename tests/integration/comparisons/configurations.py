@@ -230,7 +230,8 @@ class Generator:
     def add_mistake(self, config: Configuration) -> Configuration:
         section = self._choose_section(config)
         rows = [x for x in self._list_rows(section) if x.value_type.lower() in _MISTAKES]
-        rows = [x for x in rows if x.names[0] != "runtime-dir"]  # no client could ask the master
+        # These would leave a master that no client can ask, or that waits as it should.
+        rows = [x for x in rows if not x.names[0].startswith(("runtime-dir", "wait-for"))]
         row = self.random.choice(rows)
         value = self.random.choice(_MISTAKES[row.value_type.lower()])
         return _with_setting(config, section, row.names[0], value)

@@ -158,6 +158,11 @@ def _is_settled(status: dict) -> bool:
     return status["instance"]["phase"] == "running"
 
 
+def is_refused(response: dict) -> bool:
+    """Return whether `apply` has refused a change, as opposed to deploying it or failing to."""
+    return response["exit"] != 0 and "result" not in response
+
+
 def observe_fresh(config: Configuration, pause: float = 0.1) -> Snapshot | None:
     """Return a snapshot of a new master in a new sandbox, or None if something fails to start."""
 

@@ -12,7 +12,7 @@ from tests.integration.comparisons.configurations import (
 )
 from tests.integration.comparisons.sandbox import call_in_sandbox
 from tests.integration.comparisons.seeds import play_rounds
-from tests.integration.comparisons.sites import Site, describe_round, observe_fresh
+from tests.integration.comparisons.sites import Site, describe_round, is_refused, observe_fresh
 from tests.integration.comparisons.snapshot import HISTORY_FIELDS, Snapshot, compare
 from tests.support.masters import needs_root
 
@@ -29,6 +29,10 @@ def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
     if subject.startswith("status"):
         return fact in HISTORY_FIELDS
     old_type = before.get(f"{subject}: type")
+    if fact == "access" and not fresh["master: Uid"].startswith("0"):
+        return True  # a new master creates some files while it is still root
+    if fact == "access" and old_type == "s":
+        return before["master: Umask"] != fresh["master: Umask"]
     if old_type is None or old_type == "s" or fact == "pid":
         return False
     # A log or a directory is neither removed nor created again.
@@ -42,9 +46,8 @@ def apply(old: Configuration, new: Configuration, fresh: Snapshot | None) -> Non
     before = site.observe()
     site.write(new)
     response = site.run("apply")
-    if "changes" not in response:
-        assert response["exit"], response
-        differences = compare(before, site.await_snapshot(before, is_refusal), is_refusal)
+    if is_refused(response):
+        differences = compare(before, site.await_snapshot(before, is_problem), is_problem)
         assert not differences, describe_round(
             old, new, details=[response.get("warnings"), *differences]
         )
@@ -60,15 +63,15 @@ def apply(old: Configuration, new: Configuration, fresh: Snapshot | None) -> Non
         )
 
 
-def is_refusal(name: str) -> bool:
+def is_problem(name: str) -> bool:
     return name == "problems"  # which include the refusal itself
 
 
 def announces_difference(response: dict) -> bool:
     """Return whether `apply` has said which part of the change is still to come."""
-    pattern = "apply does not run this hook|until it is restarted|not serving"
+    pattern = "apply does not run this hook|not serving"
     is_warned = any(re.search(pattern, each) for each in response.get("warnings", ()))
-    plan = response["changes"].get("plan", {}).get("daemons", {})
+    plan = response.get("changes", {}).get("plan", {}).get("daemons", {})
     return is_warned or any(each.get("survives") for each in plan.values())
 
 

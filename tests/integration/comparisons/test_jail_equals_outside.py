@@ -33,10 +33,10 @@ CONFINED = (".*: Cap(Eff|Bnd)", ".*: NoNewPrivs")  # the limits of a container
 
 
 def create_root() -> None:
-    """Create a root directory that shows the programs and files of the sandbox."""
+    """Create a root directory that shows the programs and users of the sandbox."""
     for name in ("tmp", "var/tmp", "home", "root", "run"):
         (ROOT / name).mkdir(parents=True)
-    for name in ("usr", "etc", "bin", "lib", "lib64", str(HOME)[1:]):
+    for name in ("usr", "etc", "bin", "lib", "lib64"):
         if os.path.islink(f"/{name}"):
             (ROOT / name).symlink_to(os.readlink(f"/{name}"))
         elif os.path.isdir(f"/{name}"):
@@ -63,6 +63,7 @@ def play(seed: int) -> None:
     if expected is None:
         return
     is_privileged = generator.random.random() < 0.5
+    config[MASTER]["namespace-keep-mount"] = str(HOME)
     config[MASTER]["namespace-standard-mounts"] = "true"
     config[MASTER] |= {"namespace": str(ROOT), "namespace-privileged": str(is_privileged)}
     call_in_sandbox(run_in_jail, config, expected, EXEMPT if is_privileged else EXEMPT + CONFINED)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.integration.comparisons.configurations import Configuration, Generator, render
 from tests.integration.comparisons.sandbox import BUSY_PORT, call_in_sandbox
 from tests.integration.comparisons.seeds import play_rounds
-from tests.integration.comparisons.sites import Site, describe_round
+from tests.integration.comparisons.sites import Site, describe_round, is_refused
 from tests.support.masters import needs_root
 
 PREDICTED = ("added", "removed", "changed", "master", "values", "plan")
@@ -43,13 +43,15 @@ def diff_and_apply(old: Configuration, new: Configuration) -> None:
     details = describe_round(old, new, details=f"{prediction}\n{response}")
     predicted = prediction.get("changes")
     is_refusal_predicted = predicted is None or bool(predicted.get("problems"))
-    assert is_refusal_predicted == ("changes" not in response), details
+    assert is_refusal_predicted == is_refused(response), details
     if is_refusal_predicted:
         assert list_pids(site) == before, details
         return
+    if response["exit"] != 0:
+        return  # a daemon that interrupts nothing may fail, and then no changes are listed
     for field in PREDICTED:
         assert predicted.get(field) == response["changes"].get(field), details
-    if response["exit"] == 0 and not site.has_failures():
+    if not site.has_failures():
         site.observe()
         after = list_pids(site)
         kept = {name for name, pid in before.items() if after.get(name) == pid}
