@@ -18,7 +18,19 @@ TICK = 5 * SECOND
 NEVER = NOW + 600 * SECOND  # later deadlines do not expire
 
 RUNS_PER_DAEMON = 1000
-DAEMONS = ("db", "migrate", "web", "web-1", "web-2", "web-3", "proxy", "pg", "app-1", "app-2")
+DAEMONS = (
+    "db",
+    "migrate",
+    "web",
+    "web-1",
+    "web-2",
+    "web-3",
+    "proxy",
+    "pg",
+    "app-1",
+    "app-2",
+    "exporter",
+)
 RUN_IDS = range(RUNS_PER_DAEMON, (len(DAEMONS) + 1) * RUNS_PER_DAEMON)
 CACHE_SIZE = 1 << 17
 

@@ -17,6 +17,11 @@ recovery
 rejection
     A release that has failed the health check of its trial does not start on a socket that another
     process serves, unless a command asks for that or the check fails without it too.
+readiness
+    `apply` stops no serving process while a migration or a wanted daemon keeps its replacement from
+    starting, unless it has `stop_first` or a volume.
+order
+    A stop of a daemon waits for the processes that required it in the file that they came from.
 diff
     `diff` is empty exactly when every daemon is on the current file.
 """
@@ -33,6 +38,7 @@ from tests.sim.exploration.records import (
     READY,
     RELOADED,
     SICK,
+    STARTING,
     STOPPING,
     Client,
     Process,
@@ -44,6 +50,7 @@ if TYPE_CHECKING:
 
 AVAILABILITY, CONVERGENCE, RESULT, DIFF = "availability", "convergence", "result", "diff"
 WRITERS, RECOVERY, REJECTION = "writers", "recovery", "rejection"
+READINESS, ORDER = "readiness", "order"
 
 
 class Violation(BaseException):
@@ -56,7 +63,11 @@ class Violation(BaseException):
 
 def check_stop(step: Step, process: Process) -> None:
     """Check that lowsuper may stop a process."""
-    if process.may_stop or process.phase == STOPPING:
+    if process.phase == STOPPING:
+        return
+    _check_readiness(step, process)
+    _check_order(step, process)
+    if process.may_stop:
         return
     name = process.daemon
     if name in step.daemons:
@@ -67,11 +78,36 @@ def check_stop(step: Step, process: Process) -> None:
         raise Violation(AVAILABILITY, f"{process} is stopped before a successor serves")
 
 
+def _check_readiness(step: Step, process: Process) -> None:
+    is_applying = step.client is not None and step.client.verb in ("apply", "recovery")
+    if not (is_applying and process.is_serving and step.system.holds_back):
+        return
+    successors = [step.daemons[name] for name in step.members(process.service)]
+    if process.service != "web" or any(each.stop_first for each in successors):
+        return
+    if process.release == step.wanted_release(successors[0].name):
+        return  # a rollback has made it current again, or it is being reverted
+    obstacle = step.processes.get(step.system.holds_back)
+    is_outdated = step.releases.get(step.system.holds_back) != step.loaded.release
+    if is_outdated or (obstacle is not None and obstacle.phase in (STARTING, HANGING)):
+        raise Violation(READINESS, f"{process} is stopped before {step.system.holds_back} is ready")
+
+
+def _check_order(step: Step, process: Process) -> None:
+    if process.daemon not in step.stopped:
+        return
+    for other in step.processes.values():
+        started = step.launched(other).get(other.daemon)
+        is_behind = step.system.survivor and other.release == GOOD and other.phase == PROVEN
+        if is_behind and started is not None and process.daemon in started.requires:
+            raise Violation(ORDER, f"{process} is stopped while {other} requires it")
+
+
 def _check_replacement(step: Step, process: Process) -> None:
     name = process.daemon
     if step.daemons[name].kind == "oneshot":
         raise Violation(AVAILABILITY, f"{process} is interrupted although it has not changed")
-    needed = [x for x in step.requirements(name) if x != "migrate"]
+    needed = [x for x in step.requirements_of(process) if x != "migrate"]
     if not all(map(step.is_available, needed)):
         return
     if not process.is_serving:
@@ -223,12 +259,15 @@ def check_diff(step: Step) -> None:
 def check_settled(step: Step) -> None:
     """Check a state in which nothing happens unless a faulty process or the operator acts."""
     status, processes = step.master.status(), step.processes.values()
+    waiting = {name for name, each in status.items() if each.state == "waiting"}
     for each in processes:
         # A surplus replica covers for the others until their deployment has succeeded.
         # So does a removed dependency, for those that have required it.
         is_cover = any(
             status[name].rollout for name in step.members(each.service) + step.members("web")
         )
+        # A daemon that gets its first replicas serves for as long as they cannot start.
+        is_cover |= each.daemon == "web" and "web-1" in waiting
         if each.daemon in step.stopped or not (each.daemon in step.daemons or is_cover):
             raise Violation(CONVERGENCE, f"{each} still runs although it was stopped or removed")
     running = {each.daemon for each in processes}
@@ -242,8 +281,15 @@ def check_settled(step: Step) -> None:
             continue  # it was down, and a rolling restart that is to start it has not reached it
         has_ended = status[name].state in ("done", "failed")
         has_ended |= status[name].rollout == "failed" and step.is_available(service_of(name))
+        has_ended |= name in waiting and bool(step.stopped & step.needed_first(name))
         should_run = name not in step.stopped and not has_ended
-        if should_run and name not in running and step.requirements(name) <= usable:
+        is_held_back = not undecided.isdisjoint(step.daemons[name].wants)
+        if (
+            should_run
+            and not is_held_back
+            and name not in running
+            and step.requirements(name) <= usable
+        ):
             raise Violation(CONVERGENCE, f"{name} does not run: {status[name].words}")
     if step.client is not None:
         _check_waiting(step, step.client)

@@ -24,6 +24,7 @@ PROXY = "[daemon:proxy]\nrequires = web\n"
 # After the first release, `db` is called `pg` and `web` is called `app` in these sections.
 EXCHANGED = "[daemon:{db}]\ncommand = {db} {release}\nready = notify\n"
 RENAMED = "[daemon:{web}]\ncommand = web {release}\nready = notify\nlisten = 127.0.0.1:8000\n"
+EXPORTER = "{later}[daemon:exporter]\n{later}command = exporter {release}\n{later}ready = notify\n"
 SUCCESSORS = {"db": "pg", "web": "app"}
 VOLUME = "mounts = /srv/data:/data\n"
 
@@ -49,6 +50,7 @@ class System(NamedTuple):
     has_shared_probe: bool = False  # an old process can answer the readiness probe of a new one
     has_shared_port: bool = False  # `db` and `pg` cannot run together, and the file does not say so
     survivor: str = ""  # a service that must be serving when a failed `apply` has come to rest
+    holds_back: str = ""  # a daemon of each release, without which no new `web` can start
 
     def __hash__(self) -> int:
         return hash(self.name)
@@ -141,6 +143,31 @@ SYSTEMS = (
             OVERLAP + "ready = notify\nrequires = db, migrate\n",
         ),
         (*DEPLOY, "restart web", "start migrate", *CONTROL_DATABASE),
+    ),
+    System(
+        "first-replicas",
+        (
+            MIGRATION.replace("requires = db\n", "command = migrate {release}\n"),
+            WEB + "requires = migrate\n{later}replicas = 2\n",
+            PROXY + "command = proxy\n",
+        ),
+        ("v2: apply", "ok: apply", "reexec"),
+        holds_back="migrate",
+    ),
+    System(
+        "wanted",
+        (
+            EXPORTER,
+            WEB + "{later}wants = exporter\n",
+        ),
+        ("v2: apply", "reexec"),
+        holds_back="exporter",
+    ),
+    System(
+        "revert-dropped",
+        (DATABASE, WEB + "ready = notify\nauto_revert = true\n{first}requires = db\n"),
+        ("v2: apply", "stop db", "start db", "reexec"),
+        survivor="web",
     ),
     System(
         "stack",
