@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 INTERVAL = 0.05  # seconds between queries
-GRACE = 1.0  # seconds; a busy master shows "stopped" between "waiting" and "starting"
+GRACE = 2.0  # seconds; a busy master shows "stopped" between "waiting" and "starting"
 _DOWN = ("stopped", "failed", "done", "scheduled", "listening")
 
 
@@ -90,9 +90,11 @@ class _Start:
         self._on_trial = response.get("on_trial")  # None: all daemons
         self._runs: dict[str, int] = {}
         self._idle_since: dict[str, float] = {}
+        self._is_quiet = False  # no daemon is on its way, so none can be waiting for another
 
     def find_pending(self, master: Master) -> list[Daemon] | None:
         daemons = master.status()
+        self._is_quiet = not any(map(_is_busy, daemons.values()))
         pending = []
         for name in list(self._past):
             if name not in daemons:
@@ -123,21 +125,28 @@ class _Start:
         has_ended = daemon.state == "stopped" and daemon.exit and daemon.exit.after is not None
         if self._is_new(daemon) and (is_proven or (self._do == "launch" and has_ended)):
             return True
-        self._check_idle(daemon, is_idle=is_idle)
+        self._check_idle(daemon, is_idle=is_idle or self._is_quiet)
         return False
 
     def _is_new(self, daemon: Daemon) -> bool:
         return self._do in ("start", "launch") or daemon.run > self._past[daemon.name]
 
     def _check_idle(self, daemon: Daemon, *, is_idle: bool) -> None:
-        """Raise ClientError if a daemon has been down for too long to be on its way."""
+        """Raise ClientError if a daemon has been unchanged for too long to be on its way."""
         now = monotonic()
         if not is_idle:
             self._idle_since.pop(daemon.name, None)
         elif (
             daemon.state == "failed" or now - self._idle_since.setdefault(daemon.name, now) > GRACE
         ):
+            if daemon.ready:
+                raise _verdict("cancelled", daemon, "another request has cancelled its restart")
             raise _verdict("blocked" if daemon.blocked_by else "run", daemon)
+
+
+def _is_busy(daemon: Daemon) -> bool:
+    is_resting = daemon.state in _DOWN or (daemon.ready and not daemon.min_uptime_until)
+    return not is_resting or daemon.rollout in ("queued", "active")
 
 
 def _verdict(reason: str, daemon: Daemon, text: str = "") -> ClientError:

@@ -151,6 +151,21 @@ def test_rollout_succeeds_without_a_stopped_daemon_only_if_a_replica_remains(rep
     assert office.result(key) == result
 
 
+@pytest.mark.parametrize(
+    ("keys", "attempts", "result"),
+    [
+        ({"min_uptime": 60 * SECOND}, [GOOD], "succeeded"),
+        ({}, [BROKEN, GOOD], "run"),
+        ({"max_restarts": (3, 60 * SECOND)}, [BROKEN, GOOD], "succeeded"),
+    ],
+)
+def test_launch_ignores_min_uptime_and_waits_only_for_granted_retries(keys, attempts, result):
+    office = Office(daemon("web", start="manual", **keys), web=attempts)
+    key = office.ask("start", "web", kind="launch")
+    office.run(20 * SECOND)
+    assert office.result(key) == result
+
+
 def test_ticket_survives_a_reexec():
     office = Office(daemon("web", min_uptime=2 * SECOND), web=[GOOD, CRASHING, GOOD])
     key = office.ask("restart", "web")

@@ -78,9 +78,14 @@ def test_daemon_without_a_pipe_is_refused(masters):
         client.send_input("app", "line\n")
 
 
-def test_exit_during_the_input_is_not_an_error(masters):
-    masters.start(daemon("head -c 100000", "log = null"))
-    assert attach(masters, b"\n" * 1_000_000).returncode == 0
+@pytest.mark.parametrize(
+    ("command", "size", "status"),
+    [("head -c 100000", 1_000_000, 1), ("read line; exit 3", 10, 1), ("read line", 1, 0)],
+    ids=["unsent", "unread after a crash", "quit"],
+)
+def test_exit_is_an_error_if_it_loses_input(masters, command, size, status):
+    masters.start(daemon(command, "log = null"))
+    assert attach(masters, b"\n" * size).returncode == status
 
 
 def test_terminal_shows_output_that_is_split_between_writes(masters):

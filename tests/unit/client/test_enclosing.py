@@ -13,9 +13,7 @@ from lowsuper.client.daemon import Daemon
 from lowsuper.client.enclosing import (
     EnclosingRun,
     explain_changes,
-    has_failed,
     is_awaiting,
-    is_due,
     is_returning,
     list_outdated,
     outlasts,
@@ -53,26 +51,6 @@ def test_missing_run_is_refused(monkeypatch, value):
     monkeypatch.setenv(RUN_MASTER_VARIABLE, value)
     with pytest.raises(ClientError, match="enclosing run"):
         EnclosingRun("services.ini")
-
-
-@pytest.mark.parametrize(
-    ("fields", "expected"),
-    [
-        ({"state": "running", "ready": True, "min_uptime_until": 1e9}, "up"),
-        ({"state": "done"}, "up"),
-        ({"state": "stopped", "exit": {"after": 0.0}}, "up"),
-        ({"state": "stopped", "exit": {}}, "due"),
-        ({"state": "starting", "run": 1}, "due"),
-        ({"state": "starting", "run": 2, "smart": True}, "due"),
-        ({"state": "backoff"}, "due"),
-        ({"state": "starting", "run": 2}, "failed"),
-        ({"state": "backoff", "run": 1}, "failed"),
-        ({"state": "failed"}, "failed"),
-    ],
-)
-def test_result_of_a_start(fields, expected):
-    assert is_due(Daemon(fields)) == (expected != "up")
-    assert has_failed(Daemon(fields), 0) == (expected == "failed")
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from lowsuper.core.report.log_events import (
     DaemonStopped,
     HealthCheckFailed,
     MainPidChanged,
+    PidfileWaitFailed,
     StartFailed,
 )
 
@@ -97,3 +98,13 @@ def test_exit_of_an_old_instance_is_shown_if_it_is_a_failure_and_the_latest(own,
     history = fold(*own)
     history.merge(fold(*old))
     assert (history.exit and history.exit.status) == status
+
+
+def test_failed_start_command_of_a_smart_daemon_is_its_last_exit():
+    history = DaemonHistory()
+    history.exit = LastExit(0, 7, None, 1)
+    event = PidfileWaitFailed(
+        "db", "missing", launcher_status=7 << 8, waited=1, has_processes=False, retry_delay=1
+    )
+    history.record(event, 2)
+    assert history.exit.status == 7 << 8
