@@ -13,6 +13,7 @@ import signal
 import time
 from errno import ENOSPC
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,6 +31,7 @@ from lowsuper.pidfile.records import (
     parse,
     render,
 )
+from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
 from lowsuper.pidfile.verify import DaemonRecord
 from tests.support.effort import times
 from tests.support.live.hostile_clients import (
@@ -562,6 +564,16 @@ def refuse_lock(store):
     with pytest.raises(LockHeldError) as caught:
         store.lock(PIDFILE, "two")
     return caught.value
+
+
+def test_lock_follows_a_new_state_directory(store, tmp_path):
+    entry = SmartDaemonEntry(SimpleNamespace(name="web"), PIDFILE)
+    with contextlib.closing(PidfileRegistry(None, None, print, print)) as registry:
+        registry.open(SimpleNamespace(state_dir=f"{tmp_path}/earlier"))
+        registry.take_lock(entry)
+        registry.open(SimpleNamespace(state_dir=f"{tmp_path}/state"), [entry])
+        assert refuse_lock(store).pid == os.getpid()
+        entry.release_lock()
 
 
 def test_held_lock_identifies_its_holder(store):
