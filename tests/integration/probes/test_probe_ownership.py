@@ -8,6 +8,7 @@ import socket
 
 import pytest
 
+from tests.support.control import Client, socket_of
 from tests.support.live.puppets import Puppet
 from tests.support.live.readiness import expect_ready, expect_unready
 from tests.support.polling import wait_until
@@ -61,3 +62,18 @@ def test_old_ready_file_counts_only_if_it_is_written_again(masters, command, is_
     )
     master.wait_output("^done")
     (expect_ready if is_ready else expect_unready)(master)
+
+
+def test_log_probe_goes_on_with_new_settings(masters):
+    text = (
+        "[daemon:puppet]\nchdir = {T}\nready = log:^serving\nhealth = exec:true\n"
+        "command = until [ -e go ]; do sleep 0.05; done; echo serving; exec sleep 1000\n"
+    )
+    master = masters.begin(text)
+    master.wait_started("puppet")
+    masters.write(text + "probe_timeout = 20s\n")
+    with Client(socket_of(masters)) as client:
+        client.send(b'{"do": "apply"}\n')
+        master.wait_line("appl")
+        (masters.directory / "go").touch()
+        master.wait_event("DaemonReady", name="puppet")

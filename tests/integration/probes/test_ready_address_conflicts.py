@@ -19,6 +19,7 @@ from lowsuper.linux.loop import EventLoop
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.probes.runner import ProbeRunner
 from lowsuper.probes.sockets import TcpProbe
+from tests.support.control import Client, socket_of
 from tests.support.live.puppets import Puppet
 from tests.support.live.readiness import begin, expect_ready, expect_unready
 from tests.support.masters import domain_type_options, has_cgroups, needs_root
@@ -73,6 +74,25 @@ def test_daemon_is_ready_once_it_acquires_the_port(masters, puppet):
         expect_unready(master)
     puppet.do(master, "listen", port)
     expect_ready(master)
+
+
+def test_conflict_is_remembered_after_a_re_exec(masters, puppet):
+    with serve("127.0.0.1") as other:
+        master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{other.getsockname()[1]}")
+        master.wait_line(" is held by ")
+        with Client(socket_of(masters)) as client:
+            client.done("reexec")
+        master.wait_line(" is held by ")
+        expect_unready(master)
+
+
+def test_conflict_on_the_second_address_does_not_hide_the_first(masters, puppet):
+    with serve("::1") as other:
+        port = other.getsockname()[1]
+        master = begin(masters, puppet, f"ready=tcp:{port}")
+        master.wait_line(" is held by ")
+        puppet.do(master, "listen", port)
+        expect_ready(master)
 
 
 def test_other_address_family_does_not_conflict(masters, puppet):

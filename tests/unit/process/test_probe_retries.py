@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from errno import ECONNREFUSED, EHOSTUNREACH
+from errno import ECONNREFUSED, EHOSTUNREACH, ETIMEDOUT
 from itertools import pairwise
 from types import SimpleNamespace
 
@@ -99,3 +99,14 @@ def test_refusals_do_not_postpone_the_backoff_of_other_failures():
 def test_ready_every_is_fixed_unless_many_daemons_are_starting(kind, pause, starting, expected):
     port = ClosedPort(kind, starting=starting, pause=pause * MS)
     assert set(port.intervals_until(90)) == {expected * MS}
+
+
+@pytest.mark.parametrize(
+    ("errno", "hosts"), [(ECONNREFUSED, ["127.0.0.1", "::1"]), (ETIMEDOUT, ["127.0.0.1"])]
+)
+def test_first_address_with_a_listener_decides(errno, hosts):
+    world, tried = ClosedPort("tcp"), []
+    world.connect_ex = lambda address: tried.append(address[0]) or errno
+    runner = ProbeRunner(world, "web", 1, lambda *_: None)
+    TcpProbe(runner, world, world, "localhost:80", conflicts=None)
+    assert tried == hosts
