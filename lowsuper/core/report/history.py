@@ -67,6 +67,7 @@ class DaemonHistory:
         "first_ready_at",
         "first_started_at",
         "gid",
+        "is_restart_pending",
         "origin",
         "pid",
         "reset_at",
@@ -76,6 +77,7 @@ class DaemonHistory:
 
     def __init__(self) -> None:
         self.restarts = 0  # automatic restarts only
+        self.is_restart_pending = False  # the last of them has been counted, but not begun
         self.failures = 0  # failed starts and failed runs
         self.origin = ""  # for an old instance, the daemon it belongs to; see `split_off`
         self.exit: LastExit | None = None
@@ -132,6 +134,7 @@ class DaemonHistory:
                     event.domain_type,
                 )
                 self.failure = None
+                self.is_restart_pending = False
             case DaemonReady():
                 self.failure = None
             case MainPidChanged(new_pid=new):
@@ -198,3 +201,4 @@ class DaemonHistory:
     def _count_restart(self, retry_delay: Ns | None) -> None:
         if retry_delay is not None:
             self.restarts += 1
+            self.is_restart_pending = True
