@@ -86,6 +86,7 @@ class Follower:
         self.beginnings = 0  # one for each log
         self.next = None  # the number of the next line, once the first is known
         self._fragment = ""  # the unfinished line at the end of the recent output
+        self._may_lack_newline = False  # the last line of the recent output
         self._total_skipped = 0
         self._gap = None  # the bytes that were reported as skipped since the last line
 
@@ -128,8 +129,11 @@ class Follower:
         for text in recent:
             self._check_line(text)
         self._fragment = fragment
+        self._may_lack_newline = True
 
     def _check_line(self, text):
+        if self._may_lack_newline and not (text or self._fragment):
+            return
         if self._gap is None:
             text = self._fragment + text
             self._fragment = ""
@@ -146,6 +150,7 @@ class Follower:
         else:
             self.account_for(number)
         self.next = number + 1
+        self._may_lack_newline = False
 
     def account_for(self, number):
         """Assert that each line before this one was printed, or is in the reported gap."""
@@ -156,7 +161,7 @@ class Follower:
         elif self._gap or self._has_attributes:
             text_bytes = sum(len(make_line(each)) + 1 for each in missing)
             stamps, rest = divmod(self._gap + len(self._fragment) - text_bytes, STAMP_BYTES)
-            is_exact = not rest and 0 <= stamps <= len(missing)
+            is_exact = rest <= self._may_lack_newline and 0 <= stamps <= len(missing)
             assert is_exact or not self._has_attributes, f"{missing} is not {self._gap} bytes"
         self.next = number
         self._gap = None
@@ -293,9 +298,9 @@ class Round:
         follower = self._follower
         self._send(1)
         # A gap is checked by the line that follows it, which a rotation may delete too.
-        for _ in range(int(PATIENCE)):
+        for pause in range(1, 16):
             goal = self._written
-            if follower.read_until(lambda goal=goal: (follower.next or 0) >= goal, 1.0):
+            if follower.read_until(lambda goal=goal: (follower.next or 0) >= goal, pause):
                 break
             if self._may_lose_last_line():
                 self._send(1)

@@ -26,6 +26,16 @@ def test_follower_moves_to_the_new_log(masters, old, new):
         read_until(follower, "two")
 
 
+def test_follower_says_that_it_shows_only_the_end_of_the_new_log(masters, tmp_path):
+    masters.start(DAEMON + LOGS["first"])
+    follower = masters.launch("logs", "-f", "-n", "3", "d")
+    follower.wait_output("one")
+    (tmp_path / "second").write_text("early\n" * 9)
+    masters.write(DAEMON + LOGS["second"])
+    assert masters.launch("apply").wait() == 0
+    follower.wait_line("d: .*last 3 lines")
+
+
 @pytest.mark.parametrize("old", ["buffer", "first"])
 def test_follower_of_several_daemons_gains_the_new_log(masters, old):
     other = "[daemon:e]\ncommand = sleep 1000\n"
