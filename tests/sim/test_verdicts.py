@@ -85,6 +85,16 @@ def test_failure_counts_although_a_retry_succeeds_before_the_client_asks():
     assert office.result(key) == "run"
 
 
+@pytest.mark.parametrize(("failures", "result"), [(1, "succeeded"), (2, "run")])
+def test_one_retry_without_a_delay_may_succeed(failures, result):
+    slow_failure = Behaviour(lives=40 * SECOND, status=3 << 8)
+    attempts = [*[slow_failure] * failures, Behaviour(lives=SECOND)]
+    office = Office(daemon("task", kind="oneshot", start="manual"), task=attempts)
+    key = office.ask("start", "task")
+    office.run(90 * SECOND)
+    assert office.result(key) == result
+
+
 def test_start_fails_if_a_daemon_gives_up_before_the_others_are_ready():
     daemons = daemon("a", restart="never"), daemon("b", min_uptime=5 * SECOND)
     office = Office(*daemons, a=[GOOD, CRASHING])

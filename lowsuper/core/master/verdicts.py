@@ -83,6 +83,7 @@ class Goal(Record):
     kind: Kind
     past: RunId = 0  # the last run before the request
     run: RunId = 0  # the attempt that decides; 0: it has not begun
+    may_retry: bool = True  # a retry without a delay may take over, since no attempt was ready
     stage: str = ""  # the last stage at which it was seen in a rollout
     awaits_election: bool = False  # the node is joining its legion again
 
@@ -220,10 +221,15 @@ class Judge:
         return Reached(current.run) if result else Verdict("run", name)
 
     def _judge_attempt(self, name: str, goal: Goal) -> Goal | Reached | Verdict:
-        """Judge a daemon that is not on trial by its first attempt since the request."""
+        """Judge a daemon that is not on trial by its first attempt since the request.
+
+        If that exits before it is ready and is repeated at once, the second attempt decides.
+        """
         current = self._daemons[name]
         if 0 < goal.run < run_of(current):
-            return Verdict("run", name)  # the restart delay was too short to be seen
+            if not goal.may_retry:
+                return Verdict("run", name)
+            goal = goal.replace(run=0, may_retry=False)
         goal = _watch(goal, current)
         has_run = run_of(current) > goal.past or goal.run > 0
         match current:
@@ -243,7 +249,9 @@ class Judge:
     ) -> Goal | Reached | Verdict:
         if goal.kind != "start" and not has_run:
             return goal if self._will_start(name, goal) else Verdict("cancelled", name)
-        return Reached(current.run) if current.ready and not current.confirm_at else goal
+        if not current.ready:
+            return goal
+        return goal.replace(may_retry=False) if current.confirm_at else Reached(current.run)
 
     def _judge_inactive(
         self, name: str, goal: Goal, current: Down | Finished, *, has_run: bool

@@ -348,9 +348,8 @@ def test_timeout_shows_the_failure_that_a_retry_hides(masters, keys):
     retry = "sleep 0.2; seq 100; touch ../retried; exec sleep 1000"
     with start(masters, migrate, "true") as client:
         switch(masters, "v2", f"mkdir tried || {{ {retry}; }}; echo violated; exit 3")
-        client.request("apply")
+        response = client.request("apply")
         wait_until((masters.directory / "retried").exists)
-        response = client.request("apply")  # the first one has failed with the first attempt
         with pytest.raises(ClientError) as failure:
             await_deployment(client, response, time.monotonic(), None)
     assert failure.value.code == "timeout"
