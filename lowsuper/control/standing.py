@@ -71,5 +71,8 @@ def _find_awaited(supervisor: Supervisor, name: str) -> tuple[str, ...]:
     change = replacements_of(master).get(name)
     if change is None or (name, "skipped") not in master.deployment.outcomes:
         return ()
-    names = index_of(supervisor.spec).expand(change.awaited)
+    index = index_of(supervisor.spec)
+    daemon = index.by_name.get(name)  # a reload in progress may have removed it
+    required = set(daemon.requires if daemon else ()).difference(master.available_devices)
+    names = index.expand(node for node in change.awaited if node in required)
     return tuple(each for each in names if not is_ready(supervisor.states.get(each)))
