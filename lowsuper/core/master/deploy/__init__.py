@@ -1,7 +1,7 @@
 """Deployments: how `apply` and a rolling restart replace daemons, and recover from a failure.
 
-`plan` decides on a deployment, with `edits`, `retries` and `substitutes`. `apply` begins it,
-`attempts` lets running oneshots finish, and `rollout` replaces the daemons in turn, some with
+`plan` decides on a deployment, with `awaited`, `edits`, `retries` and `substitutes`. `apply` begins
+it, `attempts` lets running oneshots finish, and `rollout` replaces the daemons in turn, some with
 `overlap`. `trials` judges each new run, and `recovery`, `releases` and `rejected` deal with one
 that has failed. docs/design.rst follows a failed `apply` step by step.
 
@@ -20,7 +20,7 @@ trial (`trials`)
 pinned
     Bound to an earlier configuration, even when it restarts after a crash. It is unrelated to the
     pinning of modules. The field is set when `apply` queues or reverts the daemon. Its turn, a
-    reload or a `stop` clears it.
+    reload or a `stop` clears it. `pending.find_running_spec` gives that configuration.
 spared
     Untouched by `apply`, and allowed to restart after a crash although a oneshot that it requires
     has failed. `apply.begin` sets this, until those oneshots succeed or a `stop`.
@@ -48,6 +48,8 @@ successor (`Removal.successors`)
     its trial. For a smart daemon, the word also means a new main process.
 substitute (`Removal.substitutes`)
     A new daemon that takes the place of a removed one in a `requires`.
+heir (`Removal.heirs`)
+    A daemon that starts in the place of a removed one, which serves until an heir could start.
 covered (`rollout.is_covered`, `recovery.is_covered`)
     Another process does the daemon's work, or a recovery is under way, so its failure must not end
     the master.
