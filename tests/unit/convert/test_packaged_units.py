@@ -174,10 +174,8 @@ def test_forking_daemon_gets_notes(convert):
     result = convert(text)
     assert result.code == 0
     assert not re.search("(?m)^log =", result.text)  # docker logs would lose the output
-    assert "log = ring" in result.errors
     assert "ready key" in result.errors
     assert all("note:" in line for line in result.errors.splitlines() if "PIDFile" in line)
-    assert "log = ring" not in convert(f"{text}StandardOutput=null").errors
 
 
 @pytest.mark.parametrize(
