@@ -153,7 +153,8 @@ def _has_failed(report: dict) -> bool:
 def _is_settled(status: dict) -> bool:
     for report in status["daemons"]:
         is_unready = report["state"] == "running" and not report["ready"]
-        if is_unready or report["state"] in _CHANGING_STATES or report["rollout"]:
+        is_on_trial = report["rollout"] or report["min_uptime_until"]
+        if is_unready or is_on_trial or report["state"] in _CHANGING_STATES:
             return False
     return status["instance"]["phase"] == "running"
 
