@@ -144,7 +144,7 @@ def test_only_other_settings_replace_a_deployment(command, result):
     office.world.ask(ControlCommand("apply"))
     office.run(SECOND)
     key = office.desk.open({"web": Goal("deploy", 1)}, is_apply=True)
-    office.desk.on_loaded(version(command), office.world.supervisor.compare(version(command)))
+    office.desk.on_loaded(version(command))
     assert office.result(key) == result
 
 

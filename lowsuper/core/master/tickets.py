@@ -139,7 +139,7 @@ class Tickets:
 
         Args:
             edited: The daemons whose configuration differs from the previous one.
-            outdated: The current run of each daemon whose process has other settings or inputs.
+            outdated: The current run of each daemon whose input files have been edited.
         """
         for ticket in self._open.values():
             if not (ticket.is_apply and ticket.is_open):

@@ -85,7 +85,7 @@ class VerdictDesk:
         """Record that the master has stopped waiting for processes that it cannot kill."""
         self.tickets.on_abandoned(find_owner(self._supervisor.master, name) or name)
 
-    def on_loaded(self, spec: MasterSpec, differences: changes.ConfigDiff) -> None:
+    def on_loaded(self, spec: MasterSpec) -> None:
         """End the deployments that a configuration replaces, before it takes effect."""
         self.tickets.on_loaded()
         if not self.tickets.is_applying:
@@ -93,11 +93,10 @@ class VerdictDesk:
         supervisor = self._supervisor
         edits = changes.compare(supervisor.spec, supervisor.table.configured, spec)
         edited = {*edits.removed, *dict(edits.changed)}
-        # The edit of an input file shows only in the comparison with the processes.
-        states = supervisor.states
-        outdated = {name: run_of(states[name]) for name, _ in differences.changed if name in states}
-        for name in supervisor.master.deployment.pinned:  # it has yet to get the new settings
-            outdated.pop(name, None)
+        # The edit of an input file shows only as a mark on the process that has read it.
+        marked = [name for name, each in supervisor.specs.items() if each.edited_files]
+        pinned = supervisor.master.deployment.pinned  # they have yet to get the new settings
+        outdated = {x: run_of(supervisor.states[x]) for x in marked if x not in pinned}
         self.tickets.supersede(edited, outdated)
 
     def save_state(self) -> Plain:

@@ -97,9 +97,10 @@ def test_apply_fails_if_the_leadership_ends_before_its_first_poll(masters, optio
     masters.start(options + JOB)
     with connect(socket_of(masters)) as control:
         wait_job(control)
-        masters.write(f"{options}{JOB}ready = file:{masters.directory}/never\n")
+        job = f"{JOB}ready = file:{masters.directory}/never\n"
+        masters.write(options + job)
         response = control.request("apply")
-        masters.write(options.replace(" 10 ", " 0 ") + JOB)
+        masters.write(options.replace(" 10 ", " 0 ") + job)
         control.request("apply")
         wait_until(lambda: control.status()["job"].standby, "the node is still the lord")
         with pytest.raises(ClientError, match="no longer the lord"):
