@@ -144,3 +144,16 @@ def test_connection_is_open_until_the_server_closes_it():
             accepted.shutdown(socket.SHUT_WR)
             assert sockdiag.has_connections(netlink, listener, None)
         assert not sockdiag.has_connections(netlink, listener, None)
+
+
+@needs_root
+def test_other_user_gets_no_value_of_a_file_that_the_daemon_can_replace(masters):
+    shared = masters.directory / "shared"
+    shared.mkdir()
+    (shared / ".env").write_text("CHOSEN=by-the-daemon\n")
+    os.chown(shared, 65534, -1)
+    (masters.directory / ".env").symlink_to("shared/.env")
+    masters.start(HEAD + "include-env = .env\n" + WEB + "env = A=$(CHOSEN)\nenv = B=literal\n")
+    assert read_variables(masters)["A"] == "by-the-daemon"
+    variables = read_variables(masters, "--user", "root")
+    assert (variables.get("A"), variables["B"]) == (None, "literal")
