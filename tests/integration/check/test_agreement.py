@@ -51,7 +51,7 @@ PROGRAMS = (*COMMON, *(f"{APP}/{name}" for name in FILES), "./ok", "sleep", "mis
 INPUTS = (*COMMON, "text", *(f"{APP}/{name}" for name in ("text", "secret", "shared", "bare")))
 OUTPUTS = (*COMMON[1:3], f"{APP}/open", f"{APP}/open/new{{id}}", f"{APP}/closed/new{{id}}")
 DIRECTORIES = (*COMMON, f"{APP}/text", f"{APP}/closed", "open", "/tmp/directory")
-PIDFILES = (*OUTPUTS, f"{APP}/dangling")
+PIDFILES = (*OUTPUTS, f"{APP}/replaced")  # a link of its own, since the pidfile takes its place
 NOT_NEEDED_TO_START = (
     "reload_command",
     "stop_command",
@@ -75,7 +75,8 @@ MISTAKES = [
 AWAITED = [  # these starts are complete only when the process has become ready
     *(f"ready = exec:{APP}/{each} 0" for each in ("ok", "missing", "text", "private", "orphan")),
     *(f"ready = exec:{each} 0" for each in ("./ok", "sleep", "missing")),
-    *(f"health = {kind}:{APP}/missing" for kind in ("exec", "unix")),
+    # On a busy host, the failing checks would end the daemon before the others have settled.
+    *(f"health = {kind}:{APP}/missing\nhealth_every = 1h" for kind in ("exec", "unix")),
     *(f"daemonize = true\npidfile = {each}" for each in PIDFILES),
 ]
 PRIVILEGED = [
@@ -116,7 +117,8 @@ def host(tmp_path):
     for name, (text, mode) in FILES.items():
         (app / name).write_text(text)
         (app / name).chmod(mode)
-    (app / "dangling").symlink_to("missing")
+    for name in ("dangling", "replaced"):
+        (app / name).symlink_to("missing")
     (app / "closed/sh").symlink_to("/bin/sh")
     shutil.copy("/bin/sleep", app / "dynamic")  # its dynamic linker is only on the host
     with Host(tmp_path) as shell:

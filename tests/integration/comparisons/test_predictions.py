@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.integration.comparisons.configurations import Configuration, Generator, render
 from tests.integration.comparisons.sandbox import BUSY_PORT, call_in_sandbox
 from tests.integration.comparisons.seeds import play_rounds
@@ -18,7 +20,8 @@ def check_and_start(config: Configuration) -> None:
     details = describe_round(config, details=f"{verdict.get('problems')}\n{site.log}")
     if verdict["exit"] == 0:
         # What `check` cannot be sure of is a warning. It leaves ports to the running master.
-        assert has_started or verdict["problems"] or str(BUSY_PORT) in render(config), details
+        doubts = [x for x in verdict["problems"] if not re.search("no effect|uWSGI", x["reason"])]
+        assert has_started or doubts or str(BUSY_PORT) in render(config), details
     elif has_started:
         unstarted = {each["name"] for each in site.status()["daemons"] if not each["run"]}
         errors = [each for each in verdict["problems"] if each["severity"] == "error"]
