@@ -89,13 +89,19 @@ static int shift_backups(int dir_fd, const struct lowsuper_log_msg *config)
 		if (renameat(dir_fd, from, dir_fd, to))
 			return errno;
 	}
-	/* Remove excess backups in case the limit has been lowered. */
-	for (last = max_backups + 1; last <= LOWSUPER_LOG_BACKUPS_MAX; last++) {
-		join_text(to, config->file, ".", last);
-		if (unlinkat(dir_fd, to, 0))
+	return 0;
+}
+
+/* The limit may have been lowered. Backups beyond it would not adjoin the newer files. */
+static void remove_excess(int dir_fd, const struct lowsuper_log_msg *config)
+{
+	char name[LOWSUPER_NAME_SIZE + 24];
+
+	for (int64_t number = config->backups + 1; number <= LOWSUPER_LOG_BACKUPS_MAX; number++) {
+		join_text(name, config->file, ".", number);
+		if (unlinkat(dir_fd, name, 0))
 			break;
 	}
-	return 0;
 }
 
 int rename_to_backup(int dir_fd, const struct lowsuper_log_msg *config, int64_t seconds)
@@ -111,9 +117,11 @@ int rename_to_backup(int dir_fd, const struct lowsuper_log_msg *config, int64_t 
 			join_text(to, file, ".", seconds++);
 		while (exists(dir_fd, to));
 	} else if (config->backups) {
+		remove_excess(dir_fd, config);
 		err = shift_backups(dir_fd, config);
 		join_text(to, file, ".", 1);
 	} else {
+		remove_excess(dir_fd, config);
 		return unlinkat(dir_fd, file, 0) && errno != ENOENT ? errno : 0;
 	}
 	/* ENOENT: another process has already moved the file. */

@@ -345,6 +345,6 @@ def test_follower_prints_each_line_once_or_reports_the_gap(tmp_path):
             masters = stack.enter_context(closing(Masters(directory)))
             masters.allow_survivors()
             stack.enter_context(closing(Round(masters, random.Random(seed)))).play()
-        shutil.rmtree(directory)
+        shutil.rmtree(directory, ignore_errors=True)  # the logger may still be rotating
 
     play_rounds(play, 12)

@@ -104,3 +104,11 @@ def test_old_file_is_followed_until_its_writer_has_reopened(tmp_path):
         writer.write(b"late\n")
         log.write(b"new\n")
         assert read_all(follower) == b"late\nnew\n"
+
+
+def test_recent_output_ends_at_a_missing_backup(tmp_path):
+    log = Log(tmp_path / "log", 9)
+    fill(log, b"abc", records_start=True)
+    (tmp_path / "log.2").unlink()
+    with log.follow() as follower:
+        assert follower.read_recent(10) == b"c\n"
