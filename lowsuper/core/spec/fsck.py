@@ -79,8 +79,18 @@ def list_named(command: Command, sources: Mapping[str, str]) -> list[str]:
         elif is_device_name(word):
             if _WILDCARDS.intersection(word):
                 return []
-            named.append(word)
+            name = _convert_link(word)
+            named.append(sources.get(name, name))
     return list(dict.fromkeys(named))
+
+
+def _convert_link(path: str) -> str:
+    """Return the label or UUID that a link of udev stands for, since udev may not have run yet."""
+    directory, _, name = path.rpartition("/")
+    for tag in TAGS:
+        if directory == f"/dev/disk/by-{tag[:-1].lower()}" and "\\" not in name:
+            return tag + name
+    return path
 
 
 def _list_words(command: Command, known: Mapping[str, str]) -> Iterator[str]:

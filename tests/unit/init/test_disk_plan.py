@@ -74,6 +74,7 @@ def list_blocked(state):
         ("fsck -p /", "fsck -A -R -p", [ROOT]),
         ("fsck -p /dev/c", "fsck -y /", []),
         ("fsck -p LABEL=b", "fsck -y /data", [OTHER]),
+        ("fsck -p /dev/disk/by-label/b", "fsck -y /data", [OTHER]),
         ("fsck -p LABEL=b", "e2fsck -y /dev/b", []),
         ("fsck -p /dev/link", "sh -c 'fsck -y /data/ >/dev/null'", []),
         ("fsck -A -p", "fsck -A -y", [ROOT, DATA, OTHER]),
