@@ -98,8 +98,11 @@ def media_of_check(state: DiskState, check: Command | ListedCheck) -> str:
 
 def find_listed_check(state: DiskState, disk: str) -> ListedCheck | None:
     """Return the check that fstab asks for, under any of a disk's names, unless a key has it."""
-    if any(find_scope(state, each).is_only(disk) for each in state.checks):
-        return None
+    for check in list_checks(state, disk):
+        if find_scope(state, check).is_only(disk):
+            return None
+        if state.protects and state.job(check_key(check)).outcome == DAMAGED:
+            return None  # it stays read-only anyway, and a failing disk should be spared
     entry = next((each for each in state.listed if state.disk_of(each) == disk), None)
     return None if entry is None else ListedCheck(disk, entry)
 

@@ -83,6 +83,7 @@ class DiskState(Record):
     checks: tuple[Command, ...] = ()
     named: Mapping[str, list[str]] = {}  # by `check_key`; see `core.spec.fsck.list_named`
     listed: tuple[FstabMount, ...] = ()  # the entries of fstab with a nonzero sixth field
+    protects: bool = True  # a disk that has not passed its check is mounted read-only
     busy: frozenset[str] = frozenset()  # the mounted devices, except for a read-only root
     images: Mapping[str, str] = {}  # the medium of each source that is not a block device
     network: str = ""  # changes with the network, while a share is not mounted

@@ -115,6 +115,7 @@ class DiskManager:
             checks=self._machine.fsck,
             named=self._named,
             listed=self._listed,
+            protects=self._machine.on_fsck_error == "read-only",
             busy=_list_busy(table, numbers),
             images=images,
             network=self._identify_network() if is_offline else "",
@@ -257,7 +258,7 @@ class DiskManager:
         if fault:  # the fallback configuration may mount this disk too, without its checks
             outcome = DAMAGED if fault == check_plan.HAS_ERRORS else FAILED
             jobs.write(disk_key(disk), JobState(outcome, fault, state.medium_of(disk)))
-        read_only = bool(fault) and self._machine.on_fsck_error == "read-only"
+        read_only = bool(fault) and state.protects
         mount_points.create(mount.target)
 
         def attach() -> JobState:

@@ -100,6 +100,12 @@ def test_sixth_field_clears_no_key_but_counts_under_every_name_of_its_disk():
     assert not disk_plan.next_preparation(after_keys(("fsck /data", DONE), state=state), DATA)
 
 
+def test_sixth_field_spares_a_disk_that_stays_read_only_anyway():
+    state = after_keys(("fsck -A", DAMAGED), state=STATE.replace(listed=(OTHER,)))
+    assert disk_plan.next_preparation(state, OTHER) is None
+    assert disk_plan.next_preparation(state.replace(protects=False), OTHER)
+
+
 def test_writable_root_is_not_blamed_for_a_check_that_refuses_it():
     state = STATE.replace(busy=frozenset({"8:32"}))
     assert list_faulty(after_keys(("fsck -A", FAILED), state=state)) == [DATA, OTHER]
