@@ -250,7 +250,7 @@ def check_diff(step: Step) -> None:
                 raise Violation(DIFF, f"diff lists {name}, which is gone")
             continue
         status = step.master.status()[name]
-        if status.rollout == "failed" and status.state == "waiting":
+        if status.rollout in ("failed", "skipped") and status.state == "waiting":
             continue  # its old instance has stopped with a dependency, and it returns to that one
         if step.system.uses_link or step.releases.get(name) == step.wanted_release(name):
             raise Violation(DIFF, f"diff lists {name}, which is on the current file")
