@@ -29,7 +29,8 @@ def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
     if subject.startswith("status"):
         return fact in HISTORY_FIELDS
     old_type = before.get(f"{subject}: type")
-    if fact == "access" and not fresh["master: Uid"].startswith("0"):
+    is_root = all(fresh[f"master: {ids}"].startswith("0") for ids in ("Uid", "Gid"))
+    if fact == "access" and not is_root:
         return True  # a new master creates some files while it is still root
     if fact == "access" and old_type == "s":
         return before["master: Umask"] != fresh["master: Umask"]
