@@ -92,7 +92,7 @@ static int shift_backups(int dir_fd, const struct lowsuper_log_msg *config)
 	return 0;
 }
 
-/* The limit may have been lowered. Backups beyond it would not adjoin the newer files. */
+/* The limit may have been lowered. */
 static void remove_excess(int dir_fd, const struct lowsuper_log_msg *config)
 {
 	char name[LOWSUPER_NAME_SIZE + 24];
@@ -117,11 +117,12 @@ int rename_to_backup(int dir_fd, const struct lowsuper_log_msg *config, int64_t 
 			join_text(to, file, ".", seconds++);
 		while (exists(dir_fd, to));
 	} else if (config->backups) {
-		remove_excess(dir_fd, config);
 		err = shift_backups(dir_fd, config);
+		if (!err)
+			remove_excess(dir_fd, config);
 		join_text(to, file, ".", 1);
 	} else {
-		remove_excess(dir_fd, config);
+		/* Numbered files may belong to logrotate(8). */
 		return unlinkat(dir_fd, file, 0) && errno != ENOENT ? errno : 0;
 	}
 	/* ENOENT: another process has already moved the file. */

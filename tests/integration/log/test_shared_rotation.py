@@ -77,3 +77,14 @@ def test_file_is_left_to_the_logger_that_is_rotating_it(masters, tmp_path):
         # Reading the file would release the lock.
         wait_until(lambda: (tmp_path / "log").stat().st_size > len(FULL), "the line is missing")
     assert not (tmp_path / "log.1").exists()
+
+
+def test_log_without_backups_neither_deletes_nor_shows_numbered_files(masters, tmp_path):
+    foreign = tmp_path / "log.1"
+    foreign.write_text("x" * 9000 + "\n")
+    masters.start(HEAD + echo("web", ROTATED.replace("= 2", "= 0")))
+    say(masters, "web", FULL + "overflow\n")
+    wait_text(tmp_path / "log", "^overflow\n$")
+    assert foreign.exists()
+    with Client(socket_of(masters)) as client:
+        assert client.ask("logs", name="web")["lines"] == ["overflow"]
