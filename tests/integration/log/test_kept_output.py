@@ -95,3 +95,16 @@ def test_apply_brings_an_adopted_daemon_to_its_new_log(
     assert (request(masters, "status")["daemons"][0]["pid"] != pid) == is_restarted
     say("said\n")
     wait_text(tmp_path / "new", "said$")
+
+
+def test_without_a_logger_the_daemon_gets_the_masters_output(masters, tmp_path, say):
+    first = masters.start(HEAD + ECHO)
+    (directory,) = tmp_path.glob("**/log-*/")
+    request(masters, "stop", "web")
+    first.stop()
+    wait_until(lambda: not directory.exists(), "the logger has not exited")
+    directory.touch()  # as unusable as in a read-only file system
+    master = masters.start(HEAD + ECHO)
+    pid = master.pid_of("web")
+    assert os.path.samefile(f"/proc/{pid}/fd/2", f"/proc/{master.pid}/fd/2")
+    assert not master.has_line("retrying")
