@@ -15,6 +15,7 @@ from tests.support.polling import wait_until
 
 # Repeats what the test writes to a FIFO.
 ECHO = daemon("sh -c 'while :; do cat {T}/say >&2; done'", SMART)
+ROTATION = "log_maxsize = 1M\nlog_timestamps = false\n"
 
 
 @pytest.fixture
@@ -83,13 +84,21 @@ def test_edition_1_gives_the_daemon_the_masters_output(masters, say):
 
 
 @pytest.mark.parametrize(
-    ("before", "is_restarted"), [("ring", True), ("stdout", True), ("{T}/old", False)]
+    ("before", "keys", "is_restarted"),
+    [
+        ("ring", "", True),
+        ("stdout", "", True),
+        ("{T}/old", "", False),
+        ("{T}/old", ROTATION, False),
+        ("{T}/old\n" + ROTATION, ROTATION, False),
+        ("ring", ROTATION, False),
+    ],
 )
 def test_apply_brings_an_adopted_daemon_to_its_new_log(
-    masters, tmp_path, say, before, is_restarted
+    masters, tmp_path, say, before, keys, is_restarted
 ):
     masters.start(f"{HEAD}{ECHO}log = {before}\n").stop()
-    masters.start(HEAD + ECHO + "log = {T}/new\n")
+    masters.start(HEAD + ECHO + "log = {T}/new\n" + keys)
     pid = request(masters, "status")["daemons"][0]["pid"]
     assert masters.launch("apply").wait() == 0
     assert (request(masters, "status")["daemons"][0]["pid"] != pid) == is_restarted
