@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 
 import pytest
 
@@ -88,3 +89,25 @@ def test_log_without_backups_neither_deletes_nor_shows_numbered_files(masters, t
     assert foreign.exists()
     with Client(socket_of(masters)) as client:
         assert client.ask("logs", name="web")["lines"] == ["overflow"]
+
+
+@pytest.mark.parametrize("is_same_master", [False, True])
+def test_backups_of_another_master_stay_until_its_lines_expire(masters, tmp_path, is_same_master):
+    log = tmp_path / "log"
+    log.touch()
+    try:
+        os.setxattr(log, "user.test", b"")
+    except OSError:
+        pytest.skip("needs extended attributes")
+    text = HEAD + daemon("sh -c 'echo early; exec sleep 1000'", ROTATED.replace("= 2", "= 3"))
+    path = masters.write(text, "test.ini" if is_same_master else "other.ini")
+    first = masters.launch(str(path))
+    wait_text(log, "early")
+    first.stop()
+    masters.start(HEAD + echo("web", ROTATED.replace("= 2", "= 1")))
+    counts = []
+    for number in range(4):
+        say(masters, "web", f"{number}{FULL}")
+        wait_text(log, f"^{number}x")
+        counts.append(len(list(tmp_path.glob("log.*"))))
+    assert counts == ([1, 1, 1, 1] if is_same_master else [1, 2, 3, 1])
