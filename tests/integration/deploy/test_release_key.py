@@ -103,11 +103,11 @@ def test_users_link_to_a_directory_of_root_fails_only_its_daemon(open_masters):
 @pytest.mark.parametrize("log", ["ring", "web.log"])
 def test_failure_reports_the_end_and_the_output_of_the_failed_run(masters, log):
     others = "".join(f"[daemon:{name}]\nrelease = current\n{SLEEP}" for name in ("a", "b"))
-    text = f"{WEB}log = {log}\n{others}auto_revert = false\n{QUICK}[daemon:a]\nmin_uptime = 1s\n"
+    text = f"{WEB}log = {log}\n{others}auto_revert = false\n{QUICK}[daemon:a]\nmin_uptime = 3s\n"
     with start(masters, text, f"seq 100; {GOOD}") as client:
         switch(masters, "v2", BAD)
         answer = apply_badly(masters)
-        assert answer["result"] == {"new": ["a", "b"], "old": ["web"]}
+        assert answer["result"] == {"new": ["b"], "old": ["web", "a"]}  # `a` was still on trial
         assert "retry" not in answer["message"]
         assert "bad option" in "".join(client.why("web").lines)
         assert f"{masters.directory}/current" in run(masters, "apply", "-q")[1]

@@ -46,8 +46,10 @@ def list_movers(spec: MasterSpec, state: MasterState, failed: str) -> Names:
     candidates = replacements_of(state).keys() - deployment.undone - index.siblings(failed)
     movers = []
     for daemon in index.select(candidates):
-        started = replacements_of(state)[daemon.name].started
-        has_left_another = started is not None and started.chdir != daemon.chdir
+        change = replacements_of(state)[daemon.name]
+        # In a rollback, the last process to start may have been that of the rejected release.
+        earlier = change.previous or change.started
+        has_left_another = earlier is not None and earlier.chdir != daemon.chdir
         if daemon.release and daemon.chdir == directory and has_left_another:
             movers.append(daemon.name)
     return tuple(movers)
