@@ -48,6 +48,20 @@ def find_hindering(
     return hindering
 
 
+def find_interrupted(index: DaemonIndex, names: set[str], leaving: set[str]) -> set[str]:
+    """Return what these daemons want or follow, and is about to stop, as for a migration.
+
+    What they require does not count. They cannot work without it, and may hold its lock too.
+    """
+    nodes = set[str]()
+    for name in leaving:
+        nodes.update(index.nodes_of(name))
+    interrupted = set[str]()
+    for cohort in {index.cohort_of[name] for name in names}:
+        interrupted |= nodes.intersection((*cohort.wants, *cohort.after))
+    return interrupted
+
+
 def _must_prove_itself(
     index: DaemonIndex, change: Replacement, started: Mapping[str, DaemonSpec]
 ) -> bool:
