@@ -106,6 +106,18 @@ def test_second_deployment_waits_for_the_rollback_of_the_first(masters, root):
     assert_deployed(masters, "v3")
 
 
+def test_later_apply_is_not_rolled_back(masters, root):
+    start(masters)
+    first = masters.launch("apply", "--release", str(add_release(root, "v2", WAIT)))
+    wait_file(root / "began")
+    masters.write(f"{CONFIG}env = COLOR=green\n")
+    assert masters.run("apply", "--no-block").returncode == 0
+    (root / "continue").touch()
+    assert first.wait() == 1
+    assert masters.run("apply").returncode == 0
+    assert_deployed(masters, "v2")
+
+
 def test_failure_returns_to_the_release_that_serves(masters, root):
     start(masters)
     bad = add_release(root, "v2", web="exit 3")
