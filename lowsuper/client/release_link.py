@@ -32,6 +32,11 @@ class ReleaseLink:
         self._parent, self._name = os.path.split(self.path)
         self.lock_name = name_staged(self._name, "lock")
 
+    @property
+    def is_as_on_host(self) -> bool:
+        """Whether the daemons' paths are the host's, so that they need no trust in the master."""
+        return self.fields["mounts"] == {"/": "/"} and self._parent == self.fields["directory"]
+
     def read(self) -> str | None:
         """Return the link's target as it is written, or None before the first deployment."""
         try:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
 from lowsuper.client import ClientError, Daemon
+from lowsuper.client.connection import NotPermittedError
 from lowsuper.client.release import stage_release
 from lowsuper.client.release_link import open_link
 from lowsuper.commands import table
+from lowsuper.linux import proc
 from lowsuper.linux.paths import staging
 from tests.support.masters import needs_root
 
@@ -33,7 +36,8 @@ def fields(tmp_path, monkeypatch):
 
 
 def fake_master(response, uid=0):
-    return SimpleNamespace(name="shop", uid=uid, find_release_link=lambda: response)
+    pid = os.getpid()
+    return SimpleNamespace(name="shop", pid=pid, uid=uid, find_release_link=lambda: response)
 
 
 @pytest.mark.parametrize(
@@ -63,15 +67,27 @@ def test_other_directory_of_the_same_name_is_refused(fields):
         pass
 
 
-def test_another_users_master_can_name_only_a_link_to_releases(fields, tmp_path):
-    master = fake_master({"release": fields}, STRANGER)
-    with stage_release(master, "releases/v2"):
+@pytest.mark.parametrize("has_dropped_root", [False, True])
+@pytest.mark.parametrize(
+    ("name", "mount_point", "is_allowed"),
+    [
+        ("current", "/", True),
+        ("bin", "/", False),
+        ("missing", "/", False),
+        ("current", "/shop/..", False),
+    ],
+)
+def test_another_users_master_can_name_only_a_link_to_releases(
+    fields, monkeypatch, has_dropped_root, name, mount_point, is_allowed
+):
+    shop = fields["directory"]
+    os.symlink("usr/bin", f"{shop}/bin")
+    fields |= {"link": f"{shop}/{name}", "mounts": {"/": "/", mount_point: "/"}}
+    master = fake_master({"release": fields}, 0 if has_dropped_root else STRANGER)
+    monkeypatch.setattr(proc, "effective_ids", lambda _: (STRANGER, STRANGER))
+    refusal = nullcontext() if is_allowed else pytest.raises(NotPermittedError)
+    with refusal, stage_release(master, f"{shop}/releases/v2"):
         pass
-    (tmp_path / "shop/bin").symlink_to("usr/bin")
-    fields["link"] = "/app/bin"
-    with pytest.raises(ClientError) as caught, stage_release(master, "releases/v2"):
-        pass
-    assert caught.value.code == "not-permitted"
 
 
 def test_preview_follows_only_a_staged_link(fields, tmp_path):
