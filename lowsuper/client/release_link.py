@@ -6,6 +6,7 @@ import fcntl
 import os
 from contextlib import contextmanager, suppress
 from errno import EINVAL
+from stat import S_IRGRP, S_IROTH, S_IWGRP, S_IWOTH
 
 from lowsuper.client.connection import ClientError, NotPermittedError
 from lowsuper.linux.paths.safepath import canonical_path
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
     from lowsuper.control.responses import ReleaseLinkFields
 
-_LOCK = os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
+_LOCK = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 _LOCK_MODE = 0o600  # a reader of the directory, such as the application, must not block deployments
 
 
@@ -30,7 +31,7 @@ class ReleaseLink:
         self.dir_fd = dir_fd
         self.path = fields["link"]
         self._parent, self._name = os.path.split(self.path)
-        self.lock_name = name_staged(self._name, "lock")
+        self.lock_name = f".{self._name}.lock"
 
     @property
     def is_as_on_host(self) -> bool:
@@ -130,8 +131,8 @@ class ReleaseLink:
     def try_lock(self) -> int | None:
         """Return a descriptor that excludes other deployments, or None if one is in progress."""
         try:
-            fd = os.open(self.lock_name, _LOCK, _LOCK_MODE, dir_fd=self.dir_fd)
-        except PermissionError:  # the file of another user's deployment
+            fd = self._open_lock()
+        except (PermissionError, FileNotFoundError):  # another deployment is beginning or ending
             return None
         with suppress(BlockingIOError, FileNotFoundError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -140,6 +141,23 @@ class ReleaseLink:
                 return fd
         os.close(fd)
         return None
+
+    def _open_lock(self) -> int:
+        """Open the lock's file. All who can write to the directory may take over a stale one."""
+        try:
+            fd = os.open(
+                self.lock_name, _LOCK | os.O_CREAT | os.O_EXCL, _LOCK_MODE, dir_fd=self.dir_fd
+            )
+        except FileExistsError:  # it could be a hard link, so its owner and mode must stay
+            return os.open(self.lock_name, _LOCK, dir_fd=self.dir_fd)
+        directory = os.fstat(self.dir_fd)
+        mode = _LOCK_MODE | (S_IROTH if directory.st_mode & S_IWOTH else 0)
+        with suppress(OSError):  # we are no member of the group
+            os.fchown(fd, directory.st_uid if os.geteuid() == 0 else -1, directory.st_gid)
+            mode |= S_IRGRP if directory.st_mode & S_IWGRP else 0
+        with suppress(OSError):  # the file system has no modes
+            os.fchmod(fd, mode)
+        return fd
 
     def unlock(self) -> None:
         """Give up the lock. Its descriptor no longer excludes anyone."""

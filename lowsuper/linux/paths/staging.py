@@ -1,8 +1,8 @@
 """Staged links, with which `diff --release` previews a switch of the `release` link.
 
-The client creates `.current.TOKEN` beside `current`, and sends only the token. So a client can make
-the master read a directory only if it could switch the real link, and the path policy judges the
-same owner and the same directory as it would after the switch.
+The client creates `.current.TOKEN~` beside `current`, and sends only the token. So a client can
+make the master read a directory only if it could switch the real link, and the path policy judges
+the same owner and the same directory as it would after the switch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _selected = {"token": ""}
 
 def name_staged(name: str, token: str) -> str:
     """Return the name of the link that stands in for the link `name`."""
-    return f".{name}.{token}"
+    return f".{name}.{token}~"  # `watch` skips such a name, so a preview restarts nothing
 
 
 def select(token: str) -> None:

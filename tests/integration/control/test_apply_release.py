@@ -140,6 +140,14 @@ def test_refusals_change_nothing(masters, root, subcommand):
     master.expect_no_event("ApplyStarted")
 
 
+def test_preview_restarts_no_daemon_that_watches_the_directory(masters, root):
+    new = add_release(root, "v2")
+    options = CONFIG.replace("edition = 2", "edition = 2\ntouch-settle = 10ms")
+    master = start(masters, f"{options}watch = {{T}}/*current*\n")
+    assert masters.run("diff", "--release", new).returncode == 0
+    master.expect_no_event("DaemonStopping")
+
+
 def test_first_deployment(masters, root):
     (root / "current").unlink()
     masters.start("[lowsuper]\nedition = 2\n[daemon:other]\ncommand = sleep 1000\n")

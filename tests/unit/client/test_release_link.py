@@ -90,6 +90,26 @@ def test_another_users_master_can_name_only_a_link_to_releases(
         pass
 
 
+@needs_root
+@pytest.mark.parametrize(("directory_mode", "mode"), [(0o755, 0o600), (0o775, 0o640)])
+def test_stale_lock_is_open_to_those_who_can_deploy(fields, tmp_path, directory_mode, mode):
+    os.chown(tmp_path / "shop", STRANGER, STRANGER)
+    (tmp_path / "shop").chmod(directory_mode)
+    with open_link(fields) as link:
+        os.close(link.try_lock())
+        lock = (tmp_path / "shop" / link.lock_name).stat()
+    assert (lock.st_uid, lock.st_gid, lock.st_mode & 0o777) == (STRANGER, STRANGER, mode)
+
+
+def test_lock_leaves_an_existing_file_as_it_is(fields, tmp_path):
+    other = tmp_path / "other"
+    other.touch(0o400)
+    with open_link(fields) as link:
+        os.link(other, tmp_path / "shop" / link.lock_name)
+        os.close(link.try_lock())
+    assert other.stat().st_mode & 0o777 == 0o400
+
+
 def test_preview_follows_only_a_staged_link(fields, tmp_path):
     (tmp_path / "alias.ini").symlink_to("shop/current/shop.ini")
     with stage_release(fake_master({"release": fields}), "releases/v2") as token:
