@@ -51,6 +51,21 @@ def test_valid_jail_has_no_problems(check, root, tmp_path):
     assert [problem for problem in problems if "cannot switch user" not in problem] == []
 
 
+@pytest.mark.parametrize("path", ["%(here)/shop.env", "{T}/shop.env"])
+def test_optional_envfile_that_only_the_host_has_is_noticed(check, root, tmp_path, path):
+    envfile = f"envfile = -{path.format(T=tmp_path)}"
+    lines = (
+        "edition = 2",
+        f"namespace = {root}",
+        "[daemon:web]",
+        "command = /bin/sleep 9",
+        envfile,
+    )
+    assert not [each for each in check(*lines) if "shop.env" in each]
+    (tmp_path / "shop.env").touch()
+    assert [each for each in check(*lines) if "shop.env" in each]
+
+
 def test_mounts_below_the_root_are_noticed_unless_they_are_hidden_or_named(check, root):
     with own_mounts():
         (root / "tmp" / "a b").mkdir()
