@@ -100,6 +100,7 @@ class Tickets:
         self._changed: set[str] = set()
         self._is_all_changed = False
         self._judged = MasterState()  # as of the last judgement
+        self.last_apply: Ticket | None = None  # the one that deploys the present configuration
 
     def get(self, key: str) -> Ticket | None:
         """Return a ticket, unless it is unknown or has been discarded."""
@@ -112,6 +113,8 @@ class Tickets:
             self._tickets.pop(oldest, None)
             self._open.pop(oldest, None)
         self._tickets[key] = self._open[key] = ticket
+        if ticket.is_apply:
+            self.last_apply = ticket
         self._is_all_changed = True  # a request can cancel work without changing any daemon
 
     def on_changed(self, name: str) -> None:
@@ -122,6 +125,7 @@ class Tickets:
     def on_loaded(self) -> None:
         """Record that the configuration has changed."""
         self._is_all_changed = True
+        self.last_apply = None
 
     def on_abandoned(self, name: str) -> None:
         """Fail the stops of a daemon whose processes have survived SIGKILL."""

@@ -84,6 +84,16 @@ def test_failure_is_undone_and_recorded(masters, root, fault):
     master.expect_silence("releases/v2 -> releases/v1 .*: failed")
 
 
+def test_release_fails_with_another_daemon_of_its_deployment(masters, root):
+    master = start(masters)
+    smoke = "[daemon:smoke]\ntype = oneshot\nrestart = never\nrequires = web\n"
+    masters.write(f"{CONFIG}{smoke}command = sleep 3; test -e {{T}}/current/good\n")
+    (root / "releases/v1/good").touch()
+    assert masters.run("apply", "--release", add_release(root, "v2")).returncode == 1
+    master.wait_line("releases/v1 -> releases/v2 .*: failed")
+    master.expect_silence("releases/v1 -> releases/v2 .*: succeeded")
+
+
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGINT, signal.SIGKILL])
 def test_failure_is_undone_without_the_caller(masters, root, number):
     start(masters)
