@@ -20,5 +20,11 @@ def remove_stale(config: ConvertedConfig) -> None:
     for daemon in config.daemons:
         match = _CELERY_PIDFILE.search(daemon.get("command"))
         if match is not None and not daemon.find("pidfile", "image"):
-            path = match[1]
-            daemon.set("pre_start", f"-[ {path} -nt /proc/1 ] || rm -f {path}")
+            daemon.set("pre_start", f"-{removal_command(match[1])}")
+
+
+def removal_command(path: str) -> str:
+    """Return a command that removes a regular file if it is older than the container or boot."""
+    # /proc has the time of its mount. /proc/1 would have that of its latest uncached lookup.
+    # The shell is explicit, because `expand_command = systemd` runs commands without one.
+    return f"sh -c '[ ! -f {path} ] || [ {path} -nt /proc ] || rm -f {path}'"
