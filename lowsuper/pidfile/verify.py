@@ -153,8 +153,9 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
 
 def _is_finished(reading: PidfileContents, now: int) -> bool:
     """Return whether a pidfile has its whole pid, and not just the first digits."""
-    # Programs such as php-fpm write no newline. A time in the future stems from another clock.
-    return reading.complete or (now > 0 and abs(now - reading.written) > _WRITE_TIME)
+    # Programs such as php-fpm write no newline. A time in the future stems from another clock,
+    # and would hide that the file predates the boot.
+    return reading.complete or now - reading.written > _WRITE_TIME
 
 
 def _verify_program(process: ProcessInfo, claim: PidfileClaim) -> VerificationResult:

@@ -8,7 +8,7 @@ import pytest
 
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.identity import ProcessId
-from lowsuper.linux.process_identity import find_process
+from lowsuper.linux.process_identity import find_process, read_start_time
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.pidfile.leftover import remove_if_reused
 from lowsuper.pidfile.verify import DaemonRecord, PidfileClaim, verify_process
@@ -42,6 +42,19 @@ def test_only_a_dead_runs_pidfile_with_a_reused_pid_is_removed(
     entry = SimpleNamespace(spec=spec, path=str(path), record=record, leftover=None)
     remove_if_reused(entry, write_pidfile(path, is_old=is_old), print)
     assert path.exists() != is_removed
+
+
+def test_pidfile_of_a_server_that_was_started_by_hand_after_a_failed_launch_stays(tmp_path):
+    path = tmp_path / "pid"
+    write_pidfile(path, is_old=False)
+    # File times are coarse, so a file that is written at once can seem older than its writer.
+    written = read_start_time(os.getpid()) - 1_000_000
+    os.utime(path, ns=(written, written))
+    spec = SimpleNamespace(name="d", ns_pid=False, daemonize=False)
+    record = DaemonRecord("", "boot", stale_pid=0)
+    entry = SimpleNamespace(spec=spec, path=str(path), record=record, leftover=None)
+    remove_if_reused(entry, read_pidfile(str(path)), print)
+    assert path.exists()
 
 
 def test_change_of_attributes_does_not_renew_a_pidfile(tmp_path):

@@ -384,9 +384,11 @@ def test_process_is_shown_with_its_local_pid_and_an_escaped_name():
     assert "\n" not in verify_process(hostile, CLAIM).reason
 
 
-@pytest.mark.parametrize(("age", "is_trusted"), [(SECOND // 1000, False), (SECOND, True)])
+@pytest.mark.parametrize(
+    ("age", "is_trusted"), [(SECOND // 1000, False), (SECOND, True), (-SECOND, False)]
+)
 def test_pid_without_a_newline_counts_once_the_write_is_over(age, is_trusted):
-    reading = SAFE.reading.replace(complete=False)
+    reading = SAFE.reading.replace(complete=False, written=NAMED.since + 10 * SECOND)
     claim = SAFE.replace(reading=reading, now=reading.written + age)
     assert verify_process(NAMED, claim).trusted == is_trusted
 
