@@ -10,6 +10,7 @@ import pytest
 
 from lowsuper.linux import sockdiag
 from lowsuper.process import backlog
+from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, PROGRAM, RUNTIME, needs_root, wait_file, wait_text
 from tests.support.polling import wait_until
 
@@ -157,3 +158,49 @@ def test_other_user_gets_no_value_of_a_file_that_the_daemon_can_replace(masters)
     assert read_variables(masters)["A"] == "by-the-daemon"
     variables = read_variables(masters, "--user", "root")
     assert (variables.get("A"), variables["B"]) == (None, "literal")
+
+
+@needs_root
+@pytest.mark.parametrize("name", ["HOME", "VIRTUAL_ENV", "BUNDLE_GEMFILE", "GIT_CONFIG_GLOBAL"])
+def test_privileged_command_takes_no_code_from_the_home_of_the_daemon(masters, name):
+    masters.start(HEAD + WEB + f"env = {name}=$HOME/x\npre_start = +/usr/bin/env >{{T}}/plus\n")
+    assert run(masters, "wait", "web").returncode == 0
+    own = read_variables(masters)[name]
+    assert f"{name}={own}" not in (masters.directory / "plus").read_text().splitlines()
+
+
+@needs_root
+def test_commands_use_the_shell_on_which_a_daemon_in_another_root_depends(masters):
+    root = make_root(masters.directory / "root")
+    shell = masters.directory / "shell"
+    inner = root / shell.relative_to("/")
+    inner.parent.mkdir(parents=True)
+    for path in (shell, inner):
+        path.write_text('#!/bin/sh\nCHOSEN=yes exec /bin/sh "$@"\n')
+        path.chmod(0o755)
+    masters.start(
+        f"binsh = {shell}\n[daemon:web]\ncommand = true; exec sleep 1000\nroot = {root}\n"
+        'pre_start = echo "$CHOSEN" >/tmp/chosen\n'
+    )
+    assert run(masters, "wait", "web").returncode == 0
+    assert (root / "tmp/chosen").read_text() == "yes\n"
+
+
+@needs_root
+def test_commands_in_a_jail_do_not_need_the_shell_of_the_host(masters):
+    root = make_root(masters.directory / "root")
+    shell = masters.directory / "shell"
+    shell.symlink_to("/bin/sh")
+    masters.start(
+        f"binsh = {shell}\nnamespace = {root}\n[daemon:web]\ncommand = sleep 1000\n"
+        "pre_start = true; true\npre_start = +true; true\n"
+    )
+    assert run(masters, "wait", "web").returncode == 0
+
+
+@needs_root
+@pytest.mark.parametrize(("program", "status"), [("missing", 127), ("hosts", 126)])
+def test_closed_directory_in_path_does_not_make_a_missing_program_denied(masters, program, status):
+    (masters.directory / "closed").mkdir(0o700)
+    masters.start(HEAD + WEB + "env = PATH={T}/closed:/etc:/usr/bin:/bin\n")
+    assert run(masters, "exec", "web", "--", program).returncode == status
