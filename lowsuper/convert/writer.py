@@ -6,6 +6,7 @@ import os
 import re
 
 from lowsuper.config import secrets
+from lowsuper.convert import harm
 from lowsuper.convert.defaults import list_redundant
 from lowsuper.convert.model import (
     LIFECYCLE_KEYS,
@@ -29,10 +30,6 @@ if TYPE_CHECKING:
 
 _WHITESPACE = " \t\r"
 _COMMAND_KEYS = ("command", "ready", "health", *LIFECYCLE_KEYS)  # may be run by a shell
-_UNREPRESENTABLE = (
-    "cannot convert a newline, surrounding spaces or placeholder syntax, such as a parenthesis "
-    "after a variable; if you trust the value, set the key by hand, with $(NAME) for a variable"
-)
 
 
 def write(
@@ -43,14 +40,16 @@ def write(
     destination: str = "",
     *,
     on_note: Callable[[str], None] = lambda _: None,
+    on_harm: Callable[[str], None] = lambda _: None,
 ) -> tuple[str, list[str]]:
     """Return the ini text and the losses of a configuration that was read from `path`.
 
     `find_refusals` receives the text, and returns its problems by line index. If the text will be
     saved in `destination`, and that directory contains `path`, relative paths stay relative.
-    `on_note` receives the message of each announced note.
+    `on_note` receives the message of each announced note, and `on_harm` that of each loss that
+    weakens protection or loses data.
     """
-    writer = _Writer(path, config.directory)
+    writer = _Writer(path, config)
     writer.add_text("", "[lowsuper]")
     # A variable that the `env` option cannot express is set in each daemon instead.
     defaults: list[Setting | Comment] = []
@@ -68,7 +67,7 @@ def write(
         daemon.lines[:0] = defaults
         writer.add_daemon(daemon)
     writer.add_text(*config.verbatim_lines)
-    lines, losses = writer.finish(find_refusals(writer.format_settings()), on_note)
+    lines, losses = writer.finish(find_refusals(writer.format_settings()), on_note, on_harm)
     header = f"; Generated from {os.path.basename(path)} ({kind}) by lowsuper convert."
     text = "\n".join(lines) + "\n"
     directory = escape_value(config.directory)
@@ -93,9 +92,11 @@ def _resolve_marks(text: str, directory: str, prefix: str | None = None) -> str:
 class _Writer:
     """Formats the settings, and merges the comments that have the same text."""
 
-    def __init__(self, path: str, directory: str) -> None:
+    def __init__(self, path: str, config: ConvertedConfig) -> None:
         self._path = path
-        self._directory = directory
+        self._directory = config.directory
+        self._is_for_tests = config.is_for_tests
+        self._disabled = {each.name for each in config.daemons if each.disabled_by}
         self._lines: list[tuple[str, str, str]] = []  # text, location in the input, daemon
         self._comments: list[tuple[int, Comment, str]] = []  # index of the next line, daemon
         self._daemon = ""
@@ -135,7 +136,7 @@ class _Writer:
             bare = line.key if line.raw else f"{line.key} ="
             self.add_text(text if line.value else bare, location=line.location)
         else:
-            self.add(setting_comment(line.key, line.value, _UNREPRESENTABLE, line.location))
+            self.add(setting_comment(line.key, line.value, harm.UNREPRESENTABLE, line.location))
             if line.key in ("uid", "gid"):
                 self.add_text(f"{line.key} = {UNDETERMINED_USER}")
 
@@ -144,21 +145,34 @@ class _Writer:
         text = "".join(f"{line}\n" for line, _, _ in self._lines)
         return _resolve_marks(text, escape_value(self._directory))
 
+    def _find_harm(self, comment: Comment, daemon: str) -> str:
+        """Return how a loss harms whoever runs the result as it is, or ""."""
+        if not comment.is_loss or daemon in self._disabled:
+            return ""
+        found = harm.classify(comment.subject, comment.text)
+        return "" if found == harm.DATA and self._is_for_tests else found
+
     def finish(
-        self, problems: Mapping[int, ConfigProblem], on_note: Callable[[str], None]
+        self,
+        problems: Mapping[int, ConfigProblem],
+        on_note: Callable[[str], None],
+        on_harm: Callable[[str], None],
     ) -> tuple[list[str], list[str]]:
         """Return the lines, with each comment where it first applies, and the losses."""
         for index, problem in problems.items():
             _, location, daemon = self._lines[index]
             self._comments.append((index, _describe_refusal(problem, location), daemon))
-        groups: dict[tuple[str, str], list[tuple[int, Comment, str]]] = {}
-        for entry in sorted(self._comments, key=lambda entry: entry[0]):
-            groups.setdefault((entry[1].text, entry[1].owner), []).append(entry)
+        groups: dict[tuple[str, str, str], list[tuple[int, Comment, str]]] = {}
+        for index, comment, daemon in sorted(self._comments, key=lambda entry: entry[0]):
+            key = (comment.text, comment.owner, self._find_harm(comment, daemon))
+            groups.setdefault(key, []).append((index, comment, daemon))
         lines: list[list[str]] = [[] for _ in range(len(self._lines) + 1)]
         losses = []
-        for group in groups.values():
+        for (_, _, warning), group in groups.items():
             index, first, _ = group[0]
             text = _resolve_marks(display_text(_merge(group)), self._directory, "")
+            if warning:
+                text += f"; {warning}"
             location = first.location
             if not location or location.startswith(":"):  # in the main file
                 location = self._path + location
@@ -166,6 +180,8 @@ class _Writer:
                 on_note(f"{location}: note: {text}")
             if first.is_loss:
                 losses.append(escape_unprintable(f"{location}: {text}"))
+                if warning:
+                    on_harm(losses[-1])
                 text += f" ({location.removeprefix(os.path.dirname(self._path) + '/')})"
             lines[index].append(f"; {escape_unprintable(text)}")
         for index, (line, _, _) in enumerate(self._lines):

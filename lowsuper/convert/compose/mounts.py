@@ -7,11 +7,14 @@ import re
 import zlib
 
 from lowsuper.config.daemon.keys import sanitize_name
+from lowsuper.convert import harm
 from lowsuper.convert.compose.project import as_list, as_mapping
 from lowsuper.convert.compose.values import as_text, format_value, locate
-from lowsuper.convert.model import UNSUPPORTED, has_variable, starts_with_variable
+from lowsuper.convert.harm import UNSUPPORTED
+from lowsuper.convert.model import has_variable, starts_with_variable
 from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.protection import is_below
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -70,13 +73,16 @@ def locate_mount(values: ServiceValues, mount: Mount) -> None:
 def check_type(values: ServiceValues, mount: Mount) -> bool:
     """Return whether a mount is a whole volume or a bind mount, and report any other."""
     entry = mount.entry
-    if isinstance(entry, dict) and (
-        entry.get("type") not in ("bind", "volume") or "subpath" in as_mapping(entry.get("volume"))
-    ):
+    if not isinstance(entry, dict):
+        return True
+    if entry.get("type") not in ("bind", "volume"):
         reason = "only whole volumes and bind mounts are converted"
-        values.report("volumes", _describe_volume(entry), reason)
-        return False
-    return True
+    elif "subpath" in as_mapping(entry.get("volume")):
+        reason = harm.PART_NOT_MOUNTED
+    else:
+        return True
+    values.report("volumes", _describe_volume(entry), reason)
+    return False
 
 
 def convert_mount(values: ServiceValues, mount: Mount) -> None:
@@ -111,7 +117,23 @@ def report_volumes(values: ServiceValues, volumes: Value) -> None:
     """Name the `volumes` of a service that runs on the host."""
     for entry in as_list(volumes):
         reason = "not mounted without an image; use mounts = SOURCE:TARGET"
+        if _strands_data(values, entry):
+            reason = harm.VOLUME_NOT_MOUNTED
         values.report("volumes", _describe_volume(entry), reason)
+
+
+def _strands_data(values: ServiceValues, entry: Value) -> bool:
+    """Return whether a program on the host would miss the files that it has written to a mount."""
+    # The mount is not converted, so its parts need no reports of their own.
+    source, target, is_read_only, is_bind = _parse_volume(values.copy_without_reports(), entry)
+    if is_read_only or not source:
+        return False
+    if not is_bind:
+        return True
+    source = os.path.normpath(source)
+    directory = os.path.normpath(values.daemon.get("chdir"))
+    is_in_place = source == os.path.normpath(target) or is_below(directory, [source])
+    return not is_in_place and (os.path.isdir(source) or not os.path.exists(source))
 
 
 def convert_files(values: ServiceValues, key: str, entries: Value, definitions: Value) -> None:
@@ -178,7 +200,7 @@ def _place_volume(values: ServiceValues, mount: Mount, *, is_copied: bool) -> st
     path = os.path.join(parent, name)
     values.volumes.directories.add(path)
     if mount.source and not os.path.exists(path):
-        values.report("volumes", name, "copy any existing data to .volumes/NAME before the start")
+        values.report("volumes", name, harm.VOLUME_NOT_COPIED)
     report_shared(values, mount)
     if not is_copied:
         config.set("hook-as-root", mkdirs_hook(parent, "700"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 
+from lowsuper.convert import harm
 from lowsuper.convert.compose.project import as_mapping
 from lowsuper.convert.model import has_variable
 from lowsuper.core.spec.protection import is_below
@@ -54,9 +55,12 @@ class ProjectVolumes:
             if is_mounted:
                 self._config.announce(_NOT_FILLED, f"volumes = {subject}")
                 return
-        advice = "; mount the device on the host, and name that directory in mounts"
-        is_advised = device and name not in self.binds
-        reason = "the options are ignored" + (advice if is_advised else "")
+        if options.get("type") == "tmpfs" or name in self.binds:
+            reason = "the options are ignored"
+        elif device:
+            reason = harm.DEVICE_NOT_MOUNTED
+        else:
+            reason = harm.VOLUME_OPTIONS_IGNORED
         self._config.comment_on("volumes", subject, reason)
 
     def announce_removal(self) -> None:

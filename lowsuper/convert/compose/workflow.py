@@ -10,7 +10,8 @@ from lowsuper.convert.compose.expressions import EXPRESSION, Translator, Unknown
 from lowsuper.convert.compose.project import as_list, as_mapping
 from lowsuper.convert.compose.values import as_env_text, locate
 from lowsuper.convert.compose.yaml_loader import Loader, Scalar
-from lowsuper.convert.model import UNSUPPORTED, ConvertError, variable_marker
+from lowsuper.convert.harm import UNSUPPORTED
+from lowsuper.convert.model import ConvertError, variable_marker
 from lowsuper.core.spec.template import expand, list_variables
 
 TYPE_CHECKING = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 
+from lowsuper.convert import harm
 from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
@@ -20,6 +21,7 @@ _TESTS: dict[str, tuple[str, Callable[[str], bool]]] = {  # the operator of test
     "FileNotEmpty": ("-s", lambda path: os.path.isfile(path) and os.path.getsize(path) > 0),
     "FileIsExecutable": ("-x", lambda path: os.access(path, os.X_OK)),
 }
+_IN_MEMORY = ("/run/", "/var/run/")
 _CONDITION = re.compile(r"(!?)(/[\w@+=:,./-]*)", re.ASCII)
 
 
@@ -48,7 +50,8 @@ def apply(unit: Unit, *, has_pidfile: bool, uses_template: bool) -> None:
         while not os.path.ismount(point):
             point = os.path.dirname(point)
         if not os.path.exists(path) or not _CONDITION.fullmatch(point):
-            reason = "cannot find its file system; use requires = mount:PATH"
+            holds_data = not path.startswith(_IN_MEMORY)
+            reason = harm.MOUNT_NOT_FOUND if holds_data else "ignored, as the path does not exist"
             unit.daemon.comment_on("RequiresMountsFor", path, reason)
         elif point != "/":
             unit.daemon.set("requires", f"mount:{point}")

@@ -10,6 +10,7 @@ import os
 import re
 
 from lowsuper.config.daemon.keys import sanitize_name
+from lowsuper.convert import harm
 from lowsuper.convert.systemd.unit import (
     DEPENDENCY_KEYS,
     ONLY_IN_SYSTEMD,
@@ -71,6 +72,8 @@ def report(units: Sequence[Unit], convert: Callable[[str], Sequence[Unit]]) -> N
         for key, name in unit.relations():
             if name not in unit.companions and not _HOST_UNIT.fullmatch(name):
                 unit.daemon.comment_on(key, name, _advise(service, key, name, find_other))
+                if key in REQUIRING_KEYS and name.endswith(".mount"):
+                    unit.daemon.comment_on(key, name, harm.MOUNT_NOT_REQUIRED)
 
 
 def _describe(units: Sequence[Unit], *names: str) -> _Service:

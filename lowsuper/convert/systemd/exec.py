@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 
+from lowsuper.convert import harm
 from lowsuper.convert.model import (
     UNDETERMINED_USER,
     ConvertError,
@@ -160,7 +161,7 @@ def _report_existing_data(unit: Unit, key: str, path: str, user: str) -> None:
     entry = find_user(user)
     real_path = canonical_path(path)
     if real_path.startswith(f"{_DIRECTORIES[key]}/private/"):
-        unit.report(key, f"{real_path} is inaccessible; move it to {path} and change its owner")
+        unit.daemon.comment_on(key, real_path, harm.STATE_IS_HIDDEN)
     elif os.path.isdir(path) and (entry is None or os.stat(path).st_uid != entry.pw_uid):
         unit.report(key, f"the files in {path} keep their owner; run chown -R {user} on it")
 
@@ -205,7 +206,9 @@ def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]
     variables |= _read_user_variables(unit, user) | _read_environment(unit)
     has_files = bool(unit.raw("EnvironmentFile"))
     unset = set(unit.words("UnsetEnvironment"))
-    if unset and (has_files or unset - variables.keys()):
+    if unset and has_files:
+        unit.report("UnsetEnvironment", harm.STAYS_IN_ENVIRONMENT)
+    elif unset - variables.keys():
         unit.report("UnsetEnvironment", "applied only to the variables set with Environment=")
     for name, value in variables.items():
         text = f"{name}={value}"
@@ -282,6 +285,8 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
 def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
     daemon = unit.daemon
     is_dynamic = unit.flag("DynamicUser")
+    if is_dynamic:
+        unit.report("DynamicUser", harm.NO_DYNAMIC_USER)
     for key, (new_key, choices, implied) in _PROTECTIONS.items():
         value = unit.choice(key, "false", ("true", "false", *choices))
         if is_dynamic and (value == "false" or implied == "strict"):

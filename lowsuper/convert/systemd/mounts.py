@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.convert import harm
 from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path
 from lowsuper.linux.paths.safepath import canonical_path
 
@@ -66,7 +67,7 @@ def _read_paths(unit: Unit, key: str) -> Iterator[tuple[str, str, str]]:
     for word in unit.words(key):
         source, *rest = word.lstrip("-+").split(":")
         if ";" in word or rest[1:] not in ([], ["rbind"]) or (rest and "Bind" not in key):
-            unit.daemon.comment_on(key, word, "unsupported path or option; add it to mounts")
+            unit.daemon.comment_on(key, word, harm.PATH_NOT_MOUNTED)
         else:
             yield word, source, os.path.normpath(rest[0] if rest else source)
 
@@ -105,12 +106,12 @@ def _is_settled(daemon: DaemonSection, key: str, word: str, path: str, writable:
     real_path = canonical_path(path)
     if is_hidden(daemon, path):
         if key == "ReadOnlyPaths" and _find_parent(real_path, _TEMPORARY):
-            daemon.comment_on(key, word, "the private directory stays writable")
+            daemon.comment_on(key, word, harm.PRIVATE_STAYS_WRITABLE)
         return True
     if key == "ReadOnlyPaths":
         if path == "/":
             daemon.set("protect_system", "strict")
-            daemon.comment_on(key, word, "/dev, /proc and /sys stay writable")
+            daemon.comment_on(key, word, harm.KERNEL_STAYS_WRITABLE)
         return path == "/"
     homes = _list_homes() if daemon.get("protect_home") else []
     # As in systemd, the protection of the same path takes precedence.
