@@ -29,9 +29,7 @@ PATH_NOT_MOUNTED = "unsupported path or option; add it to mounts"
 PRIVATE_STAYS_WRITABLE = "the private directory stays writable"
 KERNEL_STAYS_WRITABLE = "/dev, /proc and /sys stay writable"
 STAYS_IN_ENVIRONMENT = "not applied to the variables of EnvironmentFile"
-STATE_IS_HIDDEN = (
-    "inaccessible below private/; move the directory one level up and change its owner"
-)
+STATE_IS_HIDDEN = "inaccessible; move the directory out of private/ and change its owner"
 MOUNT_NOT_FOUND = "its file system is not awaited; use requires = mount:PATH"
 MOUNT_NOT_REQUIRED = "the daemon also starts if the file system is missing, and writes below it"
 

@@ -35,9 +35,11 @@ from lowsuper.convert.model import (
     UNDETERMINED_USER,
     ConvertedConfig,
     ConvertError,
+    DaemonSection,
     Setting,
 )
 from lowsuper.convert.quoting import keep_shell
+from lowsuper.convert.uwsgi_names import rename_wrapped
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import find_program_name
 
@@ -62,6 +64,10 @@ _INCLUDED = "not converted; uWSGI and lowsuper would both run the daemons and ho
 _NOT_AWAITED = (
     "stays with uWSGI, so the daemons no longer wait for it; if they must, run uWSGI under "
     "lowsuper and give them requires = uwsgi; see lowsuper-uwsgi(7)"
+)
+_STOPS_MAIN_PROCESS = (
+    "a stop signals the process in the pidfile, and kills all after this time; raise it if a "
+    "worker's tasks take longer"
 )
 _DEBIAN_DIRECTORIES = (
     "/etc/uwsgi/apps-available",
@@ -232,6 +238,7 @@ class _UwsgiConverter:
         self._keeps_all = _has_unseen_options(text)
         self._ignored: set[str] = set()  # server options that remain in the result
         self._comments: list[Setting] = []  # precede the next option, and are removed with it
+        self._unnamed: list[DaemonSection] = []  # the daemons without a name in the file
         self._in_block = False
         self._opener: object = None  # the first line of the last block
         self._directory = self._base_dir  # or the value of chdir
@@ -252,19 +259,34 @@ class _UwsgiConverter:
                     self._ignored |= _SERVER_OPTIONS
                 self._config.verbatim_lines += [] if section in _SECTIONS else ["", line]
             elif section not in _SECTIONS:
-                if not is_daemon_or_machine(section) and (name := _server_option(line)):
-                    self._ignored.add(name)
-                self._config.verbatim_lines += (
-                    [_UWSGI_SECTION_INCLUDE.sub(r"\1lowsuper", line)] if section and line else []
-                )
+                self._copy_line(section, line)
             elif line[:1] in (";", "#"):
                 self._comments.append(Setting(f"; {line[1:].strip()}".strip(), "", raw=True))
             elif line:
                 self._convert_option(line, is_server=section == "uwsgi")
         self._add_inherited_settings()
+        rename_wrapped(self._config, self._unnamed, self._text)
         self._replace_shell()
         self._add_ignore_list()
         return self._config
+
+    def _copy_line(self, section: str, line: str) -> None:
+        """Copy a line of another section than the main one, unless only uWSGI's server uses it."""
+        if not is_daemon_or_machine(section):
+            key = line.partition("=")[0].strip()
+            if name := _server_option(line):
+                self._ignored.add(name)
+            elif self._is_unused_application_option(key):
+                return
+        if section and line:
+            self._config.verbatim_lines.append(_UWSGI_SECTION_INCLUDE.sub(r"\1lowsuper", line))
+
+    def _is_unused_application_option(self, key: str) -> bool:
+        if self._keeps_all or key in self._used:
+            return False
+        if options.find_row(key) or options.find_reader_option(key):
+            return False
+        return options.ignored_category(key) == options.IGNORED_APPLICATION
 
     def _add_ignore_list(self) -> None:
         if self._ignored:
@@ -414,12 +436,18 @@ class _UwsgiConverter:
             return False  # the line is copied, so `lowsuper check` reports any error
         self._config.used_names.discard(name)
         daemon = self._config.add_daemon(name or program)
+        if not name:
+            self._unnamed.append(daemon)
         daemon.lines += self._comments
         self._comments = []
         for key, text in lines.items():
             daemon.set(key, text, raw=True)
         if legion:
             daemon.set("legion", legion, raw=True)
+        elif "pidfile" in lines and "stop_group" not in lines:
+            # uWSGI never stops a smart daemon, and its users signal the process in the pidfile.
+            daemon.announce(_STOPS_MAIN_PROCESS, "stop_timeout")
+            daemon.set("stop_group", "false")
         return True
 
 

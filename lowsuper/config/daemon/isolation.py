@@ -193,7 +193,9 @@ def parse_mounts(text: str) -> tuple[BindMount, ...]:
 
 
 def _parse_mount(text: str) -> BindMount:
-    parts = text.split(":")
+    # The target is absolute, so an earlier colon belongs to the source, as in /srv/10:30:/data.
+    source, separator, rest = text.partition(":/")
+    parts = [source, *f"/{rest}".split(":")] if separator else text.split(":")
     options = set(parts[2].split(",")) if len(parts) == 3 else set()
     if len(parts) not in (2, 3) or options - {"copy"} not in (set(), {"ro"}, {"rw"}):
         forms = "SOURCE:TARGET[:ro|:rw]; with an image, also :copy or :ro,copy"

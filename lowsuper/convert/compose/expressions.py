@@ -7,7 +7,7 @@ import re
 
 from lowsuper.convert.compose.kept_variables import WORD
 from lowsuper.convert.compose.project import as_list
-from lowsuper.convert.compose.values import as_env_text
+from lowsuper.convert.compose.values import as_env_text, is_respelled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 EXPRESSION = re.compile(r"\$\{\{((?:'[^']*'|[^'}$]|\}(?!\}))*)\}\}")
 _PART = re.compile(r"\.([\w-]+)|\[\s*(?:'([\w./-]+)'|(\d+))\s*\]")
 _REFERENCE = re.compile(rf"(\w+)((?:{_PART.pattern})+)")
-_NUMBER = re.compile(r"[-+]?\d+(\.\d*)?", re.ASCII)
-_NUMBER_TAGS = ("tag:yaml.org,2002:int", "tag:yaml.org,2002:float")
 _UNCLOSED = "..."
 _MAX_COMBINATIONS = 10_000
 _MAX_STEPS = 100  # references that one value may follow
@@ -68,12 +66,6 @@ def _look_up(value: Value, path: Iterable[str]) -> Value:
     return value
 
 
-def _is_respelled(value: str) -> bool:
-    """Return whether a value is an unquoted number that GitHub writes differently, as 8 for 8.0."""
-    is_number = getattr(value, "tag", "") in _NUMBER_TAGS and _NUMBER.fullmatch(value)
-    return bool(is_number) and format(float(value), ".15g") != value
-
-
 class Translator:
     """Translates the values of one job."""
 
@@ -103,7 +95,7 @@ class Translator:
 
     def _read(self, value: str) -> str:
         """Return the text of a YAML value."""
-        if _is_respelled(value):
+        if is_respelled(value):
             self.numbers.append(value)
         return as_env_text(value)
 

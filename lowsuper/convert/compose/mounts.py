@@ -11,7 +11,7 @@ from lowsuper.convert import harm
 from lowsuper.convert.compose.project import as_list, as_mapping
 from lowsuper.convert.compose.values import as_text, format_value, locate
 from lowsuper.convert.harm import UNSUPPORTED
-from lowsuper.convert.model import has_variable, starts_with_variable
+from lowsuper.convert.model import RELATIVE_MARK, has_variable, starts_with_variable
 from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.protection import is_below
@@ -44,6 +44,16 @@ def find_host_path(values: ServiceValues, volumes: Value, path: str) -> str:
     target = max((each for each in mounts if f"{path}/".startswith(each)), key=len, default="")
     source = mounts.get(target, "")
     return source and (os.path.join(source, path[len(target) :]).rstrip("/") or "/")
+
+
+def may_lack(values: ServiceValues, volumes: Value, path: str) -> bool:
+    """Return whether a container's directory is inside a mount that is not known to have it."""
+    quiet = values.copy_without_reports()
+    path = path.rstrip("/")
+    targets = [mount.target for mount in parse_mounts(quiet, volumes)]
+    if path in targets or not is_below(path, targets):
+        return False
+    return not os.path.isdir(find_host_path(quiet, volumes, path))
 
 
 def parse_mounts(values: ServiceValues, volumes: Value) -> list[Mount]:
@@ -161,6 +171,8 @@ def report_secrets(values: ServiceValues, entries: Value) -> None:
 
 def _add_line(values: ServiceValues, source: str, target: str, options: str) -> None:
     mount = re.sub(r"""([\\;"'])""", r"\\\1", f"{source}:{target}")
+    if values.volumes.is_for_one_run and (RELATIVE_MARK in source or starts_with_variable(source)):
+        mount = f'"{mount}"'  # the path of another checkout may have a semicolon or an apostrophe
     values.daemon.set("mounts", f"{mount}:{options}" if options else mount)
 
 

@@ -57,9 +57,26 @@ def exclude_temporary_server(outline: Outline, probe: str) -> str:
         # Race: the temporary server can start, or exit, while the check runs.
         return f"exec:{condition} && {check} && {condition}"
     if outline.temporary_server == servers.LOOPBACK and outline.main_port:
-        listener = f" 0+:{outline.main_port:04X} 0+:0000 0A "  # on all addresses
-        return f"exec:grep -Eqs '{listener}' /proc/net/tcp /proc/net/tcp6 && {check}"
+        return f"exec:{_test_listeners([outline.main_port], '0+')} && {check}"  # on all addresses
     return probe
+
+
+def delay_harmful_check(outline: Outline) -> None:
+    """Keep a check from running before its server listens. Docker would wait for one interval."""
+    server = outline.server
+    daemon = outline.values.daemon
+    if not server or not server.ports_before_check:
+        return
+    condition = _test_listeners([*server.ports_before_check, *outline.declared_ports], "[0-9A-F]+")
+    for line in daemon.find("ready"):
+        probe = f"exec:{condition} && {line.value.removeprefix('exec:')}"
+        daemon.lines[daemon.lines.index(line)] = line.replace(value=probe)
+
+
+def _test_listeners(ports: list[int], address: str) -> str:
+    """Return a shell condition that one of some TCP ports is open, on an address that matches."""
+    patterns = (f" {address}:{port:04X} 0+:0000 0A " for port in dict.fromkeys(ports))
+    return f"grep -Eqs '{'|'.join(patterns)}' /proc/net/tcp /proc/net/tcp6"
 
 
 def choose_timeout(outline: Outline, *, has_check: bool) -> int:

@@ -39,8 +39,8 @@ class RunData:
 
     def set_fallback(self) -> None:
         """Choose the directory for a master without a command."""
-        # The reader expands what %(here) inserts, and splits a mount at a colon or semicolon.
-        if has_placeholder(self._config.directory, "$@") or {":", ";"} & {*self._config.directory}:
+        # The reader expands what %(here) inserts.
+        if has_placeholder(self._config.directory, "$@"):
             return
         name = self._config.deferred.add(_FALLBACK, _RUN_DIRECTORY_SAMPLE)
         self._config.note("Without -- COMMAND, the data stays in this directory.")

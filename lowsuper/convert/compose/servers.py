@@ -20,6 +20,7 @@ class Server(Record):
     data_variable: str = ""  # names another data directory
     is_initialized: str = ""  # a shell condition that fails while a temporary server runs
     temporary: str = ""  # where such a server listens otherwise: on a SOCKET, or on LOOPBACK
+    ports_before_check: tuple[int, ...] = ()  # until one is open, a check would break the server
     other_ports: tuple[int, ...] = ()  # on which it listens even if a file does not declare them
 
 
@@ -48,7 +49,9 @@ _DATABASES = (
 )
 _SERVERS = (
     *_DATABASES,
-    Server("rabbitmq", 5672, "/var/lib/rabbitmq", "/mnesia"),
+    # As root, its tools create a missing Erlang cookie, which the server then cannot read.
+    # Erlang's own port is open even if the one for clients has been moved.
+    Server("rabbitmq", 5672, "/var/lib/rabbitmq", "/mnesia", ports_before_check=(5672, 25672)),
     Server("elasticsearch", 9200, "/usr/share/elasticsearch/data"),
     Server("opensearch", 9200, "/usr/share/opensearch/data"),
     Server(

@@ -47,6 +47,7 @@ class Suite:
         self.data = RunData(config)
         self.network_numbers: dict[str, int] = {}  # by service
         self._ports: dict[str, dict[str, str]] = {}  # by service: container port -> host port
+        self._mentioned: set[str] = set()
         self._free_ports: dict[str, int] = {}  # a sample for each placeholder
 
     def assign_networks(
@@ -66,6 +67,8 @@ class Suite:
             name: _describe_member(each, owners, dependencies[name], running)
             for name, each in running.items()
         }
+        for member in members.values():
+            self._mentioned.update(member.shares, member.uses, member.mentions)
         networks, unreachable = partition.divide(members)
         numbers = {name: number for number, each in enumerate(networks) for name in each}
         for name in outlines:
@@ -87,6 +90,10 @@ class Suite:
             for one, other, _ in network.find_conflicts(ports):
                 if members[one].likely_ports or members[other].likely_ports:
                     self._config.announce(_LIKELY_CONFLICT, f"services = {other} + {one}")
+
+    def is_mentioned(self, service: str) -> bool:
+        """Return whether another service may connect to this one."""
+        return service in self._mentioned
 
     def choose_host_port(self, service: str, host_port: str, port: str) -> str:
         """Return the host port of the file, or a free one if the file leaves that to Docker."""

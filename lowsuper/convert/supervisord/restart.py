@@ -36,6 +36,22 @@ def convert_restart(daemon: DaemonSection, section: Section) -> None:
         daemon.set("restart", "never")
     elif not startsecs or retries <= _MAX_RETRIES:
         _convert_retries(daemon, retries, startsecs)
+    if startsecs:
+        _report_retries(daemon, section, retries, startsecs)
+
+
+def _report_retries(daemon: DaemonSection, section: Section, retries: int, startsecs: int) -> None:
+    """Report the settings with which an exit within `startsecs` is retried differently."""
+    if daemon.get("restart") == "never":
+        if retries:
+            section.report("autorestart", "an exit within startsecs is not retried either")
+        return
+    if daemon.get("success_codes") and retries:
+        section.report("exitcodes", "an exit with such a status within startsecs is not retried")
+    if retries > _MAX_RETRIES:
+        section.report("startretries", f"above {_MAX_RETRIES}, a start is retried indefinitely")
+    elif startsecs > 1:
+        section.report("startsecs", "a start that fails after half of it is retried indefinitely")
 
 
 def _convert_retries(daemon: DaemonSection, retries: int, startsecs: int) -> None:

@@ -16,6 +16,7 @@ from lowsuper.convert.model import (
 from lowsuper.convert.quoting import join, join_templates
 from lowsuper.convert.systemd import conditions as systemd_conditions
 from lowsuper.convert.systemd import dependencies as systemd_dependencies
+from lowsuper.convert.systemd import differences, holder, runtime_directory
 from lowsuper.convert.systemd import exec as systemd_exec
 from lowsuper.convert.systemd import restart as systemd_restart
 from lowsuper.convert.systemd import services as systemd_services
@@ -33,13 +34,11 @@ if TYPE_CHECKING:
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([^}:]*)(\}|:|\Z))")
-_RESULT_VARIABLE = re.compile(r"\$\{?(SERVICE_RESULT|EXIT_CODE|EXIT_STATUS|INVOCATION_ID)\b")
+_UNSET_VARIABLE = re.compile(
+    r"\$\{?(SERVICE_RESULT|EXIT_CODE|EXIT_STATUS|INVOCATION_ID|JOURNAL_STREAM|SHELL)\b"
+)
 _MAIN_PID = variable_marker("~", "MAINPID")
 _TYPES = ("simple", "exec", "idle", "forking", "oneshot", "dbus", "notify", "notify-reload")
-_HOLD = '"$@" 9>&-; s=$?; case $s in {}) echo >&9; exec /bin/sleep infinity; esac; exit $s'
-"""Runs a start command, reports readiness if its exit code matches, and stays until the stop."""
-_SET_LISTEN_PID = 'LISTEN_PID=$$ exec "$@"'
-"""Passes the sockets of the holding shell to its child; see sd_listen_fds(3)."""
 _RUN_DIRECTORIES = ("/run/", "/var/run/")
 _REASONS = {
     "ExecStop": "the command is not run after a oneshot daemon has completed",
@@ -157,6 +156,8 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
     systemd_restart.apply(unit, kind, success, stop_steps)
     systemd_tmpfiles.apply(unit)
+    runtime_directory.apply(unit)
+    differences.report(unit, kind)
     _announce_smart_daemon(unit)
     systemd_services.announce_needs(unit, kind)
 
@@ -172,7 +173,7 @@ def _convert_post_start(unit: Unit) -> None:
         unit.report("ExecStartPost", "not run; lowsuper has no command for after a start")
         return
     job = daemon.config.add_daemon(f"{daemon.name}-post")
-    reason = "runs as a separate daemon, with its own namespaces and without MAINPID"
+    reason = "runs only once, not after a restart, as a separate daemon with its own namespaces"
     unit.report("ExecStartPost", f"{reason}; its failure does not stop the service")
     unit.daemon, options = job, list(daemon.config.lines)
     bypass = _convert_commands(unit, {"command": commands[-1:], "pre_start": commands[:-1]})
@@ -311,15 +312,17 @@ def _hold(
     has_sockets: bool,
 ) -> None:
     """Keep the daemon running after its start command, so that its servers are not stopped."""
-    unit.daemon.note("sleep keeps the daemon, and any server that the command starts, running.")
-    codes = "*" if ANY_CODE in success else "|".join(["0", *filter(str.isdecimal, success)])
+    watches_server = kind == "forking" and not unit.flag("RemainAfterExit")
+    unit.daemon.note("The shell keeps the daemon, and any server that the command starts, running.")
     [main] = commands["command"]
-    wrapper = ("/bin/sh", "-c", _SET_LISTEN_PID, "sh") if has_sockets else ()
-    words = ("/bin/sh", "-c", _HOLD.format(codes), "sh", *wrapper, *main.words)
+    words = holder.wrap(main.words, success, has_sockets=has_sockets, watches_server=watches_server)
     commands["command"] = [main.replace(words=words)]
-    if kind == "forking" and not unit.flag("RemainAfterExit"):
-        advice = "add PIDFile= to the unit, or a health key to the result"
-        unit.report("Type", f"an exit of the server is not detected; {advice}")
+    if watches_server:
+        reason = (
+            "the daemon fails when the last process that the command has left exits, whatever its "
+            "status, and is not watched if there is none; add PIDFile= to the unit, or a health key"
+        )
+        unit.report("Type", reason)
     for key, name in (("reload_command", "ExecReload"), ("stop_command", "ExecStop")):
         if any("MAINPID" in word for each in commands[key] for word in each.words):
             unit.report(name, "ignored because the main process is unknown")
@@ -348,7 +351,7 @@ def _convert_commands(unit: Unit, commands: dict[str, list[_Command]]) -> str:
                 reason = f"prefix {char} ignored; the command runs with the daemon's privileges"
                 daemon.comment_on(command.key, None, reason)
         text = (join_templates if uses_templates else join)(list(command.words))
-        if found := _RESULT_VARIABLE.search(text):
+        if found := _UNSET_VARIABLE.search(text):
             daemon.comment_on(command.key, None, f"lowsuper does not set {found[1]}")
         daemon.set(key, "".join(char for char in supported if char in command.prefixes) + text)
     if uses_templates:
@@ -382,6 +385,7 @@ def _announce_smart_daemon(unit: Unit) -> None:
         return
     unit.assignments("PIDFile")
     text = "the daemon is ready once its pidfile is valid, even if its command is still running"
+    text += " or then fails"
     daemon.announce(f"{text}; if that is too early, set the ready key", "PIDFile")
     # Removing the file before a start is no remedy: it may be the lock of a running server.
     if daemon.get("restart") == "never" and daemon.get("pidfile").startswith(_RUN_DIRECTORIES):

@@ -67,6 +67,8 @@ def apply(unit: Unit, bypass: str) -> None:
     systemd_limits.apply(unit)
     created = [path for paths in directories.values() for path in paths]
     if bypass != "+":
+        if unit.flag("DynamicUser"):
+            unit.report("DynamicUser", harm.NO_DYNAMIC_USER)
         _convert_sandbox(unit, created)
         is_root = bool(bypass) or user in ("", "root", "0")
         if not is_root and not daemon.get("no_new_privs") and _implies_no_new_privileges(unit):
@@ -152,7 +154,6 @@ def _convert_directories(unit: Unit, key: str, user: str) -> list[str]:
         unit.daemon.config.set("hook-as-root", mkdirs_hook(path, mode, *filter(None, owner)))
         if owner:
             _report_existing_data(unit, key, path, owner[0])
-    unit.raw(f"{key}Preserve")  # the directory is always preserved
     return paths
 
 
@@ -214,6 +215,11 @@ def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]
         text = f"{name}={value}"
         if unset.isdisjoint((name, text)):
             daemon.set(*(("env_default", template(text)) if has_files else ("env", text)))
+    _convert_environment_files(unit)
+
+
+def _convert_environment_files(unit: Unit) -> None:
+    daemon = unit.daemon
     for value in unit.values("EnvironmentFile"):
         path = unit.expand(value)
         if not path.startswith(("/", "-/", "%", "-%")):
@@ -223,7 +229,7 @@ def _convert_environment(unit: Unit, user: str, directories: dict[str, list[str]
             reason = "no wildcards; add an envfile for each file"
             daemon.comment_on("EnvironmentFile", value, reason)
         daemon.set("envfile", path)
-    if has_files:
+    if unit.raw("EnvironmentFile"):
         daemon.set("envfile_syntax", "systemd")
 
 
@@ -285,20 +291,32 @@ def _read_output(unit: Unit, key: str, default: str, *, inherited: str) -> str:
 def _convert_sandbox(unit: Unit, writable: list[str]) -> None:
     daemon = unit.daemon
     is_dynamic = unit.flag("DynamicUser")
-    if is_dynamic:
-        unit.report("DynamicUser", harm.NO_DYNAMIC_USER)
     for key, (new_key, choices, implied) in _PROTECTIONS.items():
         value = unit.choice(key, "false", ("true", "false", *choices))
         if is_dynamic and (value == "false" or implied == "strict"):
             value = implied
         if value != "false":
             daemon.set(new_key, value.replace("disconnected", "true"))
+    _convert_namespaces(unit)
+    _convert_root(unit, writable, is_dynamic=is_dynamic)
+
+
+def _convert_namespaces(unit: Unit) -> None:
+    daemon = unit.daemon
     for key, namespace in _NAMESPACES.items():
         if unit.flag(key) and not (namespace == "net" and unit.raw("NetworkNamespacePath")):
             daemon.set("namespaces", namespace)
-    for key, new_key in (("NetworkNamespacePath", "netns"), ("RootDirectory", "root")):
-        if value := unit.text(key):
-            daemon.set(new_key, value)
+    if unit.raw("Type") != "forking" and unit.flag("PrivatePIDs"):  # systemd forbids both
+        daemon.set("ns_pid", "true")
+        daemon.set("namespaces", "mount")  # for a /proc that shows only this namespace
+    if path := unit.text("NetworkNamespacePath"):
+        daemon.set("netns", path)
+
+
+def _convert_root(unit: Unit, writable: list[str], *, is_dynamic: bool) -> None:
+    daemon = unit.daemon
+    if root := unit.text("RootDirectory"):
+        daemon.set("root", root)
     if unit.raw("RootImage"):
         daemon.disable("RootImage", "not supported; mount the image and set the root key")
     is_read_only = is_dynamic or unit.raw("ProtectSystem") == "strict" or unit.raw("ReadOnlyPaths")

@@ -21,6 +21,7 @@ _POLICIES = {
 _LSB_CODES = "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED"
 _EXIT_NAMES = (*_LSB_CODES.split(), "NOTCONFIGURED", "NOTRUNNING")
 _MIN_RESTART_DELAY = "10ms"
+_START_KEYS = ("ExecCondition", "ExecStartPre", "ExecStart")
 _NO_TIMEOUT = "365d"
 _CLEAN_SIGNALS = ("SIGHUP", "SIGINT", "SIGPIPE", "SIGTERM")
 ANY_CODE = "0-255"
@@ -86,6 +87,8 @@ def _convert_policy(unit: Unit, policy: str, *, ignores_failure: bool) -> None:
     # A failure of `pre_start` must still cause a restart.
     if ignores_failure and restart == "on-failure" and not unit.daemon.get("pre_start"):
         restart = "never"
+    elif ignores_failure and restart == "on-failure":
+        unit.report("Restart", "also applies if a signal kills the command with the prefix -")
     _set_restart(unit, restart)
     final = read_statuses(unit, "RestartPreventExitStatus")
     if policy in ("on-abnormal", "on-abort", "on-watchdog"):
@@ -103,6 +106,8 @@ def _set_restart(unit: Unit, restart: str) -> None:
     unit.daemon.set("backoff", delay)
     if limit:
         unit.daemon.set("max_restarts", limit)
+        if unit.raw("StartLimitBurst") == "1":
+            unit.report("StartLimitBurst", "allows one restart")
 
 
 def _read_delay(unit: Unit, default: str) -> str:
@@ -138,6 +143,9 @@ def _convert_start_timeout(unit: Unit, kind: str) -> None:
     timeout = read_timeout(unit, "TimeoutStartSec", "infinity" if kind == "oneshot" else "90s")
     commands = max(len(daemon.find(key)) for key in ("pre_start", "reload_command"))
     limits_commands = commands and timeout != "90s"
+    start_commands = [each for key in _START_KEYS for each in unit.values(key)]
+    is_shared = len(start_commands) > 2 and bool(timeout)  # the last one has its own limit
+    unit.assignments("TimeoutStartSec")
     if daemon.is_scheduled and kind not in ("oneshot", "forking"):
         # `start_timeout` would limit the whole run.
         if limits_commands:
@@ -147,3 +155,6 @@ def _convert_start_timeout(unit: Unit, kind: str) -> None:
     elif limits_commands:
         # systemd limits each command, and lowsuper their sum.
         daemon.set("start_timeout", convert_time(timeout, commands) if timeout else _NO_TIMEOUT)
+        is_shared = False
+    if is_shared:
+        unit.report("TimeoutStartSec", "limits all commands before the main one together")

@@ -14,6 +14,9 @@ from lowsuper.convert.systemd.unit import REQUIRING_KEYS, find_unit, search_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.convert.systemd.syntax import UnitSetting
     from lowsuper.convert.systemd.unit import Unit
 
 SYSLOG_SOCKET = "/dev/log"
@@ -59,20 +62,26 @@ def is_syslog_served() -> bool:
 
 def list_members(unit: Unit) -> list[str]:
     """Return the template of the same name as a unit, and the services that are part of it."""
-    directory = os.path.dirname(unit.path)
     template = unit.name.removesuffix(".service") + "@.service"
-    names = {
-        os.path.basename(path)
-        for parent in search_path(directory)
-        for path in glob.glob(f"{glob.escape(parent)}/*.service")
-    }
     members = []
+    for name, settings in read_neighbors(unit, (".service",)):
+        parents = (each.value.split() for each in settings if each.key == "PartOf")
+        if name == template or any(unit.name in each for each in parents):
+            members.append(name)
+    return members
+
+
+def read_neighbors(
+    unit: Unit, suffixes: tuple[str, ...]
+) -> Iterator[tuple[str, list[UnitSetting]]]:
+    """Yield the name and the settings of each other valid unit in a unit's directories."""
+    directory = os.path.dirname(unit.path)
+    names = set()
+    for parent in search_path(directory):
+        paths = glob.glob(f"{glob.escape(parent)}/*.*")
+        names.update(os.path.basename(path) for path in paths if path.endswith(suffixes))
     for name in sorted(names - {unit.name}):
         with suppress(ConvertError):
             text, path = find_unit(directory, name, unit.read)
-            parents = (
-                each.value.split() for each in read_lines(text, path) if each.key == "PartOf"
-            )
-            if text and (name == template or any(unit.name in each for each in parents)):
-                members.append(name)
-    return members
+            if text:
+                yield name, list(read_lines(text, path))

@@ -43,6 +43,7 @@ def apply(units: Sequence[Unit]) -> None:
                 unit.daemon.disable(key, "not supported; restrict the listen address instead")
         unit.report_unread(_REASONS)
     if modes:
+        units[0].daemon.config.note("This mode would also apply to a stats socket.")
         units[0].daemon.config.set("chmod-socket", f"{reduce(and_, modes):03o}")
 
 

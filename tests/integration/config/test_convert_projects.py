@@ -7,6 +7,7 @@ import os
 import random
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import tarfile
@@ -160,7 +161,8 @@ services:
     depends_on: {writer: {condition: service_completed_successfully}}
 """)
     with IsolatedShell(tmp_path, {"LOWSUPER_IMAGE_DIR": "/run/images"}) as shell:
-        shell.check(Step(f"lowsuper convert --images compose.yaml | {USE_ARCHIVE} >app.ini", "..."))
+        command = "lowsuper convert --images --accept-losses compose.yaml"
+        shell.check(Step(f"{command} | {USE_ARCHIVE} >app.ini", "..."))
         shell.check(Step("lowsuper check app.ini && lowsuper app.ini --exit-when-done", "..."))
     assert (tmp_path / "out/copy").read_text() == "--mode=1,a,b\n"
 
@@ -187,7 +189,8 @@ services:
 """)
     with Host(tmp_path) as host:
         host.build("bash", files=files, Entrypoint=["docker-entrypoint.sh"], Cmd=["postgres"])
-        host.output(f"lowsuper convert --images compose.yaml | {USE_ARCHIVE} >app.ini")
+        command = "lowsuper convert --images --accept-losses compose.yaml"
+        host.output(f"{command} | {USE_ARCHIVE} >app.ini")
         host.output("lowsuper app.ini >>log 2>&1 & master=$!")
         host.wait("test -e /run/out/initializing")
         host.output("sleep 1.5")  # longer than the pause between probes, none of which may pass
@@ -226,6 +229,22 @@ def test_advice_on_an_unmet_condition_skips_the_daemon(masters, condition, argum
     assert masters.run("start", "web").returncode == 0
     pid = master.wait_started("web")
     wait_until(lambda: cmdline_of(pid).startswith("/bin/sleep"), "the program is not executed")
+
+
+@pytest.mark.parametrize("domain", ["auto", "shim"])
+def test_forking_unit_without_a_pidfile_ends_with_its_server(masters, domain):
+    pids = masters.directory / "pids"
+    script = masters.directory / "start"
+    script.write_text(f"setsid sleep 1000 &\necho $! >>{pids}\n")
+    unit = masters.directory / "game.service"
+    unit.write_text(f"[Service]\nType=forking\nRestart=always\nExecStart=/bin/sh {script}\n")
+    text = convert(str(unit)).replace("[lowsuper]", f"[lowsuper]\nkill-domain = {domain}", 1)
+    masters.begin(f"{text}[daemon:other]\ncommand = sleep 1000\n")
+    wait_text(pids, "\n")
+    assert masters.run("wait", "game").returncode == 0
+    [server] = pids.read_text().split()
+    os.kill(int(server), signal.SIGKILL)
+    wait_until(lambda: len(pids.read_text().split()) == 2, "the server is not started again")
 
 
 @pytest.mark.slow

@@ -142,7 +142,8 @@ def test_two_copies_of_a_compose_project(shell, tmp_path):
             NGINX_CONF % "location / { proxy_pass http://app:8000; }"
         )
         shell.check(Step(f"install -m 600 <(echo WEB_PORT={port}) {port}/.env"))
-        convert = f"lowsuper convert --images {port}/compose.yaml | {USE_ARCHIVES} >{port}.ini"
+        convert = f"lowsuper convert --images --accept-losses {port}/compose.yaml"
+        convert += f" | {USE_ARCHIVES} >{port}.ini"
         shell.check(Step(f"{convert} && lowsuper {port}.ini --daemonize2 {port}.log", "..."))
     for port in ports:
         request = f"curl -s http://127.0.0.1:{port}/"

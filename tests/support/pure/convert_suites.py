@@ -24,10 +24,11 @@ def convert_suite(path, content, job=""):
         return SimpleNamespace(daemons=daemons, run_env=variables)
 
     def lines(name, key):
-        """Return the values of a key in a daemon's section, as they are written."""
+        """Return the values of a key in a daemon's section, as written; mounts unquoted."""
         section = text.partition(f"\n[daemon:{name}]\n")[2].partition("\n\n")[0]
         pairs = (line.partition(" = ") for line in section.splitlines())
-        return [value for found, _, value in pairs if found == key]
+        values = [value for found, _, value in pairs if found == key]
+        return [each.replace('"', "") for each in values] if key == "mounts" else values
 
     def without_path(messages):
         return [each.replace(str(path.parent), "") for each in messages]

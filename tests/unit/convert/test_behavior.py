@@ -30,15 +30,23 @@ def convert(tmp_path):
 @pytest.mark.parametrize(
     ("lines", "keys"),
     [
-        ("a\nstopwaitsecs=3600\nkillasgroup=false\nstartretries=99\nautorestart=false", []),
+        ("a\nstopwaitsecs=3600\nkillasgroup=true\nstartretries=0\nautorestart=false", []),
+        ("a\nkillasgroup=false", ["killasgroup"]),
+        ("a\nautorestart=false", ["autorestart"]),
+        ("a\nstartretries=99", ["startretries"]),
+        ("a\nstartsecs=5", ["startsecs"]),
+        ("a\nexitcodes=0,2", ["exitcodes"]),
+        ("a\nstartsecs=0\nstopasgroup=true", ["startsecs"]),
+        ('sh -c "a $SUPERVISOR_SERVER_URL"', ["command"]),
         ('sh -c "nohup a &"', ["command"]),
         ('bash -c "service a start"', ["command"]),
         ('sh -c "a && kill -TERM $PPID"', ["command"]),
         ("/usr/sbin/postfix start", ["command"]),
         ("launch\nstartsecs=0", []),
         ("serve\nstartsecs=0\nautorestart=true", []),
-        ("a\nstdout_logfile=/no/log", []),
-        ("a\nstdout_logfile=/no/log\nuser=nobody", ["stdout_logfile"]),
+        ("a\nstdout_logfile=/no/log", ["stderr_logfile"]),
+        ("a\nstdout_logfile=/no/log\nredirect_stderr=true", []),
+        ("a\nstdout_logfile=/no/log\nredirect_stderr=true\nuser=nobody", ["stdout_logfile"]),
         ("a\nstderr_syslog=true", ["stderr_logfile"]),
         ("npm start", []),
     ],
@@ -52,6 +60,68 @@ def test_supervisord_program_keeps_no_orphans(convert, lines):
     """An orphan could hold the port of the next run."""
     [daemon], _ = convert("a.conf", f"[program:a]\ncommand=a\n{lines}")
     assert not daemon.keep_children
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_kept"), [("", True), ("autorestart=true", False), ("stopasgroup=true", False)]
+)
+def test_program_that_may_exit_at_once_keeps_its_server(convert, lines, is_kept):
+    [daemon], _ = convert("a.conf", f"[program:a]\ncommand=a\nstartsecs=0\n{lines}")
+    assert daemon.keep_children == is_kept
+
+
+def test_only_process_of_a_program_is_in_its_group(convert):
+    [daemon], _ = convert("a.conf", "[program:a]\ncommand=a\nprocess_name=a_%(process_num)d")
+    assert daemon.groups == ("a",)
+
+
+@pytest.mark.parametrize(
+    ("commands", "names"),
+    [
+        (["nice -n 5 celery -A a worker", "env A=b celery beat"], ["celery-worker", "celery-beat"]),
+        (["python3 -m daphne a", "./manage.py a", "./manage.py b"], None),
+        (["nice celery beat", "celery worker"], ["celery-beat", "celery"]),
+    ],
+)
+def test_uwsgi_daemon_is_not_named_after_its_wrapper(convert, commands, names):
+    lines = "".join(f"attach-daemon = {each}\n" for each in commands)
+    daemons, _ = convert("a.ini", f"[uwsgi]\n{lines}")
+    assert [each.name for each in daemons] == (names or ["daphne", "manage.py", "manage.py-2"])
+
+
+def test_stop_of_a_smart_daemon_spares_its_pool(convert):
+    daemons, _ = convert("a.ini", "[uwsgi]\nsmart-attach-daemon = /a.pid a\nattach-daemon = b\n")
+    assert [each.stop_group for each in daemons] == [False, True]
+
+
+@pytest.mark.parametrize(("key", "is_kept"), [("processes", False), ("threads", True)])
+def test_application_option_of_another_section_stays_only_if_used(tmp_path, key, is_kept):
+    text = "[uwsgi]\nprocesses = 2\nthreads = 3\n[b]\nini = :uwsgi\nattach-daemon = a %(threads)\n"
+    (tmp_path / "a.ini").write_text(text)
+    assert (f"\n{key} = " in convert_with_losses(f"{tmp_path}/a.ini:b")[0]) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("settings", "key"),
+    [
+        ("shm_size: 2gb", "shm_size"),
+        ("restart: 'on-failure:3'", "restart"),
+        ("environment: {A: 1.10, B: 2}", "environment"),
+        ("volumes: [/a], working_dir: /a/b", "working_dir"),
+        ("entrypoint: a $A, command: [$B]", "command"),
+    ],
+)
+def test_losses_of_a_compose_service(convert, settings, key):
+    pytest.importorskip("yaml")
+    assert convert("a.yml", f"services: {{a: {{image: a, {settings}}}}}", images=True)[1] == [key]
+
+
+@pytest.mark.parametrize(("image", "waits"), [("rabbitmq:4", True), ("redis", False)])
+def test_check_of_rabbitmq_waits_for_its_port(convert, image, waits):
+    pytest.importorskip("yaml")
+    text = f"services: {{a: {{image: '{image}', healthcheck: {{test: check}}}}}}"
+    daemons, _ = convert("a.yml", text, images=True)
+    assert (f":{5672:04X} " in str(daemons[-1].ready)) == waits
 
 
 def test_autorestart_hides_no_exit_in_a_shell_loop(convert):
@@ -70,8 +140,25 @@ def test_launcher_of_celery_workers_is_kept_running(convert):
     ("lines", "keys"),
     [
         (f"{HELD}ExecReload=/bin/b", ["ExecReload"]),
-        ("ExecReload=/bin/b\nRuntimeDirectory=a\nKillMode=mixed\nRestart=always", []),
-        ("ExecStartPost=/bin/b\nPrivateTmp=yes", ["ExecStartPost"]),
+        ("ExecReload=/bin/b\nRuntimeDirectory=a\nRestart=always", []),
+        ("KillMode=mixed", ["KillMode"]),
+        ("Type=notify", ["Type"]),
+        ("Type=notify\nRestart=always", []),
+        ("Type=notify-reload\nRestart=always", ["Type"]),
+        ("NotifyAccess=exec", ["NotifyAccess"]),
+        ("ExecStop=/bin/b", ["ExecStop"]),
+        ("Nice=5\nExecStartPre=+/bin/b", ["Nice"]),
+        ("Nice=5\nExecStartPre=/bin/b", []),
+        ("TasksMax=9\nExecReload=/bin/b", ["cgroup_pids_max"]),
+        ("EnvironmentFile=-/no/file\nExecStartPre=/bin/b", ["EnvironmentFile"]),
+        ("ExecStartPre=/bin/b\nExecStartPre=/bin/c", ["TimeoutStartSec"]),
+        ("Restart=always\nStartLimitBurst=1", ["StartLimitBurst"]),
+        ("ExecStart=\nExecStart=/usr/bin/timeout 9 a", ["ExecStart"]),
+        ("ExecStart=\nExecStart=/bin/a $SHELL", ["ExecStart"]),
+        ("PrivateTmp=yes", ["PrivateTmp"]),
+        ("ProtectSystem=strict", ["ProtectSystem"]),
+        ("[Install]\nWantedBy=default.target", ["WantedBy"]),
+        ("ExecStartPost=/bin/b\nPrivateNetwork=yes", ["ExecStartPost"]),
         ("ExecStart=\nExecStart=!/bin/a\nUser=nobody", ["User"]),
         ("StandardOutput=journal", ["StandardOutput"]),
         ("StandardError=syslog+console", ["StandardError"]),
@@ -97,7 +184,7 @@ def test_losses_of_a_service(convert, lines, keys):
 def test_kill_mode_process_keeps_children_where_that_is_valid(convert, lines, is_kept):
     [daemon], losses = convert("a.service", f"{SERVICE}KillMode=process\n{lines}")
     assert daemon.keep_children == is_kept
-    assert ("KillMode" in losses) == (not is_kept and "mixed" not in lines)
+    assert ("KillMode" in losses) == (not is_kept)
 
 
 @pytest.mark.parametrize(

@@ -216,7 +216,7 @@ def test_forking_command_owns_the_sockets_of_its_holder(convert):
     [
         ("service", "Type=forking\nRemainAfterExit=yes\nExecStop=/bin/kill $MAINPID", "ExecStop"),
         ("service", "Type=oneshot\nExecStart=/bin/b\nSuccessExitStatus=3", "SuccessExitStatus"),
-        ("service", "Type=forking\nPIDFile=/tmp/a\nPrivateTmp=yes", "pidfile"),
+        ("service", "Type=forking\nPIDFile=/root/a\nProtectHome=yes", "pidfile"),
         ("service", "RootDirectory=/a\nLoadCredential=a:/b", "credential"),
         ("service", "User=1999999999", "uid"),
         ("socket", "Type=oneshot", "Type"),

@@ -245,14 +245,14 @@ def test_name_of_the_projects_directory_is_no_reference(tmp_path):
     assert_inert(result, f"{directory}/a.ini")
 
 
-@pytest.mark.parametrize(("name", "has_default"), [("a b", True), ("a:b", False), ("a;b", False)])
-def test_name_of_the_projects_directory_splits_no_mount(tmp_path, name, has_default):
-    directory = tmp_path / name
-    directory.mkdir()
-    (directory / "a.yaml").write_text("services: {a: {image: a, volumes: [/a]}}")
-    options = {"tests": True, "destination": str(directory)}
-    result, _ = command.convert_with_losses(str(directory / "a.yaml"), **options)
-    assert ("default:run-dir" in result) == has_default
+@pytest.mark.parametrize("name", ["a b", "a:b", "a;b", "it's"])
+def test_name_of_another_checkout_splits_no_mount(tmp_path, name):
+    (tmp_path / "a.yaml").write_text("services: {a: {image: a, volumes: [/a, './b:/b:ro']}}")
+    options = {"tests": True, "destination": str(tmp_path)}
+    result, _ = command.convert_with_losses(str(tmp_path / "a.yaml"), **options)
+    daemon = load_text(result.replace("%(here)", f"/{name}")).daemons[-1]
+    assert [each.target for each in daemon.mounts] == ["/a", "/b"]
+    assert all(f"/{name}/" in each.source for each in daemon.mounts)
 
 
 def test_line_to_uncomment_is_one_line():

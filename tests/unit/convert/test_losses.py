@@ -29,27 +29,30 @@ def convert(tmp_path):
 @pytest.mark.parametrize(
     ("name", "lines", "expected"),
     [
-        ("a.conf", "stdout_logfile=syslog", "log = syslog"),
+        ("a.conf", "stdout_logfile=syslog\nstderr_logfile=NONE", "log = syslog"),
         ("a.service", "ExecStartPre=-+/bin/b", "pre_start = +-/bin/b"),
         ("a.service", "PermissionsStartOnly=1\nExecStopPost=/bin/b", "post_stop = +/bin/b"),
-        ("a.service", "ExecStop=/bin/b", "stop_command = /bin/b"),
         ("a.service", "ExecReload=/bin/kill $MAINPID", "reload_command = /bin/kill $MAINPID"),
         ("a.service", "Type=oneshot\nExecStart=-/bin/b", "success_codes = 0-255"),
         ("a.service", "Type=oneshot\nExecStart=/bin/b", "pre_start = /bin/a"),
         ("a.service", "Type=oneshot", "restart = never"),
-        ("a.service", "Type=notify", "start_timeout = 90s"),
+        ("a.service", "Type=notify\nRestart=always", "start_timeout = 90s"),
         ("a.service", "Type=forking\nPIDFile=a.pid\nTimeoutSec=5", "start_timeout = 5s"),
         ("a.service", "ExecStartPre=/bin/b\nTimeoutStartSec=5", "start_timeout = 5s"),
-        ("a.service", "PrivateTmp=y", "private_tmp = true"),
+        ("a.service", "PrivatePIDs=yes\nPrivateMounts=yes", "ns_pid = true"),
         ("a.service", "PrivateDevices=on", "private_devices = true"),
         ("a.service", "ProtectHome=read-only", "protect_home = read-only"),
-        ("a.service", "ProtectSystem=strict\nLogsDirectory=a", "mounts = /var/log/a:/var/log/a"),
+        (
+            "a.service",
+            "ProtectSystem=strict\nProtectHome=1\nLogsDirectory=a",
+            "mounts = /var/log/a:/var/log/a",
+        ),
         ("a.service", "User=b\nConfigurationDirectory=a", "hook-as-root = mkdirs:/etc/a 0755"),
         ("a.service", "CapabilityBoundingSet=", "caps = none"),
         ("a.service", "User=b\nNoNewPrivileges=1\nCapabilityBoundingSet=CAP_KILL", "caps = none"),
         ("a.service", "UMask=027\nStandardError=append:/e", "log_stderr = /e"),
         ("a.service", "LimitRTTIME=5", "rlimit_rttime = 5us"),
-        ("a.conf", "startsecs=7", "min_uptime = 7s"),
+        ("a.conf", "startsecs=1", "min_uptime = 1s"),
         ("a.conf", "stdout_logfile=\nstderr_logfile=/dev/e", "log_stderr = /dev/e"),
         ("a.conf", "directory=%(ENV_HOME)s/a\npriority=-1", "chdir = $(HOME)/a"),
         ("a.conf", "[DEFAULT]\nuser=b", "uid = b"),
@@ -65,7 +68,7 @@ def test_setting_is_converted_without_a_loss(convert, name, lines, expected):
 @pytest.mark.parametrize(
     ("name", "line"),
     [
-        ("a.service", "SystemCallFilter=\x1b[2J"),
+        ("a.service", "Slice=\x1b[2J"),
         ("a.service", "Nice=high"),
         ("a.service", "Environment=A=%b"),
         ("a.service", "Restart=on-success"),
@@ -108,7 +111,7 @@ def test_invalid_value_is_refused(convert, monkeypatch, name, line):
 
 @pytest.mark.parametrize("place", ["a.service.d", "service.d"])
 def test_dynamic_user_in_a_drop_in_needs_a_choice(convert, place):
-    text, [loss] = convert("a.service", "", {f"{place}/b.conf": "[Service]\nDynamicUser=yes"})
+    text, [loss, *_] = convert("a.service", "", {f"{place}/b.conf": "[Service]\nDynamicUser=yes"})
     assert f"{place}/b.conf:2" in loss
     assert f"\nuid = {UNDETERMINED_USER}\n" in text
 

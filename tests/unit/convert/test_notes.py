@@ -42,7 +42,6 @@ def test_override_may_repeat_a_port(convert, tmp_path, entry, code):
     ("services", "word"),
     [
         ("a: {image: x, ports: ['8080:80']}", "[::]"),
-        ("a: {image: x, networks: [back]}, b: {image: x}", "back, default"),
         ("a: {image: 'x:${TAG}'}", "TAG"),
         ("a: {image: x, container_name: 'a-${TAG}'}", "TAG"),
         ("a: {image: x, command: [sh, -c, 'serve $$HOSTNAME']}", "uname -n"),
@@ -176,7 +175,7 @@ def test_command_that_deletes_volumes_spares_bound_directories(tmp_path, capfd, 
         f"services: {{a: {{image: x, volumes: {volumes}}}}}\n"
         "volumes: {bound: {driver_opts: {type: none, o: bind, device: ./conf}}}"
     )
-    assert main(["--images", "--edition", "2", str(project / "compose.yaml")]) == 0
+    assert main(["--images", "--accept-losses", str(project / "compose.yaml")]) == 0
     command = "note: .* unshare --map-auto --map-root-user rm -r (.*)"
     paths = shlex.split("".join(re.findall(command, capfd.readouterr().err)))
     assert paths == [str(project / each) for each in deleted]

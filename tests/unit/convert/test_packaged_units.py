@@ -218,7 +218,7 @@ def test_syslog_socket_is_suggested_but_not_set(convert, tmp_path, monkeypatch):
         ("Wants=db@main.service", "wants = db@main"),
         ("After=network.target db.service", "after = db"),
         ("Before=db.service", "after = web"),
-        (r"Requires=srv-a\x2db.mount", "requires = mount:/srv/a-b"),
+        (r"Wants=srv-a\x2db.mount", "wants = mount:/srv/a-b"),
     ],
 )
 def test_dependency_gives_its_line(convert, key, line):

@@ -350,3 +350,18 @@ def test_notes_name_the_address_to_use_and_the_effect_of_a_taken_port(convert):
     result = convert("a: {image: x, ports: ['81:80']}", "b: {image: y, ports: ['81:82']}")
     assert "::1" in result.text
     assert naming(result.losses, "--only")
+
+
+@pytest.mark.parametrize(
+    ("other", "names"),
+    [
+        ("", ["a", "c"]),
+        (", depends_on: [b]", ["a", "b", "c"]),
+        (", environment: {URL: 'db://b/x'}", ["a", "b", "c"]),
+    ],
+)
+def test_unused_service_without_its_host_port_cannot_be_selected(tmp_path, other, names):
+    server = "{image: x, ports: ['5000:5000']}"
+    text = f"services: {{a: {server}, b: {server}, c: {{image: y{other}}}}}"
+    daemons = convert_suite(tmp_path / "compose.yaml", text).load().daemons
+    assert [name for name in daemons if len(name) == 1] == names

@@ -49,8 +49,8 @@ def test_group_gets_one_note_with_its_new_spelling(convert, text, group):
 
 
 def test_group_that_a_program_hides_is_not_recommended(convert):
-    *_, [note] = convert(f"{WEB}[program:db]\ncommand = db\n[group:web]\nprograms = web,db\n")
-    assert "each member" in note
+    _, [loss], _ = convert(f"{WEB}[program:db]\ncommand = db\n[group:web]\nprograms = web,db\n")
+    assert "each member" in loss
 
 
 @pytest.mark.parametrize("startsecs", [0, 1, 3, 30])

@@ -1,0 +1,91 @@
+"""Empties the `RuntimeDirectory` of a service at each stop, where systemd removes it.
+
+The directory itself stays, because only a hook of the master can create it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+from lowsuper.convert.quoting import join
+from lowsuper.convert.systemd import services
+from lowsuper.convert.systemd.unit import find_aliases
+from lowsuper.core.spec.protection import is_below
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from lowsuper.convert.systemd.unit import Unit
+
+_KEY = "RuntimeDirectory"
+_PLAIN_PATH = re.compile(r"/run/[\w@+./-]+", re.ASCII)  # such as /run/app/1; it needs no quotes
+_RUN_PATH = re.compile(r"(?:/run|%t)/([\w@+./%-]+)", re.ASCII)  # in "ListenStream=%t/app/socket"
+_MASTERS_DIRECTORY = "/run/lowsuper"
+
+
+def apply(unit: Unit) -> None:
+    """Add a `post_stop` command for each directory; call this after the sockets are converted."""
+    paths = [] if unit.is_user_unit else _parse_directories(unit.words(_KEY))
+    if not paths:
+        return
+    preserve = unit.choice(f"{_KEY}Preserve", "false", ("true", "false", "restart"))
+    if preserve == "restart":
+        unit.report(f"{_KEY}Preserve", "the files also stay after a stop")
+    if preserve != "false":
+        return
+    others = list(_list_paths_of_others(unit))
+    for path in paths:
+        unit.assignments(_KEY)
+        if obstacle := _find_obstacle(unit, path, others):
+            unit.daemon.comment_on(_KEY, path, f"not emptied at a stop, because {obstacle}")
+        else:
+            unit.daemon.set("post_stop", "-" + _build_command(unit, path))
+
+
+def _parse_directories(words: Iterable[str]) -> list[str]:
+    """Return the paths of the entries that are valid. `exec.apply` reports the others."""
+    names = (word.partition(":")[0].rstrip("/") for word in words)
+    valid = (name for name in names if {"", ".", ".."}.isdisjoint(name.split("/")))
+    return [f"/run/{name}" for name in valid]
+
+
+def _list_paths_of_others(unit: Unit) -> Iterator[str]:
+    """Yield the paths below /run in which other units keep their files."""
+    aliases = find_aliases(os.path.dirname(unit.path), unit.name)
+    own = {*unit.companions, *aliases, os.path.basename(unit.path)}
+    for name, settings in services.read_neighbors(unit, (".service", ".socket")):
+        if name in own:
+            continue
+        for each in settings:
+            if each.key == _KEY:
+                yield from _parse_directories(each.value.split())
+            elif each.key == "PIDFile" or each.key.startswith("Listen"):
+                yield from (f"/run/{path}" for path in _RUN_PATH.findall(each.value))
+
+
+def _find_obstacle(unit: Unit, path: str, others: list[str]) -> str:
+    """Return why the files in a directory must stay, or ""."""
+    daemon = unit.daemon
+    unexpanded = _parse_directories(" ".join(unit.values(_KEY)).split())
+    is_for_all_instances = "@" in unit.name and path in unexpanded
+    if is_for_all_instances or any(is_below(x, [path]) for x in (*others, _MASTERS_DIRECTORY)):
+        return "other daemons use it too"
+    addresses = (each.value.removeprefix("/var") for each in daemon.find("listen"))
+    if any(address.startswith(f"{path}/") for address in addresses):
+        return "it holds the daemon's listen socket"
+    if daemon.get("type") == "oneshot" and unit.flag("RemainAfterExit"):
+        return "the daemon stops as soon as its command has completed"
+    if daemon.get("root") or not _PLAIN_PATH.fullmatch(path):
+        return "its path cannot be passed to find(1)"
+    return ""
+
+
+def _build_command(unit: Unit, path: str) -> str:
+    """Return a command for the daemon's user. Unlike rm -r, it leaves mounted files alone."""
+    words = [unit.find_program("find"), path, "-xdev", "-mindepth", "1"]
+    hooks = unit.daemon.config.find("hook-as-root")
+    if any(f"{path}/" in hook.value for hook in hooks):  # nothing would create them again
+        words += ["-not", "-type", "d"]
+    return join([*words, "-delete"])

@@ -1,0 +1,64 @@
+"""When the `RuntimeDirectory` of a converted unit is emptied."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+
+import pytest
+
+from lowsuper.convert.command import convert_with_losses
+from tests.support.pure.config_world import load_text
+
+SERVICE = "[Service]\nExecStart=/bin/a\n"
+
+
+@pytest.fixture
+def convert(tmp_path):
+    def run(lines, others=None, name="a.service"):
+        for file, text in {name: SERVICE + lines, **(others or {})}.items():
+            (tmp_path / file).write_text(text)
+        text, losses = convert_with_losses(str(tmp_path / name))
+        return load_text(text).daemons[0].post_stop, [x for x in losses if "RuntimeDir" in x]
+
+    return run
+
+
+@pytest.mark.parametrize(("names", "left"), [("a", []), ("a a/b", ["b"])])
+def test_stop_leaves_only_the_declared_directories(convert, tmp_path, names, left):
+    commands, losses = convert(f"RuntimeDirectory={names}")
+    directory = tmp_path / "run"
+    (directory / "b").mkdir(parents=True)
+    (directory / "b/socket").touch()
+    (directory / ".link").symlink_to(tmp_path / "a.service")
+    words = shlex.split(commands[0].removeprefix("-"))
+    subprocess.run([directory if each == "/run/a" else each for each in words], check=True)
+    assert [each.name for each in directory.rglob("*")] == left
+    assert (tmp_path / "a.service").exists()
+    assert not losses
+
+
+def test_preserved_directory_is_no_loss(convert):
+    assert convert("RuntimeDirectory=a\nRuntimeDirectoryPreserve=yes") == ((), [])
+
+
+@pytest.mark.parametrize(
+    ("lines", "others"),
+    [
+        ("RuntimeDirectoryPreserve=restart", {}),
+        ("", {"b.service": f"{SERVICE}RuntimeDirectory=b a"}),
+        ("", {"b.service": f"{SERVICE}RuntimeDirectory=a/b"}),
+        ("", {"b.socket": "[Socket]\nListenStream=%t/a/b"}),
+        ("Sockets=a.socket", {"a.socket": "[Socket]\nListenStream=/run/a/socket"}),
+    ],
+)
+def test_directory_that_is_still_needed_is_reported(convert, lines, others):
+    commands, losses = convert(f"RuntimeDirectory=a\n{lines}", others)
+    assert not commands
+    assert losses
+
+
+@pytest.mark.parametrize(("directory", "is_emptied"), [("a", False), ("a/%i", True)])
+def test_instance_empties_only_its_own_directory(convert, directory, is_emptied):
+    commands, _ = convert(f"RuntimeDirectory={directory}", name="a@1.service")
+    assert bool(commands) == is_emptied
