@@ -13,6 +13,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
+    from lowsuper.convert.compose.network import PortRange
     from lowsuper.convert.compose.outline import Outline
     from lowsuper.convert.model import ConvertedConfig
 
@@ -159,8 +160,13 @@ def _describe_member(
     texts = [*map(outline.expand, parts), *outline.read_mounted_files()]
 
     def list_services(hosts: set[str]) -> list[str]:
-        named = (owners[host] for host in sorted(hosts & owners.keys()))
-        return [x for each in named if outline.name not in each for x in each if x in running]
+        """Return the other running services that have one of these host names."""
+        services: list[str] = []
+        for host in sorted(hosts & owners.keys()):
+            if outline.name in owners[host]:
+                continue  # the service means itself
+            services += (name for name in owners[host] if name in running)
+        return services
 
     used = list_services(partition.find_hosts(texts, outline.environment))
     used += (each for each in dependencies if each in running)
@@ -169,14 +175,7 @@ def _describe_member(
     used += list_services({x for x in arguments & owners.keys() if not servers.find_by_image(x)})
     mentioned = list_services(partition.find_words((*texts, *outline.environment.values())))
     shared = outline.expand(service.get("network_mode")).partition("service:")[2]
-    ports = network.list_ports(service, outline.values.variables)
-    usual = {("tcp", outline.server.port, outline.server.port)} if outline.server else set()
-    others = outline.server.other_ports if outline.server and (health or outline.main_port) else ()
-    likely = {("tcp", each, each) for each in others}
-    if outline.usual_port and not outline.declared_ports:
-        ports |= usual
-    elif outline.usual_port or (health and not outline.main_port):
-        likely |= usual  # a declared port may be only that of its console
+    ports, likely = _find_ports(outline, has_check=bool(health))
     return partition.Member(
         frozenset(ports),
         frozenset(likely - ports),
@@ -184,3 +183,20 @@ def _describe_member(
         tuple(dict.fromkeys(used)),
         tuple(mentioned),
     )
+
+
+def _find_ports(outline: Outline, *, has_check: bool) -> tuple[set[PortRange], set[PortRange]]:
+    """Return the ports on which a service listens, and those that are only usual for its image."""
+    ports = network.list_ports(outline.service, outline.values.variables)
+    likely: set[PortRange] = set()
+    server = outline.server
+    if server is None:
+        return ports, likely
+    if has_check or outline.main_port:
+        likely.update(("tcp", each, each) for each in server.other_ports)
+    usual = ("tcp", server.port, server.port)
+    if outline.usual_port and not outline.declared_ports:
+        ports.add(usual)
+    elif outline.usual_port or (has_check and not outline.main_port):
+        likely.add(usual)  # a declared port may be only that of its console
+    return ports, likely
