@@ -181,7 +181,7 @@ def test_service_starts_and_stops_as_under_systemd(host):
     assert expected.endswith("INT\nkilled\n")
     host.run("systemctl stop generated-used.socket; rm -r /run/generated-sockets")
     server, script = (
-        host.run(f"lowsuper convert {UNITS}/generated-{name}.service 2>/dev/null")
+        host.run(f"lowsuper convert --accept-losses {UNITS}/generated-{name}.service 2>/dev/null")
         for name in ("server", "script")
     )
     client = start_converted(host, server + script.replace("edition = 2\n", "", 1))

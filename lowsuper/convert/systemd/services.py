@@ -76,7 +76,7 @@ def read_neighbors(
 ) -> Iterator[tuple[str, list[UnitSetting]]]:
     """Yield the name and the settings of each other valid unit in a unit's directories."""
     directory = os.path.dirname(unit.path)
-    names = set()
+    names: set[str] = set()
     for parent in search_path(directory):
         paths = glob.glob(f"{glob.escape(parent)}/*.*")
         names.update(os.path.basename(path) for path in paths if path.endswith(suffixes))

@@ -192,7 +192,8 @@ def compare(file: Path) -> list[str]:
         theirs = run(file, f"{BIN}/honcho", "start", "-f", str(file))
     else:
         theirs = run(file, f"{BIN}/supervisord", "-n", "-c", str(file))
-    done = subprocess.run([BIN / "lowsuper", "convert", file], stdout=subprocess.PIPE, check=True)
+    command = [BIN / "lowsuper", "convert", "--accept-losses", file]
+    done = subprocess.run(command, stdout=subprocess.PIPE, check=True)
     with tempfile.NamedTemporaryFile(suffix=".ini", dir="/var/tmp") as new:
         new.write(done.stdout)
         new.flush()
