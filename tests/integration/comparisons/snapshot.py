@@ -28,6 +28,8 @@ _RUN_VARIABLES = (
     "NOTIFY_SOCKET",
     "CREDENTIALS_DIRECTORY",
 )
+# Other programs on the host mount and unmount below such directories as /tmp.
+_COMPARED_MOUNTS = re.compile(f"(/dev|/proc|/sys/fs|/var)?/[^/]*|/run/user|{HOME}.*")
 _LISTENING = {"tcp": "0A", "unix": "00010000"}  # in the fourth column of /proc/net
 
 
@@ -129,7 +131,7 @@ def _describe_program(process: Path, sockets: dict[str, str]) -> Snapshot:
         is_shared = os.readlink(process / "ns" / kind) == os.readlink(f"/proc/self/ns/{kind}")
         facts[f"namespace {kind}"] = "shared" if is_shared else "private"
     mounts = (line.split() for line in (process / "mountinfo").read_text().splitlines())
-    facts["mounts"] = {f"{x[4]} {x[5][:2]}" for x in mounts if not x[4].startswith("/run/lowsuper")}
+    facts["mounts"] = {f"{x[4]} {x[5][:2]}" for x in mounts if _COMPARED_MOUNTS.fullmatch(x[4])}
     return facts
 
 
