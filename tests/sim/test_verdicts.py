@@ -11,7 +11,7 @@ from lowsuper.core.daemon import Finished
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import milestones
 from lowsuper.core.master.tickets import MAX_TICKETS, Ticket, Tickets
-from lowsuper.core.master.verdicts import Goal
+from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal
 from lowsuper.core.spec.values import Command
 from lowsuper.master.handlers.verdicts import VerdictDesk
 from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
@@ -33,7 +33,7 @@ class Office:
 
         def on_state_changed(name, state):
             observe(name, state)
-            self.desk.tickets.on_changed(name)
+            self.desk.tickets.on_entered(name, state)
 
         self.world.on_state_changed = on_state_changed
         self.world.boot().run(30 * SECOND)
@@ -85,13 +85,46 @@ def test_failure_counts_although_a_retry_succeeds_before_the_client_asks():
     assert office.result(key) == "run"
 
 
-@pytest.mark.parametrize(("failures", "result"), [(1, "succeeded"), (2, "run")])
-def test_one_retry_without_a_delay_may_succeed(failures, result):
+@pytest.mark.parametrize("stops_after", [0, 2 * SECOND])
+@pytest.mark.parametrize("first", ["start", "restart"])
+@pytest.mark.parametrize("restarted", ["web", "db"])
+def test_request_follows_the_restart_that_interrupts_it(first, restarted, stops_after):
+    web = daemon("web", min_uptime=5 * SECOND, requires=("db",), start="manual")
+    office = Office(daemon("db"), web, web=[Behaviour(stops_after=stops_after)])
+    key = office.ask(first, "web")
+    office.run(SECOND)
+    later = office.ask("restart", restarted)
+    office.run(4 * SECOND)
+    assert office.result(key) == "open"
+    office.run(10 * SECOND)
+    assert (office.result(key), office.result(later)) == ("succeeded", "succeeded")
+
+
+def test_start_follows_an_overlapping_restart():
+    office = Office(daemon("web", min_uptime=5 * SECOND, overlap=True, start="manual"))
+    key = office.ask("start", "web")
+    office.run(SECOND)
+    office.ask("restart", "web", kind="overlap")
+    office.run(10 * SECOND)
+    assert office.result(key) == "succeeded"
+
+
+def test_request_ends_in_a_loop_of_restarts():
+    office = Office(daemon("web", min_uptime=5 * SECOND), web=[SLOW])
+    key = office.ask("restart", "web")
+    for _ in range(MAX_RESTARTS + 1):
+        office.run(5 * SECOND)
+        office.ask("restart", "web")
+    assert office.result(key) == "interrupted"
+
+
+@pytest.mark.parametrize(("failures", "result"), [(2, "succeeded"), (MAX_RETRIES + 1, "run")])
+def test_retry_without_a_delay_may_succeed(failures, result):
     slow_failure = Behaviour(lives=40 * SECOND, status=3 << 8)
     attempts = [*[slow_failure] * failures, Behaviour(lives=SECOND)]
     office = Office(daemon("task", kind="oneshot", start="manual"), task=attempts)
     key = office.ask("start", "task")
-    office.run(90 * SECOND)
+    office.run(200 * SECOND)
     assert office.result(key) == result
 
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.pending import find_owner
 from lowsuper.core.master.states import MasterState
-from lowsuper.core.master.verdicts import Goal, Judge, Reached, Verdict, Withdrawn
+from lowsuper.core.master.verdicts import Goal, Judge, Reached, Verdict, Withdrawn, follow_restart
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
 
     from lowsuper.core.base.units import RunId
+    from lowsuper.core.daemon import State
     from lowsuper.core.master.states import Daemons
     from lowsuper.core.spec.model import MasterSpec
 
@@ -121,6 +122,13 @@ class Tickets:
         """Record that a daemon's state has changed, or that its last process has ended."""
         if self._open:
             self._changed.add(name)
+
+    def on_entered(self, name: str, state: State) -> None:
+        """Record a daemon's new state. A quick stop can be over before the next judgement."""
+        self.on_changed(name)
+        for ticket in self._open.values():
+            if name in ticket.pending:
+                ticket.pending[name] = follow_restart(ticket.pending[name], state)
 
     def on_loaded(self) -> None:
         """Record that the configuration has changed."""

@@ -54,13 +54,17 @@ FAILURES = {
 REPLACEMENTS = {
     "stopped": "{name}: another request has stopped it",
     "started": "{name}: another request has started it again",
-    "interrupted": "{name}: a stop, restart or reload has interrupted its start",
+    "interrupted": "{name}: a stop, a reload or repeated restarts have interrupted its start",
     "cancelled": "{name}: another request has cancelled its restart",
     "reconfigured": "{name}: a later apply or reload has replaced this deployment",
     "removed": "{name} was removed from the configuration",
     "shutdown": "{name}: the master is stopping",
 }
 """The message for each way in which another request can take a daemon over."""
+
+# A request follows a daemon to its next run only so often, since it must end in a restart loop.
+MAX_RETRIES = 3  # without a delay, of attempts that were never ready
+MAX_RESTARTS = 20  # by other requests, or for a watched file
 
 _IN_PROGRESS = ("queued", "active")
 
@@ -83,7 +87,8 @@ class Goal(Record):
     kind: Kind
     past: RunId = 0  # the last run before the request
     run: RunId = 0  # the attempt that decides; 0: it has not begun
-    may_retry: bool = True  # a retry without a delay may take over, since no attempt was ready
+    retries: int = 0  # counts up to MAX_RETRIES, which it reaches as soon as an attempt is ready
+    restarts: int = 0  # counts up to MAX_RESTARTS
     stage: str = ""  # the last stage at which it was seen in a rollout
     awaits_election: bool = False  # the node is joining its legion again
 
@@ -197,9 +202,14 @@ class Judge:
         return verdict
 
     def _judge_start(self, name: str, goal: Goal) -> Goal | Reached | Verdict:
+        current = self._daemons[name]
+        goal = follow_restart(goal, current)
+        stage = find_pending(self._state, name).rollout
+        is_overlapped = stage == "active" and 0 < goal.run < run_of(current)
+        if is_overlapped and goal.kind in ("start", "restart", "launch"):
+            goal = _await_next_run(goal)
         if goal.kind == "launch":
             return self._judge_launch(name, goal)
-        stage = find_pending(self._state, name).rollout
         follows_stage = goal.kind == "deploy" or (goal.kind == "overlap" and stage != SKIPPED)
         if stage is None or not follows_stage:
             return self._judge_attempt(name, goal)
@@ -223,13 +233,13 @@ class Judge:
     def _judge_attempt(self, name: str, goal: Goal) -> Goal | Reached | Verdict:
         """Judge a daemon that is not on trial by its first attempt since the request.
 
-        If that exits before it is ready and is repeated at once, the second attempt decides.
+        If that exits before it is ready and is repeated at once, the next attempt decides.
         """
         current = self._daemons[name]
         if 0 < goal.run < run_of(current):
-            if not goal.may_retry:
+            if goal.retries >= MAX_RETRIES:
                 return Verdict("run", name)
-            goal = goal.replace(run=0, may_retry=False)
+            goal = goal.replace(run=0, retries=goal.retries + 1)
         goal = _watch(goal, current)
         has_run = run_of(current) > goal.past or goal.run > 0
         match current:
@@ -251,7 +261,7 @@ class Judge:
             return goal if self._will_start(name, goal) else Verdict("cancelled", name)
         if not current.ready:
             return goal
-        return goal.replace(may_retry=False) if current.confirm_at else Reached(current.run)
+        return goal.replace(retries=MAX_RETRIES) if current.confirm_at else Reached(current.run)
 
     def _judge_inactive(
         self, name: str, goal: Goal, current: Down | Finished, *, has_run: bool
@@ -317,13 +327,27 @@ def _watch(goal: Goal, current: State) -> Goal:
     return goal.replace(run=current.run) if current.run > goal.past or is_unconfirmed else goal
 
 
+def follow_restart(goal: Goal, current: State) -> Goal:
+    """Let the next run decide if the awaited one is stopped on request. It has not failed."""
+    is_stopped = isinstance(current, Stopping) and _is_requested(current)
+    return _await_next_run(goal) if is_stopped and 0 < goal.run == current.run else goal
+
+
+def _await_next_run(goal: Goal) -> Goal:
+    if goal.restarts >= MAX_RESTARTS:
+        return goal
+    return goal.replace(past=goal.run, run=0, retries=0, restarts=goal.restarts + 1)
+
+
+def _is_requested(stop: Stopping) -> bool:
+    return stop.then not in (CRASHED, UNREADY)
+
+
 def _judge_stopping(
     daemon: DaemonSpec, goal: Goal, current: Stopping, *, has_run: bool
 ) -> Goal | Verdict:
-    is_requested = current.then not in (CRASHED, UNREADY)
-    if daemon.kind == "oneshot":
-        # Its result follows `post_stop`. An attempt that a reload interrupts is repeated.
-        return goal.replace(past=current.run, run=0) if is_requested else goal
-    if is_requested:
+    if _is_requested(current):
         return Verdict("interrupted", daemon.name) if goal.run else goal
+    if daemon.kind == "oneshot":
+        return goal  # its result follows `post_stop`
     return Verdict("run", daemon.name) if has_run else goal
