@@ -1,6 +1,6 @@
 """Stand in for the verdict of a master that still runs 1.8.0, which gives none.
 
-This errs on the side of failure. It can go once that release is no longer supported.
+What succeeded with that release's client must succeed here. It can go once that release is no longer supported.
 """
 
 from __future__ import annotations
@@ -44,7 +44,11 @@ def poll_verdict(
     """Wait until the request `do` has succeeded, or raise the error of a newer master."""
     tracker = _Stop(response) if do in ("stop", "disable") else _Start(response, do)
     report_at = monotonic() + PROGRESS_INTERVAL
-    while (pending := tracker.find_pending(master)) is not None:
+    while True:
+        asked_at = monotonic()
+        pending = tracker.find_pending(master)
+        if pending is None:
+            return
         if end is not None and monotonic() >= end:
             texts = "; ".join(f"{each.name}: {each.words}" for each in pending)
             answer = {"daemons": [vars(each) for each in pending]}
@@ -52,7 +56,8 @@ def poll_verdict(
         if on_progress is not None and monotonic() >= report_at:
             on_progress(pending)
             report_at = monotonic() + PROGRESS_INTERVAL
-        sleep(INTERVAL)
+        # The status of many daemons is costly, and the master needs its time to start them.
+        sleep(max(INTERVAL, min(monotonic() - asked_at, PROGRESS_INTERVAL)))
 
 
 class _Stop:
@@ -82,13 +87,13 @@ class _Stop:
 
 
 class _Start:
-    """Accepts only the first run that it sees after the request."""
+    """Follows a daemon from run to run, until one is ready."""
 
     def __init__(self, response: Mapping[str, Any], do: str) -> None:
         self._do = do
         self._past: dict[str, int] = dict(response["runs"])
         self._on_trial = response.get("on_trial")  # None: all daemons
-        self._runs: dict[str, int] = {}
+        self._ready_runs: dict[str, int] = {}  # those that were seen waiting for `min_uptime`
         self._idle_since: dict[str, float] = {}
         self._is_quiet = False  # no daemon is on its way, so none can be waiting for another
 
@@ -114,13 +119,14 @@ class _Start:
             return True  # it was not running
         if stage == "failed" or (stage == "skipped" and self._on_trial is None):
             raise _verdict("trial", daemon)
-        if (has_run or daemon.min_uptime_until) and daemon.is_active and self._is_new(daemon):
-            self._runs.setdefault(name, daemon.run)
-        has_crashed = daemon.state == "backoff" and (has_run or name in self._runs)
-        if has_crashed or daemon.run > self._runs.get(name, daemon.run):
-            raise _verdict("run", daemon)
         if stage in ("queued", "active") and not daemon.blocked_by:
-            return False
+            return False  # the trial decides
+        if daemon.min_uptime_until and self._is_new(daemon):
+            self._ready_runs.setdefault(name, daemon.run)
+        has_crashed = daemon.state == "backoff" and (has_run or name in self._ready_runs)
+        # 1.8.0 does not tell a crash from a restart, so this errs on the side of failure.
+        if has_crashed or daemon.run > self._ready_runs.get(name, daemon.run):
+            raise _verdict("run", daemon)
         is_proven = daemon.ready and not daemon.min_uptime_until
         has_ended = daemon.state == "stopped" and daemon.exit and daemon.exit.after is not None
         if self._is_new(daemon) and (is_proven or (self._do == "launch" and has_ended)):

@@ -33,11 +33,16 @@ def test_new_run_succeeds(monkeypatch):
     poll([OLD, {"state": "stopped", "run": 1}, UNREADY, NEW])
 
 
+@pytest.mark.parametrize("first", [UNREADY, {**NEW, "min_uptime_until": 9.0, "rollout": "active"}])
+def test_retry_or_repeated_rollout_succeeds(first):
+    poll([first, {**first, "run": 3}, {**NEW, "run": 3}])
+
+
 @pytest.mark.parametrize(
     "states",
     [
         [OLD, {"state": "stopped", "run": 1}],
-        [UNREADY, {**NEW, "run": 3}],
+        [{**NEW, "min_uptime_until": 9.0}, {**NEW, "run": 3}],
         [{**NEW, "min_uptime_until": 9.0}, {"state": "backoff", "run": 2}, NEW],
         [{**NEW, "rollout": "active"}, {**NEW, "rollout": "failed"}],
         [{"state": "waiting", "run": 1, "blocked_by": ["db"]}],
