@@ -1,6 +1,7 @@
 """Stand in for the verdict of a master that still runs 1.8.0, which gives none.
 
-What succeeded with that release's client must succeed here. It can go once that release is no longer supported.
+What succeeded with that release's client must succeed here. It can go once that release is no
+longer supported.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def poll_verdict(
     do: str,
 ) -> None:
     """Wait until the request `do` has succeeded, or raise the error of a newer master."""
-    tracker = _Stop(response) if do in ("stop", "disable") else _Start(response, do)
+    tracker = _Stop(response) if do == "stop" else _Start(response, do)
     report_at = monotonic() + PROGRESS_INTERVAL
     while True:
         asked_at = monotonic()
