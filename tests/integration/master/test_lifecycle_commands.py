@@ -124,7 +124,8 @@ def test_apply_awaits_the_result_of_a_oneshot_with_post_stop(masters, trace, com
 def test_failed_reload_command_leaves_the_daemon_running(masters):
     with start(masters, "command = sleep 600\nreload_command = false") as (master, client):
         pid = master.pid_of("d")
-        assert client.refused("reload", "d")[0] == "failed"
+        response = client.ask("reload", "*")
+        assert (response["error"], response["name"]) == ("failed", "d")
         assert is_alive(pid)
 
 
