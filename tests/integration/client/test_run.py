@@ -312,6 +312,15 @@ def test_address_of_another_program_keeps_the_command_from_running(run, act):
     assert held in result.stderr.partition("run: db is not ready: ")[2]
 
 
+@pytest.mark.slow
+def test_words_of_a_probe_are_no_address_conflict(run):
+    text = (
+        "[daemon:db]\ncommand = sleep 4; touch {T}/free; exec sleep 1000\n"
+        "ready = exec:test -e {T}/free || { echo the lock is held by a backup >&2; exit 1; }\n"
+    )
+    assert run(text, "echo", "hi").stdout == "hi\n"
+
+
 def test_timeout_lists_unready_daemons(run):
     text = ONE + "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\n"
     result = run(text, "echo", "hi", options=["--timeout=3s"])
