@@ -28,9 +28,14 @@ class _Mounts:
         self.files.close()
 
 
+def get_local_files(loop: EventLoop) -> LocalFiles:
+    """Return the loop's copy of the mount table. Each copy keeps a descriptor open."""
+    return loop.get_singleton(_Mounts).files
+
+
 def find_shares(loop: EventLoop, paths: Iterable[str]) -> list[Share]:
     """Return the shares through which these absolute paths lead."""
-    return loop.get_singleton(_Mounts).files.find_shares(paths)
+    return get_local_files(loop).find_shares(paths)
 
 
 def get_shares(loop: EventLoop) -> Shares:
