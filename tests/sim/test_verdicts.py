@@ -10,7 +10,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Finished
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import milestones
-from lowsuper.core.master.tickets import MAX_TICKETS, Ticket, Tickets
+from lowsuper.core.master.tickets import FRESH_TICKETS, MAX_TICKETS, Ticket, Tickets
 from lowsuper.core.master.verdicts import MAX_RESTARTS, MAX_RETRIES, Goal
 from lowsuper.core.spec.values import Command
 from lowsuper.master.handlers.verdicts import VerdictDesk
@@ -227,6 +227,16 @@ def test_stop_fails_if_a_process_may_remain():
     office.desk.on_abandoned("web")
     office.run(5 * SECOND)
     assert (office.result(refused), office.result(stuck)) == ("refused", "stuck")
+
+
+def test_old_tickets_keep_their_answer_but_no_goals():
+    office = Office(daemon("db", restart="never"), daemon("web"), db=[BROKEN])
+    failed, succeeded = office.ask("start", "db", "web"), office.ask("start", "web")
+    office.run(SECOND)
+    for _ in range(FRESH_TICKETS):
+        office.ask("start", "web")
+    assert not any(each.pending or each.reached for each in office.desk.tickets.save()[:2])
+    assert (office.result(failed), office.result(succeeded)) == ("run", "succeeded")
 
 
 def test_only_tickets_without_a_client_are_discarded():

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.model import MasterSpec
 
 MAX_TICKETS = 256  # one for each connection; most clients with --no-block never come back
+FRESH_TICKETS = 8  # older ones are concluded once they are decided, to free their goals
 
 # If several daemons fail together, the cause is reported rather than a consequence.
 _CAUSES_FIRST = ("run", "trial", "dependency")
@@ -117,6 +118,13 @@ class Tickets:
         if ticket.is_apply:
             self.last_apply = ticket
         self._is_all_changed = True  # a request can cancel work without changing any daemon
+
+    def condense(self, judge: Judge, awaited: Container[str]) -> None:
+        """Keep only the answer of the old, decided tickets that are not `awaited`."""
+        for key, ticket in list(self._tickets.items())[:-FRESH_TICKETS]:
+            if not ticket.is_open and key not in awaited:
+                ticket.conclude(judge)
+                ticket.pending = {}
 
     def on_changed(self, name: str) -> None:
         """Record that a daemon's state has changed, or that its last process has ended."""

@@ -40,7 +40,10 @@ class VerdictDesk:
         now = monotonic_ns()
         while self.tickets.get(str(now)) is not None:  # the clock can be coarse
             now += 1
-        self.tickets.add(str(now), Ticket(goals, is_apply=is_apply), {*self._waiters.values()})
+        awaited = {*self._waiters.values()}
+        self.tickets.add(str(now), Ticket(goals, is_apply=is_apply), awaited)
+        if self._supervisor.is_drained:
+            self.tickets.condense(self._make_judge(), awaited)
         return str(now)
 
     def wait(
@@ -70,8 +73,11 @@ class VerdictDesk:
 
     def conclude(self, ticket: Ticket) -> Verdict | None:
         """Return the verdict on a decided ticket, or None if the request has succeeded."""
+        return ticket.conclude(self._make_judge())
+
+    def _make_judge(self) -> Judge:
         supervisor = self._supervisor
-        return ticket.conclude(Judge(supervisor.spec, supervisor.master, supervisor.states))
+        return Judge(supervisor.spec, supervisor.master, supervisor.states)
 
     def on_settled(self) -> None:
         """Judge the open tickets, and wake the clients of those that are decided."""
