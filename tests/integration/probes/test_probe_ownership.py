@@ -77,3 +77,11 @@ def test_log_probe_goes_on_with_new_settings(masters):
         master.wait_line("appl")
         (masters.directory / "go").touch()
         master.wait_event("DaemonReady", name="puppet")
+
+
+def test_log_probe_finds_a_line_that_the_program_writes_to_its_log_by_name(masters):
+    master = masters.begin(
+        "[daemon:puppet]\nchdir = {T}\nready = log:^serving\nlog = {T}/own.log\n"
+        "command = echo serving >>own.log; exec sleep 1000\n"
+    )
+    master.wait_event("DaemonReady", name="puppet")
