@@ -54,6 +54,7 @@ class ControlBlock(Record):
     items: tuple[str | None, ...]
     is_loop: bool
     absent: str = ""  # the file for lack of which the block is skipped
+    is_read_at_start: bool | None = None  # only for `if-reload` and `if-not-reload`
 
 
 class BlockState:
@@ -100,7 +101,7 @@ class BlockState:
                 self._problems.append(ConfigProblem(option.origin, "no matching if block"))
             else:
                 block, origin = self._open
-                self._open = ControlBlock(() if block.items else (None,), is_loop=False), origin
+                self._open = _invert(block), origin
         elif self._open is not None:
             return self._open[0]
         return None
@@ -127,6 +128,12 @@ class BlockState:
         if self._open is not None:
             self._problems.append(ConfigProblem(self._open[1], reason, advice=advice))
         self._open = outer
+
+
+def _invert(block: ControlBlock) -> ControlBlock:
+    """Return the `else` branch of a conditional block."""
+    at_start = None if block.is_read_at_start is None else not block.is_read_at_start
+    return ControlBlock(() if block.items else (None,), is_loop=False, is_read_at_start=at_start)
 
 
 def is_opener(name: str) -> bool:
@@ -203,8 +210,9 @@ def open_block(
         return response
     if wanted and not response and positive in ("exists", "file"):
         return ControlBlock((), is_loop=False, absent=value)
-    item = None if positive == "reload" else value
-    return ControlBlock((item,) if response is wanted else (), is_loop=False)
+    item, at_start = (None, not wanted) if positive == "reload" else (value, None)
+    items = (item,) if response is wanted else ()
+    return ControlBlock(items, is_loop=False, is_read_at_start=at_start)
 
 
 def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | RequestFailure]:
