@@ -33,13 +33,37 @@ def require_changeable(active: MasterSpec, spec: MasterSpec) -> None:
     """
     if (active.jail is None) != (spec.jail is None):
         raise LowsuperError(f"cannot add or remove a jail during a reload; {_RESTART}")
-    problems = []
-    for row in OPTIONS:
-        if reason := _explain_refusal(row, active, spec):
-            origin = find_origin(spec, row.names, "")
-            problems.append(ConfigProblem(origin, f"a running master {reason}", advice=_RESTART))
+    reasons = ((row, _explain_refusal(row, active, spec)) for row in OPTIONS)
+    problems = [_describe(row, spec, reason) for row, reason in reasons if reason]
     if problems:
         raise ConfigError(problems)
+
+
+def postpone_changes(
+    active: MasterSpec, spec: MasterSpec
+) -> tuple[MasterSpec, list[ConfigProblem]]:
+    """Keep the active values of the options that a reload can leave to the next start.
+
+    Nobody sees the answer to a signal or a touched file, so a refusal would leave the old daemons
+    running unnoticed. A change of privileges is still refused: daemons would get the wrong ones.
+
+    Returns:
+        The configuration for the reload, and a warning for each value that is kept.
+    """
+    warnings = []
+    for change in (AT_START, BACKGROUND, LOG_FILE):  # a kept `daemonize` is also a log file
+        kept = {}
+        for row in OPTIONS:
+            if row.change == change and (reason := _explain_refusal(row, active, spec)):
+                kept[row.field] = getattr(active, row.field)
+                warnings.append(_describe(row, spec, reason).replace(is_error=False))
+        spec = spec.replace(**kept)
+    return spec, warnings
+
+
+def _describe(row: OptionDefinition, spec: MasterSpec, reason: str) -> ConfigProblem:
+    origin = find_origin(spec, row.names, "")
+    return ConfigProblem(origin, f"a running master {reason}", advice=_RESTART)
 
 
 def _explain_refusal(row: OptionDefinition, active: MasterSpec, spec: MasterSpec) -> str:

@@ -6,6 +6,8 @@ import os
 import socket
 import stat
 
+import pytest
+
 from tests.support.masters import needs_root
 
 ONE = "attach-daemon2 = cmd=sleep 1000,name=one\n"
@@ -57,3 +59,35 @@ def test_refusal_restores_the_owner_of_a_directory(masters):
     masters.start(ONE)
     assert apply(masters, f"hook-as-root = mkdirs:{data} 700 4321\ndaemonize = {data}.log\n") == 1
     assert (data.stat().st_uid, data.stat().st_mode) == (before.st_uid, before.st_mode)
+
+
+def test_reload_leaves_a_change_to_the_next_start_and_takes_the_rest(masters):
+    masters.start(ONE)
+    options = "daemonize = {T}/later.log\npidfile = {T}/new\n"
+    assert apply(masters, options) == 1
+    result = masters.run("reload")
+    assert result.returncode == 0
+    assert "daemonize" in result.stderr
+    assert (masters.directory / "new").exists()
+    assert not (masters.directory / "later.log").exists()
+
+
+@pytest.mark.parametrize("opener", ["if-not-reload =", "if-reload =\nelse ="])
+def test_option_that_only_the_start_reads_is_no_change(masters, opener):
+    options = f"{opener}\npidfile = {{T}}/pid\nruntime-dir = {masters.runtime}\nendif =\n"
+    masters.start(options + ONE)
+    assert apply(masters, options) == 0
+    assert (masters.directory / "pid").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_created"),
+    [
+        ("runtime-dir = {T}/new\n", True),
+        ("log-mkdir = true\nlogto = {T}/new/master.log\n", True),
+        ("", False),
+    ],
+)
+def test_check_expects_the_directories_that_the_master_creates(masters, options, is_created):
+    path = masters.write(options + "stats = {T}/new/stats\nmaster-fifo = {T}/new/fifo\n" + ONE)
+    assert (masters.run("check", path).returncode == 0) == is_created

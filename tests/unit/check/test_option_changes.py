@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.check.option_changes import require_changeable
+from lowsuper.check.option_changes import postpone_changes, require_changeable
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.command import parse_command
@@ -62,3 +62,25 @@ def test_logto2_replaces_the_log_of_daemonize_after_a_switch_of_user():
     spec = MasterSpec("a", daemonize="/first", logto2="/second")
     assert master_log_of(spec) == "/first"
     assert master_log_of(spec.replace(**USER)) == "/second"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({}, {"runtime_dir": "/a", "control_socket": "/b"}),
+        ({"daemonize": "/a"}, {}),
+        ({"logto": "/a"}, {"daemonize": "/b"}),
+        ({"logto": "/a", "logto2": "/b"}, {}),
+    ],
+)
+def test_reload_keeps_what_only_a_start_can_change(before, after):
+    active = MasterSpec("a", **before)
+    spec, warnings = postpone_changes(active, MasterSpec("a", umask=0o77, **after))
+    assert spec == active.replace(umask=0o77)
+    assert warnings
+    assert not any(each.is_error for each in warnings)
+
+
+def test_reload_does_not_postpone_a_change_of_privileges():
+    spec = MasterSpec("a", group="4321")
+    assert postpone_changes(MasterSpec("a", **USER), spec) == (spec, [])
