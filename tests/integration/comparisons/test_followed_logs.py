@@ -337,14 +337,18 @@ class Round:
         self._follow()
 
 
-def test_follower_prints_each_line_once_or_reports_the_gap(tmp_path):
-    def play(seed):
-        directory = tmp_path / str(seed)
-        directory.mkdir()
-        with ExitStack() as stack:
-            masters = stack.enter_context(closing(Masters(directory)))
-            masters.allow_survivors()
-            stack.enter_context(closing(Round(masters, random.Random(seed)))).play()
-        shutil.rmtree(directory, ignore_errors=True)  # the logger may still be rotating
+def play(directory, seed):
+    directory.mkdir()
+    with ExitStack() as stack:
+        masters = stack.enter_context(closing(Masters(directory)))
+        masters.allow_survivors()
+        stack.enter_context(closing(Round(masters, random.Random(seed)))).play()
+    shutil.rmtree(directory, ignore_errors=True)  # the logger may still be rotating
 
-    play_rounds(play, 12)
+
+def test_follower_prints_each_line_once_or_reports_the_gap(tmp_path):
+    play_rounds(lambda seed: play(tmp_path / str(seed), seed), 12)
+
+
+def test_follower_that_is_behind_when_the_daemon_gets_its_first_log(tmp_path):
+    play(tmp_path / "round", 1339028960)
