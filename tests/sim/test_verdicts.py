@@ -167,6 +167,17 @@ def test_old_instance_has_neither_exited_nor_stopped():
     assert not milestones.has_exited("web", supervisor.states, None, 1)
 
 
+def test_start_follows_the_process_that_a_restart_has_begun_beside_its_own():
+    office = Office(daemon("web", overlap=True, min_uptime=2 * SECOND))
+    office.ask("stop", "web")
+    office.run(5 * SECOND)
+    key = office.ask("start", "web")
+    office.run(SECOND)
+    office.ask("restart", "web", kind="overlap")
+    office.run(30 * SECOND)
+    assert office.result(key) == "succeeded"
+
+
 @pytest.mark.parametrize(("command", "result"), [("new", "open"), ("newer", "reconfigured")])
 def test_only_other_settings_replace_a_deployment(command, result):
     def version(text):

@@ -236,6 +236,8 @@ class Judge:
         If that exits before it is ready and is repeated at once, the next attempt decides.
         """
         current = self._daemons[name]
+        if 0 < goal.run < run_of(current) and self._is_old_instance(name, goal.run):
+            goal = goal.replace(past=goal.run, run=0)  # it has not failed; follow its successor
         if 0 < goal.run < run_of(current):
             if goal.retries >= MAX_RETRIES:
                 return Verdict("run", name)
@@ -253,6 +255,14 @@ class Judge:
                 return self._judge_inactive(name, goal, current, has_run=has_run)
             case _:
                 return goal
+
+    def _is_old_instance(self, name: str, run: RunId) -> bool:
+        """Return whether a run goes on beside the one that another request has started."""
+        for owner, alias in self._state.deployment.old_instances:
+            old = self._daemons.get(alias)
+            if owner == name and isinstance(old, Up) and old.run == run:
+                return True
+        return False
 
     def _judge_running(
         self, name: str, goal: Goal, current: Up, *, has_run: bool
