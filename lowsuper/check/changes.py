@@ -76,7 +76,9 @@ def judge_change(
 def _is_opened(problem: ConfigProblem) -> bool:
     """Return whether a problem is that of a file which the master opens before it accepts."""
     row = find_row(name_in_key(problem.origin.key))
-    return row is not None and row.target == SPEC and row.path in ("entry", "master-log")
+    if row is None or row.target != SPEC:
+        return False
+    return row.path in ("entry", "master-log") or row.field == "state_dir"
 
 
 def _list_log_options(conditions: StartConditions) -> set[tuple[str, str]]:
