@@ -134,8 +134,8 @@ def time_limit(seconds: int) -> Iterator[None]:
         signal.alarm(0)
 
 
-def become_subreaper() -> None:
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+def become_subreaper(*, enabled: bool = True) -> None:
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, enabled, 0, 0, 0)
 
 
 def children_of(pid: int) -> list[int]:

@@ -1,0 +1,1 @@
+"""The CPU time of each interface at three sizes; see __main__.py."""
