@@ -8,6 +8,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+_SCALARS = frozenset((str, int, bool, type(None)))  # most of a state; they are skipped first
+
 
 class InheritedFd(int):
     """A descriptor in the saved state that stays open across a re-exec; -1 means none."""
@@ -21,12 +23,14 @@ def find_inherited_fds(value: object) -> list[int]:
     pending = [value]
     while pending:
         part = pending.pop()
+        if type(part) in _SCALARS:
+            continue
         if isinstance(part, InheritedFd):
             if part >= 0:
                 found.append(int(part))
         elif isinstance(part, dict):
             pending += part.values()
-        elif isinstance(part, list | tuple):
+        elif isinstance(part, (list, tuple)):
             pending += part
     return found
 

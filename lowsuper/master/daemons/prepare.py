@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.serialize import to_plain
 from lowsuper.core.spec.model import (
     without_templates,
 )
@@ -20,6 +21,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from lowsuper.core.base.serialize import Plain, SharedValues
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.context import MasterContext
     from lowsuper.process.plan import SpawnPlan, UserIdentity
@@ -43,7 +45,7 @@ class StartPreparer:
         # running daemons whose user could not modify their environment files at the start
         self.protected: set[str] = set()
         # environments of running daemons, saved by a re-exec
-        self._resumed: dict[str, list[str]] = {}
+        self._resumed: dict[str, tuple[str, ...]] = {}
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration whose users have been resolved."""
@@ -112,17 +114,21 @@ class StartPreparer:
         if saved is not None:
             self._resumed[new_name] = saved
 
-    def save_state(self) -> dict[str, list[str]]:
+    def save_state(self, shared: SharedValues | None) -> dict[str, Plain]:
         """Return the environments of running daemons that differ from the common one."""
         # An environment from the previous re-exec is passed on if no plan was rebuilt from it.
         saved = {name: envp for name, envp in self._resumed.items() if name not in self.started}
+        decoded: dict[tuple[bytes, ...], tuple[str, ...]] = {}
         for name, plan in self.started.items():
-            if plan.envp != self._exec_context.environment.packed:
+            if plan.envp == self._exec_context.environment.packed:
+                continue
+            if plan.envp not in decoded:
                 # The saved state holds text, and latin-1 maps every byte to a character.
-                saved[name] = [each.decode("latin-1") for each in plan.envp]
-        return saved
+                decoded[plan.envp] = tuple([each.decode("latin-1") for each in plan.envp])
+            saved[name] = decoded[plan.envp]
+        return {name: to_plain(envp, shared) for name, envp in saved.items()}
 
-    def resume(self, environments: Mapping[str, list[str]]) -> None:
+    def resume(self, environments: Mapping[str, tuple[str, ...]]) -> None:
         """Restore the environments returned by `save_state`."""
         self._resumed = dict(environments)
 

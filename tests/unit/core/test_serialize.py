@@ -7,7 +7,13 @@ import json
 import pytest
 
 from lowsuper.core import daemon, master
-from lowsuper.core.base.serialize import IncompatibleStateError, from_plain, to_plain
+from lowsuper.core.base.serialize import (
+    IncompatibleStateError,
+    SharedValues,
+    from_plain,
+    load_shared,
+    to_plain,
+)
 from lowsuper.core.daemon import (
     AwaitingPidfile,
     Backoff,
@@ -92,3 +98,15 @@ def test_unknown_data_is_refused(plain, reason):
 def test_unsupported_value_is_refused(value):
     with pytest.raises(TypeError, match="cannot serialize"):
         to_plain(value)
+
+
+def test_large_value_is_stored_and_restored_once():
+    argv = tuple(f"argument-{number}" for number in range(100))
+    commands = tuple(Command(str(number), argv) for number in range(100))
+    shared = SharedValues()
+    text = json.dumps([to_plain(commands, shared), shared.table])
+    assert text.count('"argument-7"') == 1
+    plain, table = json.loads(text)
+    restored = from_plain(plain, CLASSES, load_shared(table, CLASSES))
+    assert restored == commands
+    assert restored[0].argv is restored[1].argv
