@@ -13,6 +13,8 @@ from lowsuper.core.spec.model import ON_DEMAND
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from lowsuper.core.master import MasterState
     from lowsuper.core.master.dependencies import Unmet
     from lowsuper.core.spec.model import DaemonSpec
@@ -35,15 +37,15 @@ def find_standing(
     )
 
 
-def find_obstacles(supervisor: Supervisor) -> dict[str, Unmet]:
-    """Map each daemon with a pending start to the dependencies that it is waiting for."""
+def find_obstacles(supervisor: Supervisor, names: Iterable[str]) -> dict[str, Unmet]:
+    """Map each of these daemons that has a pending start to the dependencies that it awaits."""
     spec = supervisor.spec
     master = supervisor.master
-    blockers = find_unmet(spec, master, find_waiting(spec, master), supervisor.states)
+    blockers = find_unmet(spec, master, find_waiting(spec, master, names), supervisor.states)
     for wait in master.order.waits:
         for name in blockers.keys() & wait.starts:
-            names = tuple(dict.fromkeys(blockers[name].names + wait.exits))
-            blockers[name] = blockers[name].replace(names=names)
+            awaited = tuple(dict.fromkeys(blockers[name].names + wait.exits))
+            blockers[name] = blockers[name].replace(names=awaited)
     return blockers
 
 

@@ -74,4 +74,4 @@ def test_manual_daemon_is_reported_as_waiting_while_the_master_starts():
     spec = config(daemon("slow", kind="oneshot"), daemon("a", start="manual", requires=("slow",)))
     world = SimulatedMaster(spec).boot().run(SECOND)
     world.steer("start", ("a",))
-    assert "a" in find_waiting(spec, world.run(SECOND).supervisor.master)
+    assert "a" in find_waiting(spec, world.run(SECOND).supervisor.master, ["a"])

@@ -9,6 +9,7 @@ from lowsuper.core.daemon import Backoff, Down, Finished, Stopping, Up
 from lowsuper.core.master import kept
 from lowsuper.core.master.conditions import has_failed, has_finished, is_inactive, is_ready, run_of
 from lowsuper.core.master.dependencies import find_unmet
+from lowsuper.core.master.pending import find_dropped
 from lowsuper.core.master.states import reuse_latest
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
@@ -107,8 +108,8 @@ def find_obstacles(
         is_obstacle: Chooses among the devices, and the daemons that are not being started.
     """
     waiting = state.order.blocked | state.order.restart_waiting
-    if not waiting:
-        return {}
+    if not any(map(is_obstacle, _list_possible_obstacles(spec, state, waiting))):
+        return {}  # the usual case at each step of a long start
     configured = index_of(spec).by_name
     unmet = find_unmet(spec, state, waiting, daemons)
     obstacles: dict[str, str] = {}
@@ -127,3 +128,17 @@ def find_obstacles(
             obstacles.setdefault(name, obstacles[blocked])
             queue.append(name)
     return obstacles
+
+
+def _list_possible_obstacles(
+    spec: MasterSpec, state: MasterState, waiting: frozenset[str]
+) -> set[str]:
+    """Return the devices and daemons that these daemons require, apart from each other."""
+    index = index_of(spec)
+    nodes: set[str] = set()
+    for name in index.by_name.keys() & waiting:
+        daemon = index.by_name[name]
+        nodes.update(daemon.requires, daemon.devices)
+    for dropped in find_dropped(state).values():
+        nodes.update(dropped)
+    return set(index.expand(nodes - waiting)) - waiting

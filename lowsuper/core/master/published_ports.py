@@ -27,7 +27,7 @@ def is_connected(spec: MasterSpec, state: MasterState, connector: str, daemons: 
     """Return whether a network keeps its ports. It does so while its connector restarts."""
     if not is_stopped(state, connector, daemons):
         return True
-    return bool(find_pending(state, connector).start) or connector in find_waiting(spec, state)
+    return bool(find_pending(state, connector).start or find_waiting(spec, state, (connector,)))
 
 
 def is_occasional(member: DaemonSpec) -> bool:

@@ -18,7 +18,7 @@ MAX_NAMES = 5  # for each label
 
 def summarize(spec: MasterSpec, master: MasterState, daemons: Daemons) -> str:
     """Return text such as `1 of 2 daemons up; failed: web`, or "" if all is as configured."""
-    waiting = find_waiting(spec, master)
+    waiting = find_waiting(spec, master, (each.name for each in spec.daemons))
     groups = dict[str, list[str]]()
     states = {each.name: daemons.get(each.name) for each in spec.daemons}
     for name, old_instance in find_serving_old_instances(master, daemons).items():

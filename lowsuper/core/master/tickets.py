@@ -48,6 +48,7 @@ class Ticket:
         self.reached: dict[str, Goal] = {}
         self.verdict: Verdict | None = None
         self.is_apply = is_apply
+        self.awaits_start = any(goal.kind != "stop" for goal in goals.values())
 
     @property
     def is_open(self) -> bool:
@@ -177,8 +178,12 @@ class Tickets:
         if state is before and not (self._changed or self._is_all_changed):
             return []
         is_all_changed = self._is_all_changed or _list_facts(before) != _list_facts(state)
-        changed = set() if is_all_changed else {*self._changed, *self._list_affected(before, state)}
         judge = Judge(spec, state, daemons)
+        changed: set[str] = set()
+        if not is_all_changed:
+            changed.update(self._changed, self._list_affected(before, state))
+            if any(ticket.awaits_start for ticket in self._open.values()):
+                changed.update(judge.obstacles)
         for ticket in self._open.values():
             if ticket.is_open:
                 names = [*ticket.reached, *ticket.pending] if is_all_changed else changed
@@ -194,8 +199,6 @@ class Tickets:
         """Yield the daemons whose verdict may have changed although their own state has not."""
         for name in self._changed:
             yield find_owner(before, name) or find_owner(state, name) or name
-        yield from state.order.blocked
-        yield from state.order.restart_waiting
         if before.deployment is not state.deployment:
             yield from before.deployment.on_trial ^ state.deployment.on_trial
             yield from before.deployment.queued ^ state.deployment.queued

@@ -7,6 +7,8 @@ must be settled: between an event and its follow-ups, a daemon can seem to be do
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.daemon.states import CRASHED, UNREADY
@@ -136,7 +138,6 @@ class Judge:
         self._daemons = daemons
         self._configured = index_of(spec).by_name
         self._stopped = frozenset(state.manually_stopped)
-        self._obstacles: dict[str, str] | None = None
 
     def judge(self, name: str, goal: Goal) -> Goal | Reached | Withdrawn | Verdict:
         """Return the result for one daemon, or the goal to judge at its next change."""
@@ -299,13 +300,14 @@ class Judge:
             return True
         return name in state.due or name in state.reload.postponed
 
+    @cached_property
+    def obstacles(self) -> dict[str, str]:
+        """For each daemon that waits in vain, the requirement that is not on its way."""
+        return find_obstacles(self._spec, self._state, self._daemons, self._is_unavailable)
+
     def _find_obstacle(self, name: str) -> Verdict | None:
         """Return a verdict if a daemon waits for something that is not on its way."""
-        if self._obstacles is None:
-            self._obstacles = find_obstacles(
-                self._spec, self._state, self._daemons, self._is_unavailable
-            )
-        cause = self._obstacles.get(name)
+        cause = self.obstacles.get(name)
         if cause is None:
             return None
         current = self._daemons.get(cause)

@@ -47,7 +47,7 @@ def test_scheduled_daemon_starts_only_when_due():
     play = Play(config(daemon("web"), BACKUP))
     actions = play.step(Boot())
     assert [each for each in actions if isinstance(each, Dispatch)] == [Dispatch("web", Start())]
-    assert find_waiting(play.spec, play.state) == {"web"}
+    assert find_waiting(play.spec, play.state, play.daemons) == {"web"}
     assert play.step(StartTriggered(("backup",))) == []  # the others come first
     actions = play.step(StartOutcome("web", True, True))
     assert Dispatch("backup", Start()) in actions
@@ -152,7 +152,7 @@ def test_startup_does_not_wait_for_an_on_demand_daemon():
     assert [each for each in actions if isinstance(each, Dispatch)] == [Dispatch("web", Start())]
     play.step(StartOutcome("web", True, True))
     assert play.state.phase == RUNNING
-    assert find_waiting(play.spec, play.state) == set()
+    assert find_waiting(play.spec, play.state, play.daemons) == set()
 
 
 @pytest.mark.parametrize("called", [TOOL, CHORE])

@@ -95,7 +95,7 @@ def test_successor_starts_after_its_predecessor_exits(applies):
     assert Dispatch("other", Start()) in done
     assert Dispatch("new", Start()) not in done
     play.settle("other")
-    assert find_waiting(play.spec, play.state) >= {"new"}
+    assert find_waiting(play.spec, play.state, play.daemons) >= {"new"}
     assert Dispatch("new", Start()) in play.down("old")
     play.settle("new")
     assert (play.state.order.waits, play.state.order.waiting) == ((), set())

@@ -58,13 +58,13 @@ def test_boot_runs_everything_in_order():
 def test_pending_start_waits_from_the_beginning():
     play = Play(config(daemon("a"), daemon("b"), daemon("c"), hooks=(hook("as-root"),)))
     play.step(Boot())
-    assert find_waiting(play.spec, play.state) == {"a", "b", "c"}
+    assert find_waiting(play.spec, play.state, play.daemons) == {"a", "b", "c"}
     play.step(ControlCommand("stop", ("b",), "uid 0"))
-    assert find_waiting(play.spec, play.state) == {"a", "c"}
+    assert find_waiting(play.spec, play.state, play.daemons) == {"a", "c"}
     play.step(HookFinished(0))
     play.settle("a", "c")
     assert play.state.phase == RUNNING
-    assert find_waiting(play.spec, play.state) == frozenset()
+    assert find_waiting(play.spec, play.state, play.daemons) == frozenset()
 
 
 @pytest.mark.parametrize(
