@@ -159,6 +159,13 @@ def test_shared_file_is_shown_once(masters, tmp_path, options):
     assert logs(masters, *options, "web").stdout.count("job") == 3
 
 
+@pytest.mark.parametrize(("log", "sharing"), [("{T}/log", ["web-2", "web-3"]), ("ring:4k", None)])
+def test_first_replica_names_those_that_share_its_file(masters, log, sharing):
+    masters.start(daemon("sleep 1000", f"replicas = 3\nlog = {log}"))
+    with Client(socket_of(masters)) as client:
+        assert client.done("logs", name="web-1", unique=True).get("sharing") == sharing
+
+
 @pytest.mark.parametrize("expression", ["^on http://x$", r"\x1b\[1mhttp"])
 def test_log_probe_matches_with_and_without_colors(masters, tmp_path, expression):
     (tmp_path / "text").write_text("\x1b[2Kon \x1b[1mhttp://x\x1b(B\x1b[m\r\n")
