@@ -59,12 +59,19 @@ class FileTree:
         self._mounts = {"/": File("/", stat.S_IFDIR), "/proc": UNKNOWN}  # by canonical path
         self.reassigned: set[str] = set()  # host paths whose owner and mode are going to change
         self.second_user: UserIdentity | None = None  # looks up what is denied to this process
+        self.verified: set[object] = set()  # see `Launcher.check`; all copies share it
 
     def copy(self) -> FileTree:
         """Return a tree whose mounts can change independently."""
         tree = FileTree(self._temporary)
         tree._mounts, tree.reassigned = dict(self._mounts), self.reassigned
+        tree.verified = self.verified
         return tree
+
+    @property
+    def layout(self) -> object:
+        """A hashable value that is equal for copies in which each lookup has the same result."""
+        return tuple(self._mounts.items()), self.second_user, os.geteuid()
 
     @property
     def has_host_root(self) -> bool:

@@ -42,6 +42,15 @@ class Launcher(Record):
             UnusableError: The program cannot be executed.
             OSError: This process cannot examine it.
         """
+        # Many daemons run the same program, and most programs have the same linker.
+        search_path = self.environment and self.environment.path
+        launch = self.directory, self.user, search_path, self.script_shell
+        key = self.files.layout, launch, program, by_shell, depth
+        if key not in self.files.verified:
+            self._search(program, by_shell=by_shell, depth=depth)
+            self.files.verified.add(key)
+
+    def _search(self, program: str, *, by_shell: bool, depth: int) -> None:
         if "/" in program:
             try:
                 self._check_file(program, by_shell=by_shell, depth=depth)

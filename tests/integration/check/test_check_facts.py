@@ -126,6 +126,16 @@ def make(tmp_path):
     return _make
 
 
+def test_program_is_examined_once_for_each_layout(make, tmp_path):
+    program = make("program", b"#!/bin/sh\n")
+    files = FileTree()
+    Launcher(files.copy(), "/", None, None).check(program)
+    os.unlink(program)
+    assert not explain(Launcher(files.copy(), "/", None, None).check, program)
+    files.provide(f"{tmp_path}/new")
+    assert "does not exist" in explain(Launcher(files, "/", None, None).check, program)
+
+
 @pytest.mark.parametrize(
     ("text", "mode", "reason"),
     [
