@@ -218,6 +218,20 @@ def test_leaf_gets_another_name_on_collision(tree):
         leaf.release()
 
 
+def test_lookups_read_no_table_again(tree, live, monkeypatch):
+    leaf = tree.create_leaf("web.1", smart=True)
+    live(leaf)
+    pid = int(Path(leaf.path, "cgroup.procs").read_text().split()[0])
+    assert leaf.contains(pid)
+    assert not leaf.contains(os.getpid())
+    with monkeypatch.context() as patch:
+        patch.delattr(paths, "find_mount")
+        patch.delattr(os, "listdir")
+        assert leaf.contains(pid)
+        assert paths_of(tree.find_smart("web")) == ["web.1"]
+    leaf.release()
+
+
 def test_find_smart_returns_populated_leaves_of_that_daemon(tree, live):
     leaves = [tree.create_leaf(name, smart=True) for name in ("web.10", "web.2", "web.2", "web.3")]
     others = [tree.create_leaf(name, smart=True) for name in ("web.x.1", "we.1", "web-2.1")]
