@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 
 import pytest
@@ -72,7 +73,9 @@ def test_help_skips_a_directory_that_it_cannot_examine(capfd, monkeypatch, tmp_p
     (tmp_path / "share/doc/lowsuper/tutorial.rst").touch()
     (tmp_path / closed).parent.mkdir(parents=True)
     os.symlink("x" * 300, tmp_path / closed)
-    entry.load_entries()  # while the package is still in its place
+    # Both are needed later, when the package is no longer in its place.
+    entry.load_entries()
+    importlib.import_module("lowsuper.commands.help_options")
     monkeypatch.setattr(lowsuper, "__path__", [str(tmp_path / "shop/venv/lib/lowsuper")])
     assert cli.main(["help", "tutorial"]) == 0
     assert cli.main(["help", "replcas"]) == 1
