@@ -136,5 +136,6 @@ uwsgi site.ini 2>site.log & uwsgi=$!
     shell.check(Step("lowsuper convert site.ini 2>&1 >daemons.ini", "...requires = uwsgi..."))
     shell.check(Step("sed -i /^attach/d site.ini; echo 'requires = uwsgi' >>daemons.ini"))
     shell.check(append)
+    shell.check(Step("sed -i 's/ --need-app//' daemons.ini"))  # this uWSGI has no application
     shell.check(Step("lowsuper daemons.ini --daemonize daemons.log", "..."))
     shell.check(in_order)
