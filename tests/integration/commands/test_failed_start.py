@@ -45,6 +45,15 @@ def test_failed_overlapping_restart_names_the_old_process(masters, shell):
     assert f"(pid {pid}) is still serving" in done.stderr
 
 
+def test_failed_overlapping_restart_of_a_forked_daemon_names_no_pid(masters, shell):
+    command = "command = test -e {T}/broken && exit 1; sleep 1000 &"
+    master = masters.start(f"[daemon:web]\n{command}\noverlap = true\nbackoff = 1h\n")
+    master.wait_event("DaemonInBackground")
+    (masters.directory / "broken").touch()
+    done = shell.pipe("restart", "web")
+    assert "(in the background) is still serving" in done.stderr
+
+
 @pytest.mark.parametrize(("keys", "words"), [("", "then retry"), ("restart = never", "not retry")])
 def test_retry_is_announced_while_the_failed_run_is_stopping(masters, shell, keys, words):
     masters.start(
