@@ -352,8 +352,9 @@ def test_followed_long_line_is_whole_or_reported_as_lost(masters, shell, tmp_pat
     ) as process:
         assert process.stdout.readline() == "one\n"
         (tmp_path / "gate").write_text("go\n")
-        is_whole = process.stdout.readline() == (tmp_path / "line").read_text()
-        assert process.stdout.readline() == "two\n"
+        line = process.stdout.readline()
+        is_whole = line == (tmp_path / "line").read_text()
+        assert (process.stdout.readline() if is_whole else line) == "two\n"  # no part of a line
         process.terminate()
         assert is_whole or log == "ring:4k"
         assert bool(process.stderr.read()) != is_whole
