@@ -123,13 +123,23 @@ def find_fault(state: DiskState, disk: str) -> str:
         scope = find_scope(state, check)
         if scope.is_only(disk) and _has_passed(state, job, disk):
             fault = ""
-        elif job.outcome == FAILED and not scope.disks and state.is_in_use(disk):
-            continue  # fsck -A refuses a root that the kernel has mounted writable
+        elif job.outcome == FAILED and _is_exempt(state, scope, disk):
+            continue
         elif job.outcome in _FAULTS and fault != HAS_ERRORS:
             fault = _FAULTS[job.outcome]
         elif record.outcome != DONE and _has_missed(state, check, disk):
             fault = fault or IS_UNCHECKED
     return fault
+
+
+def _is_exempt(state: DiskState, scope: Scope, disk: str) -> bool:
+    """Return whether a key that ended without a verdict says nothing about a disk.
+
+    `fsck -A` does so if any one disk is missing, or the kernel has mounted the root writable.
+    """
+    if read_record(state, disk).outcome == DONE and not scope.is_only(disk):
+        return True
+    return not scope.disks and state.is_in_use(disk)
 
 
 def _has_passed(state: DiskState, job: JobState, disk: str) -> bool:

@@ -89,7 +89,7 @@ def test_only_a_key_for_one_disk_clears_it(failed, outcome, passed, expected):
     assert list_faulty(after_keys((failed, outcome), (passed, DONE))) == expected
 
 
-def test_sixth_field_clears_no_key_but_counts_under_every_name_of_its_disk():
+def test_sixth_field_clears_no_damage_but_counts_under_every_name_of_its_disk():
     state = STATE.replace(listed=(FstabMount("/dev/link", "/elsewhere"),))
     assert disk_plan.next_preparation(state, DATA) == ListedCheck("8:0", state.listed[0])
     assert list_blocked(state) == [DATA, BIND]
@@ -98,6 +98,15 @@ def test_sixth_field_clears_no_key_but_counts_under_every_name_of_its_disk():
         assert (list_faulty(checked), list_blocked(checked)) == (expected, [BIND])
         assert DATA in list_faulty(after_keys(("/check", DAMAGED), state=checked))
     assert not disk_plan.next_preparation(after_keys(("fsck /data", DONE), state=state), DATA)
+
+
+@pytest.mark.parametrize(
+    ("key", "expected"),
+    [("fsck -A", [ROOT, OTHER]), ("fsck /data /other", [OTHER]), ("fsck /data", [DATA])],
+)
+def test_sixth_field_decides_for_its_disk_if_a_shared_key_has_no_verdict(key, expected):
+    checked = with_jobs(STATE, {disk_key("8:0"): JobState(DONE, media="8:0@2")})
+    assert list_faulty(after_keys((key, FAILED), state=checked)) == expected
 
 
 def test_sixth_field_spares_a_disk_that_stays_read_only_anyway():
