@@ -44,6 +44,13 @@ def is_read_only(mount: AnyMount) -> bool:
     return bool(mount.flags & READ_ONLY)
 
 
+def _asks_for_writes(mount: AnyMount) -> bool:
+    """Return whether mount(8) or mount(2) is certain to attempt a writable mount."""
+    if isinstance(mount, FstabMount) and mount.target == ROOT and "rw" not in mount.data.split(","):
+        return False  # BusyBox's remount keeps the present mode
+    return not is_read_only(mount)
+
+
 def is_remount(state: DiskState, mount: AnyMount) -> bool:
     """Return whether a mount only changes the options of the root or a standard file system.
 
@@ -186,7 +193,7 @@ def judge(mount: AnyMount, fault: str, before: DiskState, after: DiskState) -> J
     if fault:
         mode = "read-write" if found.accepts_writes else "read-only"
         return JobState(DAMAGED, f"{mount.source} {fault}; mounted {mode}", medium)
-    should_write = medium and not is_read_only(mount) and found.fstype not in _READ_ONLY_TYPES
+    should_write = medium and _asks_for_writes(mount) and found.fstype not in _READ_ONLY_TYPES
     if should_write and not found.accepts_writes:
         detail = f"{mount.source} is write-protected; replace it, or add the option ro"
         return JobState(PROTECTED, detail, medium)

@@ -224,6 +224,12 @@ def test_kernel_decides_whether_a_mount_has_succeeded(found, expected):
     assert disk_plan.judge(OTHER, "", STATE, after).outcome == expected
 
 
+@pytest.mark.parametrize(("options", "expected"), [("defaults", DONE), ("noatime,rw", PROTECTED)])
+def test_root_that_keeps_its_mode_is_not_taken_for_write_protected(options, expected):
+    entry = FstabMount("/dev/root", "/", "auto", options)
+    assert disk_plan.judge(entry, "", STATE, STATE).outcome == expected
+
+
 def test_run_is_remounted_and_never_replaced():
     state = STATE.replace(mounted={"/var/run": MountedFileSystem("/run", "tmpfs", "run")})
     assert disk_plan.is_remount(state, FstabMount("tmpfs", "/var/run", "tmpfs"))
