@@ -334,7 +334,8 @@ def _attach(mount: AnyMount, state: DiskState, *, read_only: bool) -> JobState:
         return jobs.run_command(("mount", "-t", mount.fstype, "-o", options, source, mount.target))
     if options == "defaults" and mount.target != ROOT:
         return JobState(DONE)
-    return jobs.run_command(("mount", "-o", f"remount,{options}", mount.target))
+    found = state.mounted.get(mount.target, mount)  # BusyBox would not follow a link like /var/run
+    return jobs.run_command(("mount", "-o", f"remount,{options}", found.target))
 
 
 def _detach(target: str) -> JobState:
