@@ -6,7 +6,7 @@ import os
 
 from lowsuper.core.report.messages import format_status
 from lowsuper.init import jobs
-from lowsuper.init.disk_state import DAMAGED, NEEDS_REBOOT, SKIPPED, JobState
+from lowsuper.init.disk_state import DAMAGED, NEEDS_REBOOT, SKIPPED, JobState, is_tag
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import devices
 
@@ -32,8 +32,16 @@ def look_up(tag: str, state: DiskState) -> JobState:
     status, path = jobs.read_output(("findfs", tag))
     if os.waitstatus_to_exitcode(status) in SHELL_ERRORS:
         return JobState(SKIPPED)
+    if status and tag.startswith("PART") and _is_applet("findfs"):
+        return JobState(SKIPPED)  # it reads no partition table, whereas mount(8) may
     medium = state.media.get(devices.device_number(path))
     return JobState(DONE, path, medium) if medium else JobState(FAILED, f"{tag} is not present")
+
+
+def _is_applet(name: str) -> bool:
+    """Return whether a program is a link to BusyBox."""
+    path = jobs.find_program(name)
+    return bool(path) and os.path.basename(os.path.realpath(path)).startswith("busybox")
 
 
 def run(argv: Sequence[str]) -> JobState:
@@ -58,12 +66,25 @@ def run_listed(check: ListedCheck, state: DiskState) -> JobState:
     if check.disk in state.media and devices.is_write_protected(check.disk):
         return _skip(path, "it is write-protected")
     fstype = _find_type(check, path, state)
-    checker = f"fsck.{fstype}" if fstype else "fsck"
+    if obstacle := _find_obstacle(path, fstype):
+        return _skip(path, obstacle)
+    if not jobs.find_program("fsck"):
+        return run((f"fsck.{fstype}", "-p", path))
+    return run(("fsck", "-p", path, "-t", fstype) if fstype else ("fsck", "-p", path))
+
+
+def _find_obstacle(path: str, fstype: str) -> str:
+    """Return why the installed programs cannot check a disk, or ""."""
+    checker = f"fsck.{fstype or 'ext2'}"  # the default of fsck(8)
     if not jobs.find_program(checker):
-        return _skip(path, f"{checker} is not installed")
-    if fstype and jobs.find_program("fsck"):
-        return run(("fsck", "-p", path, "-t", fstype))  # BusyBox's cannot detect the type
-    return run((checker, "-p", path))
+        return f"{checker} is not installed"
+    if jobs.find_program("fsck") and not _is_applet("fsck"):
+        return ""  # that of util-linux detects the type and looks up a label
+    if not fstype:
+        return "its type is unknown; write it in /etc/fstab"
+    if is_tag(path) and not fstype.startswith("ext"):
+        return f"{checker} needs a device; install findfs of util-linux"
+    return ""
 
 
 def _find_type(check: ListedCheck, path: str, state: DiskState) -> str:

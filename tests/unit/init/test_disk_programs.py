@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from lowsuper.core.spec.fstab import FstabMount
-from lowsuper.init import disks, jobs
-from lowsuper.init.disk_state import DiskState
-from lowsuper.init.steps import MountedFileSystem
+from lowsuper.init import disks, fsck, jobs
+from lowsuper.init.check_plan import ListedCheck
+from lowsuper.init.disk_state import SKIPPED, DiskState
+from lowsuper.init.steps import DONE, FAILED, MountedFileSystem
 
 STATE = DiskState(mounts=(), jobs={}, mounted={}, numbers={}, media={})
 
@@ -16,3 +19,52 @@ def test_remount_names_the_mount_point_and_not_a_link_to_it(monkeypatch):
     state = STATE.replace(mounted={"/var/run": MountedFileSystem("/run", "tmpfs", "run")})
     disks._attach(FstabMount("tmpfs", "/var/run", "tmpfs", "size=1m"), state, read_only=False)
     assert commands == [("mount", "-o", "remount,size=1m", "/run")]
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Return a function that makes links to one program the whole of PATH."""
+
+    def install(program, names, status):
+        (tmp_path / program).touch(0o755)
+        for name in names.split():
+            (tmp_path / name).symlink_to(program)
+        monkeypatch.setenv("PATH", str(tmp_path))
+        monkeypatch.setattr(jobs, "execute", lambda *_: status << 8)
+
+    return install
+
+
+@pytest.mark.parametrize(
+    ("program", "names", "source", "fstype", "expected"),
+    [
+        ("busybox.nosuid", "fsck fsck.ext2", "/dev/a", "auto", SKIPPED),
+        ("busybox", "fsck fsck.vfat", "LABEL=a", "vfat", SKIPPED),
+        ("busybox", "fsck fsck.vfat", "/dev/a", "vfat", DONE),
+        ("busybox", "fsck fsck.ext4", "LABEL=a", "ext4", DONE),
+        ("other", "fsck fsck.ext2", "LABEL=a", "auto", DONE),
+        ("other", "fsck", "/dev/a", "auto", SKIPPED),
+        ("other", "fsck fsck.ext2", "/dev/a", "xfs", SKIPPED),
+        ("other", "fsck.ext2", "/dev/a", "auto", SKIPPED),
+        ("other", "fsck.ext2", "/dev/a", "ext2", DONE),
+    ],
+)
+def test_sixth_field_runs_no_check_that_is_bound_to_fail(
+    install, program, names, source, fstype, expected
+):
+    install(program, names, 0)
+    check = ListedCheck(source, FstabMount(source, "/data", fstype))
+    assert fsck.run_listed(check, STATE).outcome == expected
+
+
+@pytest.mark.parametrize(
+    ("program", "tag", "expected"),
+    [
+        ("busybox", "PARTUUID=1-02", SKIPPED),
+        ("busybox", "LABEL=a", FAILED),
+        ("other", "PARTUUID=1-02", FAILED),
+    ],
+)
+def test_partition_that_busybox_cannot_seek_is_left_to_mount(install, program, tag, expected):
+    install(program, "findfs", 1)
+    assert fsck.look_up(tag, STATE).outcome == expected
