@@ -7,6 +7,7 @@ asks for it. Any other key can count against a disk, but never for it.
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.fsck import convert_link
 from lowsuper.init.disk_state import (
     DAMAGED,
     DEFERRED,
@@ -94,6 +95,17 @@ def list_checks(state: DiskState, disk: str) -> list[Command]:
 def media_of_check(state: DiskState, check: Command | ListedCheck) -> str:
     """Identify the present media of the disks that a check names."""
     return " ".join(filter(None, map(state.medium_of, find_scope(state, check).disks)))
+
+
+def list_arguments(state: DiskState, check: Command) -> list[str]:
+    """Return the command of an fsck key, with devices in place of links that udev creates later."""
+    arguments = []
+    for argument in check.argv:
+        tag = convert_link(argument)
+        path = state.path_of(tag)
+        is_resolved = argument != tag and path != tag
+        arguments.append(path if is_resolved else argument)
+    return arguments
 
 
 def find_listed_check(state: DiskState, disk: str) -> ListedCheck | None:

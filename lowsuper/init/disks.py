@@ -161,7 +161,8 @@ class DiskManager:
         for later in check_plan.list_outdated(state, check):
             jobs.write(check_key(later), JobState(DEFERRED))
         media = check_plan.media_of_check(state, check)
-        jobs.start(check_key(check), lambda: fsck.run(check.argv), media)
+        argv = check_plan.list_arguments(state, check)
+        jobs.start(check_key(check), lambda: fsck.run(argv), media)
 
     def start_step(self, step: disk_plan.Preparation, state: DiskState) -> str:
         """Start a lookup or a check, and return the key of its job."""

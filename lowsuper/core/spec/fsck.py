@@ -79,12 +79,12 @@ def list_named(command: Command, sources: Mapping[str, str]) -> list[str]:
         elif is_device_name(word):
             if _WILDCARDS.intersection(word):
                 return []
-            name = _convert_link(word)
+            name = convert_link(word)
             named.append(sources.get(name, name))
     return list(dict.fromkeys(named))
 
 
-def _convert_link(path: str) -> str:
+def convert_link(path: str) -> str:
     """Return the label or UUID that a link of udev stands for, since udev may not have run yet."""
     directory, _, name = path.rpartition("/")
     for tag in TAGS:

@@ -115,6 +115,12 @@ def test_sixth_field_spares_a_disk_that_stays_read_only_anyway():
     assert disk_plan.next_preparation(state.replace(protects=False), OTHER)
 
 
+def test_key_gets_the_device_of_a_link_that_udev_has_yet_to_create():
+    check = parse_command("fsck /dev/disk/by-label/b /dev/disk/by-label/x LABEL=b")
+    expected = ["fsck", "/dev/b", "/dev/disk/by-label/x", "LABEL=b"]
+    assert check_plan.list_arguments(STATE, check) == expected
+
+
 def test_writable_root_is_not_blamed_for_a_check_that_refuses_it():
     state = STATE.replace(busy=frozenset({"8:32"}))
     assert list_faulty(after_keys(("fsck -A", FAILED), state=state)) == [DATA, OTHER]
