@@ -26,6 +26,7 @@ from lowsuper.init.disk_state import (
     SKIPPED,
     JobState,
     check_key,
+    disk_key,
     format_key,
     mount_key,
 )
@@ -229,19 +230,33 @@ class BootRunner:
     def _prepare_mount(self, disks: DiskManager, mount: Mount | FstabMount) -> DiskState:
         """Find and check a mount's disk, as far as that is possible in time."""
         if self._is_resumed:
-            disks.forget_fault(mount)
+            self._resume_check(disks, mount)
         while (step := disk_plan.next_preparation(state := disks.read_state(), mount)) is not None:
             key = disks.start_step(step, state)
             if isinstance(step, check_plan.Lookup):
                 self._wait(key, self._machine.disk_timeout)
-                continue
-            try:
-                self._finish_check(key, check_plan.find_scope(state, step), state)
-            except (RebootRequiredError, BootInterruptedError):
-                raise
-            except LowsuperError as error:
-                self.report_failure(f"check of {mount.source}: {error}")
+            else:
+                self._await_check(key, check_plan.find_scope(state, step), state, mount.source)
         return state
+
+    def _resume_check(self, disks: DiskManager, mount: Mount | FstabMount) -> None:
+        """Take over the check that fstab has made an earlier master start."""
+        state = disks.read_state()
+        disk = state.disk_of(mount)
+        is_unfinished = state.job(disk_key(disk)).outcome in (RUNNING, NEEDS_REBOOT)
+        if disk == state.root_disk and is_unfinished:
+            self._await_check(disk_key(disk), check_plan.Scope((disk,)), state, mount.source)
+        else:
+            disks.forget_fault(mount)
+
+    def _await_check(self, key: str, scope: Scope, state: DiskState, source: str) -> None:
+        """Wait for the check that precedes a mount. A failure does not prevent the mount."""
+        try:
+            self._finish_check(key, scope, state)
+        except (RebootRequiredError, BootInterruptedError):
+            raise
+        except LowsuperError as error:
+            self.report_failure(f"check of {source}: {error}")
 
     def _mount(self, mount: Mount | FstabMount) -> str:
         """Mount a file system, or else protect its mount point."""

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from lowsuper.core.spec.fstab import FstabMount
+from lowsuper.core.spec.machine import MachineSpec
 from lowsuper.init import disks, fsck, jobs
+from lowsuper.init.boot import BootRunner, RebootRequiredError
 from lowsuper.init.check_plan import ListedCheck
-from lowsuper.init.disk_state import SKIPPED, DiskState
-from lowsuper.init.steps import DONE, FAILED, MountedFileSystem
+from lowsuper.init.disk_state import NEEDS_REBOOT, RUNNING, SKIPPED, DiskState, JobState, disk_key
+from lowsuper.init.steps import DONE, FAILED, BootProgress, BootStep, MountedFileSystem, SystemState
 
 STATE = DiskState(mounts=(), jobs={}, mounted={}, numbers={}, media={})
 
@@ -68,3 +72,22 @@ def test_sixth_field_runs_no_check_that_is_bound_to_fail(
 def test_partition_that_busybox_cannot_seek_is_left_to_mount(install, program, tag, expected):
     install(program, "findfs", 1)
     assert fsck.look_up(tag, STATE).outcome == expected
+
+
+@pytest.mark.parametrize("outcome", [RUNNING, NEEDS_REBOOT])
+def test_next_master_awaits_and_obeys_the_check_of_the_root(monkeypatch, tmp_path, outcome):
+    entry = FstabMount("/dev/a", "/", "ext4")
+    state = STATE.replace(
+        mounts=(entry,),
+        jobs={disk_key("8:0"): JobState(outcome, media="8:0@1")},
+        mounted={"/": MountedFileSystem("/", "ext4", "/dev/a", "8:0", is_writable=False)},
+        media={"8:0": "8:0@1"},
+    )
+    monkeypatch.setattr(disks.DiskManager, "read_state", lambda _: state)
+    monkeypatch.setattr(disks.DiskManager, "start_mount", lambda *_: pytest.fail("too early"))
+    monkeypatch.setattr(jobs, "DIRECTORY", str(tmp_path))
+    jobs.write(disk_key("8:0"), JobState(NEEDS_REBOOT))
+    runner = BootRunner(print, SimpleNamespace())
+    runner.configure(MachineSpec(), SystemState(progress=BootProgress(is_started=True)))
+    with pytest.raises(RebootRequiredError):
+        runner.run_steps([BootStep("mount /", entry)])
