@@ -103,8 +103,9 @@ def list_arguments(state: DiskState, check: Command) -> list[str]:
     for argument in check.argv:
         tag = convert_link(argument)
         path = state.path_of(tag)
-        is_resolved = argument != tag and path != tag
-        arguments.append(path if is_resolved else argument)
+        is_link = tag != argument
+        is_found = path != tag
+        arguments.append(path if is_link and is_found else argument)
     return arguments
 
 

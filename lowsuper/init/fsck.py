@@ -9,6 +9,7 @@ from lowsuper.init import jobs
 from lowsuper.init.disk_state import DAMAGED, NEEDS_REBOOT, SKIPPED, JobState, is_tag
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import devices
+from lowsuper.linux.paths.safepath import canonical_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def look_up(tag: str, state: DiskState) -> JobState:
 def _is_applet(name: str) -> bool:
     """Return whether a program is a link to BusyBox."""
     path = jobs.find_program(name)
-    return bool(path) and os.path.basename(os.path.realpath(path)).startswith("busybox")
+    return bool(path) and os.path.basename(canonical_path(path)).startswith("busybox")
 
 
 def run(argv: Sequence[str]) -> JobState:
