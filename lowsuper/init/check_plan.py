@@ -97,6 +97,16 @@ def media_of_check(state: DiskState, check: Command | ListedCheck) -> str:
     return " ".join(filter(None, map(state.medium_of, find_scope(state, check).disks)))
 
 
+def media_of_pass(before: DiskState, after: DiskState, check: Command) -> str:
+    """Identify the media that a passing key has seen, including those of devices it has created.
+
+    A script that unlocks or assembles a disk would fail if it ran again.
+    """
+    earlier = media_of_check(before, check)
+    later = media_of_check(after, check)
+    return later if set(earlier.split()) <= set(later.split()) else earlier
+
+
 def list_arguments(state: DiskState, check: Command) -> list[str]:
     """Return the command of an fsck key, with devices in place of links that udev creates later."""
     arguments = []

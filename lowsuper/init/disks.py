@@ -161,8 +161,13 @@ class DiskManager:
         for later in check_plan.list_outdated(state, check):
             jobs.write(check_key(later), JobState(DEFERRED))
         media = check_plan.media_of_check(state, check)
-        argv = check_plan.list_arguments(state, check)
-        jobs.start(check_key(check), lambda: fsck.run(argv), media)
+        jobs.start(check_key(check), lambda: self._check(check, state), media)
+
+    def _check(self, check: Command, state: DiskState) -> JobState:
+        result = fsck.run(check_plan.list_arguments(state, check))
+        if result.outcome != DONE:
+            return result
+        return result.replace(media=check_plan.media_of_pass(state, self.read_state(), check))
 
     def start_step(self, step: disk_plan.Preparation, state: DiskState) -> str:
         """Start a lookup or a check, and return the key of its job."""

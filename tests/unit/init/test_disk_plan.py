@@ -173,6 +173,15 @@ def test_check_may_run_without_its_device_because_it_may_create_it():
     assert not check_plan.check_obstacle(state, state.checks[0])
 
 
+def test_pass_counts_for_a_device_that_the_key_created_but_not_for_a_swapped_medium():
+    after = after_keys(("/unlock /dev/b /dev/a", DONE))
+    (check,) = after.checks
+    locked = after.replace(numbers=after.numbers | {"/dev/a": ""})
+    assert check_plan.media_of_pass(locked, after, check) == "8:16@3 8:0@2"
+    swapped = after.replace(media=after.media | {"8:0": "8:0@9"})
+    assert check_plan.media_of_pass(after, swapped, check) == "8:16@3 8:0@2"
+
+
 def test_label_is_sought_once_for_each_set_of_media():
     assert disk_plan.next_preparation(STATE.replace(jobs={}), OTHER) == Lookup("LABEL=b")
     state = STATE.replace(jobs={lookup_key("LABEL=b"): JobState(FAILED, media=STATE.all_media)})
