@@ -255,6 +255,7 @@ def find_unclear_checks(options: Sequence[Option]) -> RequestGenerator[list[Conf
         "write one key for each disk, with its device, label, UUID or mount point, "
         f"or use the sixth field of {FSTAB}"
     )
+    unknown = f"names no device, and no mount point of a mount key or this host's {FSTAB}"
     problems = []
     for option in options:
         if normalize(option.name) != "fsck":
@@ -262,7 +263,7 @@ def find_unclear_checks(options: Sequence[Option]) -> RequestGenerator[list[Conf
         for command in read_machine([option])[0].fsck:
             count = len(list_named(command, sources))
             if count != 1:
-                reason = "names several file systems" if count else "names no file system"
+                reason = "names several file systems" if count else unknown
                 problem = ConfigProblem(option.origin, reason, advice=advice, is_error=False)
                 problems.append(problem.replace(spares_boot=True))
     return problems
