@@ -6,7 +6,7 @@ The same rules apply during the boot and to disks that appear later.
 from __future__ import annotations
 
 from lowsuper.core.spec.devices import PENDING, DeviceStatus
-from lowsuper.core.spec.fsck import ROOT, has_disk, is_remote
+from lowsuper.core.spec.fsck import ROOT, has_disk, is_read_only, is_remote
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.init import check_plan
 from lowsuper.init.disk_state import (
@@ -21,7 +21,7 @@ from lowsuper.init.disk_state import (
     mount_key,
 )
 from lowsuper.init.mount_order import find_parents
-from lowsuper.init.steps import DONE, FAILED, READ_ONLY, RUN, is_standard_mount
+from lowsuper.init.steps import DONE, FAILED, RUN, is_standard_mount
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -34,14 +34,6 @@ if TYPE_CHECKING:
 
 _READ_ONLY_TYPES = ("cramfs", "erofs", "iso9660", "romfs", "squashfs", "udf")
 _SCRATCH = ("/tmp", "/dev/shm")  # noqa: S108
-
-
-def is_read_only(mount: AnyMount) -> bool:
-    """Return whether a mount is configured as read-only."""
-    if isinstance(mount, FstabMount):
-        modes = [each for each in mount.data.split(",") if each in ("ro", "rw")]
-        return modes[-1:] == ["ro"]
-    return bool(mount.flags & READ_ONLY)
 
 
 def _asks_for_writes(mount: AnyMount) -> bool:

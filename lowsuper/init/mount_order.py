@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.spec.devices import is_within
+from lowsuper.core.spec.fsck import ROOT, is_read_only
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,6 +17,9 @@ def order_mounts(mounts: Iterable[AnyMount]) -> tuple[AnyMount, ...]:
     """Keep the given order, except that a mount follows those that would cover it."""
     ordered: list[AnyMount] = []
     for mount in mounts:
+        if mount.target == ROOT and is_read_only(mount):
+            ordered.append(mount)  # the earlier ones may have to create their mount points
+            continue
         staying: list[AnyMount] = []
         following: list[AnyMount] = []
         for earlier in ordered:

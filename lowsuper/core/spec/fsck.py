@@ -16,6 +16,7 @@ AnyMount = Mount | FstabMount
 ROOT = "/"
 TAGS = ("UUID=", "LABEL=", "PARTUUID=", "PARTLABEL=")
 
+_READ_ONLY = 0x1  # MS_RDONLY
 _BIND_OR_MOVE = 0x3000  # MS_BIND | MS_MOVE
 _WILDCARDS = frozenset("*?[$`")
 _STREAMS = (
@@ -34,6 +35,14 @@ def is_bind(mount: AnyMount) -> bool:
     if isinstance(mount, Mount):
         return bool(mount.flags & _BIND_OR_MOVE)
     return not {"bind", "rbind", "move"}.isdisjoint(mount.data.split(","))
+
+
+def is_read_only(mount: AnyMount) -> bool:
+    """Return whether a mount is configured as read-only."""
+    if isinstance(mount, FstabMount):
+        modes = [each for each in mount.data.split(",") if each in ("ro", "rw")]
+        return modes[-1:] == ["ro"]
+    return bool(mount.flags & _READ_ONLY)
 
 
 def is_remote(mount: AnyMount) -> bool:

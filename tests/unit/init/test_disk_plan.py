@@ -290,6 +290,11 @@ def test_mount_follows_the_one_that_would_cover_it_unless_that_uses_it():
     assert order_mounts((inner, overlay)) == (inner, overlay)
 
 
+def test_root_becomes_read_only_no_earlier_than_it_is_written():
+    locked = ROOT.replace(flags=1)
+    assert order_mounts((DATA, ROOT, OTHER, locked)) == (ROOT, DATA, OTHER, locked)
+
+
 def test_covered_mounts_are_not_visible():
     places = [(0, "/"), (1, "/a/b"), (2, "/a/b/c"), (1, "/a"), (4, "/a/d")]
     table = [

@@ -188,8 +188,8 @@ def test_mount_of_a_mounted_file_system_changes_its_options():
     deeds = [step.action for step in plan_machine(MachineSpec(mounts=(root, data, same)), facts)]
     assert [action for action in deeds if isinstance(action, Mount)] == [
         Mount("ext4", "/dev/vda1", "/", 0x400 | boot.REMOUNT, "data=journal"),
-        Mount("auto", "/dev/root", "/", 1 | boot.REMOUNT, ""),
         Mount("ext4", "/dev/vda2", "/data", 0, ""),
+        Mount("auto", "/dev/root", "/", 1 | boot.REMOUNT, ""),
     ]
 
 
