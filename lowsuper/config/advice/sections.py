@@ -19,17 +19,22 @@ def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, st
     """Map each unread section that has a setting and a mistyped name to the intended name."""
     headers = {name for _, name in parsed.headers}
     # A section that a line selects, as in `ini = :NAME`, has its name on purpose.
-    intended = {line.value.rpartition(":")[2] for line in parsed.lines if ":" in line.value}
-    # Beside a main section, [wsgi] is another program's.
-    intended |= {*wanted} if headers.isdisjoint(SECTIONS) else {*wanted, "wsgi"}
-    names = [each for each in SECTIONS if each in wanted]
-    meant = {x: _respell(x, names) for x in headers - intended if not is_daemon_or_machine(x)}
-    return {
-        line.section: meant[line.section]
-        for line in parsed.lines
-        if meant.get(line.section) and not options.ignored_category(line.key)
-        if line.key == "edition" or secrets.is_known(line.key)
-    }
+    deliberate = {line.value.rpartition(":")[2] for line in parsed.lines if ":" in line.value}
+    deliberate.update(wanted)
+    if not headers.isdisjoint(SECTIONS):
+        deliberate.add("wsgi")  # beside a main section, it is another program's
+    main_sections = [name for name in SECTIONS if name in wanted]
+    suspects = [name for name in headers - deliberate if not is_daemon_or_machine(name)]
+    corrections = {name: _respell(name, main_sections) for name in suspects}
+
+    misspelled = {}
+    for line in parsed.lines:
+        correction = corrections.get(line.section)
+        if not correction or options.ignored_category(line.key):
+            continue
+        if line.key == "edition" or secrets.is_known(line.key):
+            misspelled[line.section] = correction
+    return misspelled
 
 
 def _respell(section: str, names: Collection[str]) -> str:
@@ -41,9 +46,10 @@ def _respell(section: str, names: Collection[str]) -> str:
         return f"daemon:{daemon.strip()}"
     name = section.lower()
     # Many words resemble "machine", and a site may be named [marine], so its limit is stricter.
-    meant = nearest_name(name, names, 0.8) or nearest_name(name, [MACHINE_SECTION], 0.85)
-    added = name.replace(meant, "", 1) if meant in name else ""
-    return "" if len(added) > 1 or section[-1:].isdigit() else meant  # [uwsgi-dev] and [wsgi2]
+    nearest = nearest_name(name, names, 0.8) or nearest_name(name, [MACHINE_SECTION], 0.85)
+    added = name.replace(nearest, "", 1) if nearest in name else ""
+    is_variant = len(added) > 1 or section[-1:].isdigit()  # such as [uwsgi-dev] and [wsgi2]
+    return "" if is_variant else nearest
 
 
 def warn_unread(
