@@ -1,7 +1,7 @@
 """The C modules behind `signal` and `socket`.
 
 The standard modules add only enumerations and conveniences, and would make a master's startup
-about 30% slower.
+about 11% slower.
 """
 
 from __future__ import annotations
