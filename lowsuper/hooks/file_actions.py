@@ -29,7 +29,7 @@ from lowsuper.core.spec.hook import (
     mount_source_use,
 )
 from lowsuper.linux import mount, passwd, proc
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, write_all
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy
@@ -162,8 +162,7 @@ def _write(path: str, text: str, flags: int) -> None:
     try:
         fd = pathpolicy.open_path(path, "write", os.O_WRONLY | os.O_NOCTTY | flags, 0o666)
         call = "write"
-        while data:
-            data = data[os.write(fd, data) :]
+        write_all(fd, data)
     except OSError as error:
         raise pathpolicy.wrap(call, path, error) from None
 

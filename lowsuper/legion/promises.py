@@ -14,6 +14,7 @@ from zlib import crc32
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.units import Ns
 from lowsuper.legion.udp.states import Member, SavedPromises
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,8 +36,7 @@ class PromiseFile:
         self._entries: dict[str, object] = {}
         self._text = b""
         try:
-            with open("/proc/sys/kernel/random/boot_id", "rb") as file:
-                self._boot = file.read().strip().decode("ascii")
+            self._boot = proc.read_boot_id()
             self._text = os.pread(fd, MAX_SIZE, 0).partition(b"\n")[0]
         except OSError:
             self._fd = -1

@@ -45,6 +45,13 @@ class suppress_errno:  # noqa: N801  # used like a function
         return isinstance(error, OSError) and error.errno in self._errnos
 
 
+def write_all(fd: int, data: bytes) -> None:
+    """Write all the bytes to a blocking descriptor, or raise OSError."""
+    rest = memoryview(data)
+    while rest:  # after a short write, the next one reports the error
+        rest = rest[os.write(fd, rest) :]
+
+
 def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:
     """Write `data` to the temporary file `fd`, close it and rename it into place.
 
@@ -58,9 +65,7 @@ def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, 
     try:
         with closing_fd(fd):
             os.fchmod(fd, mode)
-            written = 0
-            while written < len(data):  # after a short write, the next one reports the error
-                written += os.write(fd, data[written:])
+            write_all(fd, data)
         os.rename(temporary, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     except OSError:
         unlink_if_exists(temporary, dir_fd)

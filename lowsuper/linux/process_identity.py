@@ -397,13 +397,11 @@ def _translate_by_scan(inner_pid: int, init_pid: int, depth: int) -> int:
     Only descendants of `init_pid` are considered. Any other process entered with setns(2) and
     cannot be the daemon that wrote the pidfile.
     """
-    for name in os.listdir("/proc"):
-        if name.isdigit():
-            pids = _read_namespace_pids(name)
-            if len(pids) == depth and pids[-1] == inner_pid:
-                pid = int(name)
-                if pid == init_pid or is_descendant(pid, init_pid):
-                    return pid
+    for pid in proc.list_pids():
+        pids = _read_namespace_pids(str(pid))
+        has_inner_pid = len(pids) == depth and pids[-1] == inner_pid
+        if has_inner_pid and (pid == init_pid or is_descendant(pid, init_pid)):
+            return pid
     return 0
 
 

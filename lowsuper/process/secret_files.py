@@ -17,7 +17,7 @@ from stat import S_ISREG
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
-from lowsuper.linux.files import closing_fd
+from lowsuper.linux.files import closing_fd, write_all
 from lowsuper.linux.native import RESOLVE_IN_ROOT, lib, openat2
 from lowsuper.linux.paths.pathpolicy import ResolvedPath
 from lowsuper.linux.paths.safepath import make_directory
@@ -128,9 +128,7 @@ def _write_files(mount_fd: int, contents: list[tuple[str, bytes]], uid: int) -> 
         for name, data in contents:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             with closing_fd(os.open(name, flags, FILE_MODE, dir_fd=directory_fd)) as fd:
-                rest = memoryview(data)
-                while rest:
-                    rest = rest[os.write(fd, rest) :]
+                write_all(fd, data)
                 os.fchmod(fd, FILE_MODE)  # override the umask
                 os.fchown(fd, uid, -1)
         os.fchmod(directory_fd, DIRECTORY_MODE)
