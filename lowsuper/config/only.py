@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.expand import suggest
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.wildcards import has_pattern
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.core.spec.values import COMMAND_LINE, ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.options import OPTIONS, SPEC
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.hook import MakeDirectories, Mount, Unmount, mount_source_use
-from lowsuper.core.spec.model import is_rotated, master_log_use
+from lowsuper.core.spec.model import is_rotated, master_log_use, whole_file_origin
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use, source_use
 from lowsuper.core.spec.values import (
     ConfigOrigin,
@@ -164,8 +164,7 @@ def with_chdir_use(spec: MasterSpec, path: ConfiguredPath) -> ConfiguredPath:
 def find_origin(spec: MasterSpec, keys: tuple[str, ...], path: str) -> ConfigOrigin:
     """Return the line on which one of the options `keys` names a path."""
     origins = [each for each in spec.origins if each.key in keys]
-    file = spec.files[0] if spec.files else "command line"
-    fallback = origins[-1] if origins else ConfigOrigin(file, 0, keys[0], path)
+    fallback = origins[-1] if origins else whole_file_origin(spec, keys[0], path)
     exact = [each for each in origins if path in each.value.split(":")]
     return next((each for each in reversed(exact or origins) if path in each.value), fallback)
 

@@ -11,8 +11,8 @@ import os
 from lowsuper.config.advice.diagnostics import format_error_lines
 from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError, LowsuperError
 from lowsuper.core.spec.machine import DEGRADED, FALLBACK
-from lowsuper.core.spec.model import is_dhcp_client
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.core.spec.model import is_dhcp_client, whole_file_origin
+from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.init.boot import (
     RebootRequiredError,
     retry_failed_steps,
@@ -60,7 +60,7 @@ def require_daemons(spec: MasterSpec) -> None:
         ConfigError: There are no daemons other than the generated DHCP clients.
     """
     if all(map(is_dhcp_client, spec.daemons)) and has_alternative():
-        origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
+        origin = whole_file_origin(spec)
         advice = "check whether the file is empty or truncated"
         raise ConfigError([ConfigProblem(origin, "no daemons are defined", advice=advice)])
 

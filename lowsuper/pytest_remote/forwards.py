@@ -17,6 +17,7 @@ from threading import Event, Lock, Thread
 from typing import TYPE_CHECKING
 
 from lowsuper.client.launch import LaunchError
+from lowsuper.core.spec.values import bracket_ipv6
 from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.pytest_remote.agent import Listener
 from lowsuper.pytest_remote.channel import MachineError
@@ -47,7 +48,7 @@ def expand_address(address: str, run_address: str) -> list[str]:
 
 
 def _format(listener: Listener) -> str:
-    address = f"[{listener.address}]" if ":" in listener.address else listener.address
+    address = bracket_ipv6(listener.address)
     return f"{address}:{listener.port}" if listener.port else address
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from shlex import join
 
-from lowsuper.config.read.arguments import COMMAND_LINE
 from lowsuper.config.read.files import load_config
 from lowsuper.control.default_file import add_default_file
 from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_controls
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.values import COMMAND_LINE
 
 _MISSING_DASHES = (
     "missing -- before the command; usage: lowsuper run FILE -- COMMAND; "
