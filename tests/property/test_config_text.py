@@ -18,12 +18,12 @@ from lowsuper.config.read.expand import (
 )
 from lowsuper.config.read.ini import expand_magic, find_magic, parse_lines
 from lowsuper.config.read.keyval import KeyValueItem, format_items, parse_items
-from lowsuper.config.values import normalize_path, parse_name
+from lowsuper.config.values import parse_name
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.signals import parse_signal
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.core.spec.command import find_program_name, parse_command
-from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem, normalize_path
 from tests.support.effort import times
 from tests.support.pure.config_world import read_all
 

@@ -7,8 +7,8 @@ lock.
 from __future__ import annotations
 
 from lowsuper.config.daemon import keys
-from lowsuper.config.values import normalize_path
 from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import normalize_path
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

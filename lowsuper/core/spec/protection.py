@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from lowsuper.core.spec.values import normalize_path
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -15,18 +17,13 @@ _SHARED_MEMORY = ("/dev/shm",)  # noqa: S108
 
 def is_below(path: str, directories: Iterable[str]) -> bool:
     """Return whether a path is one of the directories or inside one, disregarding links."""
-    return _normalize(path).startswith(tuple(map(_normalize, directories)))
+    return _as_prefix(path).startswith(tuple(map(_as_prefix, directories)))
 
 
-def _normalize(path: str) -> str:
+def _as_prefix(path: str) -> str:
     """Return a path without "." and "..", in which each name is followed by one slash."""
-    names: list[str] = []
-    for name in path.split("/"):
-        if name == "..":
-            del names[-1:]
-        elif name not in ("", "."):
-            names.append(f"{name}/")
-    return ("/" if path.startswith("/") else "./") + "".join(names)
+    from_root = normalize_path("/", path).rstrip("/")
+    return f"{from_root}/" if path.startswith("/") else f".{from_root}/"
 
 
 def hides(spec: DaemonSpec, path: str) -> bool:
