@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 def update_containers(snapshot: ReexecSnapshot) -> ReexecSnapshot:
     """Return the state as a master of this release would have saved it."""
     spec = snapshot.spec
-    lock = snapshot.saved["claim"]
-    directory = declared.find_directory(spec, lock["typed"] or lock["file"], os.environ)
+    lock = snapshot.saved["instance_lock"]
+    directory = declared.find_directory(spec, lock["unresolved_path"] or lock["file"], os.environ)
 
     def add(daemon: DaemonSpec) -> DaemonSpec:
         if daemon.original is not None:

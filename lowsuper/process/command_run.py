@@ -133,7 +133,7 @@ class CommandRun:
 
     def resume(self, name: str, saved: SavedRun, deadline: Ns) -> None:
         """Take over a command under a shim or namespace init after a re-exec."""
-        role = NSINIT if saved["rung"] == _DOMAIN_TYPES[NSINIT] else SHIM
+        role = NSINIT if saved["domain_type"] == _DOMAIN_TYPES[NSINIT] else SHIM
         plan = SpawnPlan(name=name, role=role, programs=(), argv=(), envp=(), fds=())
         self._track(plan, ChildProcess(*saved["child"]), deadline)
         self._run.resume(saved)

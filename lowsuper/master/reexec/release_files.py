@@ -22,7 +22,7 @@ def pin_release_files(snapshot: ReexecSnapshot) -> ReexecSnapshot:
     def pin(daemon: DaemonSpec) -> DaemonSpec:
         if daemon.original is not None:
             daemon = daemon.replace(original=pin(daemon.original))
-        return pin_files(spec, snapshot.saved["start"], daemon)
+        return pin_files(spec, snapshot.saved["start_directory"], daemon)
 
     checksums = snapshot.saved["runs"]["envfiles"]
     for daemon, _ in snapshot.daemons:
