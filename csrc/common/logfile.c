@@ -29,6 +29,7 @@
 #define XATTR_SIZE 4096
 #define WRITER_NAME "lowsuper.writer."
 #define SHARED_NAME "user." WRITER_NAME "4294967295"	/* NO_ID */
+#define ROTATED_NAME "user.lowsuper.rotated"
 
 /* A user who may write to the file can remove "user." names, but "trusted." needs CAP_SYS_ADMIN. */
 void lowsuper_log_add_writer(int fd, uint32_t uid)
@@ -74,6 +75,18 @@ void lowsuper_log_create_like(int dir_fd, const char *name, int old_fd)
 	if (fchown(fd, old.st_uid, (gid_t)-1)) /* the owner's bits now apply to the writer */
 		fchmod(fd, (old.st_mode & 0777) | S_IRUSR | S_IWUSR);
 	close(fd);
+}
+
+void lowsuper_log_mark_rotated(int fd, int64_t time_ns)
+{
+	fsetxattr(fd, ROTATED_NAME, &time_ns, sizeof time_ns, 0);
+}
+
+int64_t lowsuper_log_rotated_at(int fd)
+{
+	int64_t time_ns;
+
+	return fgetxattr(fd, ROTATED_NAME, &time_ns, sizeof time_ns) == sizeof time_ns ? time_ns : 0;
 }
 
 /* Return whether `owner` may be the one that a file system gives to all files; see statfs(2). */

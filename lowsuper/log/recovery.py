@@ -1,4 +1,4 @@
-"""Replace log files that were deleted while they were open."""
+"""Replace log files that were deleted, or rotated by another master, while they were open."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from stat import S_ISREG
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import inotify
+from lowsuper.linux.native import lib
 from lowsuper.log.losses import OutputLosses
 
 TYPE_CHECKING = False
@@ -72,7 +73,7 @@ class MasterLogRecovery:
         self.losses = OutputLosses(log.put)
 
     def watch(self) -> None:
-        """Watch the file that is now standard error. Its removal changes its link count."""
+        """Watch the file that is now standard error. Its removal or rotation sets attributes."""
         self.close()
         self._deleted_at = None
         for path in list(self.losses.ongoing):
@@ -89,6 +90,9 @@ class MasterLogRecovery:
         if self._deleted_at is None and not status.st_nlink and self._log.has_moved():
             self._deleted_at = status.st_size
             self._recovery.schedule()
+        elif status.st_nlink and lib.lowsuper_log_rotated_at(2) and self._log.has_moved():
+            self._log.reopen(rotate=False)
+            self._done()
 
     def _replace(self) -> list[str]:
         path = self._log.path

@@ -23,7 +23,8 @@ struct stream {
 	dev_t device;
 	ino_t inode;
 	int had_links;			/* some FUSE file systems never count links */
-	int64_t paused_until;		/* boot_ns() until which the master may replace a deleted file */
+	int64_t paused_until;		/* boot_ns() until which the master may replace the file */
+	int64_t ignored_rotation;	/* the mark of a file that the master has not replaced */
 	int is_mid_line;		/* the current line has its timestamp */
 	struct stream *next_mid_line;
 	int has_stamped;		/* a timestamp was written since the file was opened */

@@ -8,7 +8,7 @@ import os
 import pytest
 
 from tests.support.control import Client, socket_of
-from tests.support.live.logs import HEAD, daemon, request
+from tests.support.live.logs import HEAD, SMART, daemon, request
 from tests.support.masters import wait_text
 from tests.support.polling import wait_until
 
@@ -18,6 +18,14 @@ FULL = "x" * 4090 + "\n"
 
 def echo(name, keys):
     return daemon("cat", f"stdin = pipe\nlog_timestamps = false\n{keys}", name)
+
+
+def create_with_attributes(log):
+    log.touch()
+    try:
+        os.setxattr(log, "user.test", b"")
+    except OSError:
+        pytest.skip("needs extended attributes")
 
 
 def say(masters, name, text):
@@ -94,11 +102,7 @@ def test_log_without_backups_neither_deletes_nor_shows_numbered_files(masters, t
 @pytest.mark.parametrize("is_same_master", [False, True])
 def test_backups_of_another_master_stay_until_its_lines_expire(masters, tmp_path, is_same_master):
     log = tmp_path / "log"
-    log.touch()
-    try:
-        os.setxattr(log, "user.test", b"")
-    except OSError:
-        pytest.skip("needs extended attributes")
+    create_with_attributes(log)
     text = HEAD + daemon("sh -c 'echo early; exec sleep 1000'", ROTATED.replace("= 2", "= 3"))
     path = masters.write(text, "test.ini" if is_same_master else "other.ini")
     first = masters.launch(str(path))
@@ -111,3 +115,42 @@ def test_backups_of_another_master_stay_until_its_lines_expire(masters, tmp_path
         wait_text(log, f"^{number}x")
         counts.append(len(list(tmp_path.glob("log.*"))))
     assert counts == ([1, 1, 1, 1] if is_same_master else [1, 2, 3, 1])
+
+
+QUIET = "[daemon:quiet]\ncommand = sh -c 'echo up; while :; do cat {T}/say; done'\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        QUIET + "log = {T}/log\n",
+        QUIET + "log = {T}/log\nready = log:up\n",  # through a relay
+        "logto = {T}/log\n" + QUIET,
+        "logto = {T}/log\n" + QUIET + SMART,
+    ],
+    ids=["logger", "relay", "logto", "smart"],
+)
+def test_master_without_rotation_follows_that_of_another(masters, tmp_path, text):
+    log = tmp_path / "log"
+    create_with_attributes(log)
+    os.mkfifo(tmp_path / "say")
+    masters.allow_survivors()
+    masters.start(HEAD + echo("loud", ROTATED.replace("= 2", "= 9")))
+    masters.launch(str(masters.write(HEAD + text, "other.ini")))
+    wait_text(log, "up$")
+    for number in range(2):
+        say(masters, "loud", f"{FULL}overflow {number}\n")
+        wait_text(log, f"overflow {number}")
+        if "logto" in text:  # it follows at once, and a daemon's file only at the next line
+            wait_until(lambda: (tmp_path / "say").write_text("on\n") and "on\n" in log.read_text())
+        (tmp_path / "say").write_text(f"late {number}\n")
+        wait_text(log, f"late {number}$")
+
+
+def test_backup_that_was_moved_back_still_gets_lines(masters, tmp_path):
+    log = tmp_path / "log"
+    create_with_attributes(log)
+    os.setxattr(log, "user.lowsuper.rotated", b"12345678")
+    masters.start(HEAD + echo("web", "log = {T}/log\n"))
+    say(masters, "web", "one\n")
+    wait_text(log, "^one$")
