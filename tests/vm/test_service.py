@@ -233,3 +233,17 @@ def test_output_reaches_the_journal_and_is_kept_in_memory(service):
     service.start(f"[daemon:web]\ncommand = {command}\nuid = nobody\n")
     service.machine.wait(f"journalctl -o cat -u {UNIT} | grep -x 4712")
     assert service.run(f"lowsuper --instance {FILE} logs web").split() == ["4712"]
+
+
+def test_kept_output_of_a_smart_daemon_survives_stop_and_restart_of_the_unit(service):
+    command = "sh -c 'while :; do cat /run/say || touch /run/broken; done'"
+    keys = "pidfile = /run/echo.pid\ndaemonize = true\n"
+    service.run("mkfifo /run/say")
+    service.start(f"[lowsuper]\nedition = 2\n[daemon:echo]\ncommand = {command}\n{keys}")
+    pid = service.run("cat /run/echo.pid")
+    for verb in ("restart", "stop", "start"):
+        service.run(f"systemctl {verb} {UNIT}; echo after-{verb} >/run/say")
+        service.machine.wait(f"journalctl -o cat | grep -x after-{verb}")
+    service.machine.wait(f"lowsuper --instance {FILE} logs echo | grep -c after- | grep -x 3")
+    assert service.run("test ! -e /run/broken && cat /run/echo.pid") == pid
+    service.run(f"lowsuper --instance {FILE} stop echo; rm /run/say")
