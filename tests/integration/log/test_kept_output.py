@@ -106,6 +106,36 @@ def test_apply_brings_an_adopted_daemon_to_its_new_log(
     wait_text(tmp_path / "new", "said$")
 
 
+@pytest.mark.parametrize("has_logto", [False, True])
+def test_apply_takes_an_adopted_daemon_off_a_removed_log(masters, tmp_path, say, has_logto):
+    masters.start(HEAD + ECHO + "log = {T}/old\n").stop()
+    master = masters.begin(HEAD + "logto = {T}/new\n" * has_logto + ECHO)
+    wait_listening(socket_of(masters))
+    pid = wait_until(lambda: request(masters, "status")["daemons"][0]["pid"])
+    assert masters.launch("apply").wait() == 0
+    assert (request(masters, "status")["daemons"][0]["pid"] == pid) == has_logto
+    say("said\n")
+    if has_logto:
+        wait_text(tmp_path / "new", "said$")
+    else:
+        master.wait_output("^said$")
+
+
+@pytest.mark.parametrize(("options", "is_restarted"), [("", False), ("log-maxsize = 1M\n", True)])
+def test_apply_takes_an_adopted_daemon_off_logto(masters, tmp_path, say, options, is_restarted):
+    head = HEAD + "logto = {T}/master\n" + options
+    first = masters.begin(head + ECHO)
+    wait_text(tmp_path / "master", "web: started")
+    first.stop()
+    masters.begin(head + ECHO + "log = {T}/new\n")
+    wait_text(tmp_path / "master", "web: adopted")
+    pid = request(masters, "status")["daemons"][0]["pid"]
+    assert masters.launch("apply").wait() == 0
+    assert (request(masters, "status")["daemons"][0]["pid"] != pid) == is_restarted
+    say("said\n")
+    wait_text(tmp_path / "new", "said$")
+
+
 def test_without_a_logger_the_daemon_gets_the_masters_output(masters, tmp_path, say):
     first = masters.start(HEAD + ECHO)
     (directory,) = tmp_path.glob("**/log-*/")
