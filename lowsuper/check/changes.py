@@ -46,15 +46,7 @@ def judge_change(
             start one again, its files have changed, so that error counts as new.
         restarts_master: The master's options and hooks take effect again.
     """
-    problems = check_options(new)
-    problems = problems and select_new(problems, check_options(old))
-    if old.spec.logto == MEMORY_LOG and _list_log_options(old) == _list_log_options(new):
-        # The master already runs without this log file, and goes on logging to memory.
-        problems = [each for each in problems if each.origin.key not in _LOG_OPTIONS]
-    if not (restarts_master and vital):
-        problems = [x if _is_opened(x) else x.replace(is_error=False) for x in problems]
-    # These are repeated, because the master announces that [machine] changes at the next boot.
-    problems += (each for each in new.spec.notices if each.reason == NOT_FOR_DATA_DISKS)
+    problems = _judge_options(old, new, stops_daemons=restarts_master and bool(vital))
     previous = index_of(old.spec).by_name
     has_moved = (old.directory, old.spec.env) != (new.directory, new.spec.env)
     for daemon in new.spec.daemons:
@@ -70,6 +62,22 @@ def judge_change(
         if is_vital and daemon.name in serving:
             found += [each for each in start if each.is_error]
         problems += _grade(found, is_vital=is_vital)
+    return problems
+
+
+def _judge_options(
+    old: StartConditions, new: StartConditions, *, stops_daemons: bool
+) -> list[ConfigProblem]:
+    """Return the new problems of the master's options; most are errors only if daemons stop."""
+    problems = check_options(new)
+    problems = problems and select_new(problems, check_options(old))
+    if old.spec.logto == MEMORY_LOG and _list_log_options(old) == _list_log_options(new):
+        # The master already runs without this log file, and goes on logging to memory.
+        problems = [each for each in problems if each.origin.key not in _LOG_OPTIONS]
+    if not stops_daemons:
+        problems = [x if _is_opened(x) else x.replace(is_error=False) for x in problems]
+    # These are repeated, because the master announces that [machine] changes at the next boot.
+    problems += (each for each in new.spec.notices if each.reason == NOT_FOR_DATA_DISKS)
     return problems
 
 

@@ -93,17 +93,7 @@ class DiskManager:
         paths += (states[key].detail for key in lookups if states[key].outcome == DONE)
         numbers, images = _resolve_sources(paths, table)
         numbers = _read_mounted_sources(table) | numbers
-        media = devices.list_media()
-        if media is None:  # without sysfs, assume that every device has a medium
-            media = {number: number for number in numbers.values() if number}
-
-        # If a data disk is missing, the kernel gives its name to the next disk.
-        record = devices.device_number(devices.boot_record_path())
-        reserved = frozenset(path for path in numbers if record and numbers[path] == record)
-        media.pop(record, None)
-        for path, number in numbers.items():
-            if number not in media:
-                numbers[path] = ""  # an empty drive and the boot record count as missing
+        media, reserved = _discard_unusable(numbers)
 
         is_offline = any(is_remote(x) and x.target not in mounted for x in self.mounts)
         state = DiskState(
@@ -312,6 +302,22 @@ def _resolve_sources(
 def _read_mounted_sources(table: Sequence[MountedFileSystem]) -> dict[str, str]:
     paths = {each.source for each in table if each.source.startswith("/dev/")}
     return {path: number for path in paths if (number := devices.device_number(path))}
+
+
+def _discard_unusable(numbers: dict[str, str]) -> tuple[dict[str, str], frozenset[str]]:
+    """Blank the unusable devices in `numbers`; return the media and the boot record's paths."""
+    media = devices.list_media()
+    if media is None:  # without sysfs, assume that every device has a medium
+        media = {number: number for number in numbers.values() if number}
+
+    # If a data disk is missing, the kernel gives its name to the next disk.
+    record = devices.device_number(devices.boot_record_path())
+    reserved = frozenset(path for path in numbers if record and numbers[path] == record)
+    media.pop(record, None)
+    for path, number in numbers.items():
+        if number not in media:
+            numbers[path] = ""  # an empty drive and the boot record count as missing
+    return media, reserved
 
 
 def _list_busy(table: Sequence[MountedFileSystem], numbers: dict[str, str]) -> frozenset[str]:
