@@ -45,6 +45,13 @@ class _Connection(HTTPConnection):
 class _TlsConnection(_Connection, HTTPSConnection):
     """The same with TLS, which still verifies the host's name."""
 
+    def connect(self) -> None:
+        """Shake hands here, because urllib3 1.26 does not pass an IP address on for the check."""
+        assert self.ssl_context is not None, "a legion with an https URL has a context"
+        with self._new_conn() as plain:  # closes the socket unless TLS has taken it over
+            self.sock = self.ssl_context.wrap_socket(plain, server_hostname=self.host)
+        self.is_verified = True
+
 
 class _Pool(HTTPConnectionPool):
     ConnectionCls = _Connection
