@@ -110,6 +110,23 @@ def test_run_leaves_the_name_and_the_file_to_the_developers_master(
     assert run.returncode == 0
 
 
+def test_name_leads_the_command_to_its_own_run(begin, tmp_path, monkeypatch):
+    monkeypatch.setenv(RUNTIME, f"{tmp_path}/.run")
+    text = "[lowsuper]\nedition = 2\n[daemon:db]\ncommand = sleep 1000\n"
+    script = "import lowsuper; print(flush=True); input(); print(lowsuper.connect('services').pid)"
+    with begin(text, sys.executable, "-c", script) as run:
+        assert run.stdout.readline()
+        arguments = [*PROGRAM, str(tmp_path / "services.ini")]
+        with subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True) as own:
+            try:
+                assert any("db" in line for line in own.stderr)
+                output, _ = run.communicate("\n", timeout=3 * DEADLINE)
+            finally:
+                own.terminate()
+                own.communicate(timeout=DEADLINE)
+    assert int(output) != own.pid
+
+
 def test_client_does_not_guess_between_two_runs(begin, tmp_path, monkeypatch):
     monkeypatch.setenv(RUNTIME, f"{tmp_path}/.run")
     arguments = ("[lowsuper]\nedition = 2\n", "sh", "-c", "echo; read line")
