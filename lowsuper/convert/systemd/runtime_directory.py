@@ -38,7 +38,7 @@ def apply(unit: Unit) -> None:
     others = list(_list_paths_of_others(unit))
     for path in paths:
         unit.assignments(_KEY)
-        if obstacle := _find_obstacle(unit, path, others):
+        if obstacle := _find_obstacle(unit, path, others) or _find_danger(unit, path):
             unit.daemon.comment_on(_KEY, path, f"not emptied at a stop, because {obstacle}")
         else:
             unit.daemon.set("post_stop", "-" + _build_command(unit, path))
@@ -77,13 +77,40 @@ def _find_obstacle(unit: Unit, path: str, others: list[str]) -> str:
         return "it holds the daemon's listen socket"
     if daemon.get("type") == "oneshot" and unit.flag("RemainAfterExit"):
         return "the daemon stops as soon as its command has completed"
-    if daemon.get("root") or not _PLAIN_PATH.fullmatch(path):
+    return ""
+
+
+def _find_danger(unit: Unit, path: str) -> str:
+    """Return why find(1) could delete other files than those of a directory, or ""."""
+    if _has_bind_mount(unit, path):
+        return "another directory is mounted in it"
+    if _is_redirectable(unit, path):
+        return "root would follow a link that the unit's user has put in its path"
+    if unit.daemon.get("root") or not _PLAIN_PATH.fullmatch(path):
         return "its path cannot be passed to find(1)"
     return ""
 
 
+def _has_bind_mount(unit: Unit, path: str) -> bool:
+    """Return whether the daemon sees other files in a directory. They can be on the same device."""
+    for line in unit.daemon.find("mounts"):
+        source, target, *_ = line.value.split(":")
+        target = target.removeprefix("/var")
+        is_moved = source.removeprefix("/var") != target
+        if is_moved and (is_below(target, [path]) or is_below(path, [target])):
+            return True
+    return False
+
+
+def _is_redirectable(unit: Unit, path: str) -> bool:
+    """Return whether `post_stop` runs as root, and another user can replace a path's parent."""
+    is_privileged = unit.text("User") not in ("", "root", "0") and not unit.daemon.get("uid")
+    grandparent = os.path.dirname(os.path.dirname(path))
+    return is_privileged and is_below(grandparent, _parse_directories(unit.words(_KEY)))
+
+
 def _build_command(unit: Unit, path: str) -> str:
-    """Return a command for the daemon's user. Unlike rm -r, it leaves mounted files alone."""
+    """Return a command for the daemon's user. Unlike rm -r, it leaves other file systems alone."""
     words = [unit.find_program("find"), path, "-xdev", "-mindepth", "1"]
     hooks = unit.daemon.config.find("hook-as-root")
     if any(f"{path}/" in hook.value for hook in hooks):  # nothing would create them again

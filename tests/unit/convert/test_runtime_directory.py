@@ -49,6 +49,8 @@ def test_preserved_directory_is_no_loss(convert):
         ("", {"b.service": f"{SERVICE}RuntimeDirectory=b a"}),
         ("", {"b.service": f"{SERVICE}RuntimeDirectory=a/b"}),
         ("", {"b.socket": "[Socket]\nListenStream=%t/a/b"}),
+        ("BindPaths=/srv/data:/run/a/data", {}),
+        ("BindPaths=/srv/data:/var/run/a", {}),
         ("Sockets=a.socket", {"a.socket": "[Socket]\nListenStream=/run/a/socket"}),
     ],
 )
@@ -62,3 +64,15 @@ def test_directory_that_is_still_needed_is_reported(convert, lines, others):
 def test_instance_empties_only_its_own_directory(convert, directory, is_emptied):
     commands, _ = convert(f"RuntimeDirectory={directory}", name="a@1.service")
     assert bool(commands) == is_emptied
+
+
+@pytest.mark.parametrize(("prefix", "is_emptied"), [("", True), ("!", False)])
+def test_root_empties_no_directory_that_the_user_can_redirect(convert, prefix, is_emptied):
+    lines = f"ExecStart=\nExecStart={prefix}/bin/a\nUser=nobody\nRuntimeDirectory=a a/b/c"
+    commands, _ = convert(lines)
+    assert any("/run/a/b/c" in each for each in commands) == is_emptied
+
+
+def test_writable_mount_of_the_directory_itself_is_no_obstacle(convert):
+    commands, _ = convert("RuntimeDirectory=a\nProtectSystem=strict")
+    assert commands
