@@ -13,17 +13,19 @@ _SET_LISTEN_PID = 'LISTEN_PID=$$ exec "$@"'
 _READY = "echo >&9"
 _SLEEP = "exec /bin/sleep infinity"
 _FIND_SERVER = (
-    "find_server() { for p in /proc/[0-9]*; do read -r s <$p/stat || continue; "
+    "scan() { for p in /proc/[0-9]*; do read -r s <$p/stat || continue; "
     'case ${s##*") "} in ?" $PPID "*) [ $p != /proc/$$ ] && '
-    "! grep -qvxFf $p/cgroup /proc/$$/cgroup && [ -e $p ] && return;; esac; "
-    "done 2>/dev/null; false; }"
+    "! /bin/grep -qvxFf $p/cgroup /proc/$$/cgroup && [ -e $p ] && return;; esac; "
+    "done 2>/dev/null; false; }; find_server() { scan || scan; }"
 )
 """Sets `p` to a process that the start command has left behind.
 
 The shell's parent adopts it. That is either the daemon's own shim, or the master, whose children
-differ in their cgroup.
+differ in their cgroup. A scan misses a process that forks and exits meanwhile, and its child too,
+so it is repeated. The unit's PATH may lack the system's programs.
 """
 _WATCH = (
+    "trap exit QUIT; "  # bash would ignore this stop signal
     f"{_FIND_SERVER}; find_server || {{ {_READY}; {_SLEEP}; }}; {_READY}; "
     "while find_server; do while [ -e $p ]; do /bin/sleep 1; done; done; "
     "echo the server has exited >&2; exit 1"
