@@ -38,6 +38,7 @@ def convert(tmp_path):
         ("a\nexitcodes=0,2", ["exitcodes"]),
         ("a\nstartsecs=0\nstopasgroup=true", ["startsecs"]),
         ('sh -c "a $SUPERVISOR_SERVER_URL"', ["command"]),
+        ('sh -c "ulimit -f 9; exec a"', ["command"]),
         ('sh -c "nohup a &"', ["command"]),
         ('bash -c "service a start"', ["command"]),
         ('sh -c "a && kill -TERM $PPID"', ["command"]),
@@ -68,6 +69,19 @@ def test_supervisord_program_keeps_no_orphans(convert, lines):
 def test_program_that_may_exit_at_once_keeps_its_server(convert, lines, is_kept):
     [daemon], _ = convert("a.conf", f"[program:a]\ncommand=a\nstartsecs=0\n{lines}")
     assert daemon.keep_children == is_kept
+
+
+def test_kept_processes_are_announced(tmp_path):
+    (tmp_path / "a.conf").write_text("[program:a]\ncommand=a\nstartsecs=0")
+    notes = []
+    convert_with_losses(str(tmp_path / "a.conf"), on_note=notes.append)
+    assert "keep_children" in str(notes)
+
+
+def test_fastcgi_program_keeps_no_worker_on_its_socket(convert):
+    text = "[fcgi-program:a]\ncommand=a\nsocket=tcp://127.0.0.1:9000\nstartsecs=0"
+    [daemon], _ = convert("a.conf", text)
+    assert not daemon.keep_children
 
 
 def test_only_process_of_a_program_is_in_its_group(convert):

@@ -56,7 +56,8 @@ def test_group_that_a_program_hides_is_not_recommended(convert):
 @pytest.mark.parametrize("startsecs", [0, 1, 3, 30])
 @pytest.mark.parametrize("retries", [0, 3, 20, 9999])
 def test_advised_limit_holds_the_slowest_failed_starts(convert, startsecs, retries):
-    text, _, [note] = convert(f"{WEB}startsecs = {startsecs}\nstartretries = {retries}\n{LISTENER}")
+    text, _, notes = convert(f"{WEB}startsecs = {startsecs}\nstartretries = {retries}\n{LISTENER}")
+    [note] = [each for each in notes if "keep_children" not in each]
     advised = re.findall(r"\w+ = [\w/]+", note)
     text = re.sub(r"(?m)^max_restarts.*", "", text) + "\n".join(advised)
     [web] = load_text(text).daemons
