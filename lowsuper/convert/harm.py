@@ -30,6 +30,8 @@ PRIVATE_STAYS_WRITABLE = "the private directory stays writable"
 KERNEL_STAYS_WRITABLE = "/dev, /proc and /sys stay writable"
 STAYS_IN_ENVIRONMENT = "not applied to the variables of EnvironmentFile"
 STATE_IS_HIDDEN = "inaccessible; move the directory out of private/ and change its owner"
+READ_ONLY_PATH_MISSING = "stays writable, because the path does not exist at conversion time"
+GUARD_NOT_CHECKED = "not checked, so the daemon also starts without it; test it in a pre_start"
 MOUNT_NOT_FOUND = "its file system is not awaited; use requires = mount:PATH"
 MOUNT_NOT_REQUIRED = "the daemon also starts if the file system is missing, and writes below it"
 
@@ -43,6 +45,7 @@ NETWORKS_MERGED = "these separate networks become one, so every service can reac
 NOT_INTERNAL = "the network is not internal, so its services can reach other hosts"
 VOLUME_NOT_COPIED = "copy any existing data to .volumes/NAME before the start"
 VOLUME_NOT_MOUNTED = "its files are not mounted without an image; use mounts = SOURCE:TARGET"
+DIRECTORY_STAYS_WRITABLE = "the directory stays writable without an image; use mounts = DIR:DIR:ro"
 PART_NOT_MOUNTED = "a part of a volume is not converted; add its directory to mounts"
 VOLUME_OPTIONS_IGNORED = "the volume's options are ignored"
 DEVICE_NOT_MOUNTED = (
@@ -57,6 +60,9 @@ _BY_REASON = {
     PRIVATE_STAYS_WRITABLE: PROTECTION,
     KERNEL_STAYS_WRITABLE: PROTECTION,
     STAYS_IN_ENVIRONMENT: PROTECTION,
+    READ_ONLY_PATH_MISSING: PROTECTION,
+    GUARD_NOT_CHECKED: PROTECTION,
+    DIRECTORY_STAYS_WRITABLE: PROTECTION,
     PORTS_BECOME_PUBLIC: PROTECTION,
     ADDRESS_NOT_ENFORCED: PROTECTION,
     USES_HOST_NETWORK: PROTECTION,
@@ -79,7 +85,8 @@ _PROTECTING_KEYS = (
     *("NoNewPrivileges", "CapabilityBoundingSet", "SecureBits", "ProcSubset", "RemoveIPC"),
     *("TemporaryFileSystem", "NoExecPaths", "RootEphemeral", "MountFlags", ".*NamespacePath"),
     *("DeviceAllow", "DevicePolicy", "IPAddressDeny", "IP.*FilterPath", "SocketBindDeny"),
-    *("BPFProgram", "AppArmorProfile", "SELinuxContext.*", "Smack.*"),
+    *("BPFProgram", "AppArmorProfile", "SELinuxContext.*", "Smack.*", "KeyringMode", "NFTSet"),
+    "DefaultRestrict.*",
     # Compose, and the options of a workflow's service.
     *("read_only", "security_opt", "userns_mode", "runtime"),
     r".*\.options = --(read-only|network|net|userns|runtime)",

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from lowsuper.convert.compose.yaml_loader import Value
 
 _HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", "z", "Z", ""}
+_NOT_MOUNTED = "not mounted without an image; use mounts = SOURCE:TARGET"
 
 
 class Mount(Record):
@@ -126,24 +127,24 @@ def add_mount(values: ServiceValues, source: str, mount: Mount, *, is_copied: bo
 def report_volumes(values: ServiceValues, volumes: Value) -> None:
     """Name the `volumes` of a service that runs on the host."""
     for entry in as_list(volumes):
-        reason = "not mounted without an image; use mounts = SOURCE:TARGET"
-        if _strands_data(values, entry):
-            reason = harm.VOLUME_NOT_MOUNTED
-        values.report("volumes", _describe_volume(entry), reason)
+        values.report("volumes", _describe_volume(entry), _explain_missing_mount(values, entry))
 
 
-def _strands_data(values: ServiceValues, entry: Value) -> bool:
-    """Return whether a program on the host would miss the files that it has written to a mount."""
+def _explain_missing_mount(values: ServiceValues, entry: Value) -> str:
+    """Return what a program on the host loses without a mount."""
     # The mount is not converted, so its parts need no reports of their own.
     source, target, is_read_only, is_bind = _parse_volume(values.copy_without_reports(), entry)
-    if is_read_only or not source:
-        return False
+    if not source:
+        return _NOT_MOUNTED
     if not is_bind:
-        return True
+        return _NOT_MOUNTED if is_read_only else harm.VOLUME_NOT_MOUNTED
     source = os.path.normpath(source)
-    directory = os.path.normpath(values.daemon.get("chdir"))
-    is_in_place = source == os.path.normpath(target) or is_below(directory, [source])
-    return not is_in_place and (os.path.isdir(source) or not os.path.exists(source))
+    is_working_directory = is_below(os.path.normpath(values.daemon.get("chdir")), [source])
+    if is_read_only:
+        return harm.DIRECTORY_STAYS_WRITABLE if is_working_directory else _NOT_MOUNTED
+    is_in_place = is_working_directory or source == os.path.normpath(target)
+    is_file = os.path.exists(source) and not os.path.isdir(source)
+    return _NOT_MOUNTED if is_in_place or is_file else harm.VOLUME_NOT_MOUNTED
 
 
 def convert_files(values: ServiceValues, key: str, entries: Value, definitions: Value) -> None:

@@ -7,12 +7,14 @@ import os
 import shutil
 from contextlib import suppress
 
+from lowsuper.convert import harm
 from lowsuper.convert.model import ConvertError, Setting
-from lowsuper.convert.systemd.syntax import read_lines
+from lowsuper.convert.systemd.syntax import BOOLEANS, read_lines
 from lowsuper.convert.systemd.unit import is_installed
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.convert.systemd.syntax import UnitSetting
     from lowsuper.convert.systemd.unit import Unit
 
 SYSTEM_CONFIG = "/etc/systemd/system.conf"
@@ -95,6 +97,15 @@ def _report_system_defaults(unit: Unit) -> None:
     for path in (SYSTEM_CONFIG, *sorted(glob.glob(f"{SYSTEM_CONFIG}.d/*.conf"))):
         with suppress(ConvertError):  # unreadable or invalid
             for each in read_lines(unit.read(path), path):
-                if each.key.startswith("Default") and not each.key.endswith("Accounting"):
-                    unit.daemon.config.location = each.location
+                unit.daemon.config.location = each.location
+                if harm.classify(each.key, harm.UNSUPPORTED):
+                    _report_system_protection(unit, each)
+                elif each.key.startswith("Default") and not each.key.endswith("Accounting"):
                     unit.daemon.comment_on(each.key, None, "not applied; set it in the unit")
+
+
+def _report_system_protection(unit: Unit, setting: UnitSetting) -> None:
+    """Report a restriction that all services inherit from systemd itself."""
+    is_off = not setting.value or BOOLEANS.get(setting.value.lower()) == "false"
+    if not is_off and setting.value != "auto":
+        unit.daemon.comment_on(setting.key, None, harm.UNSUPPORTED)

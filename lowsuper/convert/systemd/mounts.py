@@ -124,6 +124,8 @@ def _is_mounted(unit: Unit, key: str, word: str, source: str) -> bool:
         return True
     if not os.path.exists(source):
         reason = "skipped because the path does not exist at conversion time"
+        if key == "ReadOnlyPaths":
+            reason = harm.READ_ONLY_PATH_MISSING
         unit.daemon.comment_on(key, word, reason)
         return False
     if canonical_path(source).startswith(("/run/", "/dev/", *(f"{x}/" for x in _TEMPORARY))):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.convert.command import main
+from lowsuper.convert.systemd import differences
 
 UNIT = "a.service"
 PROJECT = "a.yml"
@@ -39,6 +40,11 @@ def convert(tmp_path, capfd):
         unit("ProtectKernelTunables=yes"),
         unit("IPAddressDeny=any"),
         unit("DynamicUser=yes"),
+        unit("KeyringMode=private"),
+        unit("ReadOnlyPaths=-/no/such/path"),
+        unit("[Unit]\nAssertPathIsEncrypted=/srv"),
+        unit("[Unit]\nConditionUser=!root"),
+        project("volumes: ['.:/app:ro']"),
         unit("ReadOnlyPaths=/a;b"),
         unit("[Unit]\nRequires=srv.mount"),
         unit("[Unit]\nRequiresMountsFor=/no/such/disk"),
@@ -69,7 +75,7 @@ def test_harmful_loss_fails_until_it_is_accepted(convert, name, text, options):
     ("name", "text", "options"),
     [
         unit("Slice=a.slice\nSupplementaryGroups=a\nPrivateTmp=yes\nType=forking"),
-        unit("ProtectClock=no\nProtectProc=default\nDevicePolicy=auto"),
+        unit("ProtectClock=no\nProtectProc=default\nDevicePolicy=auto\nKeyringMode=inherit"),
         unit("[Unit]\nSystemCallFilter=@system-service"),  # systemd ignores it there too
         unit("User=%i\n[Unit]\nAfter=srv.mount\nRequires=b.service"),
         project("ports: ['8080:80'], privileged: true, cap_add: [NET_ADMIN]"),
@@ -88,3 +94,11 @@ def test_other_loss_succeeds(convert, name, text, options):
 def test_program_that_loses_the_user_of_its_main_file_fails(convert, tmp_path, own, status):
     (tmp_path / "supervisord.conf").write_text("[supervisord]\nuser=a\n[include]\nfiles=a.conf")
     assert convert("a.conf", f"[program:a]\ncommand=a\n{own}", ())[0] == status
+
+
+@pytest.mark.parametrize(("value", "status"), [("yes", 1), ("no", 0)])
+def test_restriction_of_all_installed_units_fails(convert, tmp_path, monkeypatch, value, status):
+    (tmp_path / "system.conf").write_text(f"[Manager]\nNoNewPrivileges={value}")
+    monkeypatch.setattr(differences, "SYSTEM_CONFIG", str(tmp_path / "system.conf"))
+    monkeypatch.setattr(differences, "is_installed", lambda _: True)
+    assert convert(*unit(""))[0] == status
