@@ -151,7 +151,10 @@ def _has_failed(report: dict) -> bool:
 
 
 def _is_settled(status: dict) -> bool:
+    stopped = {each["name"] for each in status["daemons"] if each.get("operator_stop")}
     for report in status["daemons"]:
+        if stopped.intersection(report["blocked_by"]):
+            continue  # until the operator starts that one
         is_unready = report["state"] == "running" and not report["ready"]
         is_on_trial = report["rollout"] or report["min_uptime_until"]
         if is_unready or is_on_trial or report["state"] in _CHANGING_STATES:

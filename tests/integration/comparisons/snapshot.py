@@ -38,7 +38,7 @@ def take_snapshot(status: dict) -> Snapshot:
     master = status["instance"]["pid"]
     roles = {master: "master"}
     facts: Snapshot = {"phase": status["instance"]["phase"]}
-    facts["problems"] = sorted(each.get("kind", "") for each in status["problems"])
+    facts["problems"] = sorted(each["reason"] for each in status["problems"])
     for report in status["daemons"]:
         roles[report["pid"]] = report["name"]
         for field in (*_REPORT_FIELDS, *HISTORY_FIELDS):

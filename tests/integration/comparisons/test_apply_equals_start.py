@@ -26,12 +26,18 @@ def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
         is_unstarted = fresh.get(f"status {daemon}: run") == 0
         if was_started and is_unstarted and belongs_to(daemon, subject):
             return True
+        # The new log of a job or a stopped daemon may be created only by its next run.
+        has_process = any(x.startswith("process") and belongs_to(daemon, x) for x in fresh)
+        if not has_process and re.match(f"file .*/{daemon}_log", subject):
+            return True
     if subject.startswith("status"):
         return fact in HISTORY_FIELDS
     old_type = before.get(f"{subject}: type")
     is_root = all(fresh[f"master: {ids}"].startswith("0") for ids in ("Uid", "Gid"))
     if fact == "access" and not is_root:
         return True  # a new master creates some files while it is still root
+    if old_type == "s" and not is_root and name not in fresh:
+        return True  # it cannot remove root's file from a sticky directory
     if fact == "access" and old_type == "s":
         return before["master: Umask"] != fresh["master: Umask"]
     if old_type is None or old_type == "s" or fact == "pid":
