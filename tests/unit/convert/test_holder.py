@@ -50,7 +50,9 @@ def test_server_that_forks_during_the_search_is_found(tmp_path):
     words = list_words(server)
     words[2] = words[2].replace("/bin/grep", "sh ./grep").replace("/bin/sleep infinity", "true")
     with start(words, cwd=tmp_path) as shim:
-        assert shim.stdout.readline() == "\n"
+        readiness = shim.stdout.readline()
+        (tmp_path / "go").touch()  # lets the server end even if the script has not run
+        assert readiness == "\n"
         assert "has exited" in shim.communicate(timeout=60)[1]
 
 
