@@ -122,18 +122,23 @@ class _Start:
             raise _verdict("trial", daemon)
         if stage in ("queued", "active") and not daemon.blocked_by:
             return False  # the trial decides
-        if daemon.min_uptime_until and self._is_new(daemon):
-            self._ready_runs.setdefault(name, daemon.run)
-        has_crashed = daemon.state == "backoff" and (has_run or name in self._ready_runs)
-        # 1.8.0 does not tell a crash from a restart, so this errs on the side of failure.
-        if has_crashed or daemon.run > self._ready_runs.get(name, daemon.run):
-            raise _verdict("run", daemon)
+        self._check_crash(daemon, has_run=has_run)
         is_proven = daemon.ready and not daemon.min_uptime_until
         has_ended = daemon.state == "stopped" and daemon.exit and daemon.exit.after is not None
         if self._is_new(daemon) and (is_proven or (self._do == "launch" and has_ended)):
             return True
         self._check_idle(daemon, is_idle=is_idle or self._is_quiet)
         return False
+
+    def _check_crash(self, daemon: Daemon, *, has_run: bool) -> None:
+        """Raise ClientError if the new process has ended before it proved itself."""
+        name = daemon.name
+        if daemon.min_uptime_until and self._is_new(daemon):
+            self._ready_runs.setdefault(name, daemon.run)
+        has_crashed = daemon.state == "backoff" and (has_run or name in self._ready_runs)
+        # 1.8.0 does not tell a crash from a restart, so this errs on the side of failure.
+        if has_crashed or daemon.run > self._ready_runs.get(name, daemon.run):
+            raise _verdict("run", daemon)
 
     def _is_new(self, daemon: Daemon) -> bool:
         return self._do in ("start", "launch") or daemon.run > self._past[daemon.name]
