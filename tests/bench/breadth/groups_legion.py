@@ -41,7 +41,7 @@ def legion_daemons(bench: Bench, count: int) -> None:
     head = f"{join(['jobs'])}{FAST}legion = jobs\n"
     with bench.running(head + daemons(count), wait=lambda: wait_until_elected(1)):
         bench.read("status", "is-healthy", "diff", "apply")
-        bench.read("legion =", "status d1 =", "exec d1 -- true =", "restart d1 =")
+        bench.read("legion =", "status d0 =", "exec d0 -- true =", "restart d0 =")
         bench.time("3 s as the lord", lambda: time.sleep(3))
         bench.command("restart --all")
         configure(head + daemons(count, "env = A=1\n"))
