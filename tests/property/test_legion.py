@@ -117,8 +117,8 @@ NODES = st.builds(
     due=TIMES,
     suspended=TIMES,
     quits=st.booleans(),
-    out=st.sampled_from(["", "hook", "master"]),
-    asked=PAST,
+    suspension_cause=st.sampled_from(["", "hook", "master"]),
+    unanswered_since=PAST,
     quorum_warned_at=PAST,
     skew_warned_at=PAST,
 )
@@ -368,7 +368,7 @@ def test_lord_votes_for_itself_despite_a_better_candidate():
 
 
 def test_lord_whose_master_responds_late_stays_in_the_legion():
-    node = become_lord().replace(state=RESIGNING, out="master")
+    node = become_lord().replace(state=RESIGNING, suspension_cause="master")
     node, actions = step(PLAIN, node, BusyReported(busy=False, until=node.leased), NOW + 1, WALL)
     assert node.state in (FOLLOWER, LORD)
     assert not any(isinstance(a, SendPacket) and a.packet.dead for a in actions)

@@ -32,6 +32,9 @@ def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
             return True
     if subject.startswith("status"):
         return fact in HISTORY_FIELDS
+    is_early_log = re.match("file .*/master_(daemonize|logto|logger)(?!2)", subject)
+    if is_early_log and "logto2" in fresh["master: log"]:
+        return True  # only a start writes to it, until it opens logto2
     old_type = before.get(f"{subject}: type")
     is_root = all(fresh[f"master: {ids}"].startswith("0") for ids in ("Uid", "Gid"))
     if fact == "access" and not is_root:

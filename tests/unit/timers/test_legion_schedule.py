@@ -61,13 +61,13 @@ def test_longer_jitter_does_not_repeat_a_run():
 
 def test_delay_from_before_joining_a_legion_is_replaced():
     node = Node()
-    node.table.resume({"seen": 0, "turns": {"a": (DUE, 0, SECOND)}})
+    node.table.resume({"latest_time": 0, "next_runs": {"a": (DUE, 0, SECOND)}})
     assert node.clock.alarm == Node().clock.alarm
 
 
 def test_upgrade_inside_the_window_does_not_repeat_a_run():
     node = Node(start=DUE + SECOND)
-    node.table.resume({"seen": 0, "turns": {"a": (DUE, 0, MINUTE)}})
+    node.table.resume({"latest_time": 0, "next_runs": {"a": (DUE, 0, MINUTE)}})
     node.clock.sleep_until_alarm()
     assert node.events == [StartTriggered(("a",))]
     assert node.clock.alarm > DUE + DAY
