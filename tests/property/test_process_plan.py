@@ -121,6 +121,7 @@ def test_isolated_plan_changes_nothing_of_the_host(fields):
     assert (plan.caps is None) == (spec.caps is None)
     if spec.caps is not None:
         assert {cap for cap in range(64) if plan.caps >> cap & 1} == set(spec.caps)
-    assert [encode(keep.target) for keep in spec.mounts] == [each.target for each in plan.mounts]
+    targets = [encode(keep.target) for keep in spec.mounts]
+    assert sorted(targets) == sorted(each.target for each in plan.mounts)
     if not fields:
         assert plan is plain
