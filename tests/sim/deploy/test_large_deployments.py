@@ -68,3 +68,18 @@ def test_master_sleeps_while_many_trials_hang():
     world = deploy(40, **hangs).run(SECOND)
     assert len(trials.find_names(world.supervisor.master)) == 40
     assert "" not in world.timers
+
+
+def test_rejected_release_reaches_none_of_the_rollouts_that_are_left():
+    def release(number):
+        keys = {"chdir": f"/srv/{number}", "release": "/srv/current", "nice": number}
+        daemons = (daemon(f"d{n}", requires=("migrate",), **keys) for n in range(120))
+        return config(*daemons, MIGRATE.replace(nice=number))
+
+    scripts = {"migrate": [Behaviour(lives=SECOND)]}
+    scripts["d0"] = [Behaviour(), Behaviour(lives=0, status=256), Behaviour()]
+    world = SimulatedMaster(release(1), 0, scripts, audited=False).boot().run(60 * SECOND)
+    world.apply(release(2))
+    releases = find_releases(world.run(60 * SECOND))
+    assert {releases[f"d{n}"] for n in range(60, 120)} == {1}
+    assert not world.supervisor.master.deployment.rollouts
