@@ -57,7 +57,8 @@ class Meter:
             return
         done = threading.Event()
         with Connection() as connection:
-            connection.ask("hello")
+            # A jail's outer process answers `hello` itself, until it has forwarded the connection.
+            connection.ask("legion")
             thread = threading.Thread(target=self._ping, args=(connection, done), daemon=True)
             thread.start()
             try:
