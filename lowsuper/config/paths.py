@@ -143,12 +143,11 @@ def _log_use(daemon: DaemonSpec, target: OutputTarget) -> PathUse:
     return "rotated-log" if is_rotated(daemon) else "log"
 
 
-def list_relative_paths(spec: MasterSpec) -> list[ConfiguredPath]:
-    """Return the paths that start at the master's working directory."""
-    paths = list(list_master_paths(spec))
+def list_relative_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
+    """Yield the paths that start at the master's working directory."""
+    yield from (each for each in list_master_paths(spec) if each.is_below_chdir)
     for daemon in spec.daemons:
-        paths += list_daemon_paths(daemon, is_root=True)
-    return [each for each in paths if each.is_below_chdir]
+        yield from (each for each in list_daemon_paths(daemon, is_root=True) if each.is_below_chdir)
 
 
 def chdir_use(spec: MasterSpec) -> PathUse:

@@ -116,14 +116,17 @@ class RunDirectories:
     def list_paths(self) -> dict[str, str]:
         """Return the directory of each running daemon whose next start resolves its path again."""
         table = self._supervisor.table
-        paths = {}
+        fds = {}
         for name, fd in self._fds.items():
             if name in table.configured and isinstance(table.states[name], Up):
                 spec = table.specs[name]
                 if not (spec.release or spec.generation or spec.root):
-                    with suppress(OSError):
-                        paths[name] = os.readlink(f"/proc/self/fd/{fd}")
-        return paths
+                    fds[name] = fd
+        paths = {}
+        for fd in set(fds.values()):  # most daemons share one
+            with suppress(OSError):
+                paths[fd] = os.readlink(f"/proc/self/fd/{fd}")
+        return {name: paths[fd] for name, fd in fds.items() if fd in paths}
 
     def apply(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
         """Return a plan that starts in the directory of a daemon's run."""
