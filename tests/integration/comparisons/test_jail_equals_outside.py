@@ -23,6 +23,7 @@ EXCLUDED = (
 EXEMPT = (
     "master: .*",  # which is the outer process
     r"file (.*/master_(?!hook).*|.*/app\.sock): access",  # that process remains root
+    "file .*/master_hook_(asap|pre_jail).*: access",  # it keeps its inherited umask
     "file .*/master_(logto|logger).*",  # so it opens logto2 at once
     ".*: namespace (mnt|pid|uts|ipc)",
     ".*: mounts",
