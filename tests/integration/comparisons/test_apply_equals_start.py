@@ -80,6 +80,7 @@ def is_problem(name: str) -> bool:
 def announces_difference(response: dict) -> bool:
     """Return whether `apply` has said which part of the change is still to come."""
     pattern = "apply does not run this hook|not serving|unlink .*: Operation not permitted"
+    pattern += "|log-backupname must be"
     is_warned = any(re.search(pattern, each) for each in response.get("warnings", ()))
     plan = response.get("changes", {}).get("plan", {}).get("daemons", {})
     return is_warned or any(each.get("survives") for each in plan.values())

@@ -229,13 +229,19 @@ class Round:
         old = select(earlier, "born")
         goal = request.goal
         if not goal.is_up:
-            return old <= select(lines, "exit")
+            return old <= select(lines, "exit") | self.list_killed()
         candidates = select(lines, "ready") - (old if goal.is_new else select(earlier, "exit"))
         return self.covers(candidates, goal.release)
 
     def list_alive(self) -> set[tuple[str, ...]]:
         lines = self.read_journal()
-        return select(lines, "born") - select(lines, "exit")
+        return select(lines, "born") - select(lines, "exit") - self.list_killed()
+
+    def list_killed(self) -> set[tuple[str, ...]]:
+        """Return the processes that a stop has killed before the master knew of their exec."""
+        lines = self.read_journal()
+        unready = select(lines, "born") - select(lines, "ready") - select(lines, "exit")
+        return {each for each in unready if not Path("/proc", each[0]).exists()}
 
     def is_serving(self, release: str | None) -> bool:
         return self.covers(self.list_alive() & select(self.read_journal(), "ready"), release)
