@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.integration.comparisons.configurations import belongs_to
 from tests.integration.comparisons.sandbox import HOME
 
 Snapshot = dict[str, object]
@@ -74,6 +75,14 @@ def compare(
         for name in sorted(expected.keys() | found.keys())
         if expected.get(name) != found.get(name) and not is_exempt(name)
     ]
+
+
+def is_unused_log(name: str, facts: Snapshot) -> bool:
+    """Return whether a fact concerns a log that only the next run of its daemon may create."""
+    match = re.match(r"file .*/(\w)_log", name)
+    return bool(match) and not any(
+        x.startswith("process") and belongs_to(match[1], x) for x in facts
+    )
 
 
 def _read_status(process: Path) -> dict[str, str]:

@@ -13,7 +13,7 @@ from tests.integration.comparisons.configurations import (
 from tests.integration.comparisons.sandbox import call_in_sandbox
 from tests.integration.comparisons.seeds import play_rounds
 from tests.integration.comparisons.sites import Site, describe_round, is_refused, observe_fresh
-from tests.integration.comparisons.snapshot import HISTORY_FIELDS, Snapshot, compare
+from tests.integration.comparisons.snapshot import HISTORY_FIELDS, Snapshot, compare, is_unused_log
 from tests.support.masters import needs_root
 
 
@@ -22,14 +22,13 @@ def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
     subject, _, fact = name.rpartition(": ")
     for daemon in DAEMONS:
         # `apply` does not stop a daemon that a new master would start only on request.
-        was_started = before.get(f"status {daemon}: ready")
-        is_unstarted = fresh.get(f"status {daemon}: run") == 0
+        reports = (f"status {daemon}", f"status {daemon}-1")  # the latter is its first replica
+        was_started = any(before.get(f"{each}: ready") for each in reports)
+        is_unstarted = any(fresh.get(f"{each}: run") == 0 for each in reports)
         if was_started and is_unstarted and belongs_to(daemon, subject):
             return True
-        # The new log of a job or a stopped daemon may be created only by its next run.
-        has_process = any(x.startswith("process") and belongs_to(daemon, x) for x in fresh)
-        if not has_process and re.match(f"file .*/{daemon}_log", subject):
-            return True
+    if is_unused_log(name, fresh):
+        return True
     if subject.startswith("status"):
         return fact in HISTORY_FIELDS
     is_early_log = re.match("file .*/master_(daemonize|logto|logger)(?!2)", subject)

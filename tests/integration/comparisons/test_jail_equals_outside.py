@@ -11,7 +11,7 @@ from tests.integration.comparisons.configurations import MASTER, Configuration, 
 from tests.integration.comparisons.sandbox import HOME, call_in_sandbox
 from tests.integration.comparisons.seeds import play_rounds
 from tests.integration.comparisons.sites import Site, describe_round, observe_fresh
-from tests.integration.comparisons.snapshot import Snapshot, compare
+from tests.integration.comparisons.snapshot import Snapshot, compare, is_unused_log
 from tests.support.masters import needs_root
 
 ROOT = Path("/run/jail")
@@ -49,7 +49,7 @@ def create_root() -> None:
 
 def run_in_jail(config: Configuration, expected: Snapshot, exempt: tuple[str, ...]) -> None:
     def is_exempt(name: str) -> bool:
-        return any(re.fullmatch(pattern, name) for pattern in exempt)
+        return is_unused_log(name, expected) or any(re.fullmatch(x, name) for x in exempt)
 
     create_root()
     site = Site(config)
