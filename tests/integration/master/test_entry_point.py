@@ -224,6 +224,6 @@ def test_larger_image_passes_its_arguments_to_the_master(masters):
     master = masters.launch(
         str(masters.write(text)), str(more), "--exit-when-done", prefix=CONTAINER
     )
-    for name in "ab":
-        master.wait_output(f"from-{name}")
     assert master.wait() == 0
+    master.drain()
+    assert set(re.findall("from-[ab]", master.text)) == {"from-a", "from-b"}  # in either order
