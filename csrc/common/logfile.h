@@ -38,7 +38,7 @@ void lowsuper_log_create_like(int dir_fd, const char *name, int old_fd);
 
 /*
  * A log that has become a backup carries the time of its rotation, which tells other masters to
- * reopen it. A file without that mark gives 0: whoever else has moved it will ask for the reopening.
+ * reopen it. A file without that mark gives 0: a program that moved it must request the reopen.
  */
 void lowsuper_log_mark_rotated(int fd, int64_t time_ns);
 int64_t lowsuper_log_rotated_at(int fd);

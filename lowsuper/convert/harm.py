@@ -20,7 +20,7 @@ UNREPRESENTABLE = (
 )
 
 # The reasons of supervisord.
-RUNS_AS_MASTER = "a program without a user of its own runs as whoever starts lowsuper"
+RUNS_AS_MASTER = "a program without a user of its own runs as the master's user"
 HAS_MASTERS_UMASK = "a program without a umask of its own gets that of lowsuper"
 
 # The reasons of systemd.

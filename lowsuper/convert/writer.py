@@ -146,7 +146,7 @@ class _Writer:
         return _resolve_marks(text, escape_value(self._directory))
 
     def _find_harm(self, comment: Comment, daemon: str) -> str:
-        """Return how a loss harms whoever runs the result as it is, or ""."""
+        """Return how a loss makes the unedited result harmful, or ""."""
         if not comment.is_loss or daemon in self._disabled:
             return ""
         found = harm.classify(comment.subject, comment.text)

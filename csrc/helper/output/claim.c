@@ -22,7 +22,7 @@ static uint32_t hash_name(const char *name)
 	return hash;
 }
 
-/* Whoever can write to the file can also change the attribute. */
+/* Any writer of the file can also change the attribute. */
 static struct claim read_claim(int fd)
 {
 	struct claim claim;
