@@ -26,7 +26,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.master import ENDED, RUNNING, STOPPING, MasterState, find_waiting, legion_jobs
 from lowsuper.core.report.log_events import ScheduledRunSkipped
-from tests.support.pure.master_play import UP, Play, applied, config, daemon
+from tests.support.pure.master_play import UP, Play, applied, config, daemon, going
 
 HOUR = 3600 * SECOND
 BACKUP = daemon("backup", kind="oneshot", restart="never", at=("30 4 * * *",))
@@ -126,6 +126,16 @@ def test_service_changed_to_scheduled_stops_and_awaits_its_schedule():
     assert Dispatch("backup", Terminate()) in actions
     play.daemons["backup"] = Down()
     assert play.step(DaemonDown("backup")) == []
+
+
+def test_first_run_of_a_job_waits_for_the_service_that_it_replaces():
+    play = Play(config(daemon("poll", kind="oneshot", every=HOUR)), poll=UP)
+    play.state = MasterState(phase=RUNNING, active_count=1)
+    assert Dispatch("poll", Terminate()) in play.step(applied((), (), ("poll",)))
+    play.daemons["poll"] = going()
+    assert play.step(StartTriggered(("poll",))) == []
+    play.daemons["poll"] = Down()
+    assert Dispatch("poll", Start()) in play.step(DaemonDown("poll"))
 
 
 def test_master_with_a_scheduled_daemon_is_never_done():
