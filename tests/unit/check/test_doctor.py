@@ -52,6 +52,12 @@ def test_capability_that_check_finds_lacking_is_required(monkeypatch, keys, capa
     assert "capabilities" not in needs_of(f"[daemon:a]\ncommand = true\n{harmless}")
 
 
+def test_oom_score_that_the_user_may_have_raised_requires_nothing(monkeypatch):
+    privileges = Privileges(1000, frozenset(), 0, 500, {}, 1024)
+    monkeypatch.setattr(command, "read_privileges", lambda: privileges)
+    assert "capabilities" not in needs_of("[daemon:a]\ncommand = true\noom_score = 100")
+
+
 def test_plain_daemon_has_only_basic_requirements():
     assert "pidfd_open" in PLAIN
     assert not {name for name in PLAIN if "namespace" in name or "mount" in name}
