@@ -172,7 +172,11 @@ def observe_fresh(config: Configuration, pause: float = 0.1) -> Snapshot | None:
 
     def observe() -> Snapshot | None:
         site = Site(config)
-        return site.observe(pause) if site.start() else None
+        if not site.start():
+            return None
+        snapshot = site.observe(pause)
+        # The first run of a job begins only after the start.
+        return None if site.has_failures() else snapshot
 
     return call_in_sandbox(observe)
 

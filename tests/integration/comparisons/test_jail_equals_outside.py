@@ -18,7 +18,6 @@ ROOT = Path("/run/jail")
 EXCLUDED = (
     "chdir",  # as an option: in a jail, the master's own relative paths start elsewhere
     "kill-domain",  # a jail implies the shim
-    "rlimit_nice",  # raising it takes a capability that a confined jail lacks
     "hook-post-jail",  # which runs only with a jail
 )
 EXEMPT = (
