@@ -139,17 +139,19 @@ def wrap(text: str, width: int, first: str = INDENT, rest: str = INDENT) -> list
 
 
 def format_index(pages: Mapping[Path, str]) -> Iterator[str]:
-    """Yield the lines of a list of the topic pages, with their subtitles and daemon keys."""
+    """Yield the lines of a list of the topic pages, with their subtitles and settings."""
     for path, text in pages.items():
         if path == INDEX_PAGE:
             continue
         topic = SUBTITLE.findall(text)[0]
         summary = f"{topic[0].upper()}{topic[1:]}."
-        entries = (each for each in read_entries(path, text) if each.scope == "daemon key")
-        # Aliases and options would double the list, and `lowsuper help` names their page.
-        if names := {keys.NAMES[name].names[0] for each in entries for name in each.names}:
-            summary += f" Keys: {', '.join(abridge([*names]))}"
         yield from (f"**{page_name(path)}**\\(5)", *wrap(summary, SOURCE_WIDTH), "")
+        entries = list(read_entries(path, text))
+        for scope in TABLES:
+            names = [name for each in entries if each.scope == scope for name in each.names]
+            if names:
+                line = f"{scope.capitalize()}s: {', '.join(abridge(names))}"
+                yield from (*wrap(line, SOURCE_WIDTH), "")
 
 
 def abridge(names: list[str]) -> list[str]:
