@@ -154,7 +154,7 @@ def _find_operand(words: tuple[str, ...], syntax: _OptionSyntax) -> str:
     index = 0
     while index < len(words):
         word = words[index]
-        if word == "--":
+        if word == "--" or (word == "-" and syntax is _SHELL):  # as in `#!/bin/sh -`
             return _word_at(words, index + 1)
         if word[:1] not in ("-", "+") or (word[0] == "+" and syntax is not _SHELL):
             return word

@@ -28,6 +28,8 @@ LINES = [
     ("bash -euo pipefail -c text", "text"),
     ("bash +o posix --rcfile x /srv/run.sh", "/srv/run.sh"),
     ("dash -ec text", "text"),
+    ("sh - /srv/run.sh start", "/srv/run.sh"),
+    ("sh -", ""),
     ("node --max-old-space-size=99 -r dotenv/config server.js", "server.js"),
     ("node -e text", "text"),
     ("nodejs server.js", "server.js"),
