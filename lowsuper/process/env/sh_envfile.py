@@ -78,10 +78,27 @@ def _strip_comment(value: str) -> str:
 
 
 def _read_quoted(text: str, lines: Iterator[tuple[int, str]], location: str) -> str:
-    """Parse a quoted value, consuming further lines until the closing quote.
+    """Parse a value of adjacent quoted strings, which is how tools write an apostrophe.
 
     `text` starts at the opening quote. `location` is FILE:LINE for error messages.
     """
+    parts: list[str] = []
+    while text.startswith(("'", '"', "\\'")):
+        if text[0] == "\\":
+            part, text = "'", text[2:]
+        else:
+            part, text = _read_string(text, lines, location)
+        parts.append(part)
+    if text.strip() and not (text[0].isspace() and text.lstrip()[0] == "#"):
+        raise KernelError(_CALL, EINVAL, location, "unexpected text after the closing quote")
+    value = "".join(parts)
+    if "\0" in value:
+        raise KernelError(_CALL, EINVAL, location, "value contains a NUL byte")
+    return value
+
+
+def _read_string(text: str, lines: Iterator[tuple[int, str]], location: str) -> tuple[str, str]:
+    """Return one quoted string, which can consume further lines, and the text after it."""
     quote = text[0]
     rest = text[1:]
     inner: list[str] = []
@@ -91,13 +108,8 @@ def _read_quoted(text: str, lines: Iterator[tuple[int, str]], location: str) -> 
         if following is None:
             raise KernelError(_CALL, EINVAL, location, "unterminated quote")
         rest = following
-    trailing = rest[end + 1 :]
-    if trailing.strip() and not (trailing[0].isspace() and trailing.lstrip()[0] == "#"):
-        raise KernelError(_CALL, EINVAL, location, "unexpected text after the closing quote")
     value = "".join(inner) + rest[:end]
-    if "\0" in value:
-        raise KernelError(_CALL, EINVAL, location, "value contains a NUL byte")
-    return value if quote == "'" else _unescape(value)
+    return value if quote == "'" else _unescape(value), rest[end + 1 :]
 
 
 def _find_closing_quote(text: str, quote: str) -> int:
