@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lowsuper.core.spec.command import parse_command
-from lowsuper.core.spec.model import DaemonSpec
-from lowsuper.core.spec.values import ConfigOrigin
-from lowsuper.process.namespaces import resolve
+from lowsuper.core.spec.model import DaemonSpec, uses_host_network
+from lowsuper.core.spec.values import ConfigOrigin, Endpoint, ListenSocket, ProbeSpec
+from lowsuper.process.namespaces import locate_probe, resolve
 
 DAEMON = DaemonSpec("web", parse_command("web"), ConfigOrigin("f", 1, "", ""))
 
@@ -23,3 +23,13 @@ DAEMON = DaemonSpec("web", parse_command("web"), ConfigOrigin("f", 1, "", ""))
 )
 def test_relative_path_starts_in_the_working_directory(settings, expected):
     assert resolve(DAEMON.replace(**settings), "/srv", "up") == expected
+
+
+@pytest.mark.parametrize(
+    "settings", [{"network": "back"}, {"netns": "/run/netns/a"}, {"namespaces": ("net", "ipc")}]
+)
+def test_listen_socket_is_probed_in_the_network_of_the_master(settings):
+    socket = ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80))
+    daemon = DAEMON.replace(listen=(socket,), **settings)
+    assert uses_host_network(locate_probe(daemon, ProbeSpec("http", "//127.0.0.1:80/")))
+    assert locate_probe(daemon, ProbeSpec("tcp", "127.0.0.1:81")) == daemon
