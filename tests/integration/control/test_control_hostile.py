@@ -206,6 +206,19 @@ def test_request_of_a_disconnected_client_is_executed(site):
     assert site.stage.posted == [ControlCommand("stop", ("web1",), "uid 0")]
 
 
+def test_request_that_has_to_wait_outlasts_its_client(site):
+    site.stage.is_drained = False
+    with site.connect() as client:
+        client.send(b'{"do":"stop","names":["web1"]}\n')
+    for _ in range(10):
+        if has_work(site):
+            site.turn()
+    site.stage.is_drained = True
+    run(site)
+    assert site.stage.posted == [ControlCommand("stop", ("web1",), "uid 0")]
+    assert not site.server._connections
+
+
 def test_client_that_never_reads_buffers_one_response(site):
     with site.connect() as client:
         sent = 1
