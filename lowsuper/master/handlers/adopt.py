@@ -14,8 +14,11 @@ from lowsuper.control.protocol import (
 from lowsuper.control.server import LATER
 from lowsuper.core.base.errors import AdoptionError
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Up
-from lowsuper.core.master import RUNNING
+from lowsuper.core.master import RUNNING, find_pending
+from lowsuper.core.master.conditions import run_of
 from lowsuper.core.master.dependencies import Availability, find_unmet_devices
+from lowsuper.core.master.disabled import is_disabled
+from lowsuper.core.master.verdicts import Goal
 from lowsuper.core.report.messages import describe_state
 
 TYPE_CHECKING = False
@@ -62,6 +65,10 @@ def adopt(
         _require_adoptable(supervisor, spec, state)
         context.post(connection, "restart" if isinstance(state, Backoff) else "start", name)
         yield LATER
+        if find_pending(supervisor.master, name).is_waiting:
+            # It waits for `wants` or `after`. Without this request, it would launch a second copy.
+            ticket = context.verdicts.open({name: Goal("launch", run_of(state))})
+            yield from context.verdicts.wait(ticket, request, connection)
     except AdoptionError as error:
         code: ErrorCode = NOT_PERMITTED if error.is_forbidden else NOT_POSSIBLE
         raise RequestError(code, str(error)) from None
@@ -74,7 +81,7 @@ def adopt(
 
 
 def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -> None:
-    """Raise RequestError unless the daemon is stopped and could start immediately."""
+    """Raise RequestError unless the daemon is stopped and has all that it requires."""
     master = supervisor.master
     states = supervisor.states
     name = spec.name
@@ -85,6 +92,8 @@ def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -
         reason = f"{name}: another master manages its pidfile; send the request to that master"
     elif not isinstance(state, Down | Finished | Backoff):
         reason = f"{name}: {describe_state(state, None)}; run lowsuper stop {name} first"
+    elif is_disabled(spec, master.disabled):
+        reason = f"{name} is disabled"
     elif devices := find_unmet_devices(spec, master):
         reason = f"{name} is waiting for {', '.join(devices)}"
     else:

@@ -6,6 +6,7 @@ import os
 import select
 import signal
 import socket
+import subprocess
 import time
 from pathlib import Path
 
@@ -258,6 +259,23 @@ def test_adopted_daemon_reports_its_cgroup(masters):
     assert (web["pid"], web["run"]) == (before["pid"], before["run"] + 1)
     assert web["leaf"] == before["leaf"]
     assert members_of(Path(web["leaf"])) == {web["pid"]}
+
+
+def test_adopt_outlasts_the_start_of_a_wanted_daemon(masters):
+    masters.allow_survivors()
+    masters.start(
+        sleeper("db", ready="exec:sleep 0.2")
+        + sleeper("web", pidfile="{T}/web.pid", daemonize="true", wants="db")
+    )
+    with Client(socket_of(masters)) as client, subprocess.Popen(["sleep", "1000"]) as process:
+        try:
+            client.wait("running", "web")
+            client.done("stop", "web", "db")
+            client.wait("stopped", "web", "db")
+            client.done("adopt", name="web", pid=process.pid)
+            assert client.daemon("web")["pid"] == process.pid
+        finally:
+            process.kill()
 
 
 def test_apply_affects_only_changed_daemons(masters):
