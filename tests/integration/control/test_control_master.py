@@ -278,6 +278,14 @@ def test_adopt_outlasts_the_start_of_a_wanted_daemon(masters):
             process.kill()
 
 
+def test_wait_for_a_group_of_manual_daemons_lasts_until_they_run(masters):
+    masters.start(sleeper("web") + sleeper("tool", start="manual", groups="tools"))
+    with Client(socket_of(masters)) as client:
+        assert client.refused("wait", "tools", timeout=0)[0] == "timeout"
+        client.done("start", "tools")
+        client.wait("ready", "tools")
+
+
 def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
