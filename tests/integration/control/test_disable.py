@@ -57,6 +57,15 @@ def record_of(masters):
     return path
 
 
+def test_start_fails_if_it_names_a_disabled_replica_set(masters):
+    masters.start(TWO + daemon("web", "replicas = 2"))
+    ask(masters, "disable", "web-2")
+    ask(masters, "start", "a", "web")
+    ask(masters, "disable", "web")
+    with pytest.raises(ClientError, match="disabled"):
+        ask(masters, "start", "a", "web")
+
+
 def test_waiting_for_all_daemons_skips_those_that_cannot_start(masters):
     masters.start(TWO + daemon("c", "requires = a"))
     ask(masters, "disable", "a")
