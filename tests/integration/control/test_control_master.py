@@ -286,6 +286,16 @@ def test_wait_for_a_group_of_manual_daemons_lasts_until_they_run(masters):
         client.wait("ready", "tools")
 
 
+def test_signal_reaches_the_old_instance_while_the_new_one_is_retried(masters):
+    keys = {"overlap": "true", "ready": "exec:true", "pre_start": "mkdir {T}/once"}
+    masters.start(sleeper("web", **keys))
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        client.done("restart", "web")
+        wait_until(lambda: client.daemon("web")["state"] == "backoff")
+        assert client.done("signal", "web", signal="CONT")["names"] == ["web~1"]
+
+
 def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
