@@ -278,6 +278,21 @@ def test_adopt_outlasts_the_start_of_a_wanted_daemon(masters):
             process.kill()
 
 
+def test_refused_restart_leaves_a_stopped_job_stopped(masters):
+    program = masters.directory / "program"
+    program.symlink_to("/bin/sleep")
+    masters.start(
+        f"[daemon:web]\ncommand = {program} 1000\n"
+        "[daemon:job]\ncommand = true\ntype = oneshot\nevery = 1h\n"
+    )
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        client.done("stop", "job")
+        program.unlink()
+        assert client.refused("restart", "*")[0] == "failed"
+        assert client.daemon("job")["operator_stop"]
+
+
 def test_wait_for_a_group_of_manual_daemons_lasts_until_they_run(masters):
     masters.start(sleeper("web") + sleeper("tool", start="manual", groups="tools"))
     with Client(socket_of(masters)) as client:
