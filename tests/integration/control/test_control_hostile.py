@@ -219,6 +219,17 @@ def test_request_that_has_to_wait_outlasts_its_client(site):
     assert not site.server._connections
 
 
+def test_status_during_an_apply_does_not_preserve_the_old_settings(site):
+    with site.connect() as client:
+        client.send(STATUS)
+        run(site)
+        assert read(client)
+        site.stage.specs["web0"] = site.stage.specs["web0"].replace(requires=("web1",))
+        client.send(STATUS)
+        run(site)
+        assert json.loads(read(client))["daemons"][0]["requires"] == ["web1"]
+
+
 def test_client_that_never_reads_buffers_one_response(site):
     with site.connect() as client:
         sent = 1
