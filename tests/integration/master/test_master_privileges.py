@@ -66,6 +66,16 @@ def test_environment_of_the_daemons_follows_the_user(dropped, open_masters):
     assert master.stop() == 0
 
 
+def test_commands_of_the_master_follow_its_user(dropped, open_masters):
+    master = dropped(
+        "on-failure = echo $HOME >{T}/alert\n"
+        "[daemon:one]\ncommand = false\nrestart = never\npre_start = +echo $HOME >{T}/plus\n"
+    )
+    for name in ("plus", "alert"):
+        wait_text(open_masters.directory / name, "/var/www")
+    master.stop()
+
+
 @pytest.mark.parametrize("domain_type", ["cgroup", "shim"])
 @pytest.mark.parametrize("program", ["setsid_children.sh", "double_fork.sh"])
 def test_unprivileged_master_kills_process_trees(dropped, open_masters, domain_type, program):
