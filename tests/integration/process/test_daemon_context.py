@@ -95,7 +95,7 @@ def test_other_user_gets_the_running_values_if_the_daemon_has_not_chosen_them(
     file = masters.directory / "variables"
     file.write_text("DB=old\n")
     os.chown(file, owner, -1)
-    masters.start(HEAD + WEB + "envfile = {T}/variables\n")
+    masters.start(HEAD + WEB + "envfile = {T}/variables\nenv = BIN=${JAVA_HOME:-}/bin\n")
     os.chown(file, 0, -1)
     file.write_text("DB=new\n")
     variables = read_variables(masters, "--user", "root")
@@ -167,6 +167,17 @@ def test_privileged_command_takes_no_code_from_the_home_of_the_daemon(masters, n
     assert run(masters, "wait", "web").returncode == 0
     own = read_variables(masters)[name]
     assert f"{name}={own}" not in (masters.directory / "plus").read_text().splitlines()
+
+
+@needs_root
+@pytest.mark.parametrize("user", ["", "uid = nobody\n"])
+def test_privileged_command_gets_the_home_option_unless_its_daemon_has_a_user(masters, user):
+    masters.start(
+        f"{HEAD}env = HOME=/chosen\n[daemon:web]\ncommand = sleep 1000\nchdir = /\n{user}"
+        "pre_start = +echo $HOME >{T}/plus\n"
+    )
+    assert run(masters, "wait", "web").returncode == 0
+    assert ((masters.directory / "plus").read_text() == "/chosen\n") == (not user)
 
 
 @needs_root
