@@ -197,6 +197,20 @@ def test_background_master_returns_control_to_its_caller(masters, key):
     caller.wait_family_gone()
 
 
+def test_interrupted_caller_leaves_the_background_master_alone(masters):
+    log, pidfile = masters.directory / "log", masters.directory / "pid"
+    caller = masters.begin(
+        f"daemonize2 = {log}\npidfile = {pidfile}\n"
+        "[daemon:one]\ncommand = sleep 1000\nready = file:{T}/never\n"
+    )
+    wait_text(log, Event("DaemonStarted", name="one"))
+    caller.signal(signal.SIGINT)
+    caller.wait()
+    assert not caller.has_line("Traceback")
+    assert masters.run("shutdown").returncode == 0
+    caller.wait_family_gone()
+
+
 def test_background_master_reloads_and_dies_like_any_other(masters):
     log, pidfile = masters.directory / "log", masters.directory / "pid"
     caller = masters.begin(
