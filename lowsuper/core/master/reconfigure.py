@@ -14,6 +14,7 @@ from lowsuper.core.master import (
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
+    BOOTING,
     NONE,
     RELOADING,
     STARTED,
@@ -115,7 +116,7 @@ def start_all(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Result:
     kept = survivors.find_active(state, daemons) | state.reload.held
     state = state.with_reload(held=NONE)
     wanted = [each for each in select_autostart(state, spec.daemons) if each.name not in kept]
-    if not state.booted:  # the boot master resumes the oneshots of a crashed master
+    if state.phase == BOOTING:  # the boot master resumes the oneshots of a crashed master
         wanted = [each for each in wanted if not has_finished(daemons.get(each.name))]
     jobs = frozenset(name for name in state.reload.survivors if is_start_pending(daemons.get(name)))
     state = state.replace(pending_starts=len(jobs), tasks=(STARTED, *state.tasks))
