@@ -92,7 +92,8 @@ def forget_removed_stops(spec: MasterSpec, state: MasterState) -> MasterState:
 
 def may_revert(state: MasterState) -> bool:
     """Return whether the current reload has hooks left, whose failure would undo it."""
-    has_hooks = state.hook is not None or not all(isinstance(each, str) for each in state.tasks)
+    is_running = state.hook is not None and not state.is_touch_hook_running
+    has_hooks = is_running or not all(isinstance(each, str) for each in state.tasks)
     return state.phase == RELOADING and has_hooks
 
 

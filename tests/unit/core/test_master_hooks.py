@@ -19,7 +19,7 @@ from lowsuper.core.events import (
     Start,
     StartOutcome,
 )
-from lowsuper.core.master import RUNNING
+from lowsuper.core.master import RUNNING, may_revert
 from lowsuper.core.report.log_events import (
     HookFailed,
     HookOutput,
@@ -180,15 +180,28 @@ def test_touch_hook_is_ignored_during_startup():
     assert play.state.hook is None
 
 
-def test_running_touch_hook_delays_only_the_starts_of_a_reload():
+def test_running_touch_hook_does_not_delay_a_reload():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
     play.step(HookFileTouched(play.spec.hooks[0]))
     play.step(SignalReceived(HUP))
     assert acts(play.load(config(daemon("a")))) == [Broadcast(Reload())]
+    assert not may_revert(play.state)
     play.down("a")
-    play.settle("a")
-    assert notes(play.step(HookFinished(0))) == [ReloadCompleted(0)]
+    assert notes(play.settle("a")) == [ReloadCompleted(0)]
+    assert play.step(HookFinished(0)) == []
     assert play.state.phase == RUNNING
+
+
+def test_running_touch_hook_does_not_keep_ordered_daemons_down():
+    daemons = daemon("a"), daemon("b", requires=("a",))
+    play = Play(config(*daemons, hooks=(hook("touch", "t"),)))
+    play.step(Boot())
+    play.settle("a", "b")
+    play.step(HookFileTouched(play.spec.hooks[0]))
+    play.step(SignalReceived(HUP))
+    play.load(config(*daemons))
+    play.down("b")
+    assert acts(play.down("a")) == [Dispatch("a", Start())]
 
 
 def test_stop_during_a_touch_hook_kills_it_and_forgets_the_others():
