@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+_NEGATIONS = ("!", "^")
+
 
 def has_pattern(name: str) -> bool:
     """Return whether a name contains shell wildcards."""
@@ -9,7 +11,7 @@ def has_pattern(name: str) -> bool:
 
 
 def matches(pattern: str, name: str) -> bool:
-    """Return whether a name matches a shell pattern: `*`, `?`, `[a-z]`, `[!a-z]`.
+    """Return whether a name matches a shell pattern: `*`, `?`, `[a-z]`, `[!a-z]`, `[^a-z]`.
 
     The worst-case time is proportional to the product of the two lengths.
     """
@@ -37,7 +39,7 @@ def find_class_end(pattern: str, index: int) -> int:
     """Return the index of the bracket that closes a class that begins at `index`, or -1."""
     if pattern[index] != "[":
         return -1
-    return pattern.find("]", index + 2 + pattern.startswith("!", index + 1))
+    return pattern.find("]", index + 2 + pattern.startswith(_NEGATIONS, index + 1))
 
 
 def _match_one(pattern: str, index: int, char: str) -> tuple[bool, int]:
@@ -50,7 +52,7 @@ def _match_one(pattern: str, index: int, char: str) -> tuple[bool, int]:
     if end < 0:
         return pattern[index] == char, index + 1
     inner = pattern[index + 1 : end]
-    is_negated = inner.startswith("!")
+    is_negated = inner.startswith(_NEGATIONS)
     inner = inner[1:] if is_negated else inner
     found = False
     i = 0
