@@ -230,6 +230,14 @@ def test_status_during_an_apply_does_not_preserve_the_old_settings(site):
         assert json.loads(read(client))["daemons"][0]["requires"] == ["web1"]
 
 
+def test_client_that_never_reads_buffers_one_error(site):
+    with site.connect() as client:
+        for _ in range(30):
+            send(client, b'{"do":"why","name":"gone"}\n' * 100)
+            run(site)
+        assert len(next(iter(site.server._connections.values())).out) == 1
+
+
 def test_client_that_never_reads_buffers_one_response(site):
     with site.connect() as client:
         sent = 1
