@@ -170,7 +170,7 @@ def _change_phase(state: NotifyState, message: Message) -> NotifyState:
     """Apply STOPPING=1, RELOADING=1 or READY=1. A new phase begins a new watchdog interval."""
     if message.stopping:
         return state.replace(phase=STOPPING)
-    if message.reloading:
+    if message.reloading and not message.ready:  # together, they report a finished reload
         return state if state.phase else state.replace(phase=RELOADING, check_at=0)
     if message.ready and state.phase == STOPPING:
         return _cancel_stop(state)

@@ -67,6 +67,7 @@ class Run:
         ((SERVING, Message(interval=0), PING), None),
         ((SERVING, Message(extension=START_TIMEOUT)), INTERVAL),
         ((SERVING, RELOADING), START_TIMEOUT),
+        ((SERVING, Message(reloading=True, ready=True)), INTERVAL),
         ((SERVING, RELOADING, Message(extension=2 * START_TIMEOUT)), 2 * START_TIMEOUT),
         ((SERVING, RELOADING, Message(extension=2 * START_TIMEOUT), READY), INTERVAL),
         ((STARTING, Message(extension=2 * START_TIMEOUT), SERVING, RELOADING), START_TIMEOUT),
