@@ -124,3 +124,12 @@ def test_time_for_the_successor_of_a_reload_command(restart, is_reloading, statu
     state, _ = step(spec, Up(RUN, BORN, 1, PID), exited, NOW)
     state, _ = step(spec, state, NOT_FOUND, NOW)
     assert state.deadline == NOW + wait
+
+
+@pytest.mark.parametrize("event", [events.Terminate(), events.Restart(), events.Reload()])
+def test_cancelled_wait_without_processes_runs_post_stop(event):
+    spec = smart().replace(post_stop=("x",))
+    after, actions = step(spec, LAUNCHED.replace(empty=True, delegated=True), event, NOW)
+    assert [each.key for each in actions if isinstance(each, events.RunCommands)] == ["post_stop"]
+    after, _ = step(spec, after, events.CommandsFinished(RUN, "post_stop", ""), NOW)
+    assert isinstance(after, CheckingPidfile) == isinstance(event, events.Restart)
