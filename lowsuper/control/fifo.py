@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 MODE = 0o600
 READ_BYTES = 256
+_OPEN_FLAGS = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
 class MasterFifo:
@@ -114,7 +115,9 @@ class MasterFifo:
     def _remove(self, path: str) -> None:
         try:
             with pathpolicy.ResolvedPath(path, "entry") as entry:
-                _remove_fifo(entry)
+                # Another master may have taken the path over.
+                if _is_fifo(entry) and not _has_reader(entry):
+                    unlink_if_exists(entry.name, entry.dir_fd)
         except FileNotFoundError:
             return
         except OSError as error:
@@ -123,7 +126,8 @@ class MasterFifo:
     def _open(self, path: str) -> int:
         try:
             with pathpolicy.ResolvedPath(path, "entry") as entry:
-                _remove_fifo(entry)
+                if _is_fifo(entry):
+                    unlink_if_exists(entry.name, entry.dir_fd)
                 # The umask can only restrict MODE, so other users never gain access.
                 os.mkfifo(entry.name, MODE, dir_fd=entry.dir_fd)
                 self._created_paths.add(path)
@@ -154,15 +158,22 @@ class MasterFifo:
             self._callback(chr(byte))
 
 
-def _remove_fifo(entry: pathpolicy.ResolvedPath) -> None:
-    if entry.fd >= 0 and stat.S_ISFIFO(os.fstat(entry.fd).st_mode):
-        unlink_if_exists(entry.name, entry.dir_fd)
+def _is_fifo(entry: pathpolicy.ResolvedPath) -> bool:
+    return entry.fd >= 0 and stat.S_ISFIFO(os.fstat(entry.fd).st_mode)
+
+
+def _has_reader(entry: pathpolicy.ResolvedPath) -> bool:
+    """Return whether a FIFO is known to be open for reading; see ENXIO in fifo(7)."""
+    try:
+        os.close(os.open(entry.name, os.O_WRONLY | _OPEN_FLAGS, dir_fd=entry.dir_fd))
+    except OSError:
+        return False
+    return True
 
 
 def _open_own_fifo(entry: pathpolicy.ResolvedPath) -> int:
     """Open the FIFO just created. The directory's owner must not substitute one of their own."""
-    flags = os.O_RDWR | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC | os.O_NOFOLLOW
-    fd = os.open(entry.name, flags, dir_fd=entry.dir_fd)
+    fd = os.open(entry.name, os.O_RDWR | _OPEN_FLAGS, dir_fd=entry.dir_fd)
     status = os.fstat(fd)
     if not stat.S_ISFIFO(status.st_mode) or not (entry.is_fixed or status.st_uid == os.geteuid()):
         os.close(fd)

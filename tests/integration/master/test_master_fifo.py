@@ -193,6 +193,15 @@ def test_vacuum_removes_the_pipes(masters, fifo):
     assert not fifo.exists()
 
 
+def test_vacuum_spares_a_pipe_that_another_master_has_taken_over(masters, fifo):
+    master = start(masters, "vacuum = true\n")
+    fifo.unlink()
+    os.mkfifo(fifo)
+    with fifo.open("r+b", buffering=0):
+        assert master.stop() == 0
+    assert fifo.exists()
+
+
 def test_start_that_is_refused_leaves_no_pipe(masters, fifo):
     """The address is already in use, which is detected after the FIFO is created."""
     with socket.socket() as taken:
