@@ -31,6 +31,10 @@ def values(line, before=""):
     [
         ("uid = www-data", "uid", "www-data"),
         ("stop_timeout = 90", "stop_timeout", "1 min 30 s"),
+        ("stop_timeout = 1.25s", "stop_timeout", "1.25 s"),
+        ("stop_timeout = 1d30m", "stop_timeout", "88200 s"),
+        ("rlimit_nofile = unlimited", "limits", "nofile=unlimited:unlimited"),
+        ("env_default = A=b", "env_default", None),
         ("reloadsignal = HUP", "reload_signal", "SIGHUP"),
         ("umask = 027", "umask", "027"),
         ("max_restarts = 5/10s", "max_restarts", "5 in 10 s"),
