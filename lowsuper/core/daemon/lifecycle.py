@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.daemon import plain
-from lowsuper.core.daemon.states import Finished, Starting, Stopping
+from lowsuper.core.daemon.states import Starting, Stopping
 from lowsuper.core.daemon.transitions import (
     complete_stop,
     graceful_signal,
@@ -31,7 +31,6 @@ from lowsuper.core.events import (
     SendSignal,
     SetTimer,
     SpawnFailed,
-    StartOutcome,
     Stop,
     Terminate,
     TimerExpired,
@@ -111,12 +110,7 @@ def _step_post_stop(
 ) -> Result | None:
     match event:
         case CommandsFinished():
-            new_state, actions = complete_stop(spec, state, now)
-            outcome = StartOutcome(spec.name, isinstance(new_state, Finished), True)
-            return new_state, (outcome, *actions) if state.first_attempt else actions
-        case Stop() | Terminate() | Reload() | Restart() | Kill() if state.first_attempt:
-            new_state, actions = plain.step(spec, state.replace(first_attempt=False), event, now)
-            return new_state, (*report_failed_start(spec, True), *actions)
+            return complete_stop(spec, state, now)
         case Exited() | KillDomainEmpty() | SpawnFailed() | TimerExpired():
             return state, ()  # late events of the finished run
         case _:

@@ -300,6 +300,9 @@ def _step_stopping(  # noqa: C901, PLR0912
 ) -> Result:
     """Handle an event during a stop. Most requests only change `then`, the step that follows it."""
     match event:
+        case Stop() | Terminate() | Reload() | Restart() | Kill() if state.first_attempt:
+            new_state, actions = step(spec, state.replace(first_attempt=False), event, now)
+            return new_state, (*report_failed_start(spec, True), *actions)
         case Exited():
             return _on_exit_during_stop(spec, state, event, now)
         case KillDomainEmpty() if state.main_exited:
@@ -377,10 +380,10 @@ def _kill_leftovers(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     if spec.control:  # the master exits with its status in any case
         return _escalate_to_sigkill(spec, state, now)
     # A retry would repeat the work of a command that has succeeded.
-    failed = state.replace(then=UNREADY, is_hopeless=True)
+    failed = state.replace(then=UNREADY, is_hopeless=True, first_attempt=False)
     killed, actions = _escalate_to_sigkill(spec, failed, now)
     cause = StartTimedOut(spec.name, state.pid, now - state.since, "", has_leftovers=True)
-    return killed, (Log(cause), *actions)
+    return killed, (Log(cause), *actions, *report_failed_start(spec, state.first_attempt))
 
 
 def _on_stuck(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:

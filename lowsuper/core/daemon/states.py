@@ -250,7 +250,7 @@ class Stopping(Record):
     empty: bool = False  # the last process exited during `stop_command`
     forced: bool = False  # skip `post_stop`
     kills_all: bool = False  # despite `keep_children`
-    first_attempt: bool = False  # a oneshot reports its success after `post_stop`
+    first_attempt: bool = False  # a oneshot reports its success after leftovers and `post_stop`
     is_hopeless: bool = False  # the run has failed, and is not retried whatever the restart policy
     # An image, not known to be ready; see `master.daemons.signaller`.
     may_be_initializing: bool = False

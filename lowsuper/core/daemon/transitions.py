@@ -477,20 +477,21 @@ def handle_exit(
             event.oom,
         )
     )
-    report = report_failed_start(spec, state.first_attempt)
+    is_done = decision.outcome == DONE and not spec.control
+    # A success is reported only at the end of the run, after any leftovers and `post_stop`.
+    ended = ended.replace(first_attempt=state.first_attempt and is_done)
+    report = report_failed_start(spec, state.first_attempt and not is_done)
     if event.has_processes:
         new_state, actions = stop_remaining(spec, ended)
         return new_state, (log, *actions, *report)
     cleanup = remove_own_pidfile(spec, state.run)
-    is_done = decision.outcome == DONE and not spec.control
     if decision.outcome in (DONE, EXITED) and not spec.control:
         log = Log(
             DaemonCompleted(spec.name, state.pid, status_or_failure(event.status), age, is_done)
         )
     if spec.post_stop:
-        ended = ended.replace(first_attempt=state.first_attempt and is_done)
         new_state, actions = enter_post_stop(spec, ended, now)
-        return new_state, (log, *cleanup, *actions, *(() if is_done else report))
+        return new_state, (log, *cleanup, *actions, *report)
     if spec.control:
         down, actions = enter_down(spec, state.run)
         exited = ControlDaemonExited(spec.name, status_or_failure(event.status))
@@ -522,7 +523,8 @@ def complete_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     if state.then == RESTART:
         return start_afresh(spec, state, now)
     if follows_restart_policy(spec, state):
-        return apply_decision(spec, state, decide_restart(spec, state, now), now)
+        decision = decide_restart(spec, state, now)
+        return apply_decision(spec, state, decision, now, first_attempt=state.first_attempt)
     down, actions = enter_down(spec, state.run)
     if state.then == CRASHED:
         return down, (ControlDaemonExited(spec.name, status_or_failure(state.status)), *actions)

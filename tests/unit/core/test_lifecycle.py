@@ -270,3 +270,18 @@ def test_volume_is_filled_before_the_start_even_without_pre_start():
     spec = spec.replace(mounts=(spec.mounts[0].replace(is_volume=True),))
     _, actions = step(spec, Down(), events.Start(), NOW)
     assert any(isinstance(each, events.RunCommands) for each in actions)
+
+
+@pytest.mark.parametrize("post_stop", [(), ("x",)])
+@pytest.mark.parametrize(
+    ("interruption", "is_ok"),
+    [(events.Start(), True), (events.Stop(), False), (events.TimerExpired(1), False)],
+)
+def test_oneshot_with_leftovers_has_one_outcome_at_its_end(post_stop, interruption, is_ok):
+    spec = SPEC.replace(kind="oneshot", post_stop=post_stop)
+    state, outcomes = UP.replace(ready=False, first_attempt=True), []
+    ending = events.KillDomainEmpty(1), events.CommandsFinished(1, "post_stop", "")
+    for number, event in enumerate((events.Exited(1, 0, True), interruption, *ending)):
+        state, actions = step(spec, state, event, number * SECOND)
+        outcomes += [each.ok for each in actions if isinstance(each, events.StartOutcome)]
+    assert outcomes == [is_ok]
