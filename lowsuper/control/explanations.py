@@ -87,7 +87,8 @@ def _explain_state(  # noqa: C901, PLR0911  # one case per state
     match state:
         case Backoff(until=until, spawns=spawns):
             delay = format_duration(max(0, until - now))
-            return f"restarts in {delay}, after {spawns} short-lived run(s)"
+            cause = f", after {spawns} short-lived run(s)" if spawns else ""
+            return f"restarts in {delay}{cause}"
         case Finished(outcome="done"):
             return "completed successfully; will not restart automatically"
         case Finished(outcome="failed") if spec.refusal:
@@ -121,6 +122,8 @@ def _explain_state(  # noqa: C901, PLR0911  # one case per state
             remaining = format_duration(max(0, deadline - now))
             progress = "SIGKILL was sent" if killed else f"{signal} follows in {remaining}"
             return f"stopping; {progress}{_explain_after_stop(spec, state, now)}"
+        case _ if spec.kind == "oneshot" and not (spec.control or is_alias(spec)):
+            return f"running or starting; on failure: restart = {spec.restart}"
         case _:
             on_exit = "the master shuts down" if spec.control else f"restart = {spec.restart}"
             on_exit = "this previous instance is discarded" if is_alias(spec) else on_exit
