@@ -1,7 +1,7 @@
 """A release is one unit: once a daemon has failed in it, no other daemon moves to it.
 
-The daemons whose `release` names the same directory are treated like the replicas of a set. Those
-that wait for their turn are skipped, and `recovery` sends those back that are on trial.
+The daemons whose `release` leads into the same directory are treated like the replicas of a set.
+Those that wait for their turn are skipped, and `recovery` sends those back that are on trial.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.events import RunFailed
     from lowsuper.core.master.states import Daemons, MasterState, Names, Result
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def is_rejection(spec: MasterSpec, state: MasterState, event: RunFailed, daemons: Daemons) -> bool:
@@ -41,7 +41,7 @@ def is_rejection(spec: MasterSpec, state: MasterState, event: RunFailed, daemons
 def list_movers(spec: MasterSpec, state: MasterState, failed: str) -> Names:
     """Return the daemons of other sets that are moving to the release of a failed daemon."""
     index = index_of(spec)
-    directory = index.by_name[failed].chdir
+    release = _identify_release(index.by_name[failed])
     deployment = state.deployment
     candidates = replacements_of(state).keys() - deployment.undone - index.siblings(failed)
     movers = []
@@ -50,9 +50,21 @@ def list_movers(spec: MasterSpec, state: MasterState, failed: str) -> Names:
         # In a rollback, the last process to start may have been that of the rejected release.
         earlier = change.previous or change.started
         has_left_another = earlier is not None and earlier.chdir != daemon.chdir
-        if daemon.release and daemon.chdir == directory and has_left_another:
+        if daemon.release and _identify_release(daemon) == release and has_left_another:
             movers.append(daemon.name)
     return tuple(movers)
+
+
+def _identify_release(daemon: DaemonSpec) -> list[str]:
+    """Return the components of the link's target, without the subdirectory of a daemon."""
+    link = (daemon.release or "").rstrip("/").split("/")
+    target = (daemon.chdir or "").split("/")
+    if link == target:  # it leads through no link
+        return target
+    while link and target and link[-1] == target[-1]:
+        link.pop()
+        target.pop()
+    return target
 
 
 def halt(state: MasterState, failed: str, movers: Names) -> Result:
