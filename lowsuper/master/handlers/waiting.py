@@ -22,7 +22,7 @@ from lowsuper.control.server import PARK
 from lowsuper.core.base.aliases import is_alias_of, strip_alias
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import Down, Finished, Stopping
+from lowsuper.core.daemon import CheckingPidfile, Down, Finished, Stopping, Up
 from lowsuper.core.master import milestones
 from lowsuper.core.master.conditions import has_finished, run_of
 from lowsuper.core.master.pending import find_owner, find_stand_in
@@ -64,6 +64,8 @@ class WaitingClients:
         self._supervisor = supervisor
         self._waiters: dict[ClientConnection, tuple[dict[str, RunId], set[str]]] = {}
         """For each client, its pending daemons and those among them that have changed state."""
+        self._main_pids: dict[ClientConnection, dict[str, int]] = {}
+        """For each client, the running processes of the smart daemons whose exit it awaits."""
         self._watchers: set[ClientConnection] = set()  # clients that follow the shutdown
         self._settled = supervisor.master  # as of the last `on_settled`
         self._has_lost_daemon = False  # since then
@@ -75,11 +77,35 @@ class WaitingClients:
         state = self._supervisor.states.get(name)
         self._has_lost_daemon |= isinstance(state, Finished) and not has_finished(state)
         if self._waiters:
+            self._follow_adoption(name)
             # The owner of a removed old instance is only in the state from before.
             owner = find_owner(self._supervisor.master, name) or find_owner(self._settled, name)
             self._wake({name, owner or strip_alias(name)})
         for connection in self._watchers:
             connection.wake()
+
+    def _follow_adoption(self, name: str) -> None:
+        """Keep waiting for a process that a reload leaves running, and adopts as a new run."""
+        state = self._supervisor.states.get(name)
+        for connection, pids in self._main_pids.items():
+            if name not in pids or isinstance(state, Down | CheckingPidfile):
+                continue
+            pending, _ = self._waiters[connection]
+            if isinstance(state, Up) and (state.pid == pids[name] or state.run == pending[name]):
+                pending[name] = state.run
+                pids[name] = state.pid
+            else:
+                del pids[name]
+
+    def _find_main_pids(self, request: ControlRequest, runs: Mapping[str, RunId]) -> dict[str, int]:
+        if request.goal != EXITED or request.past:
+            return {}
+        pids = {}
+        for name, run in runs.items():
+            state = self._supervisor.states.get(name)
+            if isinstance(state, Up) and state.run == run and self._supervisor.specs[name].pidfile:
+                pids[name] = state.pid
+        return pids
 
     def on_settled(self) -> None:
         """Wake the clients whose daemons may now be waiting for one that has given up."""
@@ -114,6 +140,7 @@ class WaitingClients:
             connection.pending = pending
         changed = set(pending)
         self._waiters[connection] = pending, changed
+        running = self._main_pids[connection] = self._find_main_pids(request, pending)
         deadline = None
         if request.timeout is not None:
             deadline = monotonic_ns() + request.timeout
@@ -122,6 +149,8 @@ class WaitingClients:
             while pending:
                 if changed:
                     name = changed.pop()
+                    if name in running:
+                        continue
                     if self._has_reached(request.goal, name, past.get(name), pending[name]):
                         del pending[name]
                     yield b""
@@ -132,6 +161,7 @@ class WaitingClients:
         finally:
             connection.pending = None
             del self._waiters[connection]
+            del self._main_pids[connection]
             self._loop.cancel_timer(_timer_key(connection))
         return (
             WaitTimeout(list(pending), self.describe_timeout(request.goal, [*pending]))

@@ -115,6 +115,21 @@ def test_death_of_a_manually_adopted_daemon_is_noticed(scene):
     assert master.has_line(rf"requested by uid {os.getuid()}, though .* contains pid 1$")
 
 
+def test_adoption_after_a_reload_is_no_exit(scene):
+    master = scene.start()
+    with scene.client() as client, scene.client() as waiter:
+        wait_failed(client)
+        client.done("adopt", name="web", pid=scene.pid)
+        waiter.send(b'{"do":"wait","names":["web"],"for":"exited"}\n')
+        run = client.daemon("web")["run"]
+        client.done("reload")
+        client.wait("running", "web", past={"web": run})
+        client.done("stop", "web")
+        (web,) = waiter.next()["daemons"]
+        assert web["state"] in ("stopping", "stopped"), master.text
+        assert web["run"] > run
+
+
 def test_pidfile_is_written_for_an_adopted_daemonize_daemon(scene):
     """A pidfile written by lowsuper names the adopted process."""
     scene.start(keys="restart=never,daemonize=1")
