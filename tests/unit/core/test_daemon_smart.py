@@ -553,6 +553,13 @@ def test_leftovers_without_a_pidfile_are_stopped_once_no_successor_has_appeared(
     assert isinstance(play.state, CheckingPidfile)
 
 
+def test_own_pidfile_that_is_lost_during_the_start_is_restored_at_readiness():
+    play = Play(SMART2, Up(RUN, NOW, spawns=1, pid=77, ready=False))
+    play(PidfileChanged()).absent(left=True)(Ready(RUN))
+    assert of_kind(play.done, FindRunning)
+    assert of_kind(play.absent(left=True).done, WriteDaemonPidfile)
+
+
 def test_daemonized_daemon_has_no_successor():
     """Its remaining processes are stopped immediately, regardless of its exit status."""
     play = up(SMART2)(Exited(RUN, None, has_processes=True)).absent(left=True)
