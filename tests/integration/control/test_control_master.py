@@ -301,6 +301,15 @@ def test_wait_for_a_group_of_manual_daemons_lasts_until_they_run(masters):
         client.wait("ready", "tools")
 
 
+def test_wait_for_a_manual_group_accepts_the_one_task_that_has_run(masters):
+    task = "command = true\ntype = oneshot\nstart = manual\ngroups = tools\n"
+    masters.start(f"{sleeper('web')}[daemon:export]\n{task}[daemon:import]\n{task}")
+    with Client(socket_of(masters)) as client:
+        client.done("start", "export")
+        client.wait("ready", "export")
+        client.done("wait", "tools", timeout=0)
+
+
 def test_signal_reaches_the_old_instance_while_the_new_one_is_retried(masters):
     keys = {"overlap": "true", "ready": "exec:true", "pre_start": "mkdir {T}/once"}
     masters.start(sleeper("web", **keys))
