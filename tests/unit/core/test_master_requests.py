@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import events
-from lowsuper.core.daemon import Finished
+from lowsuper.core.daemon import Finished, Stopping
 from lowsuper.core.events import (
     AwaitDependencies,
     Boot,
@@ -87,6 +87,12 @@ def test_start_during_backoff_replaces_the_pending_restart():
     assert acts(play.step(ControlCommand("start", ("a", "b"), "uid 0"))) == [
         Dispatch("a", Restart())
     ]
+
+
+def test_start_during_the_cleanup_after_a_final_exit_is_not_lost():
+    play = Play(config(daemon("a").replace(restart="never"))).boot()
+    play.daemons["a"] = Stopping(1, 0, 9, 0, 1, 0, "crashed", command="post_stop")
+    assert acts(play.step(ControlCommand("start", ("a",), "uid 0"))) == [Dispatch("a", Restart())]
 
 
 def test_stop_request_persists_across_reload_until_start():
