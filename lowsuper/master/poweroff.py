@@ -12,6 +12,7 @@ from contextlib import suppress
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.events import SmartFateChanged
+from lowsuper.core.master.decode import ReloadRequest, decode_request
 from lowsuper.core.master.states import LEAVE, STOP, UNDECIDED
 from lowsuper.core.spec.model import outlives_master
 from lowsuper.linux import proc, systemd
@@ -20,10 +21,10 @@ from lowsuper.process import worker
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from lowsuper.core.events import MasterEvent
-    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.master.runtime import ProcessRuntime
 
 TIMER = "system state"
@@ -80,24 +81,25 @@ class PowerOffDetector:
     def __init__(
         self,
         runtime: ProcessRuntime,
-        list_daemons: Callable[[], Iterable[DaemonSpec]],
+        get_spec: Callable[[], MasterSpec],
         post_fate: Callable[[SmartFateChanged], object],
     ) -> None:
         """Take over the stop signals. `post_fate` returns False if the event is undeliverable."""
         self._runtime = runtime
-        self._list_daemons = list_daemons
+        self._get_spec = get_spec
         self._post_fate = post_fate
         self._loop = runtime.loop
         runtime.signals.on_stop_signal = self._on_first_signal
 
     def _on_first_signal(self, signal: MasterEvent) -> None:
         self._runtime.signals.on_stop_signal = self._on_later_signal
-        if systemd.is_booted() and any(map(outlives_master, self._list_daemons())):
-            self._signal = signal
+        self._signal = signal
+        if systemd.is_booted() and any(map(outlives_master, self._get_spec().daemons)):
+            self._retries_until = 0
             self._loop.set_timer(TIMER, self._loop.now() + SIGNAL_DELAY, self._on_overdue)
             self._ask()
         else:
-            self._runtime.post_master(signal)
+            self._release_signal()
 
     def _on_later_signal(self, signal: MasterEvent) -> None:
         if self._loop.timer_deadline(TIMER):
@@ -105,6 +107,7 @@ class PowerOffDetector:
         self._runtime.post_master(signal)
 
     def _ask(self) -> None:
+        self._close_query()  # that of an earlier signal may be overdue
         try:
             self._query = worker.Worker(
                 self._loop, worker.fork(_print_state), on_message=self._on_answer
@@ -153,8 +156,11 @@ class PowerOffDetector:
     def _release_signal(self) -> None:
         signal = self._signal
         self._signal = None
-        if signal is not None:
-            self._runtime.post_master(signal)
+        if signal is None:
+            return
+        if isinstance(decode_request(self._get_spec(), signal), ReloadRequest):
+            self._runtime.signals.on_stop_signal = self._on_first_signal  # the stop is yet to come
+        self._runtime.post_master(signal)
 
     def _close_query(self) -> None:
         if self._query is not None:

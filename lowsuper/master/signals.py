@@ -88,7 +88,7 @@ class SignalReceiver:
     ) -> None:
         self._post_master = post_master
         self._on_sigchld = on_sigchld
-        # replaced by `master.poweroff`, and in a jail by `master.master`
+        # replaced by `master.poweroff`, and in a jail by `master.jail.inner`
         self.on_stop_signal: Callable[[SignalReceived], None] = post_master
         self._duplicates = DuplicateSignals(DUPLICATE_WINDOW)
         group = _find_foreground_group()

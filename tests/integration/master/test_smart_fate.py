@@ -40,6 +40,21 @@ def test_only_a_certain_system_shutdown_stops_smart_daemons(bash, systemctl, sto
     assert (bash.run("kill -0 $(cat db.pid)")[0] == 0) == (not stopped)
 
 
+def test_system_shutdown_is_noticed_after_a_reload_by_sigterm(bash):
+    bash.run(
+        "mkdir -p /run/systemd/system /run/bin; cd /run; touch stopped; echo running >system\n"
+        "printf '#!/bin/sh\ncat /run/system\n' >bin/systemctl; chmod +x bin/systemctl"
+    )
+    text = (
+        "kill-domain = shim\ndie-on-term = false\n[daemon:db]\ncommand = sleep 1000\n"
+        "pidfile = /run/db.pid\ndaemonize = true\npost_stop = echo db >>stopped\n"
+    )
+    start_master(bash, text, "INVOCATION_ID=1 PATH=/run/bin:$PATH")
+    bash.run("kill $!")
+    bash.check(Step("grep -q reloaded log", retry=True))
+    bash.check(Step("echo stopping >system; kill -INT $!; wait $! && cat stopped", "db"))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrapper", "stopped"),
