@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import os
 from contextlib import closing, suppress
+from errno import ENOENT
 from stat import S_ISREG
 
 from lowsuper.config.advice import diagnostics
 from lowsuper.core.base.errors import WARNING, ConfigError, LowsuperError, SpawnPlanError
 from lowsuper.core.report.evidence import Fault
+from lowsuper.core.spec.values import COMMAND_LINE
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.master.config_loader import find_checksum, read_owners
 
@@ -69,7 +71,7 @@ class FileCheck:
 def check_files(spec: MasterSpec, find_errors: FindErrors, *, has_dropped: bool) -> dict[str, Any]:
     """Return the argument of `FileCheck.record`. This blocks, so it is for a worker."""
     result: dict[str, Any] = {"fingerprint": _take_fingerprint(spec), "lines": []}
-    if any(map(_is_transient, spec.files)):
+    if any(map(_is_stream, spec.files)):
         return result
     try:
         problems = find_errors()
@@ -80,6 +82,8 @@ def check_files(spec: MasterSpec, find_errors: FindErrors, *, has_dropped: bool)
     except (LowsuperError, OSError) as error:
         return result | {"lines": [_describe_unchecked(str(error))]}
     errors = [each for each in problems if each.is_error]
+    if any(map(_names_removed_argument, errors)):
+        return result  # a script has generated the file, and gives the next start another
     locations = dict.fromkeys(diagnostics.format_location(each.origin) for each in errors)
     result["lines"] = [diagnostics.format_problem(each) for each in errors[:MAX_LINES]]
     result["locations"] = list(locations)[:MAX_LOCATIONS]
@@ -103,12 +107,17 @@ def _take_fingerprint(spec: MasterSpec) -> list[int]:
     return numbers
 
 
-def _is_transient(path: str) -> bool:
-    """Return whether a file was a stream or has been removed, so that a start gets another."""
+def _is_stream(path: str) -> bool:
+    """Return whether a file was a stream, so that a start gets another."""
     try:
         return not S_ISREG(os.stat(path).st_mode)
-    except OSError as error:
-        return isinstance(error, FileNotFoundError)
+    except OSError:
+        return False
+
+
+def _names_removed_argument(error: ConfigProblem) -> bool:
+    is_argument = error.origin.file in (COMMAND_LINE, "environment")
+    return is_argument and error.reason.startswith(os.strerror(ENOENT))
 
 
 def _describe_unchecked(reason: str) -> str:

@@ -71,6 +71,25 @@ def test_reexec_does_not_read_a_stream_again(masters, name):
     assert masters.run("is-healthy").returncode == 0
 
 
+def test_reexec_reports_a_removed_include(masters):
+    included = masters.write("").parent / "included.ini"
+    included.write_text(SSH)
+    masters.start(f"{HEAD}include = {included}\n")
+    included.unlink()
+    assert "test.ini:3: error" in masters.run("reexec", "-q").stderr
+    included.write_text(SSH)
+    assert list_reasons(masters) == []
+
+
+def test_reexec_is_silent_about_a_removed_file_of_the_command_line(masters):
+    path = masters.write(f"{HEAD}{SSH}")
+    masters.launch(str(path)).wait_ready()
+    path.unlink()
+    result = masters.run("reexec", "-q")
+    assert (result.returncode, result.stderr) == (0, "")
+    assert list_reasons(masters) == []
+
+
 @needs_root
 def test_file_that_only_root_can_read_is_no_problem(open_masters):
     path = open_masters.write(f"{HEAD}uid = nobody\n{SSH}")
