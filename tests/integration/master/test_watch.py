@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from time import monotonic
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from lowsuper.client import Client
 from tests.support import control
 from tests.support.masters import DEADLINE, needs_root, wait_file
+from tests.support.polling import wait_until
 from tests.support.shell import Shell
 
 SETTLE = "[uwsgi]\ntouch-settle = 50ms\n"
@@ -176,6 +178,30 @@ def test_lists_are_split_and_own_logs_are_ignored(masters):
             edit(masters, name, changed)
         master.wait_event("DaemonStopping", reason=f"watch {masters.directory}/{changed}")
         master.wait_started("app")
+
+
+@pytest.mark.parametrize(
+    ("options", "logs"),
+    [
+        ("", ["app.log-20270105", "app.log-2027-01-05.gz", "app.log.2.xz", "app.log.2.zst"]),
+        pytest.param(
+            "unshare = ipc\nlogto = {T}/src/master.log\nlog-maxsize = 1M\n",
+            ["master.log", "master.log.1"],
+            marks=needs_root,
+        ),
+    ],
+    ids=["logrotate", "jail"],
+)
+def test_files_of_other_log_writers_are_ignored(masters, options, logs):
+    edit(masters, "src/x")
+    keys = "watch = src\nlog = src/app.log"
+    path = masters.write(SETTLE + options + daemon("app", keys, "touch up; exec sleep 1000"))
+    masters.launch(str(path))
+    wait_file(masters.directory / "up")
+    for name in (*logs, "app.log-2"):
+        edit(masters, f"src/{name}")
+    wait_until(lambda: "watch /" in masters.run("why", "app").stdout)
+    assert re.search(r"watch (/\S+):", masters.run("why", "app").stdout)[1].endswith("app.log-2")
 
 
 def test_runtime_and_state_directories_are_ignored(masters):
