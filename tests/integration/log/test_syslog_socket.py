@@ -192,6 +192,18 @@ def test_stalled_log_blocks_no_sender(masters, tmp_path):
     assert master.has_line(r"app: output lost: \d+ syslog messages")
 
 
+def test_dropping_is_a_problem_until_the_log_is_read(masters, tmp_path):
+    (tmp_path / "text").write_text(f"{'x' * 4000}\n" * 100)
+    os.mkfifo(tmp_path / "fifo", 0o600)
+    send = f"until test -e done; do {LOGGER} -t app --size 4096 -f text; sleep 0.1; done"
+    command = f"sh -c '{send}; exec sleep 1000'"
+    with open(os.open(tmp_path / "fifo", os.O_RDONLY | os.O_NONBLOCK), "rb") as fifo:
+        masters.start(config(f"[daemon:app]\ncommand = {command}\nlog = fifo"))
+        wait_until(lambda: "app: output" in masters.run("is-healthy").stdout)
+        (tmp_path / "done").touch()
+        wait_until(lambda: not fifo.read() and masters.run("is-healthy").returncode == 0)
+
+
 def test_sigtstp_is_ignored_only_while_the_socket_is_served(masters, tmp_path):
     def blocks(pid):
         status = status_of(pid)
