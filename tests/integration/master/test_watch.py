@@ -189,10 +189,11 @@ def test_lists_are_split_and_own_logs_are_ignored(masters):
             ["master.log", "master.log.1"],
             marks=needs_root,
         ),
+        ("pidfile = {T}/src/pid\nmaster-fifo = {T}/src/fifo\nstats = {T}/src/stats\n", []),
     ],
-    ids=["logrotate", "jail"],
+    ids=["logrotate", "jail", "master"],
 )
-def test_files_of_other_log_writers_are_ignored(masters, options, logs):
+def test_backups_and_files_of_the_master_are_ignored(masters, options, logs):
     edit(masters, "src/x")
     keys = "watch = src\nlog = src/app.log"
     path = masters.write(SETTLE + options + daemon("app", keys, "touch up; exec sleep 1000"))
