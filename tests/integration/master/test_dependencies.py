@@ -14,7 +14,9 @@ from tests.support.events import exited, killed
 from tests.support.live.tracing import suspended
 from tests.support.masters import RUNTIME, replace_file, send, wait_gone
 from tests.support.polling import wait_until
-from tests.support.shell import Shell
+from tests.support.shell import PROGRAM, Shell
+
+LOWSUPER = PROGRAM[-1]
 
 
 @pytest.fixture
@@ -138,6 +140,25 @@ def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
     master.signal(signal.SIGHUP)
     wait_gone(old)
     master.wait_event("DaemonStarted", name="sh", pid=re.compile(rf"(?!{old}\b)\d+"))
+
+
+def test_touch_hook_can_request_a_reload_that_has_hooks(masters):
+    master = masters.start(
+        f"touch-exec = {{T}}/go {LOWSUPER} reload\nexec-as-user = true\nattach-daemon = sleep 999"
+    )
+    (masters.directory / "go").touch()
+    master.wait_event("ReloadCompleted")
+
+
+def test_hook_of_a_reload_does_not_wait_for_its_own_start_in_an_unfinished_startup(masters):
+    master = masters.begin(
+        f"exec-as-user = test ! -e {{T}}/go || {LOWSUPER} start web || true\n"
+        "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/up\n"
+    )
+    old = master.wait_started("web")
+    (masters.directory / "go").touch()
+    master.signal(signal.SIGHUP)
+    assert master.wait_started("web") != old
 
 
 def test_start_waits_for_daemon_launched_by_another_service(masters):
