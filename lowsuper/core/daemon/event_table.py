@@ -48,7 +48,7 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.Ready: (Up,),
     events.NotReady: (Up,),
     events.HealthCheckResult: (Up,),
-    events.PolicyChanged: (Up,),
+    events.PolicyChanged: (AwaitingPidfile, Up),
     events.CheckHealth: (Up,),
     events.WatchdogMissed: (Up,),
     events.TimerExpired: (Starting, AwaitingPidfile, Up, Stopping, Backoff),

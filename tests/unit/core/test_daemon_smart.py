@@ -300,6 +300,7 @@ TABLE = {
     },
     "AwaitingPidfile": {
         **AWAITS,
+        "PolicyChanged": ("AwaitingPidfile", "SetTimer"),
         "Terminate": ASKED_FIRST,
         "Restart": ASKED_FIRST,
         "Stop": LEFT_FIRST,
@@ -309,6 +310,7 @@ TABLE = {
     },
     "AwaitingPidfile, command exited": {
         **AWAITS,
+        "PolicyChanged": ("AwaitingPidfile", "SetTimer"),
         "KillDomainEmpty": LOOKED_AGAIN,
     },
     "AwaitingPidfile, main process exited": AWAITS_SUCCESSOR,
