@@ -43,6 +43,10 @@ class LegionCallbacks:
             self._runs.invalidate_plans(event.legion)
         self._supervisor.post(event)
 
+    def finish_event(self) -> None:
+        """Complete the event that the end of a time slice has interrupted."""
+        self._supervisor.finish_event()
+
     def record_lords(self, lords: Mapping[str, str]) -> None:
         """Record the UUID of each legion's lord, or "" if none is known."""
         self._supervisor.evidence.observe_lords(lords, monotonic_ns())

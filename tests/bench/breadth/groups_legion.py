@@ -35,8 +35,7 @@ def wait_until_elected(count: int) -> None:
     wait_all()
 
 
-# With a legion, the master handles all queued events at once, which takes 1 ms for each daemon.
-@group(1, 5, 50)
+@group(3, 30, 300)
 def legion_daemons(bench: Bench, count: int) -> None:
     head = f"{join(['jobs'])}{FAST}legion = jobs\n"
     with bench.running(head + daemons(count), wait=lambda: wait_until_elected(1)):
