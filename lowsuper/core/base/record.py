@@ -12,6 +12,7 @@ from operator import itemgetter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from typing import Any, ClassVar, Self, dataclass_transform
 else:
 
@@ -76,6 +77,10 @@ if TYPE_CHECKING:
         __match_args__: ClassVar[tuple[str, ...]]
         wire_name: ClassVar[str]  # stored and public records only: see `core.base.serialize`
 
+        @classmethod
+        def from_values(cls, values: Iterable[object]) -> Self:
+            """Create a record from exactly one value for each field, without any check."""
+
         def replace(self, **changes: object) -> Self:
             """Return a copy with some fields changed."""
 
@@ -105,6 +110,8 @@ else:
             if count > len(fields):
                 raise TypeError(f"{cls.__name__} takes exactly the fields {', '.join(fields)}")
             return tuple.__new__(cls, values)
+
+        from_values = classmethod(tuple.__new__)
 
         def replace(self, /, **changes: object) -> Self:
             """Return a copy with some fields changed."""

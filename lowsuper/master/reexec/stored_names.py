@@ -69,11 +69,16 @@ def _rename(value: Any, place: list[str], old: str, new: str) -> Any:  # noqa: A
     if value is None:
         return None  # an unused subsystem
     if not place:
-        return {new if key == old else key: item for key, item in value.items()}
-
-    def descend(key: str, item: object) -> object:
-        return _rename(item, place[1:], old, new) if place[0] in ("*", key) else item
-
+        renamed = dict(value)
+        if old in renamed:
+            renamed[new] = renamed.pop(old)
+        return renamed
+    step, *rest = place
     if isinstance(value, dict):
-        return {key: descend(key, item) for key, item in value.items()}
-    return [descend(str(index), item) for index, item in enumerate(value)]
+        if step == "*":
+            return {key: _rename(item, rest, old, new) for key, item in value.items()}
+        return value | {step: _rename(value[step], rest, old, new)} if step in value else value
+    return [
+        _rename(item, rest, old, new) if step in ("*", str(index)) else item
+        for index, item in enumerate(value)
+    ]
