@@ -14,13 +14,19 @@ if TYPE_CHECKING:
 MAX_LINKS = 40  # in one path; see path_resolution(7)
 
 
-@contextmanager
-def closing_fd(fd: int) -> Iterator[int]:
+class closing_fd:  # noqa: N801  # used like a function; a generator would take four times as long
     """Close a descriptor at the end of a block, like `contextlib.closing`."""
-    try:
-        yield fd
-    finally:
-        os.close(fd)
+
+    __slots__ = ("_fd",)
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+
+    def __enter__(self) -> int:
+        return self._fd
+
+    def __exit__(self, *_: object) -> None:
+        os.close(self._fd)
 
 
 @contextmanager

@@ -92,6 +92,18 @@ def open_process(pid: int) -> OpenedProcess | None:
     return None
 
 
+def open_by_inode(wanted: ProcessId) -> int:
+    """Return a pidfd for a live process of this boot, which the caller closes, or raise OSError.
+
+    The result is -1 unless the inode proves the identity, which needs Linux 6.9.
+    """
+    pidfd = native.pidfd_open(wanted.pid)
+    if wanted.inode and os.fstat(pidfd).st_ino == wanted.inode and not has_exited(pidfd):
+        return pidfd
+    os.close(pidfd)
+    return -1
+
+
 def find_process(pid: int) -> ProcessInfo | None:
     """Like `open_process`, but return only the attributes. The PID 0 names no process."""
     opened = open_process(pid) if pid else None
@@ -108,9 +120,7 @@ def _read_process(pid: int, pidfd: int) -> ProcessInfo | None:
         return None
     try:
         stat = proc.stat(dir_fd=directory_fd)
-        status = proc.status(dir_fd=directory_fd)
-        uids, gids = status["Uid"].split(), status["Gid"].split()
-        inner = status.get("NSpid", "").split()
+        uids, gids, inner = proc.read_status_words(("Uid", "Gid", "NSpid"), directory_fd)
         exe, exe_id = _read_exe(directory_fd, "exe")
         argv = _read_argv(directory_fd, "cmdline")
         is_kernel = bool(stat.flags & _PF_KTHREAD)

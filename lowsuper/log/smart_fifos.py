@@ -19,7 +19,7 @@ from lowsuper.pidfile.records import make_key
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from lowsuper.core.spec.model import MasterSpec
 
@@ -52,14 +52,27 @@ def take_over(directory: str, target: int, name: str, source_fd: int) -> None:
         os.rename(name, _make_name(target), src_dir_fd=source_fd, dst_dir_fd=dir_fd)
 
 
-def open_abandoned(directory: str) -> Iterator[tuple[int, int]]:
-    """Yield the daemon's descriptor number and a borrowed read end of each FIFO without a relay."""
-    if not os.path.isdir(directory):
+def open_abandoned(directory: str, held: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield the daemon's descriptor number and a borrowed read end of each FIFO without a relay.
+
+    `held` has the read ends of the relays that this master supervises.
+    """
+    if not os.path.isdir(directory) or _holds_all(directory, held):
         return
     with closing_fd(statedir.open_directory(directory)[1]) as dir_fd:
         for name in os.listdir(dir_fd):
             with suppress(BlockingIOError), open(_open_locked(name, dir_fd), "rb", 0) as fifo:
                 yield 2 if name.startswith("2.") else 1, fifo.fileno()
+
+
+def _holds_all(directory: str, held: Sequence[int]) -> bool:
+    """Return whether each file is open already. That saves verifying the directory's path."""
+    known = {(each.st_dev, each.st_ino) for each in map(os.fstat, held)}
+    try:
+        files = [os.lstat(f"{directory}/{name}") for name in os.listdir(directory)]
+    except OSError:
+        return False
+    return all((each.st_dev, each.st_ino) in known for each in files)
 
 
 def _open_locked(name: str, dir_fd: int) -> int:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import PidfileChanged, ProcessFound, ProcessNotFound
 from lowsuper.linux import process_identity
-from lowsuper.linux.files import close_all
+from lowsuper.linux.files import close_all, closing_fd
 from lowsuper.pidfile import records
 from lowsuper.pidfile.domain import (
     CgroupKillDomain,
@@ -96,7 +97,7 @@ class Adopter:
         if entry.lock is not None and decision.reason not in (RECORDED, IN_DOMAIN):
             entry.lock.write_settings("")  # the process may not stem from the last launch
         if entry.daemon_run is None:
-            leaves = self._domain_finder.leaves_of(entry.spec.name, entry.record, process)
+            leaves = self._domain_finder.leaves_of(entry.spec.name, entry.record, process.id.pid)
             keeper, leaves = self._open_keeper(entry, self._drop_foreign(entry, leaves))
             self._start_adopted_run(entry, leaves, keeper)
             if not leaves and keeper < 0:
@@ -110,6 +111,31 @@ class Adopter:
         if decision.finding and decision.finding not in reason:
             reason = f"{reason}, though {decision.finding}"
         return self.accept(entry, entry.daemon_run, opened, reason)
+
+    def adopt_unchanged(self, entry: SmartDaemonEntry, pid: int) -> SmartDaemonRun | None:
+        """Adopt a process that is still recorded and in its recorded cgroup, or return None.
+
+        Unlike `adopt`, this needs no description of the process, which is slow to read.
+        """
+        record = entry.record
+        if record is None or record.main is None or record.main.pid != pid:
+            return None
+        if not (entry.is_saved and record.leaf) or record.keeper or record.commands:
+            return None
+        if (pidfd := process_identity.open_by_inode(record.main)) < 0:
+            return None
+        with closing_fd(pidfd):
+            leaves = self._domain_finder.leaves_of(entry.spec.name, record, pid)
+            if [leaf.path for leaf in leaves] != [record.leaf]:
+                for leaf in leaves:
+                    leaf.close()
+                return None
+            self._start_adopted_run(entry, leaves, -1)
+            assert entry.daemon_run is not None
+            self._watch_main(entry.daemon_run, record.main, os.dup(pidfd))
+        if entry.spec.daemonize:
+            entry.written_pid = pid
+        return entry.daemon_run
 
     def _track_groups(self, entry: SmartDaemonEntry) -> None:
         """Give a daemon that was started outside lowsuper a kill domain of process groups."""
@@ -166,10 +192,8 @@ class Adopter:
 
     def watch(self, daemon_run: SmartDaemonRun, opened: OpenedProcess, reason: str) -> ProcessFound:
         """Make a process the main process of a run, taking ownership of the pidfd."""
-        pidfd, process = opened.pidfd, opened.process
-        daemon_run.watch_main(process.id, pidfd)
-        if daemon_run.launched_pid != process.id.pid:
-            self._children.watch(process.id.pid, daemon_run.on_main_exit)
+        process = opened.process
+        self._watch_main(daemon_run, process.id, opened.pidfd)
         started_at = process_identity.monotonic_start_time(process.id.start)
         return ProcessFound(
             daemon_run.run,
@@ -180,6 +204,11 @@ class Adopter:
             started_at,
             reason,
         )
+
+    def _watch_main(self, daemon_run: SmartDaemonRun, main: ProcessId, pidfd: int) -> None:
+        daemon_run.watch_main(main, pidfd)
+        if daemon_run.launched_pid != main.pid:
+            self._children.watch(main.pid, daemon_run.on_main_exit)
 
     def _has_commands(self, entry: SmartDaemonEntry) -> bool:
         """Return whether the recorded shim of a reload command is still running."""
