@@ -57,7 +57,7 @@ def open_abandoned(directory: str, held: Sequence[int]) -> Iterator[tuple[int, i
 
     `held` has the read ends of the relays that this master supervises.
     """
-    if not os.path.isdir(directory) or _holds_all(directory, held):
+    if (held and _holds_all(directory, held)) or not os.path.isdir(directory):
         return
     with closing_fd(statedir.open_directory(directory)[1]) as dir_fd:
         for name in os.listdir(dir_fd):

@@ -15,7 +15,7 @@ from lowsuper.core.report.log_events import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.log.master import MasterLog
 
+KILL_EVENTS = (DaemonKilled, MainProcessKilled, DaemonDied, ProcessOomKilled)
+"""The events that can be a loss; see `EventReporter._record_loss`."""
 MAX_LOSSES = 100
 MAX_PENDING_EVENTS = 1000  # events buffered before the histories are updated
 
@@ -46,6 +48,7 @@ class EventReporter:
         self.losses: dict[tuple[str, str], tuple[Ns, LogEvent]] = {}
         """The latest kill of each daemon, by its name and the cause. They outlast the daemon."""
         self._histories: dict[str, DaemonHistory] | None = None
+        self._load_histories: Callable[[], dict[str, DaemonHistory]] = dict
         self._pending: list[tuple[Ns, LogEvent]] = []  # not yet added to a history
 
     @property
@@ -55,7 +58,8 @@ class EventReporter:
 
         histories = self._histories
         if histories is None:
-            histories = self._histories = {}
+            load, self._load_histories = self._load_histories, dict
+            histories = self._histories = load()
         pending = self._pending
         self._pending = []
         for at, event in pending:
@@ -65,13 +69,17 @@ class EventReporter:
             histories[name].record(event, at)
         return histories
 
-    def resume(self, histories: dict[str, DaemonHistory]) -> None:
-        """Continue the histories of the previous program: see `master.reexec.saved_history`."""
-        self._histories = histories
-        for history in histories.values():
-            for at, event in history.events:
-                if at > history.reset_at:
-                    self._record_loss(at, event)
+    def resume(
+        self, load: Callable[[], dict[str, DaemonHistory]], kills: Iterable[tuple[Ns, LogEvent]]
+    ) -> None:
+        """Continue the histories of the previous program: see `master.reexec.saved_history`.
+
+        They are loaded on first use, which shortens the pause of a re-exec.
+        """
+        self._histories = None
+        self._load_histories = load
+        for at, event in kills:
+            self._record_loss(at, event)
 
     def forget_losses(self, is_selected: Callable[[str], bool], now: Ns) -> None:
         """Forget the kills of the selected daemons, also for the next program."""

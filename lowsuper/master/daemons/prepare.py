@@ -46,6 +46,8 @@ class StartPreparer:
         self.protected: set[str] = set()
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, tuple[str, ...]] = {}
+        # The environments of the last save. `SharedValues` knows them again by their identity.
+        self._decoded: dict[tuple[bytes, ...], tuple[str, ...]] = {}
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration whose users have been resolved."""
@@ -118,13 +120,13 @@ class StartPreparer:
         """Return the environments of running daemons that differ from the common one."""
         # An environment from the previous re-exec is passed on if no plan was rebuilt from it.
         saved = {name: envp for name, envp in self._resumed.items() if name not in self.started}
-        decoded: dict[tuple[bytes, ...], tuple[str, ...]] = {}
+        earlier = self._decoded
+        decoded = self._decoded = {}
         for name, plan in self.started.items():
             if plan.envp == self._exec_context.environment.packed:
                 continue
             if plan.envp not in decoded:
-                # The saved state holds text, and latin-1 maps every byte to a character.
-                decoded[plan.envp] = tuple([each.decode("latin-1") for each in plan.envp])
+                decoded[plan.envp] = earlier.get(plan.envp) or _decode_environment(plan.envp)
             saved[name] = decoded[plan.envp]
         return {name: to_plain(envp, shared) for name, envp in saved.items()}
 
@@ -179,3 +181,8 @@ class StartPreparer:
         start = self.builder.build(spec, output, identity, resolver)
         self._cache[spec.name] = spec, start, identity
         return start
+
+
+def _decode_environment(envp: tuple[bytes, ...]) -> tuple[str, ...]:
+    # The saved state holds text, and latin-1 maps every byte to a character.
+    return tuple([each.decode("latin-1") for each in envp])
