@@ -5,9 +5,9 @@
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <fcntl.h>
-#include <poll.h>
 #include <signal.h>
 #include <stddef.h>
+#include <string.h>
 #include <unistd.h>
 
 #include "common/subtree.h"
@@ -25,11 +25,11 @@ int parse_decimal(const char *text)
 	return value;
 }
 
-/* Format "/proc/PID/stat" in the 24-byte buffer `path`, without linking stdio. */
-static void write_stat_path(char *path, pid_t pid)
+/* Open "/proc/PID" followed by `suffix`, which is "" or "/stat", without linking stdio. */
+static int open_in_proc(pid_t pid, const char *suffix)
 {
-	static const char proc[] = "/proc/", stat[] = "/stat";
-	char digits[12];
+	static const char proc[] = "/proc/";
+	char buffer[24], digits[12], *path = buffer;
 	size_t count = 0;
 
 	for (size_t i = 0; proc[i]; i++)
@@ -40,19 +40,44 @@ static void write_stat_path(char *path, pid_t pid)
 	} while (pid);
 	while (count)
 		*path++ = digits[--count];
-	for (size_t i = 0; i < sizeof stat; i++)
-		*path++ = stat[i];
+	strcpy(path, suffix);
+	return open(buffer, O_RDONLY | O_CLOEXEC);
+}
+
+/* Return our PID in /proc, or 0. It is not getpid() if /proc belongs to an outer PID namespace. */
+static pid_t find_self(void)
+{
+	char self[16] = "";
+
+	return readlink("/proc/self", self, sizeof self - 1) > 0 ? parse_decimal(self) : 0;
+}
+
+/* Return a descriptor for pidfd_send_signal(2), given a PID in /proc. */
+static int open_process(pid_t pid)
+{
+	return find_self() == getpid() ? sys_pidfd_open(pid) : open_in_proc(pid, "");
+}
+
+/* The PID of a child cannot be reused until we reap it. */
+static void kill_child(pid_t pid)
+{
+	int fd;
+
+	if (find_self() == getpid()) {
+		kill(pid, SIGKILL); /* works even without a free descriptor */
+	} else if ((fd = open_in_proc(pid, "")) >= 0) {
+		sys_pidfd_send_signal(fd, SIGKILL, 0);
+		close(fd);
+	}
 }
 
 /* Return the parent of `pid`, or 0 if there is no such process. See proc_pid_stat(5). */
 static pid_t parent_of(pid_t pid)
 {
-	char path[24], text[256];
+	const int fd = open_in_proc(pid, "/stat");
+	char text[256];
 	ssize_t size;
-	int fd;
 
-	write_stat_path(path, pid);
-	fd = open(path, O_RDONLY | O_CLOEXEC);
 	if (fd < 0)
 		return 0;
 	size = read(fd, text, sizeof text - 1);
@@ -88,19 +113,6 @@ static int for_each_number(const char *path, void (*action)(int number, int valu
 	return size < 0 ? -1 : 0;
 }
 
-/* Call `action` for every PID. Does nothing if /proc belongs to another PID namespace. */
-static void for_each_process(void (*action)(pid_t pid, int signo), int signo)
-{
-	char self[16];
-	const ssize_t size = readlink("/proc/self", self, sizeof self - 1);
-
-	if (size <= 0)
-		return;
-	self[size] = '\0';
-	if (parse_decimal(self) == getpid())
-		for_each_number("/proc", action, signo);
-}
-
 static void set_fd_flags(int fd, int flags)
 {
 	fcntl(fd, F_SETFD, flags);
@@ -116,11 +128,10 @@ int set_all_cloexec(void)
 	return for_each_number("/proc/self/fd", set_fd_flags, FD_CLOEXEC);
 }
 
-static void kill_if_child(pid_t pid, int signo)
+static void kill_if_child(pid_t pid, int self)
 {
-	/* The PID of a child cannot be reused until we reap it. */
-	if (parent_of(pid) == getpid())
-		kill(pid, signo);
+	if (parent_of(pid) == self)
+		kill_child(pid);
 }
 
 /*
@@ -144,7 +155,7 @@ static int kill_listed_children(void)
 				continue;
 			}
 			if (pid > 0)
-				kill(pid, SIGKILL);
+				kill_child(pid);
 			pid = 0;
 		}
 	}
@@ -158,39 +169,42 @@ static int kill_listed_children(void)
  */
 void kill_children(void)
 {
-	if (kill_listed_children())
-		for_each_process(kill_if_child, SIGKILL);
+	const pid_t self = find_self();
+
+	if (self && kill_listed_children())
+		for_each_number("/proc", kill_if_child, self);
 }
+
+static pid_t ancestor;	/* our PID in /proc, during signal_descendants() */
 
 static int is_descendant(pid_t pid)
 {
 	for (int i = 0; pid > 1 && i < GENERATIONS_MAX; i++) {
 		pid = parent_of(pid);
-		if (pid == getpid())
+		if (pid == ancestor)
 			return 1;
 	}
 	return 0;
 }
 
 /*
- * To guard against PID reuse, repeat the check after opening a pidfd. If the pidfd's process is
- * still alive afterwards, the check applied to that process.
+ * To guard against PID reuse, repeat the check after opening the process. If it still exists when
+ * the signal is sent, the check applied to that process.
  */
 static void signal_if_descendant(pid_t pid, int signo)
 {
-	struct pollfd process = { .events = POLLIN };
+	const int fd = is_descendant(pid) ? open_process(pid) : -1;
 
-	if (!is_descendant(pid))
+	if (fd < 0)
 		return;
-	process.fd = sys_pidfd_open(pid);
-	if (process.fd < 0)
-		return;
-	if (is_descendant(pid) && poll(&process, 1, 0) == 0)
-		sys_pidfd_send_signal(process.fd, signo, 0);
-	close(process.fd);
+	if (is_descendant(pid))
+		sys_pidfd_send_signal(fd, signo, 0);
+	close(fd);
 }
 
 void signal_descendants(int signo)
 {
-	for_each_process(signal_if_descendant, signo);
+	ancestor = find_self();
+	if (ancestor)
+		for_each_number("/proc", signal_if_descendant, signo);
 }

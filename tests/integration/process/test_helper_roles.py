@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import time
 from errno import ENOENT
 from pathlib import Path
@@ -19,6 +21,7 @@ from tests.support.live.descriptors import read_idle_fds, wait_fds
 from tests.support.spawn.helper_roles import ANSWERING, DEEP, RoleRun
 from tests.support.spawn.spawn_masters import SpawnMaster
 from tests.support.spawn.spawning import (
+    SOURCES,
     poll_fd,
     read_all,
     wait_for,
@@ -184,6 +187,22 @@ def test_shim_when_killed_takes_the_daemon_with_it(spawner):
         send_signal(run.child.pidfd, SIGKILL)
         assert read_all(run.pipe) == b""
         assert run.wait() == SIGKILL
+
+
+@pytest.mark.parametrize("command", ["send_kill(fd)", "send_signal_all(fd, 15)"])
+def test_shim_finds_its_processes_in_the_proc_of_an_outer_namespace(helper, command):
+    script = f"""
+from lowsuper.process import spawn
+from tests.support.spawn.helper_roles import RoleRun
+from tests.support.spawn.spawning import read_all
+with RoleRun(spawn.Spawner(helper={helper!r}), {SHIM!r}, {DEEP + "exec sleep 1000"!r}) as run:
+    run.expect(b"xx")
+    fd = run.child.channel_fd
+    spawn.{command}
+    assert read_all(run.pipe) == b""
+"""
+    unshare = ["unshare", "--pid", "--fork", "--kill-child"]
+    subprocess.run([*unshare, sys.executable, "-c", script], cwd=SOURCES.parent, check=True)
 
 
 def test_shim_kills_a_rapidly_forking_daemon(spawner):
