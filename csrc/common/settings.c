@@ -51,6 +51,9 @@ static int set_oom_score(int value)
  * setsid() has created a new autogroup if the kernel supports them. A nice value applies only
  * within the autogroup, so set the autogroup's value too. Without CAP_SYS_ADMIN the kernel allows
  * one such change per 0.1 s system-wide and otherwise returns EAGAIN. See sched(7).
+ *
+ * The daemon starts even if that fails: the kernel may lack autogroups, /proc may be read-only, or
+ * too many replicas may be waiting for their turn.
  */
 static int set_nice(int value)
 {
@@ -58,13 +61,8 @@ static int set_nice(int value)
 
 	if (setpriority(PRIO_PROCESS, 0, value))
 		return -1;
-	while (write_number("/proc/self/autogroup", value)) {
-		if (errno == ENOENT)
-			return 0; /* the kernel has no autogroup support */
-		if (errno != EAGAIN || !--tries)
-			return -1;
+	while (write_number("/proc/self/autogroup", value) && errno == EAGAIN && --tries)
 		poll(NULL, 0, 20);
-	}
 	return 0;
 }
 

@@ -295,6 +295,14 @@ def test_concurrent_spawns_each_get_their_nice_value(plain_spawner, still):
     assert in_child(act, uid=NOBODY if os.geteuid() == 0 else None) == [ExecOk()] * 4
 
 
+@needs_root
+def test_nice_value_needs_no_writable_proc(tmp_path):
+    script = 'mount -o remount,bind,ro /proc && exec "$@"'
+    wrapper = ("unshare", "--mount", "sh", "-c", script, "sh")
+    plan = make_plan("/bin/true", settings=(("nice", 3),))
+    assert run_helper(plan, tmp_path, *wrapper) == ExecOk()
+
+
 def test_daemon_leads_a_new_session(spawner, still):
     with SpawnedChild(spawner, make_plan(still)) as run:
         assert run.outcome() == ExecOk()
