@@ -520,8 +520,11 @@ static int follow(struct walk *walk, const struct file *link, int is_last)
 		return -1;
 	/* Do not circumvent protected_symlinks; see proc_sys_fs(5). */
 	if (is_last && is_sticky(walk) && !is_trusted(walk, link->status.st_uid) &&
-	    fstatat(walk->directory.fd, walk->result->name, &status, 0) && errno == EACCES)
+	    fstatat(walk->directory.fd, walk->result->name, &status, 0) && errno == EACCES) {
+		if (!walk->suspect_count) /* the links of a fresh root have none */
+			return -1;
 		return refuse(walk, &walk->suspects[walk->suspect_count - 1], LOWSUPER_LACKS_NOTHING);
+	}
 	walk->needs_directory |= is_last && target[size - 1] == '/';
 	if (walk->link_end < walk->next)
 		walk->link_end = walk->next;

@@ -7,7 +7,7 @@ import struct
 import subprocess
 import sys
 import threading
-from errno import ELOOP
+from errno import EACCES, ELOOP
 from pathlib import Path
 
 import pytest
@@ -306,6 +306,7 @@ def test_exchanging_a_link_never_redirects_an_open(tree):
         (PASSWD, f"alice:x:{USER}:bob\n", USER, False, False),
         (PASSWD, f"users:x:{USER}:\n", USER, False, False),
         (f"{PASSWD}eve:x:9:{USER}::/:\n", GROUP, USER, False, False),
+        (f"{PASSWD}#eve:x:9:{USER}::/:\n", GROUP, USER, False, True),
     ],
 )
 def test_private_group_counts_as_its_user(tree, passwd, group, gid, has_acl, is_private):
@@ -324,6 +325,34 @@ print(has_other_writers(fd, os.fstat(fd)))
 """
     output = subprocess.check_output(["unshare", "-m", sys.executable, "-c", script], text=True)
     assert output.strip() == str(not is_private)
+
+
+@pytest.mark.parametrize(
+    ("passwd", "members", "is_member"),
+    [(f"#alice:x:{USER}:{TEAM}::/:\n{PASSWD}", "bob", False), (PASSWD, "bob, alice", True)],
+)
+def test_memberships_are_read_as_by_glibc(tree, passwd, members, is_member):
+    (tree.path / "etc/passwd").write_text(passwd)
+    (tree.path / "etc/group").write_text(f"team:x:{TEAM}:{members}\n")
+    tree.add("shared", 0, TEAM, 0o660)
+    tree.link("home/link", "/shared")
+    assert bool(tree.refusal("/home/link", "write")) != is_member
+
+
+def test_inaccessible_link_in_a_sticky_directory_of_an_image_blames_no_user(tree):
+    tree.add("tmp/", mode=0o1777)
+    tree.link("tmp/link", "../vault/file")
+
+    def act():
+        os.chroot(tree.path)
+        os.setresuid(OTHER, OTHER, OTHER)
+        try:
+            ResolvedPath("/tmp/link", "replace", exposed=b"", is_image=True)
+        except OSError as error:
+            return error.errno
+        return 0
+
+    assert in_child(act) == EACCES
 
 
 def test_link_of_root_in_a_directory_that_an_acl_opens(tree):
