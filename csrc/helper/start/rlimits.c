@@ -3,6 +3,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <sched.h>
+#include <sys/param.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
@@ -12,18 +13,22 @@
 #include "helper/start/steps.h"
 #include "protocol/plan.h"
 
-/* Return the kernel's ceiling for RLIMIT_NOFILE, or 0 if unknown. See proc_sys_fs(5). */
-static rlim_t read_nr_open(void)
+#define NR_OPEN_DEFAULT ((rlim_t)1 << 20)
+
+/* Return the kernel's ceiling for RLIMIT_NOFILE, or `guess` without /proc. See proc_sys_fs(5). */
+static rlim_t read_nr_open(rlim_t guess)
 {
 	const int fd = open("/proc/sys/fs/nr_open", O_RDONLY | O_CLOEXEC);
 	char text[16];
 	ssize_t size;
 
 	if (fd < 0)
-		return 0;
+		return guess;
 	size = read(fd, text, sizeof text - 1);
 	close(fd);
-	text[size < 0 ? 0 : size] = '\0';
+	if (size <= 0)
+		return guess;
+	text[size] = '\0';
 	return (rlim_t)parse_decimal(text);
 }
 
@@ -49,10 +54,11 @@ static int set_limit(const struct lowsuper_limit *limit)
 		return 0;
 	if (errno != EPERM || limit->hard >= 0)
 		return -1;
-	if (limit->resource == RLIMIT_NOFILE && !set_limit_to(limit, read_nr_open()))
-		return 0;
 	if (getrlimit((__rlimit_resource_t)limit->resource, &current))
 		return -1;
+	if (limit->resource == RLIMIT_NOFILE &&
+	    !set_limit_to(limit, read_nr_open(MAX(NR_OPEN_DEFAULT, current.rlim_max))))
+		return 0;
 	return set_limit_to(limit, current.rlim_max);
 }
 

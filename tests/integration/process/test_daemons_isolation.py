@@ -90,6 +90,15 @@ def test_limits_apply_only_to_the_daemon(masters):
 
 
 @needs_root
+def test_unlimited_files_in_a_root_without_proc(masters, root):
+    (root / "proc").rmdir()
+    keys = f"root = {root}\nrlimit_nofile = unlimited\n"
+    master = masters.start(f"[daemon:web]\ncommand = /bin/busybox sleep 1000\n{keys}")
+    soft, _ = limits_of(master.pid_of("web"))["Max open files"]
+    assert int(soft) >= resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+
+
+@needs_root
 def test_limit_that_cannot_be_set_is_reported(masters):
     most = int(Path("/proc/sys/fs/nr_open").read_text()) + 1
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,rlimit_nofile=16:{most}")
