@@ -19,7 +19,6 @@
 #define QUEUE_SIZE (8 << 20)
 #define QUEUE_KEPT 65536	/* stays allocated while the queue is empty */
 #define SYSLOG_RECORD 8000	/* rsyslog truncates a message after 8096 bytes */
-#define JOURNAL_RECORD 49152	/* the default LineMax of journald.conf(5) */
 #define RECOVERY_MS 1000	/* without a loss, before the count is reported */
 #define STALL_MS 1000		/* at end of file, for the receiver to make progress */
 #define FINISH_NS 30000000000

@@ -8,7 +8,8 @@
 
 #include "helper/output/receiver.h"
 
-#define SYSLOG_LINE_MAX 32768		/* a partial line is held until it has this size */
+#define JOURNAL_RECORD 49152		/* the default LineMax of journald.conf(5) */
+#define SYSLOG_LINE_MAX JOURNAL_RECORD	/* a partial line is held until it has this size */
 
 struct syslog {
 	struct receiver receiver;

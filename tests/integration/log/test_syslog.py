@@ -317,6 +317,15 @@ def test_busybox_syslogd(masters, tmp_path):
         wait_text(tmp_path / "messages", "(?m) daemon.err web: err$")
 
 
+def test_long_line_in_parts_is_one_record_of_the_journal(masters, tmp_path):
+    (tmp_path / "run/systemd/journal").mkdir(parents=True)
+    (tmp_path / "text").write_text("x" * 40_000)
+    with listen(tmp_path / "run/systemd/journal/socket") as receiver:
+        text = config("cat {T}/text; sleep 0.2; echo end; exec sleep 1000", "journal")
+        masters.start(text, prefix=with_mounts(f"mount --bind {tmp_path}/run /run"))
+        assert receiver.recv(65536).endswith(b"=" + b"x" * 40_000 + b"end\n")
+
+
 def test_journald(masters, tmp_path):
     need(os.path.exists(JOURNALD), "systemd")
     settings = tmp_path / "run/systemd/journald.conf.d/test.conf"
