@@ -60,6 +60,8 @@ static void close_stream(int slot, int stream)
 	epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, source->fds[stream], NULL);
 	close(source->fds[stream]);
 	source->fds[stream] = -1;
+	if (stream != source->output)
+		source->is_contested = 0;
 	self.pipes_left += source->pipe_bytes[stream];
 	source->pipe_bytes[stream] = 0;
 	free_if_done(slot);
@@ -94,6 +96,31 @@ static void grow_pipe(struct source *source, int stream)
 	}
 }
 
+/*
+ * All unsent bytes in a ring go to one output, so they must be sent before the streams switch. Once
+ * the other stream waits, the current one may only end its line, or a flood would starve the other.
+ */
+static int has_turn(const struct source *source, int stream)
+{
+	const struct lowsuper_ring *ring = source->ring;
+	const int has_unsent = ring->sent != ring->total;
+
+	if (stream != source->output)
+		return !has_unsent;
+	return !source->is_contested || (has_unsent && source->line != ring->total);
+}
+
+/* Like read(2), but stop after a newline. */
+static ssize_t read_line(int fd, char *to, size_t size)
+{
+	ssize_t done = 0, nread = 0;
+
+	while ((size_t)done < size && (nread = read(fd, to + done, 1)) > 0)
+		if (to[done++] == '\n')
+			break;
+	return done ? done : nread;
+}
+
 /* Read directly into the ring. `reserved` tells concurrent readers what is being overwritten. */
 void read_source(int slot, int stream, int64_t now)
 {
@@ -106,14 +133,19 @@ void read_source(int slot, int stream, int64_t now)
 
 	if (source->fds[stream] < 0)
 		return;
-	/* All unsent bytes in a ring go to one output, so send them before switching streams. */
-	if (!space || (unsent && source->output != stream)) {
-		pause_stream(source, stream);
+	if (stream != source->output)
+		source->is_contested = unsent != 0;
+	if (!space || !has_turn(source, stream)) {
+		if (unsent) /* otherwise the other stream is already polled, and about to be read */
+			pause_stream(source, stream);
 		return;
 	}
 	ring->size = RING_SIZE;
 	__atomic_store_n(&ring->reserved, total + space, __ATOMIC_SEQ_CST);
-	nread = read(source->fds[stream], bytes_of(ring) + pos, (size_t)space);
+	if (source->is_contested)
+		nread = read_line(source->fds[stream], bytes_of(ring) + pos, (size_t)space);
+	else
+		nread = read(source->fds[stream], bytes_of(ring) + pos, (size_t)space);
 	if (nread > 0)
 		__atomic_store_n(&ring->total, total + (uint64_t)nread, __ATOMIC_SEQ_CST);
 	__atomic_store_n(&ring->reserved, ring->total, __ATOMIC_SEQ_CST);
@@ -162,7 +194,7 @@ int send_all(int64_t now)
 		const int is_sent = source->ring->sent == source->ring->total;
 
 		for (int stream = 0; stream < 2; stream++)
-			if (source->paused & 1 << stream && (is_sent || (source->output == stream &&
+			if (source->paused & 1 << stream && (is_sent || (has_turn(source, stream) &&
 			    source->ring->total - source->ring->sent < RING_SIZE / 2)))
 				watch_stream(slot, stream);
 		if (!is_sent) {

@@ -44,6 +44,7 @@ struct source {
 	int pipe_bytes[2];
 	int paused;			/* bit n: fds[n] is not polled until the ring has space */
 	int output;			/* destination of the unsent bytes */
+	int is_contested;		/* the other stream has output, and is read next */
 	int is_used, is_active, is_dropped, is_followed;
 	uint64_t line;			/* stream offset after the last complete line */
 	int64_t since;			/* boot_ns() when the partial line started */

@@ -172,6 +172,20 @@ def test_stdout_and_stderr_follow_those_of_the_master(masters, shell, tmp_path):
     assert sorted(shell.pipe("logs", "web").stdout.split()) == ["one", "two"]
 
 
+def test_flood_on_stdout_does_not_hold_back_stderr(masters, tmp_path):
+    err, line = tmp_path / "err", b"0123456789\n"
+    flood = "yes 0123456789 | head -n 30000; echo problem >&2; exec yes 0123456789"
+    reader, writer = os.pipe()
+    with open(reader, "rb") as out:
+        with open(writer, "wb") as first, err.open("wb") as second:
+            text = f"[daemon:web]\ncommand = sh -c '{flood}'\n"
+            masters.begin(text, wrap_output=False, stdout=first, stderr=second)
+        for _ in range(200):
+            assert out.read(1000 * len(line)) == 1000 * line
+            time.sleep(0.001)  # the reader must be slower than the daemon
+        assert lines_of(err) == [b"problem"]
+
+
 @pytest.mark.slow
 def test_no_line_is_lost_when_the_tee_is_killed(masters, out, tmp_path):
     done, count = tmp_path / "done", 200_000
