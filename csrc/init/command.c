@@ -10,6 +10,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "common/script.h"
 #include "init/init.h"
 
 #define DEFAULT_PATH "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -22,6 +23,10 @@ static void exec_file(char *file, char *const *argv, char **envp)
 	execve(file, argv, envp);
 	if (errno != ENOEXEC)
 		return;
+	if (!is_plain_script(file)) {
+		errno = ENOEXEC;
+		return;
+	}
 	while (argv[count])
 		count++;
 	script = mmap(NULL, (count + 2) * sizeof *script, PROT_READ | PROT_WRITE,
@@ -60,6 +65,8 @@ void exec_command(char *const *argv, char **envp)
 			file[length++] = '/';
 		memcpy(file + length, argv[0], name_size);
 		exec_file(file, argv, envp);
+		if (errno == ENOEXEC || errno == ETXTBSY || errno == E2BIG || errno == ENOMEM)
+			return; /* the program exists, and another of its name is no substitute */
 		if (errno != ENOENT && errno != ENOTDIR)
 			err = errno;
 	} while (*path++);

@@ -1,11 +1,10 @@
 /* Steps that reset signal dispositions and execute the daemon's program. */
 #define _GNU_SOURCE
 #include <errno.h>
-#include <fcntl.h>
 #include <signal.h>
-#include <string.h>
 #include <unistd.h>
 
+#include "common/script.h"
 #include "common/syscalls.h"
 #include "helper/helper.h"
 #include "helper/start/steps.h"
@@ -68,25 +67,6 @@ static void fill_pid(char **envp, const char *placeholder)
 			text[i] = digits[--count];
 		text[i] = '\0';
 	}
-}
-
-/* Return whether a file is text without a #! line. Like a shell, examine only its first line. */
-static int is_plain_script(const char *path)
-{
-	const int fd = open(path, O_RDONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
-	char head[128] = { 0 };
-	ssize_t size;
-
-	if (fd < 0)
-		return 0;
-	size = read(fd, head, sizeof head);
-	close(fd);
-	if (size < 0 || !memcmp(head, "#!", 2) || !memcmp(head, "\177ELF", 4))
-		return 0;
-	for (ssize_t i = 0; i < size && head[i] != '\n'; i++)
-		if (!head[i])
-			return 0;
-	return 1;
 }
 
 /* Execute a file, with the plan's shell if it needs one. Sets errno on failure. */

@@ -80,6 +80,17 @@ def test_exit_code_distinguishes_exec_failures(entry, place, tmp_path):
     assert subprocess.run([*place, *command, tmp_path / "text"], check=False).returncode == 5
 
 
+def test_program_that_cannot_run_is_not_replaced(init_program, tmp_path):
+    """Neither the shell nor a later directory of PATH stands in for a foreign binary."""
+    (tmp_path / "true").write_bytes(b"\x7fELF" + bytes(100))
+    (tmp_path / "true").chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+    command = [init_program, "true"]
+    result = subprocess.run(command, env=environment, capture_output=True, check=False)
+    assert result.returncode == 126
+    assert result.stderr.startswith(b"lowsuper-init: true: ")
+
+
 SAY_SIGNALS = """
 import os, signal, sys
 numbers = [int(word) for word in sys.argv[1:]]
