@@ -10,13 +10,16 @@ from lowsuper.core.master import disabled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Generator, Iterable, Iterator
+    from typing import TypeVar
 
     from lowsuper.control.disabled_record import DisabledRecord
     from lowsuper.control.protocol import ControlRequest
-    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.control.server import ClientConnection
     from lowsuper.control.worker import WorkerPool
     from lowsuper.core.spec.model import MasterSpec
+
+    _Result = TypeVar("_Result")
 
 TIMEOUT = 60 * SECOND  # fsync(2) can be slow on a busy disk
 STORED = b"+"
@@ -39,12 +42,26 @@ class RecordWriter:
         self._workers = workers
         self._queue: list[ClientConnection] = []
 
+    def take_turn(
+        self, connection: ClientConnection, job: Generator[bytes | int, None, _Result]
+    ) -> Generator[bytes | int, None, _Result]:
+        """Run a job that calls `update`, once the jobs of earlier clients have finished."""
+        self._queue.append(connection)
+        try:
+            while self._queue[0] is not connection:
+                yield PARK
+            return (yield from job)
+        finally:
+            self._queue.remove(connection)
+            if self._queue:
+                self._queue[0].wake()
+
     def update(
         self,
         connection: ClientConnection,
         record: DisabledRecord,
         change: Callable[[Iterable[str]], Iterable[str]],
-    ) -> ResponseJob:
+    ) -> Generator[bytes | int, None, None]:
         """Apply `change` to the stored names, or raise RequestError."""
 
         def write() -> Iterator[bytes]:
@@ -55,15 +72,7 @@ class RecordWriter:
             else:
                 yield STORED
 
-        self._queue.append(connection)
-        try:
-            while self._queue[0] is not connection:
-                yield PARK
-            result = yield from self._workers.gather(connection, lambda _: write(), TIMEOUT)
-        finally:
-            self._queue.remove(connection)
-            if self._queue:
-                self._queue[0].wake()
+        result = yield from self._workers.gather(connection, lambda _: write(), TIMEOUT)
         if result != STORED:
             reason = (result or b"the write did not finish").decode("utf-8", "surrogateescape")
             raise RequestError(FAILED, f"cannot store the disabled daemons: {reason}")

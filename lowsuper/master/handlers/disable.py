@@ -19,6 +19,8 @@ from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
     from lowsuper.control.protocol import ControlRequest
     from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.control.worker import WorkerPool
@@ -36,6 +38,13 @@ class DisableHandler:
 
     def change(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Record the change, then stop or start the selected daemons."""
+        # Each change starts from the disabled names that the previous one has left in the master.
+        response = yield from self._writer.take_turn(connection, self._change(request, connection))
+        yield response  # after the turn, which a client that does not read must not prolong
+
+    def _change(
+        self, request: ControlRequest, connection: ClientConnection
+    ) -> Generator[bytes | int, None, bytes]:
         context = self._context
         supervisor = self._supervisor
         context.require_running()
@@ -73,7 +82,7 @@ class DisableHandler:
             }
             goals = {name: Goal("start", run) for name, run in runs.items()}
         yield LATER
-        yield success_response(names=names, runs=runs, ticket=context.verdicts.open(goals))
+        return success_response(names=names, runs=runs, ticket=context.verdicts.open(goals))
 
     def _starts_when_enabled(self, name: str) -> bool:
         """Return whether a new master would start the daemon, and it has not completed."""

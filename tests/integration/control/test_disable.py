@@ -184,6 +184,23 @@ def test_concurrent_requests_are_all_stored(masters):
     assert master.stop() == 0
 
 
+def test_concurrent_enable_requests_leave_nothing_disabled(masters):
+    masters.start(TWO)
+    ask(masters, "disable", "a", "b")
+    record = record_of(masters)
+    path = str(control.socket_of(masters, "test"))
+    with socket.socket(socket.AF_UNIX) as first, socket.socket(socket.AF_UNIX) as second:
+        first.connect(path)
+        second.connect(path)
+        first.sendall(b'{"do":"enable","names":["a"]}\n')
+        second.sendall(b'{"do":"enable","names":["b"]}\n')
+        for client in (first, second):
+            client.settimeout(DEADLINE)
+            assert b'"ok":true' in client.recv(4096)
+    assert not record.exists()
+    assert not any("disabled" in each for each in states(masters).values())
+
+
 def test_instances_with_one_state_directory_are_separate(masters):
     masters.start(TWO)
     ask(masters, "disable", "a")
