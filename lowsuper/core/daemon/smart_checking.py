@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.base.units import Ns
+from lowsuper.core.base.units import NO_LIMIT, Ns
 from lowsuper.core.daemon.states import (
     DOWN,
     RESTART,
@@ -181,7 +181,7 @@ def stop_leftovers(
 
 def start_deadline(spec: DaemonSpec, since: Ns) -> Ns | None:
     """Return when a launch without a valid pidfile is stopped, or None for never."""
-    if spec.start_timeout is None:
+    if spec.start_timeout is None or spec.start_timeout == NO_LIMIT:
         return None
     if spec.ready is None or spec.ready.kind == "pidfile":
         return since + spec.start_timeout

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from lowsuper.core import events
-from lowsuper.core.base.units import SECOND
+from lowsuper.core.base.units import NO_LIMIT, SECOND
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Stopping, Up, step
 from lowsuper.core.report import log_events
 from tests.support.pure.actions import logged
@@ -75,6 +75,14 @@ def test_overdue_pidfile_of_a_restart_is_no_outcome_of_a_first_attempt():
     _, actions = step(smart(), LAUNCHING.replace(expired=True), NOT_FOUND, BORN + FREQ)
     assert logged(actions, log_events.PidfileOverdue)
     assert not any(isinstance(each, events.StartOutcome) for each in actions)
+
+
+@pytest.mark.parametrize("timeout", [None, NO_LIMIT])
+def test_unlimited_wait_does_not_hold_up_the_startup(timeout):
+    state = LAUNCHING.replace(expired=True, first_attempt=True)
+    after, actions = step(smart().replace(start_timeout=timeout), state, NOT_FOUND, BORN + FREQ)
+    assert isinstance(after, AwaitingPidfile)
+    assert any(isinstance(each, events.StartOutcome) for each in actions)
 
 
 def test_successor_of_a_process_that_this_master_never_saw_is_adopted():
