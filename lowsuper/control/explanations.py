@@ -13,7 +13,7 @@ from lowsuper.core.daemon import (
 from lowsuper.core.daemon.transitions import decide_restart, follows_restart_policy
 from lowsuper.core.master.pending import find_retry_command
 from lowsuper.core.spec.command import stays_under_shell
-from lowsuper.core.spec.model import is_alias, matches_codes
+from lowsuper.core.spec.model import ON_DEMAND, is_alias, matches_codes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -80,15 +80,18 @@ def explain_next_action(
     return _explain_state(spec, state, now, legion_note, waiting=waiting, held=held)
 
 
-def _explain_state(  # noqa: C901, PLR0911  # one case per state
+def _explain_state(  # noqa: C901, PLR0911, PLR0912  # one case per state
     spec: DaemonSpec, state: State, now: Ns, legion_note: str, *, waiting: bool, held: bool
 ) -> str:
     """Explain what follows from a daemon's own state, when nothing else delays its start."""
+    is_listening = spec.start == ON_DEMAND and not (held or waiting)
     match state:
         case Backoff(until=until, spawns=spawns):
             delay = format_duration(max(0, until - now))
             cause = f", after {spawns} short-lived run(s)" if spawns else ""
             return f"restarts in {delay}{cause}"
+        case Down() | Finished(outcome="exited") if is_listening:
+            return "starts when a client connects"
         case Finished(outcome="done"):
             return "completed successfully; will not restart automatically"
         case Finished(outcome="failed") if spec.refusal:
