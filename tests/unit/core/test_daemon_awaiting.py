@@ -134,7 +134,15 @@ def test_time_for_the_successor_of_a_reload_command(restart, is_reloading, statu
     assert state.deadline == NOW + wait
 
 
-@pytest.mark.parametrize("event", [events.Terminate(), events.Restart(), events.Reload()])
+def test_reload_runs_no_post_stop_while_another_service_may_start_the_daemon():
+    spec = smart().replace(post_stop=("x",))
+    _, actions = step(spec, LAUNCHED.replace(empty=True, delegated=True), events.Reload(), NOW)
+    assert not any(isinstance(each, events.RunCommands) for each in actions)
+
+
+@pytest.mark.parametrize(
+    "event", [events.Terminate(), events.Restart(), events.Reload(pidfile_changed=True)]
+)
 def test_cancelled_wait_without_processes_runs_post_stop(event):
     spec = smart().replace(post_stop=("x",))
     after, actions = step(spec, LAUNCHED.replace(empty=True, delegated=True), event, NOW)
