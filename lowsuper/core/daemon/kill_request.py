@@ -5,6 +5,7 @@ from __future__ import annotations
 from lowsuper.core.daemon.states import KILL_TIMEOUT, Stopping
 from lowsuper.core.events import KillProcesses, Log, SendSignal, SetTimer
 from lowsuper.core.report.log_events import DaemonKilled, DaemonStopping
+from lowsuper.core.spec.lifecycle import POST_STOP
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,6 +22,8 @@ def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns, plain_step
     stopping, actions = plain_step(spec.replace(stop_command=()), state, event, now)
     if not isinstance(stopping, Stopping):
         return stopping, actions
+    if stopping.command == POST_STOP and not isinstance(state, Stopping):
+        return stopping, actions  # no process was left, and the cleanup follows a kill too
     deadline = now + KILL_TIMEOUT
     killed = stopping.replace(killed=True, deadline=deadline, kills_all=spec.keep_children)
     return killed, (

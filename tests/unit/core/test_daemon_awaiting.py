@@ -134,6 +134,14 @@ def test_time_for_the_successor_of_a_reload_command(restart, is_reloading, statu
     assert state.deadline == NOW + wait
 
 
+def test_kill_request_spares_the_post_stop_that_it_starts():
+    spec = smart().replace(post_stop=("x",))
+    state = LAUNCHED.replace(empty=True, delegated=True)
+    after, actions = step(spec, state, events.Terminate(events.KILL_REQUEST), NOW)
+    assert after.command == "post_stop"
+    assert not any(isinstance(each, events.KillProcesses) for each in actions)
+
+
 def test_reload_runs_no_post_stop_while_another_service_may_start_the_daemon():
     spec = smart().replace(post_stop=("x",))
     _, actions = step(spec, LAUNCHED.replace(empty=True, delegated=True), events.Reload(), NOW)
