@@ -320,6 +320,22 @@ def test_signal_reaches_the_old_instance_while_the_new_one_is_retried(masters):
         assert client.done("signal", "web", signal="CONT")["names"] == ["web~1"]
 
 
+def test_a_pattern_skips_the_processes_that_are_leaving(masters):
+    keys = {"stopsignal": "CONT", "stop_timeout": "10m", "reload_command": "true"}
+    masters.start(sleeper("web", reload_command="true") + sleeper("old", **keys))
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "*")
+        masters.write(sleeper("web", reload_command="true"))
+        client.done("apply")
+        wait_until(lambda: client.daemon("old")["state"] == "stopping")
+        try:
+            client.done("wait", "*", timeout=0)
+            assert client.done("reload", "*")["names"] == ["web"]
+            assert client.refused("wait", "old", timeout=0)[0] == "timeout"
+        finally:
+            client.done("signal", "old", signal="KILL")
+
+
 def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
