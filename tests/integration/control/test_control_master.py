@@ -336,6 +336,14 @@ def test_a_pattern_skips_the_processes_that_are_leaving(masters):
             client.done("signal", "old", signal="KILL")
 
 
+def test_try_restart_of_a_pattern_lets_a_job_finish(masters):
+    masters.start(sleeper("web") + sleeper("backup", every="1h"))
+    with Client(socket_of(masters)) as client:
+        client.wait("running", "web", "backup")
+        assert client.done("try-restart", "*")["names"] == ["web"]
+        assert client.done("try-restart", "backup")["names"] == ["backup"]
+
+
 def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
