@@ -344,6 +344,16 @@ def test_try_restart_of_a_pattern_lets_a_job_finish(masters):
         assert client.done("try-restart", "backup")["names"] == ["backup"]
 
 
+def test_a_manual_group_includes_its_failed_member(masters):
+    tool = "command = false\nstart = manual\nrestart = never\ngroups = tools\n"
+    masters.start(f"{sleeper('web')}[daemon:a]\n{tool}[daemon:b]\n{tool}")
+    with Client(socket_of(masters)) as client:
+        client.done("start", "a")
+        wait_until(lambda: client.daemon("a")["state"] == "failed")
+        assert client.refused("wait", "tools", timeout=0)[0] == "failed"
+        assert client.done("restart", "tools")["names"] == ["a"]
+
+
 def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
