@@ -354,6 +354,16 @@ def test_a_manual_group_includes_its_failed_member(masters):
         assert client.done("restart", "tools")["names"] == ["a"]
 
 
+def test_attach_reaches_the_old_instance_after_a_failed_overlap(masters):
+    keys = {"overlap": "true", "ready": "exec:true", "pre_start": "mkdir {T}/once"}
+    masters.start(sleeper("web", stdin="pipe", **keys))
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        client.done("restart", "web")
+        wait_until(lambda: client.daemon("web")["state"] == "backoff")
+        assert client.done("attach", name="web")["name"] == "web~1"
+
+
 def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
