@@ -296,6 +296,17 @@ def test_bad_value_starts_nothing(masters, key, reason):
 # Namespaces, root, mounts.
 
 
+def test_mount_on_the_root_fails_only_its_daemon(masters):
+    master = masters.begin(
+        """
+        attach-daemon2 = cmd=sleep 1000,name=web,mounts=/:/:ro
+        attach-daemon2 = cmd=sleep 1000,name=other
+        """
+    )
+    master.wait_line("a mount on / has no effect")
+    master.wait_started("other")
+
+
 def namespaces_of(pid):
     """Return the namespaces of a process that are not ours."""
     names = ("pid", "mnt", "net", "uts", "ipc", "cgroup")
