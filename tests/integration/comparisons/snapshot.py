@@ -37,11 +37,11 @@ _LISTENING = {"tcp": "0A", "unix": "00010000"}  # in the fourth column of /proc/
 def take_snapshot(status: dict) -> Snapshot:
     """Describe the sandbox, given the master's `status --json`. Raise OSError if it changes."""
     master = status["instance"]["pid"]
-    roles = {master: "master"}
+    daemons = {}
     facts: Snapshot = {"phase": status["instance"]["phase"]}
     facts["problems"] = sorted(each["reason"] for each in status["problems"])
     for report in status["daemons"]:
-        roles[report["pid"]] = report["name"]
+        daemons[report["pid"]] = report["name"]
         for field in (*_REPORT_FIELDS, *HISTORY_FIELDS):
             facts[f"status {report['name']}: {field}"] = report[field]
     sockets = _list_sockets()
@@ -52,7 +52,7 @@ def take_snapshot(status: dict) -> Snapshot:
     for label, process in _list_programs(master).items():
         for name, value in _describe_program(process, sockets).items():
             facts[f"process {label}: {name}"] = value
-    return facts | _describe_files(roles)
+    return facts | _describe_files(master, daemons)
 
 
 def list_processes() -> list[Path]:
@@ -168,7 +168,7 @@ def _list_sockets() -> dict[str, str]:
     return found
 
 
-def _describe_files(roles: dict[int, str]) -> Snapshot:
+def _describe_files(master: int, daemons: dict[int, str]) -> Snapshot:
     facts: Snapshot = {}
     for path in (*HOME.rglob("*"), *Path("/run/lowsuper").glob("*.sock")):
         status = path.lstat()
@@ -176,5 +176,7 @@ def _describe_files(roles: dict[int, str]) -> Snapshot:
         facts[f"{name}: type"] = stat.filemode(status.st_mode)[0]
         facts[f"{name}: access"] = f"{status.st_mode & 0o7777:o} {status.st_uid}:{status.st_gid}"
         if stat.S_ISREG(status.st_mode) and re.fullmatch(rb"\d+\n", text := path.read_bytes()):
+            # A daemon's ID in a jail can equal that of the master outside.
+            roles = {master: "master"} if path.name.startswith("master_") else daemons
             facts[f"{name}: pid"] = roles.get(int(text), "stale")
     return facts
