@@ -34,6 +34,10 @@ def list_outcomes(*steps):
         (["apply web: release=/v2 --crash=0.5", "stop web"], ["/v1 /v2 failed"]),
         (["apply web: release=/v2 --crash=0.5", "apply web: v2"], ["/v1 /v2 succeeded"]),
         (
+            ["stop web-2", "apply web: release=/v2 --crash=0.5", "apply web: v2"],
+            ["/v1 /v2 succeeded"],
+        ),
+        (
             ["apply web: release=/v2 (1s)", "apply web: release=/v1"],
             ["/v1 /v2 superseded", "/v2 /v1 succeeded"],
         ),
