@@ -47,6 +47,12 @@ def test_outcome(steps, expected):
     assert list_outcomes(*steps) == expected
 
 
+def test_earlier_failure_of_a_manual_daemon_does_not_hold_up_the_outcome():
+    task = "apply task: release=/v1 start=manual type=oneshot restart=never --crash=1"
+    deploy = "apply web: release=/v2; task: release=/v2"
+    assert list_outcomes(task, "start task", deploy) == ["/v1 /v2 succeeded"]
+
+
 def test_history_is_limited():
     steps = [f"apply web: release=/v{number}" for number in range(2, 2 * MAX_KEPT)]
     assert len(list_outcomes(*steps)) == MAX_KEPT - 1
