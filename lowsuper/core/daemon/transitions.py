@@ -475,6 +475,7 @@ def handle_exit(
             delay,
             spec.control,
             event.oom,
+            is_excused=event.status != 0 and has_succeeded(spec, event.status),
         )
     )
     is_done = decision.outcome == DONE and not spec.control

@@ -141,7 +141,7 @@ class DaemonHistory:
                 self.pid = new
             case DaemonDied(status=status, pid=pid, age=age, retry_delay=retry_delay):
                 self.exit = LastExit(status, pid, age, now, event.oom)
-                self.failures += bool(status)
+                self.failures += event.is_failure
                 self._count_restart(retry_delay)
             case DaemonCompleted(status=status, pid=pid, age=age):
                 self.exit = LastExit(status, pid, age, now)

@@ -26,9 +26,13 @@ _WARNINGS = (
 def priority_of(event: events.LogEvent) -> int:
     """Return ERROR for a failure, WARNING for what may need attention, and otherwise INFO."""
     match event:
-        case events.DaemonDied(status=code) | events.ShutdownCompleted(code=code) if code != 0:
+        case events.ShutdownCompleted(code=code) if code != 0:
             return ERROR
-        case events.RolloutFinished(succeeded=False) | events.ReleaseFinished(outcome="failed"):
+        case (
+            events.DaemonDied(is_failure=True)
+            | events.RolloutFinished(succeeded=False)
+            | events.ReleaseFinished(outcome="failed")
+        ):
             return ERROR
         case events.StartupCompleted() if event.failed:
             return WARNING

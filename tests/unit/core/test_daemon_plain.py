@@ -565,6 +565,14 @@ def test_stop_of_a_background_daemon_waits_for_its_processes(event, then):
     assert isinstance(after, Starting if then == RESTART else Down)
 
 
+@pytest.mark.parametrize(("code", "is_failure"), [(75, False), (1, True)])
+def test_exit_in_success_codes_is_logged_as_no_failure(code, is_failure):
+    spec = SPEC.replace(success_codes=(0, 75))
+    exited = Exited(RUN, code << 8, has_processes=False)
+    _, actions = step(spec, Up(RUN, BORN, 1, pid=77), exited, NOW)
+    assert [each.is_failure for each in notes(actions)] == [is_failure]
+
+
 def test_background_daemon_restarts_when_its_domain_is_empty():
     after, actions = step(SPEC, BACKGROUND, KillDomainEmpty(RUN), NOW)
     assert after == Starting(RUN + 1, NOW, spawns=2)

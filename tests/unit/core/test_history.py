@@ -108,3 +108,18 @@ def test_failed_start_command_of_a_smart_daemon_is_its_last_exit():
     )
     history.record(event, 2)
     assert history.exit.status == 7 << 8
+
+
+@pytest.mark.parametrize(
+    ("exit_event", "failures"),
+    [
+        (DIED, 1),
+        (DIED.replace(status=None), 1),
+        (DIED.replace(status=0), 0),
+        (DIED.replace(is_excused=True), 0),
+    ],
+)
+def test_exit_counts_as_a_failure_unless_it_is_known_to_be_a_success(exit_event, failures):
+    history = DaemonHistory()
+    history.record(exit_event, 1)
+    assert history.failures == failures
