@@ -44,7 +44,7 @@ class Dependents:
                 raise
             return
         found = find_dependents(daemons.values(), named)
-        self._before = {n: x for n, x in daemons.items() if n in found and (x.pid or x.is_active)}
+        self._before = {n: x for n, x in daemons.items() if n in found and _is_launched(x)}
 
     def list_stopping(self) -> list[Daemon]:
         """Return the dependents that are still stopping, for which the named daemons must wait."""
@@ -64,7 +64,7 @@ class Dependents:
             running = {
                 (x.name, x.pid or x.run)  # a program that has forked has no pid
                 for x in after.values()
-                if x.is_active or (x.pid and x.state != "stopping")
+                if _is_launched(x) and x.state != "stopping"
             }
             gone = [n for n, old in self._before.items() if (n, old.pid or old.run) not in running]
             # With --no-block, a daemon may still be waiting for its own dependents to stop.
@@ -110,3 +110,8 @@ def report_starting(master: Client, names: Collection[str]) -> None:
             is_pending = is_coming_up(each) or each.state == "backoff"
             if each.name in found and is_pending and each.next_run is None:  # a job is never ready
                 print_error(format_daemon(each))
+
+
+def _is_launched(daemon: Daemon) -> bool:
+    """Return whether a daemon may have processes. After a fork, its pid can be unknown."""
+    return bool(daemon.pid) or daemon.is_active or (daemon.smart and daemon.state == "starting")
