@@ -128,6 +128,7 @@ def test_unprivileged_master_can_reexec(masters):
             client.done("restart", "web")
             client.wait("running", "web")
         master.wait_output("^I am nobody$")
+        assert os.stat(f"/proc/{master.pid}/environ").st_uid == 0, "closed to its daemons"
         assert master.stop() == 0
 
 
