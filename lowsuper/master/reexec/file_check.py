@@ -82,7 +82,8 @@ def check_files(spec: MasterSpec, find_errors: FindErrors, *, has_dropped: bool)
     except (LowsuperError, OSError) as error:
         return result | {"lines": [_describe_unchecked(str(error))]}
     errors = [each for each in problems if each.is_error]
-    if any(map(_names_removed_argument, errors)):
+    has_removed_file = not all(map(os.path.exists, spec.files))
+    if has_removed_file and any(map(_names_removed_argument, errors)):
         return result  # a script has generated the file, and gives the next start another
     locations = dict.fromkeys(diagnostics.format_location(each.origin) for each in errors)
     result["lines"] = [diagnostics.format_problem(each) for each in errors[:MAX_LINES]]

@@ -90,6 +90,16 @@ def test_reexec_is_silent_about_a_removed_file_of_the_command_line(masters):
     assert list_reasons(masters) == []
 
 
+def test_reexec_reports_a_removed_envdir_of_the_command_line(masters):
+    path = masters.write(f"{HEAD}{SSH}")
+    directory = path.parent / "variables"
+    directory.mkdir()
+    masters.launch(str(path), "--envdir", str(directory)).wait_ready()
+    directory.rmdir()
+    masters.run("reexec", "-q")
+    assert list_reasons(masters) == [("(master)", "invalid-config")]
+
+
 @needs_root
 def test_file_that_only_root_can_read_is_no_problem(open_masters):
     path = open_masters.write(f"{HEAD}uid = nobody\n{SSH}")
