@@ -77,6 +77,7 @@ class PowerOffDetector:
     _signal: MasterEvent | None = None  # while it is held back
     _query: worker.Worker | None = None
     _retries_until = 0  # set by the first failure
+    _is_undecided = False  # the master waits for a fate, which an earlier signal may have caused
 
     def __init__(
         self,
@@ -134,6 +135,7 @@ class PowerOffDetector:
             f"waiting up to {format_duration(TIMEOUT)} before deciding on smart daemons"
         )
         self._loop.set_timer(TIMER, self._loop.now() + TIMEOUT - SIGNAL_DELAY, self._finish)
+        self._is_undecided = True
         self._post_fate(SmartFateChanged(UNDECIDED))
         self._release_signal()
 
@@ -149,7 +151,8 @@ class PowerOffDetector:
             self._runtime.log_line(
                 "cannot get the state of the system from systemctl; leaving smart daemons running"
             )
-        if self._signal is None:
+        if self._is_undecided:
+            self._is_undecided = False
             self._post_fate(SmartFateChanged(LEAVE))
         self._release_signal()
 

@@ -56,6 +56,22 @@ def test_system_shutdown_is_noticed_after_a_reload_by_sigterm(bash):
 
 
 @pytest.mark.slow
+def test_stop_ends_the_master_after_a_reload_that_got_no_answer(bash):
+    bash.run(
+        "mkdir -p /run/systemd/system /run/bin; cd /run\n"
+        "printf '#!/bin/sh\ncat /run/system || exec sleep 1000\n' >bin/systemctl\n"
+        "chmod +x bin/systemctl"
+    )
+    text = (
+        "kill-domain = shim\ndie-on-term = false\n[daemon:db]\ncommand = sleep 1000\n"
+        "pidfile = /run/db.pid\ndaemonize = true\n"
+    )
+    start_master(bash, text, "INVOCATION_ID=1 PATH=/run/bin:$PATH")
+    bash.check(Step("kill $!; until grep -q reloaded log; do sleep 0.2; done"), timeout=150)
+    bash.check(Step("echo running >system; kill -INT $!; wait $! && kill -0 $(cat db.pid)"))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrapper", "stopped"),
     [
