@@ -42,3 +42,11 @@ def test_entrypoint_gets_the_shell_and_a_warning_for_a_variable_that_it_may_set(
 @pytest.mark.parametrize("text", ["a && b $X", "a >log", 'a "$(b)"', "a `b`", "cd $X", "$X"])
 def test_script_is_left_to_the_entrypoint(text):
     assert expand_first(ENTRYPOINT, parse_command(text)) is None
+
+
+@pytest.mark.parametrize(
+    ("assignments", "level"),
+    [('LEVEL="bundle exec rails"', "bundle exec rails"), ("LEVEL=noexec OTHER=1", "noexec")],
+)
+def test_assignment_may_contain_the_word_exec(assignments, level):
+    assert run(f"{assignments} db $SIZE").stdout == f"db|a|b|{level}|"
