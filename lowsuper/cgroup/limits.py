@@ -58,20 +58,27 @@ def find_controllers(settings: Iterable[CgroupSetting]) -> set[str]:
 
 
 def write_settings(directory_fd: int, path: str, settings: Iterable[CgroupSetting]) -> None:
-    """Write settings to a cgroup; if a file is set more than once, the last value wins.
+    """Write settings to a cgroup; the last value for each file and device wins.
 
     `path` is used only in error messages.
 
     Raises:
         KernelError: A setting cannot be applied.
     """
-    for file, value in {setting.file: setting.value for setting in settings}.items():
+    latest = {(each.file, _find_device(each)): each.value for each in settings}
+    for (file, _), value in latest.items():
         try:
             _write(directory_fd, file, value)
         except OSError as error:
             subject = f"{file} = {value} in {path}"
             advice = _explain_file(directory_fd, path, file, error.errno or 0)
             raise KernelError("cgroup", error.errno or 0, subject, advice) from error
+
+
+def _find_device(setting: CgroupSetting) -> str:
+    """Return the MAJOR:MINOR of a value for a file with one line per device, or else ""."""
+    first_word = setting.value.partition(" ")[0]
+    return first_word if ":" in first_word else ""
 
 
 def _explain_file(directory_fd: int, path: str, file: str, errno: int) -> str:
