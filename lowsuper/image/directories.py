@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from errno import ENOENT
 
 from lowsuper.linux.native import WITHIN_ROOT, openat2
@@ -14,16 +14,22 @@ _PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 def make_directories(root: str, path: str) -> None:
     """Create a directory and its parents, resolving symbolic links inside `root`."""
-    with ExitStack() as stack, suppress(FileExistsError):  # a dangling symbolic link
+    names = [name for name in path.split("/") if name]
+    with ExitStack() as stack:
         root_fd = parent_fd = os.open(root, _PATH_DIRECTORY)
         stack.callback(os.close, root_fd)
-        prefix = "."
-        for name in filter(None, path.split("/")):
-            prefix += f"/{name}"
+        for index, name in enumerate(names):
+            prefix = os.path.join(".", *names[: index + 1])
             try:
                 parent_fd = openat2(root_fd, prefix, _PATH_DIRECTORY, resolve=WITHIN_ROOT)
             except OSError as error:
                 if error.errno != ENOENT:
                     return
-                parent_fd = make_directory(name, parent_fd, 0o755)
+                try:
+                    parent_fd = make_directory(name, parent_fd, 0o755)
+                except FileExistsError:  # a dangling symbolic link
+                    target = os.readlink(name, dir_fd=parent_fd)
+                    rest = names[index + 1 :]
+                    make_directories(root, os.path.join(".", *names[:index], target, *rest))
+                    return
             stack.callback(os.close, parent_fd)
