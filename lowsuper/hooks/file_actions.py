@@ -260,11 +260,30 @@ def _set_propagation(action: Mount, target: str) -> None:
 def _unmount(action: Unmount) -> None:
     if action.recursive:
         with pathpolicy.pin("umount", action.target, "replace") as target:
-            prefix = canonical_path(target.path).rstrip("/") + "/"
-        for path in reversed(list(mount.list_mounts())):
-            if path.startswith(prefix) and path != "/":
-                _unmount_one(path, action.flags)
+            directory = canonical_path(target.path)
+        for submount in _list_submounts(directory):
+            try:
+                _unmount_one(submount.mount_point, action.flags)
+            except KernelError:
+                # An earlier unmount may have propagated to this one.
+                if any(each.mount_id == submount.mount_id for each in proc.mounts()):
+                    raise
     _unmount_one(action.target, action.flags)
+
+
+def _list_submounts(directory: str) -> list[proc.MountInfo]:
+    """Return the mounts below a directory, each after those that are on it or hide it."""
+    children: dict[int, list[proc.MountInfo]] = {}
+    for each in sorted(proc.mounts(), key=lambda each: len(each.mount_point)):
+        children.setdefault(each.parent_id, []).append(each)
+    top = proc.mount_containing(directory)
+    pending = [] if top is None else [top]
+    parents_first = []
+    while pending:
+        parents_first.append(pending.pop())
+        pending += children.pop(parents_first[-1].mount_id, ())
+    below = (each for each in reversed(parents_first) if each.mount_point != directory)
+    return [each for each in below if each.mount_point.startswith(directory.rstrip("/") + "/")]
 
 
 def _unmount_one(path: str, flags: int) -> None:
