@@ -30,6 +30,7 @@ from lowsuper.linux.loop import EventLoop
 from lowsuper.pidfile import smart_run as smart
 from lowsuper.pidfile.smart_run import SmartDaemonRun
 from lowsuper.process.spawn import HELPER
+from tests.support.hosts.reboot import WITHOUT_REBOOT
 from tests.support.masters import DEADLINE
 
 
@@ -152,4 +153,6 @@ def test_exit_status_is_passed_on():
     """lowsuper-init under a parent that ignores SIGCHLD."""
     init = Path(HELPER).with_name("lowsuper-init")
     command = ["env", "--ignore-signal=CHLD", init, "--", "sh", "-c", "exit 7"]
+    if not os.geteuid():
+        command[:0] = WITHOUT_REBOOT
     assert subprocess.run(command, timeout=DEADLINE, check=False).returncode == 7

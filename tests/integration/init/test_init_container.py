@@ -34,7 +34,7 @@ def entry(request):
         program = shutil.which(request.param)
         need(program is not None, request.param)
         return request.param, [program, *(["-s"] if request.param == "tini" else []), "--"]
-    return "lowsuper-init", [build(request), "--"]
+    return "lowsuper-init", [*WITHOUT_REBOOT, build(request), "--"]
 
 
 def build(request):
@@ -85,7 +85,7 @@ def test_program_that_cannot_run_is_not_replaced(init_program, tmp_path):
     (tmp_path / "true").write_bytes(b"\x7fELF" + bytes(100))
     (tmp_path / "true").chmod(0o755)
     environment = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
-    command = [init_program, "true"]
+    command = [*WITHOUT_REBOOT, init_program, "true"]
     result = subprocess.run(command, env=environment, capture_output=True, check=False)
     assert result.returncode == 126
     assert result.stderr.startswith(b"lowsuper-init: true: ")
@@ -142,7 +142,7 @@ exit 9"""
 
 @pytest.fixture
 def command(init_program):
-    return [init_program, "--"]
+    return [*WITHOUT_REBOOT, init_program, "--"]
 
 
 def test_remaining_processes_are_terminated_gracefully(command, place, tmp_path):

@@ -14,6 +14,7 @@ import time
 import pytest
 
 from tests.support.hosts.init_process import NAMESPACE
+from tests.support.hosts.reboot import WITHOUT_REBOOT
 from tests.support.masters import DEADLINE, need
 
 pytestmark = pytest.mark.usefixtures("root")
@@ -37,6 +38,7 @@ def only(tool, *names):
 
 
 def start(*command):
+    command = (*WITHOUT_REBOOT, *command)
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     while (line := process.stdout.readline()) != "up\n":
         assert line, "the command did not come up"
@@ -97,7 +99,7 @@ def test_first_realtime_signal_is_forwarded(make_init_program):
 
 
 def test_default_path_includes_sbin(make_init_program):
-    command = [make_init_program("installed"), "--", "chroot", "--version"]
+    command = [*WITHOUT_REBOOT, make_init_program("installed"), "--", "chroot", "--version"]
     assert subprocess.run(command, env={}, check=False, capture_output=True).returncode == 0
 
 
@@ -119,7 +121,9 @@ def test_signals_are_dropped(tool):
 )
 def test_exit_codes_become_success(tool, options, script, code):
     program = only(tool, "tini")
-    run = subprocess.run([program, "-s", *options, "--", "sh", "-c", script], check=False)
+    run = subprocess.run(
+        [*WITHOUT_REBOOT, program, "-s", *options, "--", "sh", "-c", script], check=False
+    )
     assert run.returncode == code
 
 
@@ -129,7 +133,9 @@ def test_parent_death_sends_a_signal(tool, name):
     # The parent exits once the command runs; by then the init has set its parent-death signal.
     script = f'"$1" -s -p {name} -- sh -c "echo up; exec sleep 99" & read x; exit'
     with subprocess.Popen(
-        ["sh", "-c", script, "sh", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [*WITHOUT_REBOOT, "sh", "-c", script, "sh", program],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
     ) as shell:
         assert shell.stdout.readline() == b"up\n"
         (child,) = find_children(shell.pid)
@@ -157,12 +163,15 @@ def test_reaped_processes_are_reported(tool):
     # The script kills an orphan and waits until it has been reaped.
     script = "p=$(sleep 99 >&2 & echo $!); kill $p; while [ -e /proc/$p ]; do sleep 0.01; done"
     run = subprocess.run(
-        [program, "-sw", "--", "sh", "-c", script], check=True, capture_output=True, text=True
+        [*WITHOUT_REBOOT, program, "-sw", "--", "sh", "-c", script],
+        check=True,
+        capture_output=True,
+        text=True,
     )
     assert re.search(r"(?i)reaped .*pid", run.stderr)
 
 
-@pytest.mark.parametrize("place", [(), NAMESPACE], ids=["below", "first"])
+@pytest.mark.parametrize("place", [WITHOUT_REBOOT, NAMESPACE], ids=["below", "first"])
 def test_unknown_arguments_are_refused(tool, place):
     codes = {"lowsuper-init": 125, "tini": 1, "dumb-init": 1}
     words = [["-x", "true"], ["--no-such", "true"], ["-g"], ["--"]]
@@ -181,7 +190,9 @@ def test_unknown_arguments_are_refused(tool, place):
 
 def test_version_and_usage_are_printed(tool):
     for option in ("--version", "-h"):
-        run = subprocess.run([tool[1], option], check=True, capture_output=True, text=True)
+        run = subprocess.run(
+            [*WITHOUT_REBOOT, tool[1], option], check=True, capture_output=True, text=True
+        )
         assert tool[0].removeprefix("lowsuper-") in run.stdout + run.stderr
 
 
@@ -194,6 +205,6 @@ def test_grace_period_applies_to_remaining_processes(
     left = f"trap '' TERM; : >{tmp_path}/up; while :; do sleep 0.1; done"
     script = f'(setsid sh -c "$1" &) ; until [ -e {tmp_path}/up ]; do sleep 0.05; done'
     began = time.monotonic()
-    run = [program, "--grace", grace, "sh", "-c", script, "sh", left]
+    run = [*WITHOUT_REBOOT, program, "--grace", grace, "sh", "-c", script, "sh", left]
     assert subprocess.run(run, check=False, timeout=DEADLINE).returncode == 0
     assert least <= time.monotonic() - began < most
