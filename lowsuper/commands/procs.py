@@ -173,7 +173,7 @@ def map_jail_pids(outer_pid: int) -> dict[int, int]:
         pid = stack.pop()
         stack += proc.list_children(pid)
         try:
-            numbers = proc.status(pid).get("NSpid", "").split()
+            (numbers,) = proc.read_status_words(("NSpid",), pid)
         except OSError:
             continue  # the process has exited
         # NSpid lists the local pid first, then the pid in each nested pid namespace.

@@ -120,7 +120,9 @@ def _read_process(pid: int, pidfd: int) -> ProcessInfo | None:
         return None
     try:
         stat = proc.stat(dir_fd=directory_fd)
-        uids, gids, inner = proc.read_status_words(("Uid", "Gid", "NSpid"), directory_fd)
+        uids, gids, inner = proc.read_status_words(
+            ("Uid", "Gid", "NSpid"), pid, dir_fd=directory_fd
+        )
         exe, exe_id = _read_exe(directory_fd, "exe")
         argv = _read_argv(directory_fd, "cmdline")
         is_kernel = bool(stat.flags & _PF_KTHREAD)
