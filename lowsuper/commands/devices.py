@@ -7,7 +7,6 @@ from os.path import normpath
 from lowsuper.client import ClientError
 from lowsuper.client.daemon import as_status
 from lowsuper.commands import screen
-from lowsuper.core.base.wildcards import matches
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,6 +21,12 @@ PREFIXES = ("mount:", "link:")
 def may_name_device(names: Sequence[str]) -> bool:
     """Return whether an argument has the form of a device name."""
     return any(name.startswith(PREFIXES) for name in names)
+
+
+def _matches(pattern: str, name: str) -> bool:
+    from lowsuper.core.base.wildcards import matches  # needed only if a device is named
+
+    return matches(pattern, name)
 
 
 def request_status(master: Client, names: Sequence[str]) -> StatusResponse:
@@ -50,7 +55,7 @@ def split_names(master: Client, names: Sequence[str]) -> tuple[Sequence[str], li
 def _select_daemon_names(response: StatusResponse, names: Sequence[str]) -> list[str]:
     patterns = []
     for name in names:
-        is_daemon = any(matches(name, each["name"]) for each in response["daemons"])
+        is_daemon = any(_matches(name, each["name"]) for each in response["daemons"])
         if is_daemon or not name.startswith(PREFIXES):
             patterns.append(name)
         elif not select_devices(response, [name]):
@@ -75,7 +80,7 @@ def select_devices(response: StatusResponse, names: Sequence[str]) -> list[Devic
     return [
         each
         for each in response.get("devices", ())
-        if any(matches(pattern, normpath(each["name"])) for pattern in patterns)
+        if any(_matches(pattern, normpath(each["name"])) for pattern in patterns)
     ]
 
 
