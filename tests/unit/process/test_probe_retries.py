@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from errno import ECONNREFUSED, EHOSTUNREACH, ETIMEDOUT
+import socket
+from errno import ECONNREFUSED, EHOSTUNREACH, ENOENT, ETIMEDOUT
 from itertools import pairwise
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import Ready
 from lowsuper.probes.command import ExecProbe
-from lowsuper.probes.runner import ProbeRunner
-from lowsuper.probes.sockets import TcpProbe
+from lowsuper.probes.runner import FileProbe, PathWatch, ProbeRunner
+from lowsuper.probes.sockets import TcpProbe, UnixProbe
 
 MS = SECOND // 1000
 BACKOFF = [each * MS for each in (20, 40, 80, 160, 320, 640, 1000, 1000)]
@@ -110,3 +113,22 @@ def test_first_address_with_a_listener_decides(errno, hosts):
     runner = ProbeRunner(world, "web", 1, lambda *_: None)
     TcpProbe(runner, world, world, "localhost:80", conflicts=None)
     assert tried == hosts
+
+
+@pytest.mark.parametrize("kind", ["file", "unix"])
+def test_path_that_appears_without_an_event_is_found(tmp_path, kind):
+    """inotify reports neither a new mount nor a file in /proc or /sys."""
+    path = tmp_path / "flag"
+    timers, events = [], []
+    loop = Mock(now=lambda: 0, set_timer=lambda _key, _at, call: timers.append(call))
+    view = Mock(is_rootless=False, is_private=lambda _: False, locate=str, call=lambda call: call())
+    view.open_socket = socket.socket
+    view.connect = lambda *_: 0 if path.exists() else ENOENT
+    runner = ProbeRunner(loop, "web", 1, lambda _, event: events.append(event))
+    if kind == "file":
+        FileProbe(runner, PathWatch(Mock(), view, str(path)), "flag", before=None)
+    else:
+        UnixProbe(runner, Mock(), view, str(path), "flag", conflicts=None, uid=0)
+    path.touch()
+    timers.pop()()
+    assert events[-1] == Ready(1)
