@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from errno import ECONNREFUSED, EHOSTUNREACH, ENOENT, ETIMEDOUT
+from errno import EALREADY, ECONNREFUSED, EHOSTUNREACH, ENOENT, ETIMEDOUT
 from itertools import pairwise
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -132,3 +132,12 @@ def test_path_that_appears_without_an_event_is_found(tmp_path, kind):
     path.touch()
     timers.pop()()
     assert events[-1] == Ready(1)
+
+
+def test_http_health_check_waits_for_a_busy_listener_until_its_timeout():
+    loop, view = Mock(now=lambda: 0), Mock()
+    view.open_socket().connect_ex.return_value = EALREADY
+    runner = ProbeRunner(loop, "web", 1, Mock(), once=True, timeout=30 * SECOND)
+    TcpProbe(runner, loop, view, "//127.0.0.1:80/", conflicts=None, http_worker=Mock())
+    _, deadline, _ = loop.set_timer.call_args.args
+    assert deadline == 30 * SECOND
