@@ -19,9 +19,9 @@ _INFINITY = (1 << 64) - 1  # as WATCHDOG_USEC, it disables the watchdog
 
 
 def split_fields(data: bytes) -> dict[bytes, bytes]:
-    """Return the assignments of a datagram."""
+    """Return the assignments of a datagram. As in systemd, it may end with a NUL byte."""
     fields = {}
-    for line in data.split(b"\n"):
+    for line in data.removesuffix(b"\0").split(b"\n"):
         name, equals, value = line.partition(b"=")
         if equals:
             fields[name] = value

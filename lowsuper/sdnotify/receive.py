@@ -397,7 +397,8 @@ class NotifyServer:
             if now >= self._quiet_until:
                 self._quiet_until = now + LOG_INTERVAL
                 self._log_line(f"cannot identify the sender of a notification: {error}")
-            if b"READY=1" in data.split(b"\n") and len(self._unidentified) < MAX_UNIDENTIFIED:
+            is_ready = parse_message(split_fields(data)).ready
+            if is_ready and len(self._unidentified) < MAX_UNIDENTIFIED:
                 self._unidentified.add((pid, uid))
                 self._loop.set_timer(RETRY_KEY, now + SECOND // 4, self._retry_ready)
             return

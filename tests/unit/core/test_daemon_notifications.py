@@ -17,7 +17,7 @@ from lowsuper.core.daemon.notifications import (
     WatchdogDue,
 )
 from lowsuper.core.spec.values import OutputTarget, ProbeSpec
-from lowsuper.sdnotify.messages import MAX_STATUS, update_status
+from lowsuper.sdnotify.messages import MAX_STATUS, split_fields, update_status
 from tests.support.pure.daemon_steps import BORN, FREQ, LAUNCHING, NOW, PID, RUN, smart
 
 INTERVAL = 5 * SECOND
@@ -214,3 +214,7 @@ def test_reload_of_the_master_does_not_make_a_starting_daemon_ready(state, befor
     found = events.ProcessFound(state.run, PID, 0, 0, "cgroup", BORN, "its record")
     state, _ = daemon.step(after, state, found, NOW)
     assert state.ready == is_ready
+
+
+def test_message_may_end_with_the_terminator_of_a_c_string():
+    assert split_fields(b"STATUS=up\nREADY=1\0") == {b"STATUS": b"up", b"READY": b"1"}
