@@ -143,7 +143,9 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     reading = claim.reading
     if doubt := _doubt_file(process, claim):
         return VerificationResult(False, doubt)
-    if reading.safe and _is_finished(reading, claim.now):
+    # A time in the future stems from another clock, and would hide that the file predates the boot.
+    is_from_future = 0 < claim.now < reading.written - _CLOCK_SLACK
+    if reading.safe and _is_finished(reading, claim.now) and not is_from_future:
         writers = "root"
         if reading.owner > 0:
             writers += f" and uid {reading.owner}"
@@ -153,8 +155,7 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
 
 def _is_finished(reading: PidfileContents, now: int) -> bool:
     """Return whether a pidfile has its whole pid, and not just the first digits."""
-    # Programs such as php-fpm write no newline. A time in the future stems from another clock,
-    # and would hide that the file predates the boot.
+    # Programs such as php-fpm write no newline.
     return reading.complete or now - reading.written > _WRITE_TIME
 
 

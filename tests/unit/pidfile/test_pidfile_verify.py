@@ -397,3 +397,10 @@ def test_another_name_of_the_script_still_needs_the_right_interpreter():
     claim = CLAIM.replace(program=APP, has_script_file=True)
     assert verify_process(script("python3", "../srv/app.py"), claim).trusted
     assert not verify_process(NAMED, claim).trusted
+
+
+def test_pidfile_from_the_future_identifies_only_the_configured_program():
+    """After a boot without an RTC, a stale file looks newer than every process."""
+    claim = SAFE.replace(reading=SAFE.reading.replace(written=3600 * SECOND), now=60 * SECOND)
+    assert not verify_process(script("python3", "other.py"), claim).trusted
+    assert verify_process(DAEMON, claim).trusted
