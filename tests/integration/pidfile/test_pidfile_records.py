@@ -571,7 +571,9 @@ def test_lock_follows_a_new_state_directory(store, tmp_path):
     with contextlib.closing(PidfileRegistry(None, None, print, print)) as registry:
         registry.open(SimpleNamespace(state_dir=f"{tmp_path}/earlier"))
         registry.take_lock(entry)
+        entry.lock.write_settings("uid=33")
         registry.open(SimpleNamespace(state_dir=f"{tmp_path}/state"), [entry])
+        assert entry.lock.read_settings() == "uid=33"
         assert refuse_lock(store).pid == os.getpid()
         entry.release_lock()
 
