@@ -315,3 +315,11 @@ def test_jitter_longer_than_the_interval_drops_no_run(begin, schedule):
     while len(owner.due) < 50:
         clock.sleep_until_alarm()
     assert 49 * MINUTE <= clock.time.wall - start <= 51 * MINUTE
+
+
+def test_job_keeps_its_schedule_when_its_zone_cannot_be_read_again(begin, monkeypatch):
+    table, clock, owner = begin(daemon(at=("0 14 * * *",), timezone="CET-1"))
+    monkeypatch.setattr(zones, "find_zone", lambda *_: find_zone("No/Such"))
+    clock.sleep_until_alarm()
+    assert owner.due == ["a"]
+    assert table.next_run("a") == at("2026-12-24 13:00")
