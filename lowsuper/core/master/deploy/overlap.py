@@ -123,13 +123,14 @@ def replace(
 ) -> tuple[MasterState, Actions, Daemons]:
     """Replace the processes of active daemons, with an overlap where possible.
 
-    Their dependents keep running. Returns the same as `start_new_instances`.
+    Their dependents keep running. One that has become a job is only stopped, and then follows its
+    schedule. Returns the same as `start_new_instances`.
     """
-    overlapping = find_replaceable(spec, state, names, daemons)
+    jobs = {each.name for each in index_of(spec).select(names) if is_scheduled(each)}
+    overlapping = find_replaceable(spec, state, {*names} - jobs, daemons)
     state, actions, daemons = start_new_instances(spec, state, overlapping, daemons)
-    rest = {*names}.difference(overlapping)
-    jobs = {each.name for each in index_of(spec).select(rest) if is_scheduled(each)}
-    state, stops = stop_order.stop_and_start(spec, state, rest - jobs, TERMINATE, daemons)
+    rest = {*names}.difference(overlapping, jobs)
+    state, stops = stop_order.stop_and_start(spec, state, rest, TERMINATE, daemons)
     state, more = stop_order.stop(spec, state, jobs, TERMINATE, daemons)
     return state, (*actions, *stops, *more), daemons
 
