@@ -54,6 +54,7 @@ def find_replaceable(
         each.name
         for each in index_of(spec).select(names)
         if each.overlap
+        and not is_scheduled(each)  # the process of a former service would pass for one of its runs
         and each.name not in excluded
         and is_serving(daemons.get(each.name))
         and trials.is_settled(state, each.name)
@@ -126,11 +127,11 @@ def replace(
     Their dependents keep running. One that has become a job is only stopped, and then follows its
     schedule. Returns the same as `start_new_instances`.
     """
-    jobs = {each.name for each in index_of(spec).select(names) if is_scheduled(each)}
-    overlapping = find_replaceable(spec, state, {*names} - jobs, daemons)
+    overlapping = find_replaceable(spec, state, names, daemons)
     state, actions, daemons = start_new_instances(spec, state, overlapping, daemons)
-    rest = {*names}.difference(overlapping, jobs)
-    state, stops = stop_order.stop_and_start(spec, state, rest, TERMINATE, daemons)
+    rest = {*names}.difference(overlapping)
+    jobs = {each.name for each in index_of(spec).select(rest) if is_scheduled(each)}
+    state, stops = stop_order.stop_and_start(spec, state, rest - jobs, TERMINATE, daemons)
     state, more = stop_order.stop(spec, state, jobs, TERMINATE, daemons)
     return state, (*actions, *stops, *more), daemons
 
