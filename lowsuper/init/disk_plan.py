@@ -20,7 +20,7 @@ from lowsuper.init.disk_state import (
     is_tag,
     mount_key,
 )
-from lowsuper.init.mount_order import find_parents
+from lowsuper.init.mount_order import find_parents, list_views
 from lowsuper.init.steps import DONE, FAILED, RUN, is_standard_mount
 
 TYPE_CHECKING = False
@@ -156,6 +156,16 @@ def is_removed(state: DiskState, mount: AnyMount) -> bool:
     number = job.media.partition("@")[0]
     # Btrfs and FUSE report an anonymous device, and Btrfs can survive the loss of a disk.
     return found.device == number and number not in state.media
+
+
+def list_detached(state: DiskState, mount: AnyMount) -> list[str]:
+    """Return the mount points to detach, in order, when a mount's medium is gone."""
+    targets = [mount.target]
+    for view in list_views(mount, state.mounts):
+        found = state.mounted.get(view.target)
+        if found and not is_standard_mount(found) and state.job_of(view).outcome in ATTACHED:
+            targets.append(view.target)
+    return targets[::-1]
 
 
 def needs_mounting(state: DiskState, mount: AnyMount) -> bool:

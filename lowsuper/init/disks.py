@@ -32,6 +32,7 @@ from lowsuper.init.disk_state import (
 from lowsuper.init.mount_order import find_parents, is_underlay, list_visible
 from lowsuper.init.steps import DONE, FAILED, READ_ONLY, REMOUNT, list_directories, list_mounts
 from lowsuper.linux import devices, proc
+from lowsuper.linux.files import suppress_errno
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -243,7 +244,7 @@ class DiskManager:
             if state.job(key).media == medium:
                 jobs.write(key, JobState())
         jobs.write(disk_key(state.mounted[mount.target].device), JobState())
-        jobs.start(mount_key(mount), lambda: _detach(mount.target))
+        jobs.start(mount_key(mount), lambda: _detach(disk_plan.list_detached(state, mount)))
 
     def _mount(self, mount: AnyMount, state: DiskState) -> JobState:
         """Mount a file system; make it read-only unless its disk has passed its checks."""
@@ -350,10 +351,8 @@ def _attach(mount: AnyMount, state: DiskState, *, read_only: bool) -> JobState:
     return jobs.run_command(("mount", "-o", f"remount,{options}", found.target))
 
 
-def _detach(target: str) -> JobState:
-    try:
-        perform_action(Unmount(target, MNT_DETACH))
-    except OSError as error:
-        if error.errno not in (EINVAL, ENOENT):  # it was detached along with its parent
-            raise
+def _detach(targets: Iterable[str]) -> JobState:
+    for target in targets:
+        with suppress_errno(EINVAL, ENOENT):  # it was detached along with its parent
+            perform_action(Unmount(target, MNT_DETACH))
     return JobState(DEFERRED)

@@ -43,6 +43,22 @@ def find_parents(mount: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
     return parents
 
 
+def list_views(mount: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
+    """Return the later mounts that show a mount's files elsewhere, such as bind mounts."""
+    found = [mount]
+    for other in mounts[mounts.index(mount) + 1 :]:
+        if any(_shows(other, each) for each in found):
+            found.append(other)
+    return found[1:]
+
+
+def _shows(mount: AnyMount, other: AnyMount) -> bool:
+    if mount.fstype == "overlay":
+        return uses(mount, other)
+    # A path in the options of any other type, such as a share's password file, is read only once.
+    return mount.target != ROOT and is_within(mount.source, other.target)
+
+
 def is_underlay(mount: AnyMount, mounts: Sequence[AnyMount]) -> bool:
     """Return whether a mount is meant to be covered, by an overlay that keeps its files there."""
     return any(_is_below(mount, other) and uses(other, mount) for other in mounts)

@@ -6,12 +6,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from lowsuper.core.spec.fstab import FstabMount
+from lowsuper.core.spec.fstab import FstabEntry, FstabMount
 from lowsuper.core.spec.machine import MachineSpec
 from lowsuper.init import disks, fsck, jobs
 from lowsuper.init.boot import BootRunner, RebootRequiredError
 from lowsuper.init.check_plan import ListedCheck
-from lowsuper.init.disk_state import NEEDS_REBOOT, RUNNING, SKIPPED, DiskState, JobState, disk_key
+from lowsuper.init.disk_state import (
+    NEEDS_REBOOT,
+    RUNNING,
+    SKIPPED,
+    DiskState,
+    JobState,
+    disk_key,
+    mount_key,
+)
 from lowsuper.init.steps import DONE, FAILED, BootProgress, BootStep, MountedFileSystem, SystemState
 
 STATE = DiskState(mounts=(), jobs={}, mounted={}, numbers={}, media={})
@@ -91,3 +99,28 @@ def test_next_master_awaits_and_obeys_the_check_of_the_root(monkeypatch, tmp_pat
     runner.configure(MachineSpec(), SystemState(progress=BootProgress(is_started=True)))
     with pytest.raises(RebootRequiredError):
         runner.run_steps([BootStep("mount /", entry)])
+
+
+def test_removed_disk_takes_the_mounts_of_its_files_with_it(monkeypatch, tmp_path):
+    mounts = (
+        FstabMount("/dev/a", "/data"),
+        FstabMount("/data/www", "/srv", "none", "bind"),
+        FstabMount("/srv/img", "/img", "none", "bind"),
+        FstabMount("overlay", "/etc", "overlay", "lowerdir=/etc,upperdir=/data/etc"),
+        FstabMount("//nas/share", "/nas", "cifs", "credentials=/data/secret"),
+        FstabMount("/dev/b", "/other"),
+    )
+    state = STATE.replace(
+        mounts=mounts,
+        jobs={mount_key(each): JobState(DONE) for each in mounts},
+        mounted={each.target: MountedFileSystem(each.target, "ext4", "", "0:1") for each in mounts},
+    )
+    state = state.replace(jobs=state.jobs | {mount_key(mounts[0]): JobState(DONE, "", "0:1@1")})
+    states = iter([state])
+    detached = []
+    monkeypatch.setattr(disks.DiskManager, "read_state", lambda _: next(states, STATE))
+    monkeypatch.setattr(disks, "perform_action", lambda action: detached.append(action.target))
+    monkeypatch.setattr(jobs, "DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(jobs, "start", jobs.perform)
+    disks.DiskManager(MachineSpec(fstab=True), tuple(map(FstabEntry, mounts))).advance()
+    assert detached == ["/etc", "/img", "/srv", "/data"]
