@@ -289,10 +289,11 @@ def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, .
     steps += _plan_mounts(mounts, system)
     if machine.fstab:
         steps.append(_recorded_step(SWAPON.text, RunCommand(SWAPON)))
-    steps += (
-        _recorded_step(f"directory {each.path}", each)
-        for each in list_directories(machine, mounts, "", system.real_paths)
-    )
+    for target in ("", *_list_inherited(mounts, system)):
+        steps += (
+            _recorded_step(f"directory {each.path}", each)
+            for each in list_directories(machine, mounts, target, system.real_paths)
+        )
     steps.append(_recorded_step("clock", SetClock(machine.rtc, machine.random_seed)))
     if machine.random_seed is not None:
         steps.append(
@@ -377,6 +378,20 @@ def list_directories(
     return found
 
 
+def _list_inherited(mounts: Iterable[Mount | FstabMount], system: SystemState) -> list[str]:
+    """Return the targets of the fstab entries that an initramfs has mounted."""
+    if system.progress.is_started:  # an earlier master may have, and its disk may hang
+        return []
+    targets = [each.target for each in mounts if isinstance(each, FstabMount)]
+    return [each for each in targets if _is_taken(each, system)]
+
+
+def _is_taken(target: str, system: SystemState) -> bool:
+    """Return whether a file system other than the root or a standard one is at `target`."""
+    found = next((each for each in reversed(system.mounts) if each.target == target), None)
+    return found is not None and target != "/" and not is_standard_mount(found)
+
+
 def _plan_mounts(mounts: Iterable[Mount | FstabMount], system: SystemState) -> Iterable[BootStep]:
     """Yield a step for each mount, so that no disk delays another."""
     types = {entry.target: entry.fstype for entry in system.mounts}
@@ -390,9 +405,8 @@ def _plan_mounts(mounts: Iterable[Mount | FstabMount], system: SystemState) -> I
 
 def _plan_entry(mount: FstabMount, system: SystemState) -> Iterable[BootStep]:
     """Yield the step of an fstab entry, unless an initramfs or an earlier master has mounted it."""
-    found = next((each for each in reversed(system.mounts) if each.target == mount.target), None)
     step = _recorded_step(f"mount {mount.target}", mount)
-    if found is None or found.target == "/" or is_standard_mount(found):
+    if not _is_taken(mount.target, system):
         yield step
     elif any(each.wants_check and each.mount == mount for each in system.fstab):
         reason = FailStep(f"skipped because {mount.target} is mounted")

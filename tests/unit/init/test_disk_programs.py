@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from lowsuper.core.spec.fstab import FstabEntry, FstabMount
+from lowsuper.core.spec.hook import MakeDirectories
 from lowsuper.core.spec.machine import MachineSpec
-from lowsuper.init import disks, fsck, jobs
+from lowsuper.init import disks, fsck, jobs, steps
 from lowsuper.init.boot import BootRunner, RebootRequiredError
 from lowsuper.init.check_plan import ListedCheck
 from lowsuper.init.disk_state import (
@@ -99,6 +100,15 @@ def test_next_master_awaits_and_obeys_the_check_of_the_root(monkeypatch, tmp_pat
     runner.configure(MachineSpec(), SystemState(progress=BootProgress(is_started=True)))
     with pytest.raises(RebootRequiredError):
         runner.run_steps([BootStep("mount /", entry)])
+
+
+def test_directory_is_created_on_a_disk_that_an_initramfs_has_mounted():
+    directory = MakeDirectories("/var/app")
+    machine = MachineSpec(fstab=True, directories=(directory,))
+    system = SystemState(fstab=(FstabEntry(FstabMount("/dev/a", "/var")),))
+    assert directory not in [each.action for each in steps.plan_machine(machine, system)]
+    system = system.replace(mounts=(MountedFileSystem("/var", "ext4", "/dev/a"),))
+    assert directory in [each.action for each in steps.plan_machine(machine, system)]
 
 
 def test_removed_disk_takes_the_mounts_of_its_files_with_it(monkeypatch, tmp_path):
