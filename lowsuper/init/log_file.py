@@ -9,6 +9,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import MEMORY_LOG
+from lowsuper.init.mount_points import resolve_all
 from lowsuper.linux.paths import pathpolicy
 from lowsuper.log.directories import create_for_master
 from lowsuper.log.master import open_log
@@ -38,7 +39,12 @@ def follow_mounts(
 ) -> None:
     """Move the log to memory when its disk goes away, and back to the `wanted` file later."""
     path = wanted.logto2 or wanted.logto or ""
-    states = [each for key, each in changed.items() if key != "/" and is_within(path, key)]
+    real = resolve_all((path, *changed))  # /var/log may be a link to a data disk
+    states = [
+        each
+        for target, each in changed.items()
+        if target != "/" and (is_within(path, target) or is_within(real[path], real[target]))
+    ]
     if (root := changed.get("/")) is not None and root.is_available:
         states.append(root)  # an unavailable root need not hold the log, and cannot go away
     is_available = all(each.is_available for each in states)
