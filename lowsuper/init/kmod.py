@@ -7,7 +7,7 @@ options in /etc/modprobe.d require modprobe.
 from __future__ import annotations
 
 import os
-from errno import EEXIST, EINVAL, ENOEXEC
+from errno import EEXIST, EINVAL, ENOEXEC, EOPNOTSUPP
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import native, proc
@@ -16,9 +16,11 @@ from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
+    from io import BufferedIOBase
 
 IS_COMPRESSED = 4  # MODULE_INIT_COMPRESSED_FILE, Linux 5.17
+_CANNOT_UNPACK = (EINVAL, ENOEXEC, EOPNOTSUPP)  # the last without CONFIG_MODULE_DECOMPRESS
 
 
 def module_name(path: str) -> str:
@@ -92,7 +94,7 @@ def _insert(path: str) -> bool:
     with closing_fd(fd):
         flags = 0 if path.endswith(".ko") else IS_COMPRESSED
         result = lib.lowsuper_finit_module(fd, b"", flags)
-        if flags and result in (-EINVAL, -ENOEXEC) and path.endswith(".xz"):
+        if -result in _CANNOT_UNPACK and path.endswith((".gz", ".xz")):
             result = _insert_unpacked(path)
     if result < 0 and result != -EEXIST:
         raise KernelError("finit_module", -result, path)
@@ -100,12 +102,23 @@ def _insert(path: str) -> bool:
 
 
 def _insert_unpacked(path: str) -> int:
-    """Decompress an xz module in user space and return the result of finit_module(2)."""
-    import lzma
+    """Decompress a module in user space and return the result of finit_module(2)."""
+    if path.endswith(".gz"):
+        from gzip import GzipFile
+        from zlib import error
 
-    fd = native.memfd_create("module")
-    with lzma.open(path) as compressed, open(fd, "wb") as output:
-        while data := compressed.read(1 << 16):
-            output.write(data)
+        opener: Callable[[str], BufferedIOBase] = GzipFile
+        damage: type[Exception] = error
+    else:
+        from lzma import LZMAError, LZMAFile
+
+        opener, damage = LZMAFile, LZMAError
+
+    with opener(path) as compressed, open(native.memfd_create("module"), "wb") as output:
+        try:
+            while data := compressed.read(1 << 16):
+                output.write(data)
+        except (damage, EOFError):
+            return -ENOEXEC
         output.flush()
-        return lib.lowsuper_finit_module(fd, b"", 0)
+        return lib.lowsuper_finit_module(output.fileno(), b"", 0)

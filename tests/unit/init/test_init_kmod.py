@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import errno
+import gzip
+import lzma
+import os
+from types import SimpleNamespace
+
 import pytest
 
 from lowsuper.core.base.errors import LowsuperError
+from lowsuper.init import kmod
 from lowsuper.init.devices import KEY_POWER, has_key
 from lowsuper.init.kmod import find_files, load
 
@@ -37,6 +44,26 @@ def test_missing_module_is_reported(tmp_path):
         f"nosuch is neither in {tmp_path}/modules.dep nor built in; "
         f"open {tmp_path}/a.ko: No such file or directory"
     )
+
+
+@pytest.mark.parametrize("refusal", [errno.EINVAL, errno.EOPNOTSUPP])
+@pytest.mark.parametrize(("suffix", "compress"), [("xz", lzma.compress), ("gz", gzip.compress)])
+def test_module_is_unpacked_if_the_kernel_cannot(monkeypatch, tmp_path, refusal, suffix, compress):
+    loaded = []
+
+    def finit_module(fd, _parameters, flags):
+        if flags:
+            return -refusal
+        loaded.append(os.pread(fd, 100, 0))
+        return 0
+
+    monkeypatch.setattr(kmod, "lib", SimpleNamespace(lowsuper_finit_module=finit_module))
+    (tmp_path / "modules.dep").write_text(f"cut.ko.{suffix}:\na.ko.{suffix}:\n")
+    (tmp_path / f"cut.ko.{suffix}").write_bytes(compress(b"module")[:-9])
+    (tmp_path / f"a.ko.{suffix}").write_bytes(compress(b"module"))
+    with pytest.raises(LowsuperError, match=r"cut\.ko"):
+        load(["cut", "a"], str(tmp_path))
+    assert loaded == [b"module"]
 
 
 def test_power_button_is_found_by_its_key():
