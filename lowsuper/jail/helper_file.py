@@ -8,6 +8,7 @@ from contextlib import suppress
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
 from lowsuper.linux.files import closing_fd, kernel_errors
+from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.spawn import HELPER
 
 _WORLD_READ_EXECUTE = 0o005
@@ -27,7 +28,8 @@ def open_read_only(*, for_all_users: bool) -> int:
 
 
 def _open_on_new_mount() -> int:
-    directory, _, name = HELPER.rpartition("/")
+    # An installer may have left a link to its cache, which would lead out of the new mount.
+    directory, _, name = canonical_path(HELPER).rpartition("/")
     with closing_fd(mount.clone_tree(directory)) as tree_fd:
         mount.set_attributes(tree_fd, mount.ATTR_RDONLY, directory)
         return os.open(name, os.O_PATH, dir_fd=tree_fd)
