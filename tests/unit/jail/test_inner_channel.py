@@ -1,0 +1,44 @@
+"""What the jailed master makes of the outer process's messages."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+import pytest
+
+from lowsuper.jail import channel
+
+
+@pytest.fixture
+def pair():
+    outer, inner = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with outer, inner:
+        yield outer, channel.InnerChannel(inner, "web", 1)
+
+
+def offer(pair, number):
+    outer, inner = pair
+    with open(os.memfd_create("daemons"), "wb", buffering=0) as file:
+        file.write(number.encode())
+        channel.send(outer, "daemons", number, fds=(file.fileno(),))
+    inner.handle_pending()
+
+
+def test_jail_confirms_the_configuration_that_it_has_read_and_not_a_later_one(pair):
+    outer, inner = pair
+    offer(pair, "1")
+    assert inner.take_daemons() == b"1"
+    offer(pair, "2")
+    inner.confirm_daemons()
+    assert channel.receive(outer) == (["applied", "1"], [])
+
+
+def test_client_is_disconnected_if_a_descriptor_of_its_message_was_lost(pair):
+    outer, inner = pair
+    client, accepted = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    with client:
+        with accepted:
+            channel.send(outer, "client", "2", "0", "*", fds=(accepted.fileno(),))
+        inner.handle_pending()
+        assert client.recv(1) == b""
