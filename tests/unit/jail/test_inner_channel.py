@@ -42,3 +42,13 @@ def test_client_is_disconnected_if_a_descriptor_of_its_message_was_lost(pair):
             channel.send(outer, "client", "2", "0", "*", fds=(accepted.fileno(),))
         inner.handle_pending()
         assert client.recv(1) == b""
+
+
+def test_each_of_two_concurrent_applies_finds_the_latest_configuration(pair):
+    _, inner = pair
+    offer(pair, "1")
+    offer(pair, "2")
+    for _ in range(2):
+        assert inner.claim_offer()
+        assert inner.take_daemons() == b"2"
+    assert not inner.claim_offer()  # this client has not come through the outer process
