@@ -16,8 +16,7 @@ from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from io import BufferedIOBase
+    from collections.abc import Iterable, Sequence
 
 IS_COMPRESSED = 4  # MODULE_INIT_COMPRESSED_FILE, Linux 5.17
 _CANNOT_UNPACK = (EINVAL, ENOEXEC, EOPNOTSUPP)  # the last without CONFIG_MODULE_DECOMPRESS
@@ -103,22 +102,30 @@ def _insert(path: str) -> bool:
 
 def _insert_unpacked(path: str) -> int:
     """Decompress a module in user space and return the result of finit_module(2)."""
-    if path.endswith(".gz"):
-        from gzip import GzipFile
-        from zlib import error
-
-        opener: Callable[[str], BufferedIOBase] = GzipFile
-        damage: type[Exception] = error
-    else:
-        from lzma import LZMAError, LZMAFile
-
-        opener, damage = LZMAFile, LZMAError
-
-    with opener(path) as compressed, open(native.memfd_create("module"), "wb") as output:
-        try:
-            while data := compressed.read(1 << 16):
-                output.write(data)
-        except (damage, EOFError):
-            return -ENOEXEC
+    with open(path, "rb") as file:
+        packed = file.read()
+    module = _unpack_gzip(packed) if path.endswith(".gz") else _unpack_xz(packed)
+    if module is None:
+        return -ENOEXEC
+    with open(native.memfd_create("module"), "wb") as output:
+        output.write(module)
         output.flush()
         return lib.lowsuper_finit_module(output.fileno(), b"", 0)
+
+
+def _unpack_gzip(data: bytes) -> bytes | None:
+    import zlib
+
+    try:
+        return zlib.decompress(data, wbits=16 + zlib.MAX_WBITS)  # 16 selects the gzip format
+    except zlib.error:
+        return None
+
+
+def _unpack_xz(data: bytes) -> bytes | None:
+    import lzma
+
+    try:
+        return lzma.decompress(data)
+    except lzma.LZMAError:
+        return None
