@@ -275,6 +275,12 @@ def test_forced_reload_kills_the_jail():
     assert play.do(FifoCommand("R"), ConfigReloaded()) == [LoadConfig(), KillJail()]
 
 
+def test_deferred_reload_after_a_forced_one_is_graceful():
+    play = Play().start()
+    play.do(FifoCommand("R"), ConfigReloaded(), KILLED, SignalReceived(SIGHUP), JailEntered())
+    assert play.do(JailReady(), ConfigReloaded()) == [LoadConfig(), SignalJail(SIGTERM)]
+
+
 def test_reload_with_exit_on_reload_stops():
     play = Play(SPEC.replace(exit_on_reload=True)).start()
     assert play.do(SignalReceived(SIGHUP)) == [SignalJail(SIGTERM)]
