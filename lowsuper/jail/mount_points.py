@@ -83,10 +83,12 @@ class MountPoints:
         try:
             # Another jail with the same root may be removing its mount points concurrently.
             while not self._lock(target_fd, is_directory):
-                os.close(target_fd)
-                target_fd = -1
-                target_fd = self._find(path, is_directory)
-            mount.attach(tree_fd, target_fd, path)
+                with closing_fd(target_fd) as removed_fd:
+                    target_fd = -1
+                    target_fd = self._find(path, is_directory)
+                    if os.path.sameopenfile(target_fd, removed_fd):
+                        break  # its file system has no link counts, or it is a stale mount
+            _attach(tree_fd, target_fd, path)
         finally:
             if target_fd >= 0:
                 os.close(target_fd)
@@ -156,6 +158,16 @@ class MountPoints:
             CreatedMountPoint(_path_of(fd, path), status.st_dev, status.st_ino, as_directory)
         )
         return fd
+
+
+def _attach(tree_fd: int, target_fd: int, path: str) -> None:
+    try:
+        mount.attach(tree_fd, target_fd, path)
+    except KernelError as error:
+        if error.errno != ENOENT or os.fstat(target_fd).st_nlink:
+            raise
+        advice = "a deleted or replaced file is mounted there in the jail's root; unmount it"
+        raise KernelError(error.call, ENOENT, path, advice) from None
 
 
 def _check_kind(fd: int, path: str, is_directory: bool) -> None:
