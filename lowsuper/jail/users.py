@@ -20,7 +20,8 @@ from contextlib import suppress
 from errno import EINVAL, ENOSPC, ENOSYS, EPERM
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import mount, native
+from lowsuper.jail.mount_points import read_mount_id
+from lowsuper.linux import mount, native, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import WITHOUT_LINKS
 from lowsuper.linux.paths.safepath import canonical_path
@@ -145,20 +146,28 @@ def clone_mapped(path: str, userns_fd: int, *, recursive: bool) -> int:
 
 
 def clone_submounts(path: str, userns_fd: int) -> Iterator[tuple[str, int]]:
-    """Yield the relative path and a clone of each submount; the caller closes the clones.
+    """Yield the relative path and a clone of each visible submount; the caller closes them.
 
     A file system is idmapped only if it supports that and is mounted nowhere else. Mapping one that
     the host also uses would give the jail ownership of the host root's files.
     """
     root = f"{canonical_path(path)}/"
-    mounts = [*mount.list_devices()]
-    shared = {device for device, mount_point in mounts if not mount_point.startswith(root)}
-    for device, mount_point in mounts:
-        if mount_point.startswith(root):
-            yield (
-                mount_point[len(root) :],
-                _clone_one(mount_point, -1 if device in shared else userns_fd),
-            )
+    mounts = sorted(proc.mounts(), key=lambda each: each.mount_point)  # parents first
+    shared = {each.device for each in mounts if not each.mount_point.startswith(root)}
+    for each in mounts:
+        if each.mount_point.startswith(root) and _is_visible(each):
+            tree_fd = _clone_one(each.mount_point, -1 if each.device in shared else userns_fd)
+            yield each.mount_point.removeprefix(root), tree_fd
+
+
+def _is_visible(info: proc.MountInfo) -> bool:
+    """Return whether a mount's path leads to it, rather than to a mount that covers it."""
+    try:
+        fd = os.open(info.mount_point, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    with closing_fd(fd):
+        return read_mount_id(fd) == info.mount_id
 
 
 def _clone_one(mount_point: str, userns_fd: int) -> int:
