@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 HOST_FILE = "/etc/resolv.conf"
 UPSTREAM_FILE = "/run/systemd/resolve/resolv.conf"
 """Lists the servers behind the local stub resolver of systemd-resolved."""
+_STUB_SERVER = "127.0.0.53"
 
 
 def resolv_conf(jail: JailSpec) -> bytes:
@@ -35,7 +36,7 @@ def private_resolv_conf(*, has_pasta: bool) -> bytes:
     text = _read(HOST_FILE)
     if has_pasta and forwarded_server():
         text = f"nameserver {NAME_SERVER}\n".encode() + text
-    elif b"127.0.0.53" in text.split():
+    elif _STUB_SERVER in _list_servers(text):
         text = _read(UPSTREAM_FILE) or text
     return b"".join(line for line in text.splitlines(keepends=True) if not _is_local_server(line))
 
