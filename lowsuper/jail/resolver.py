@@ -100,14 +100,21 @@ class ResolverFile:
         self._watcher = FileWatcher(loop)
         self._size = 0
         self._on_change = on_change
-        paths = {HOST_FILE}
-        if os.path.exists(UPSTREAM_FILE):
-            paths.add(UPSTREAM_FILE)
-        for problem in self._watcher.replace([(path, self._update) for path in paths]):
-            log_line(problem)
+        self._paths: list[str] = []  # that are watched
         self._update()
 
+    def _watch(self) -> None:
+        """Watch the host's files. systemd-resolved may start later than the master."""
+        paths = [HOST_FILE]
+        if os.path.exists(UPSTREAM_FILE):
+            paths.append(UPSTREAM_FILE)
+        if len(paths) > len(self._paths):
+            self._paths = paths
+            for problem in self._watcher.replace([(path, self._update) for path in paths]):
+                self._log_line(problem)
+
     def _update(self) -> None:
+        self._watch()
         try:
             text = self._build()
             # Truncating first would show an empty file to a concurrent reader.
