@@ -549,3 +549,10 @@ def test_prepare_close_removes_the_watches_but_keeps_the_instance(tmp_path):
         watcher.remove(entry_id)
         assert "inotify wd:" not in info.read_text()
     assert not info.exists()
+
+
+def test_rename_into_a_directory_touches_it(bench):
+    (bench.path / "conf.d").mkdir()
+    (bench.path / "new").touch()
+    bench.watch(touch=["conf.d"])
+    bench.expect_call("conf.d", lambda: (bench.path / "new").rename(bench.path / "conf.d/new"))
