@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import closing
-from errno import ENOSPC
+from errno import EACCES, ENOSPC
 from fcntl import LOCK_EX, LOCK_NB, flock
 from pathlib import Path
 
@@ -556,3 +556,20 @@ def test_rename_into_a_directory_touches_it(bench):
     (bench.path / "new").touch()
     bench.watch(touch=["conf.d"])
     bench.expect_call("conf.d", lambda: (bench.path / "new").rename(bench.path / "conf.d/new"))
+
+
+def test_file_in_an_unreadable_directory_is_polled(bench, monkeypatch):
+    directory = bench.path / "home"
+    directory.mkdir()
+    add_watch = native.inotify_add
+
+    def refuse_directory(fd, path, mask):
+        if path == str(directory):
+            raise KernelError("inotify_add_watch", EACCES, path)
+        return add_watch(fd, path, mask)
+
+    monkeypatch.setattr(native, "inotify_add", refuse_directory)
+    monkeypatch.setattr(inotify, "POLL_INTERVAL", PAUSE)
+    bench.watch(touch=["home/file"])
+    (directory / "file").touch()
+    bench.wait_call("home/file")
