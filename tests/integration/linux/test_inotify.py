@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import inotify, native
+from lowsuper.linux import inotify, mount, native
 from lowsuper.linux.inotify import BURST, IN_ATTRIB, IN_CLOSE_WRITE, MAX_WAKES, FileWatcher
 from lowsuper.linux.loop import READ, EventLoop
+from tests.support.hosts.jails import own_mounts
 from tests.support.masters import needs_root
 from tests.support.spawn.spawning import read_exactly
 
@@ -573,3 +574,17 @@ def test_file_in_an_unreadable_directory_is_polled(bench, monkeypatch):
     bench.watch(touch=["home/file"])
     (directory / "file").touch()
     bench.wait_call("home/file")
+
+
+@needs_root
+def test_watches_follow_a_later_mount(bench):
+    disk = bench.path / "disk"
+    disk.mkdir()
+    with own_mounts():
+        bench.watch("disk/pid", touch=["disk/file"])
+        subprocess.run(["mount", "-t", "tmpfs", "tmpfs", disk], check=True)
+        (disk / "file").touch()
+        bench.expect_none("disk/file", lambda: bench.watcher.follow_mount(str(disk)))
+        bench.expect_call("disk/pid", lambda: (disk / "pid").write_text("1"))
+        bench.expect_call("disk/file", lambda: (disk / "file").write_text("new"))
+        mount.detach(str(disk))
