@@ -108,7 +108,7 @@ class LoggerStream:
             os.close(fd)
             raise KernelError("log", EINVAL, self.fifo, "the file is not a FIFO; remove it")
         if status.st_uid != self.settings.uid:
-            with suppress(PermissionError):  # the master may lack CAP_CHOWN
+            with suppress(OSError):  # the master may lack CAP_CHOWN, or a mapping of the user
                 # It may also lack CAP_DAC_OVERRIDE later. The directory is private.
                 os.fchmod(fd, stat.S_IMODE(status.st_mode) | 0o660)
                 os.fchown(fd, self.settings.uid, -1)  # allow the daemon's user to open /dev/stdout

@@ -220,3 +220,10 @@ def test_smart_daemon_keeps_writing_to_the_log_of_a_master_that_has_exited(maste
     assert master.stop() == 0
     gate.write_text("")
     wait_text(log, r"(?s)^zero.*^three")
+
+
+@pytest.mark.parametrize("log", ["", "log = syslog:/absent.sock"])
+def test_unmapped_user_fails_only_at_the_switch_of_users(masters, log):
+    prefix = ("unshare", "--user", "--map-root-user")
+    master = masters.begin(f"{DAEMON}{USER}{log}\n", prefix=prefix)
+    assert "Invalid argument" not in master.wait_line("web: .*").string
