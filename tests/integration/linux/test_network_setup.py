@@ -1,0 +1,53 @@
+"""Addresses, packet filters and resolv.conf, each in namespaces of its own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.masters import DEADLINE, needs_root
+
+pytestmark = needs_root
+
+
+def run_isolated(setup, code):
+    """Run a shell command and then Python code in new namespaces; return the output."""
+    script = f'{setup}; exec "$0" -c "$1"'
+    argv = ("unshare", "--net", "--mount", "sh", "-ec", script, sys.executable, code)
+    return subprocess.check_output(argv, text=True, timeout=DEADLINE)
+
+
+# The interface lo takes the place of pasta's.
+FILTER = """
+import os, socket
+from lowsuper.core.spec.publish import PublishedPort
+from lowsuper.network import udp_filter
+
+udp_filter.INTERFACE = "lo"
+udp_filter.read_version = lambda path: ""
+netns = os.open("/proc/self/ns/net", os.O_RDONLY)
+if udp_filter.install("", netns, []):
+    print("unsupported")
+    raise SystemExit
+published = range(1000, 1400, 2)
+ports = [PublishedPort("0.0.0.0", each, each, "udp") for each in published]
+assert not udp_filter.install("", netns, ports)
+for port in (1, *range(990, 1410), 65535):
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind(("127.0.0.1", port))
+        with socket.socket(type=socket.SOCK_DGRAM) as client:
+            client.sendto(b"new", ("127.0.0.1", port))
+        server.settimeout(10 if port in published else 0)
+        try:
+            server.recv(9)
+        except BlockingIOError:
+            continue
+        assert port in published, port
+"""
+
+
+def test_filter_admits_exactly_the_published_ports_however_many():
+    if "unsupported" in run_isolated("ip link set lo up", FILTER):
+        pytest.skip("needs: nftables")
