@@ -67,7 +67,7 @@ UNICAST = 1
 UP = 1
 NODAD = 2
 IPV6_METRIC = 1024  # the kernel's default; that of IPv4 is 0
-TIMEOUT = 5.0  # seconds; also how long the boot waits for the interface of a `link` key
+TIMEOUT = 5.0
 """Seconds to wait for an interface to appear while its driver probes the hardware."""
 
 
@@ -106,6 +106,11 @@ def _gateway_metric(name: str, gateway: str, links: Sequence[NetworkLink]) -> in
     return first_metric + gateways[::-1].index((name, gateway))
 
 
+def _order_settings(link: NetworkLink) -> list[str]:
+    """Return the addresses and gateways. IPv6 comes last, because it may be disabled."""
+    return sorted((*link.addresses, *link.gateways), key=lambda text: ":" in text)
+
+
 def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
     """Bring up an interface and add its addresses and default routes, keeping existing addresses.
 
@@ -123,12 +128,13 @@ def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
         if link.mac is not None:
             attributes[IFLA_ADDRESS] = bytes.fromhex(link.mac.replace(":", ""))
         netlink.execute(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), attributes)
-        for text in link.addresses:
-            step = f"add the address {text}"
-            add_address(netlink, index, text)
-        for text in link.gateways:
-            step = f"add the gateway {text}"
-            add_route(netlink, index, DEFAULT, text, _gateway_metric(link.name, text, links))
+        for text in _order_settings(link):
+            if text in link.addresses:
+                step = f"add the address {text}"
+                add_address(netlink, index, text)
+            else:
+                step = f"add the gateway {text}"
+                add_route(netlink, index, DEFAULT, text, _gateway_metric(link.name, text, links))
     except OSError as error:
         raise KernelError(step, error.errno or 0) from None
     finally:
@@ -146,12 +152,13 @@ def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
     index = find_index(link.name, 0)
     with closing(NetlinkClient()) as netlink:
         if {each for each in link.addresses if ":" not in each} <= _list_addresses(netlink, index):
-            for text in link.addresses:
-                add_address(netlink, index, text)
-            for text in link.gateways:
-                metric = _gateway_metric(link.name, text, links)
-                with suppress(FileExistsError):
-                    add_route(netlink, index, DEFAULT, text, metric, mode=EXCLUSIVE)
+            for text in _order_settings(link):
+                if text in link.addresses:
+                    add_address(netlink, index, text)
+                else:
+                    metric = _gateway_metric(link.name, text, links)
+                    with suppress(FileExistsError):
+                        add_route(netlink, index, DEFAULT, text, metric, mode=EXCLUSIVE)
 
 
 def _list_addresses(netlink: NetlinkClient, index: int) -> set[str]:

@@ -51,3 +51,27 @@ for port in (1, *range(990, 1410), 65535):
 def test_filter_admits_exactly_the_published_ports_however_many():
     if "unsupported" in run_isolated("ip link set lo up", FILTER):
         pytest.skip("needs: nftables")
+
+
+PAIR = "ip link add eth0 type veth peer far0; ip link set far0 up"
+CONFIGURE = """
+import contextlib, os
+from lowsuper.config.instance.network import build_link
+from lowsuper.network import netlink
+
+link, _ = build_link("plain", "eth0", {!r}.split(","))
+with contextlib.suppress(OSError):
+    netlink.configure(link, [link])
+os.system("ip -4 address; ip route")
+os.system("ip link set eth0 down; ip link set eth0 up; echo restored")
+with contextlib.suppress(OSError):
+    netlink.restore(link, [link])
+os.system("ip route")
+"""
+
+
+def test_ipv4_works_although_ipv6_is_disabled():
+    setup = f"{PAIR}; echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6 || :"
+    link = "address=fd00::2/64,address=10.9.0.2/24,gateway=fd00::1,gateway=10.9.0.1"
+    for output in run_isolated(setup, CONFIGURE.format(link)).split("restored"):
+        assert "default via 10.9.0.1" in output
