@@ -48,6 +48,7 @@ IFLA_ADDRESS = 1
 IFLA_MTU = 4
 IFA_ADDRESS = 1
 IFA_LOCAL = 2
+IFA_BROADCAST = 4
 IFA_FLAGS = 8
 RTA_DST = 1
 RTA_OIF = 4
@@ -179,6 +180,9 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     attributes = {IFA_LOCAL: packed, IFA_ADDRESS: packed}
     if family == _socket.AF_INET6:
         attributes[IFA_FLAGS] = _NUMBER.pack(NODAD)  # usable immediately
+    elif int(length) < 31:  # otherwise programs that ask for it get 0.0.0.0
+        broadcast = int.from_bytes(packed) | 0xFFFFFFFF >> int(length)
+        attributes[IFA_BROADCAST] = broadcast.to_bytes(4)
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     with suppress_errno(EEXIST):
         netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, attributes)

@@ -75,3 +75,9 @@ def test_ipv4_works_although_ipv6_is_disabled():
     link = "address=fd00::2/64,address=10.9.0.2/24,gateway=fd00::1,gateway=10.9.0.1"
     for output in run_isolated(setup, CONFIGURE.format(link)).split("restored"):
         assert "default via 10.9.0.1" in output
+
+
+def test_subnet_has_a_broadcast_address():
+    output = run_isolated(PAIR, CONFIGURE.format("address=10.9.0.2/23,address=10.8.0.0/31"))
+    assert "10.9.0.2/23 brd 10.9.1.255" in output
+    assert "10.8.0.0/31 scope" in output
