@@ -7,6 +7,7 @@ in a separate file, and these files are merged into resolv.conf.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from errno import EACCES, ENOENT, EROFS
 from fcntl import LOCK_EX, flock
 
@@ -106,5 +107,8 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
 
 
 def _write(path: str, text: str) -> None:
+    with suppress(OSError), open(path, "rb") as current:
+        if current.read() == text.encode():
+            return  # a lookup during the rewrite would find no name server
     with open(path, "w", encoding="utf-8") as file:  # follows a symlink into /run
         file.write(text)

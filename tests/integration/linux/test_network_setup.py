@@ -81,3 +81,21 @@ def test_subnet_has_a_broadcast_address():
     output = run_isolated(PAIR, CONFIGURE.format("address=10.9.0.2/23,address=10.8.0.0/31"))
     assert "10.9.0.2/23 brd 10.9.1.255" in output
     assert "10.8.0.0/31 scope" in output
+
+
+NAME_SERVERS = """
+import os
+from lowsuper.network import resolv_conf
+
+resolv_conf.PATH = "{0}/etc/resolv.conf"
+resolv_conf.FALLBACK_PATH = "{0}/resolv.conf"
+resolv_conf.write_servers(["192.0.2.1"])
+print(open(resolv_conf.PATH).read())
+os.utime(resolv_conf.PATH, (0, 0))
+resolv_conf.write_servers(["192.0.2.1"])
+print("rewritten" if os.stat(resolv_conf.PATH).st_mtime else "")
+"""
+
+
+def test_renewal_leaves_an_unchanged_resolv_conf_alone(tmp_path):
+    assert "rewritten" not in run_isolated("true", NAME_SERVERS.format(tmp_path))
