@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from errno import EACCES, ENOENT, EROFS
+from errno import EACCES, EDQUOT, ENOENT, ENOSPC, EROFS
 from fcntl import LOCK_EX, flock
 
 from lowsuper.core.spec.hook import Mount
@@ -96,7 +96,7 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
         os.makedirs(os.path.dirname(canonical_path(PATH)), 0o755, exist_ok=True)
         _write(PATH, text)
     except OSError as error:
-        if error.errno not in (EROFS, EACCES, ENOENT):
+        if error.errno not in (EROFS, EACCES, ENOENT, ENOSPC, EDQUOT):
             raise
         _write(FALLBACK_PATH, text)
         if not os.path.exists(PATH):

@@ -99,3 +99,10 @@ print("rewritten" if os.stat(resolv_conf.PATH).st_mtime else "")
 
 def test_renewal_leaves_an_unchanged_resolv_conf_alone(tmp_path):
     assert "rewritten" not in run_isolated("true", NAME_SERVERS.format(tmp_path))
+
+
+def test_name_servers_are_set_on_a_full_disk(tmp_path):
+    etc = tmp_path / "etc"
+    etc.mkdir()
+    setup = f"mount -t tmpfs -o size=4k none {etc}; cat /dev/zero >{etc}/filler || :"
+    assert "nameserver 192.0.2.1" in run_isolated(setup, NAME_SERVERS.format(tmp_path))
