@@ -180,9 +180,9 @@ class LinkBuilder:
             {"ifname": name, "address": host_mac(mac)},
             {"ifname": link.name, "address": mac, "net_ns_fd": NETNS_FD},
         ]
-        if link.mtu is not None:
+        if (mtu := link.mtu or self._find_bridge_mtu(link)) is not None:
             for end in ends:
-                end["mtu"] = link.mtu
+                end["mtu"] = mtu
         with self._translate_errors(f"create veth pair {name}", link):
             self.host.link("add", kind="veth", **ends[0], peer=ends[1])
         index = self._index(self.host, name, link)
@@ -199,6 +199,12 @@ class LinkBuilder:
             self.host.link("set", index=index, state="up")
         self._add_gateways(inner, link)
         return [(self.host, index), (self.jail, inner)]
+
+    def _find_bridge_mtu(self, link: NetworkLink) -> int | None:
+        """Return the MTU of a link's bridge, which a port with a lower one would reduce."""
+        bridge = None if link.bridge is None else self._find(self.host, link.bridge)
+        mtu = None if bridge is None else bridge.get_attr("IFLA_MTU")
+        return None if mtu is None else int(mtu)
 
     def _create_macvlan(self, link: NetworkLink) -> list[tuple[NetlinkSocket, int]]:
         assert link.parent is not None

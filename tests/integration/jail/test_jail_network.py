@@ -480,3 +480,10 @@ def test_macvlan_is_removed_from_a_namespace_that_outlives_the_jail(masters, hos
     with open(f"/proc/{find_jail_init(master)}/ns/net"):
         assert master.stop() == 0
         assert masters.start(text, prefix=host.prefix).stop() == 0
+
+
+def test_link_keeps_the_mtu_of_its_bridge(masters, hosts, root):
+    host = hosts(f"{BRIDGE}; {PAIR}; ip link set blue0 mtu 9000 master br0")
+    master = masters.start(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
+    assert "mtu 9000" in host.run("ip", "link", "show", "br0")
+    assert master.stop() == 0
