@@ -294,11 +294,14 @@ def write_pidfile(path: str, pid: int) -> None:
 
 
 def _is_device(dir_fd: int, name: str) -> bool:
+    """Return whether an entry is a device, or a link of the system such as /dev/stdout."""
     try:
-        mode = os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode
+        status = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
+        if stat.S_ISLNK(status.st_mode) and not status.st_uid:
+            return os.readlink(name, dir_fd=dir_fd).startswith(("/proc/self/fd/", "fd/"))
     except FileNotFoundError:
         return False
-    return stat.S_ISCHR(mode) or stat.S_ISBLK(mode)
+    return stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode)
 
 
 def _replace_atomically(dir_fd: int, name: str, data: bytes) -> None:

@@ -240,3 +240,12 @@ def test_file_that_cannot_be_removed_is_reported(open_directory, not_root):
     not_root()
     with pytest.raises(KernelError, match=r"^unlink /.*/some\.pid: Permission denied$"):
         remove_pidfile(str(path), 123)
+
+
+@needs_root
+def test_link_such_as_dev_stdout_is_neither_replaced_nor_removed(tmp_path):
+    link = tmp_path / "stdout"
+    link.symlink_to("/proc/self/fd/1")
+    write_pidfile(str(link), 123)
+    assert not remove_pidfile(str(link), 123)
+    assert link.is_symlink()
