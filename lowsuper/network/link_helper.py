@@ -208,13 +208,18 @@ class LinkBuilder:
 
     def _create_macvlan(self, link: NetworkLink) -> list[tuple[NetlinkSocket, int]]:
         assert link.parent is not None
+        assert link.mac is not None
+        # Older kernels, such as 6.12, refuse a name that the host has, even for another namespace.
+        first_name = f"ls{link.mac.replace(':', '')}"
         fields: dict[str, object] = {} if link.mtu is None else {"mtu": link.mtu}
-        fields |= {"ifname": link.name, "address": link.mac, "net_ns_fd": NETNS_FD}
+        fields |= {"ifname": first_name, "address": link.mac, "net_ns_fd": NETNS_FD}
         parent = self._index(self.host, link.parent, link)
         with self._translate_errors(f"create a macvlan on {link.parent}", link):
             self.host.link("add", kind=MACVLAN, macvlan_mode="bridge", link=parent, **fields)
-        found = self._index(self.jail, link.name, link)
+        found = self._index(self.jail, first_name, link)
         self._undo.append(lambda: self.jail.link("del", index=found))
+        with self._translate_errors("name the interface", link):
+            self.jail.link("set", index=found, ifname=link.name)
         inner = self._configure_jail_end(link)
         self._add_gateways(inner, link)
         return [(self.jail, inner)]

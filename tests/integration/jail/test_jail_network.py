@@ -146,16 +146,16 @@ def test_link_to_the_host_without_a_bridge(masters, hosts, root):
 @pytest.mark.slow
 def test_macvlan_is_on_a_link_of_the_host(masters, hosts, root):
     host = hosts(
-        "ip link add lan0 type veth; ip link set veth0 name far0; ip addr add 10.8.0.1/24 dev far0;"
-        "ip link set lan0 up; ip link set far0 up"
+        "ip link add eth0 type veth; ip link set veth0 name far0; ip addr add 10.8.0.1/24 dev far0;"
+        "ip link set eth0 up; ip link set far0 up"
     )
-    link = "namespace-net-link = macvlan:eth0,link=lan0,address=10.8.0.2/32,gateway=10.8.0.1"
+    link = "namespace-net-link = macvlan:eth0,link=eth0,address=10.8.0.2/32,gateway=10.8.0.1"
     hook = f"exec-as-root = {PING} 10.8.0.1 && echo over"
     master = masters.start(jail(root, link, hook, DAEMON), prefix=host.prefix)
     master.wait_output("^over$")
     assert links_of(find_jail_init(master)) == {"lo", "eth0"}
     assert master.stop() == 0
-    assert host.links() == {"lo", "lan0", "far0"}
+    assert host.links() == {"lo", "eth0", "far0"}
 
 
 @pytest.mark.slow
