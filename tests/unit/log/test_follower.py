@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 import sys
 from contextlib import closing
 from errno import ENOENT
@@ -12,7 +13,8 @@ import pytest
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.log.backups import START_ATTRIBUTE, LogFiles
-from lowsuper.log.follower import FileFollower
+from lowsuper.log.follower import FileFollower, RingFollower
+from lowsuper.log.streams import RING_HEADER_BYTES
 
 
 class Log:
@@ -112,3 +114,18 @@ def test_recent_output_ends_at_a_missing_backup(tmp_path):
     (tmp_path / "log.2").unlink()
     with log.follow() as follower:
         assert follower.read_recent(10) == b"c\n"
+
+
+def test_ring_that_was_created_again_is_reopened(tmp_path):
+    path = tmp_path / "ring"
+
+    def create(data):
+        head = struct.pack("4Q", 4096, len(data), len(data), 0).ljust(RING_HEADER_BYTES, b"\0")
+        path.unlink(missing_ok=True)
+        path.write_bytes(head + data.ljust(4096))
+
+    create(b"an old line\n")
+    rings = Mock(open_ring=lambda _: (os.open(path, os.O_RDONLY), 0))
+    with closing(RingFollower(Mock(), Mock(), rings)) as follower:
+        create(b"new\n")
+        assert read_all(follower) == b"new\n"
