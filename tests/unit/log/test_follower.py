@@ -129,3 +129,11 @@ def test_ring_that_was_created_again_is_reopened(tmp_path):
     with closing(RingFollower(Mock(), Mock(), rings)) as follower:
         create(b"new\n")
         assert read_all(follower) == b"new\n"
+
+
+def test_truncation_is_a_gap_of_unknown_size(tmp_path):
+    log = Log(tmp_path / "log", 2)
+    log.write(b"an old line\n")
+    with log.follow() as follower:
+        log.path.write_bytes(b"new\n")
+        assert (read_all(follower), follower.gaps, follower.skipped) == (b"new\n", 1, 0)
