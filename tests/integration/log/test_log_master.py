@@ -114,3 +114,17 @@ def test_last_output_is_not_requested_again_without_a_new_line(capfd):
     logs.flush()
     assert capfd.readouterr().err == "lowsuper: web: exited with 1\nlowsuper: web: started\n"
     assert tee.requests == 2
+
+
+def test_loss_ends_without_another_line(pipe):
+    log = MasterLog()
+    with open("/dev/full", "wb") as full:
+        log._writer.redirect(full.fileno())
+        log.put(LINE)
+        log.flush()
+        assert log.describe_loss()
+    log._writer.redirect(pipe[1])
+    text = log.describe_loss()
+    log._writer.close()
+    assert not text
+    assert b"1 lines were lost" in os.read(pipe[0], 999)
