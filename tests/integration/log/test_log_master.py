@@ -128,3 +128,16 @@ def test_loss_ends_without_another_line(pipe):
     log._writer.close()
     assert not text
     assert b"1 lines were lost" in os.read(pipe[0], 999)
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_rotation_of_a_linked_or_moved_log(tmp_path, capfd, is_moved):
+    (tmp_path / "link").symlink_to("file")
+    (tmp_path / "file").touch()
+    log = MasterLog()
+    log.open(str(tmp_path / ("file" if is_moved else "link")))
+    if is_moved:
+        (tmp_path / "file").rename(tmp_path / "file.old")
+    log.reopen(rotate=True)
+    assert os.path.samestat(os.fstat(2), (tmp_path / "file").stat())
+    assert len(list(tmp_path.glob("file.*"))) == 1
