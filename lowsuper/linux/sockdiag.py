@@ -132,8 +132,12 @@ def find_unix(
     Raises:
         OSError: The kernel does not support the query.
     """
-    request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _CLOSE | _LISTEN, 0, _SHOW, 0, 0)
-    return _pick_unix(netlink, request, _LISTEN, name, file)
+    # A datagram socket counts as connected once it has had a client. That list is much longer.
+    for states in (_CLOSE | _LISTEN, _CONNECTED):
+        request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, states, 0, _SHOW, 0, 0)
+        if found := _pick_unix(netlink, request, _LISTEN, name, file):
+            return found
+    return ()
 
 
 def _pick_unix(
