@@ -102,8 +102,8 @@ def list_bound(
     request = _INET_REQUEST.pack(family, number, 0, states, _PORT.pack(port))
     for response in netlink.query(_BY_FAMILY, DUMP, request):
         _, address, interface, uid, inode = _INET_RESPONSE.unpack_from(response)
-        if interface not in (0, _LOOPBACK):
-            continue
+        if interface not in (0, _LOOPBACK) and not any(address):
+            continue  # it accepts only the addresses of that interface
         attributes = read_attributes(response[_INET_RESPONSE.size :])
         cgroup = attributes.get(_CGROUP_ID, bytes(8))
         bound = BoundSocket(inode, _LONG.unpack(cgroup)[0], uid)

@@ -3,6 +3,7 @@
 import os
 import socket
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,3 +24,10 @@ def test_datagram_socket_with_a_client_is_found(netlink):
         client.connect(server.getsockname())
         found = sockdiag.find_unix(netlink, server.getsockname(), None)
         assert [each.inode for each in found] == [os.fstat(server.fileno()).st_ino]
+
+
+@pytest.mark.parametrize(("address", "is_found"), [("192.0.2.1", True), ("0.0.0.0", False)])
+def test_listener_on_an_interface_is_found_by_its_address(address, is_found):
+    response = sockdiag._INET_RESPONSE.pack(socket.AF_INET, socket.inet_aton(address), 2, 0, 7)
+    netlink = Mock(**{"query.side_effect": [[response], []]})
+    assert bool(sockdiag.find_tcp(netlink, "192.0.2.1", 80)) == is_found
