@@ -50,17 +50,17 @@ class UserDatabase:
         """Parse passwd(5) and group(5) text, skipping malformed lines."""
         self.users: list[User] = []
         self.groups: dict[str, tuple[int, tuple[str, ...]]] = {}
-        for line in passwd.splitlines():
-            fields = line.split(":")
+        for fields in _split_entries(passwd):
             if len(fields) >= 6 and _is_valid_id(fields[2]) and _is_valid_id(fields[3]):
                 ids = int(fields[2]), int(fields[3])
                 shell = fields[6] if len(fields) > 6 else ""
                 self.users.append(User(fields[0], *ids, fields[5], shell))
-        for line in group.splitlines():
-            fields = line.split(":")
-            if len(fields) >= 4 and _is_valid_id(fields[2]):
-                members = tuple(name for name in fields[3].split(",") if name)
-                self.groups.setdefault(fields[0], (int(fields[2]), members))
+        for fields in _split_entries(group):
+            if len(fields) >= 3 and _is_valid_id(fields[2]):
+                gid, earlier = self.groups.get(fields[0], (int(fields[2]), ()))
+                names = fields[3].split(",") if len(fields) > 3 else []
+                if gid == int(fields[2]):  # see MAX_MEMBERS_PER_GROUP in login.defs(5)
+                    self.groups[fields[0]] = gid, (*earlier, *filter(None, map(str.lstrip, names)))
 
     def groups_of(self, name: str, gid: int) -> list[int]:
         """Return the groups of a user, `gid` first, as getgrouplist(3) does."""
@@ -195,6 +195,12 @@ def _read(root_fd: int, path: str) -> str:
         while piece := os.read(fd, 1 << 16):
             pieces.append(piece)
         return b"".join(pieces).decode("utf-8", "surrogateescape")
+
+
+def _split_entries(text: str) -> list[list[str]]:
+    """Return the fields of each line that is not a comment."""
+    lines = (line.lstrip().removesuffix("\r") for line in text.split("\n"))
+    return [line.split(":") for line in lines if not line.startswith("#")]
 
 
 def _is_valid_id(text: str) -> bool:
