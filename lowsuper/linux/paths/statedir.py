@@ -56,7 +56,19 @@ def user_directory(environ: Mapping[str, str] = os.environ) -> str:
     if not _is_own(home):
         return ""  # for example after su or setpriv
     base = environ.get("XDG_STATE_HOME", "").rstrip("/")
-    return f"{base if base.startswith('/') else f'{home}/.local/state'}/lowsuper"
+    if not base.startswith("/") or _is_foreign(base):  # su changes only HOME
+        base = f"{home}/.local/state"
+    return f"{base}/lowsuper"
+
+
+def _is_foreign(path: str) -> bool:
+    """Return whether a path, which need not exist, is hidden or is another ordinary user's."""
+    try:
+        return os.stat(path).st_uid not in (0, os.geteuid())
+    except FileNotFoundError:
+        return _is_foreign(os.path.dirname(path))
+    except OSError as error:
+        return isinstance(error, PermissionError)
 
 
 def user_directories(environ: Mapping[str, str] = os.environ) -> list[str]:
