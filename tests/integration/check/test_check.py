@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -404,3 +405,10 @@ def test_expansion_is_refused(tmp_path, name):
     """Small files that expand to a large configuration are refused."""
     (tmp_path / name).write_text(FILES[name])
     assert main([str(tmp_path / name)]) == 78
+
+
+@pytest.mark.skipif(not os.path.exists("/usr/share/zoneinfo/UTC"), reason="needs tzdata")
+def test_zone_is_found_in_the_masters_tzdir(check, tmp_path):
+    shutil.copy("/usr/share/zoneinfo/UTC", tmp_path / "Site")
+    job = "[daemon:a]\ncommand = true\nat = @daily\ntimezone = Site\n"
+    assert check(f"[lowsuper]\nedition = 2\nenv = TZDIR={tmp_path}\n{job}")[0] == 0
