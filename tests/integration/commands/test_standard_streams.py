@@ -28,3 +28,8 @@ def test_closed_descriptors_stay_filled_for_the_next_program(tmp_path):
 @pytest.mark.parametrize(("arguments", "status"), [("convert 2>&-", 2), ("run --help >&-", 0)])
 def test_closed_stream_does_not_change_the_status(tmp_path, arguments, status):
     assert run(tmp_path, arguments).returncode == status
+
+
+@pytest.mark.parametrize("subcommand", ["run", "doctor"])
+def test_full_standard_error_does_not_change_the_status(tmp_path, subcommand):
+    assert run(tmp_path, f"{subcommand} missing.ini 2>/dev/full").returncode == 78
