@@ -33,3 +33,12 @@ def test_closed_stream_does_not_change_the_status(tmp_path, arguments, status):
 @pytest.mark.parametrize("subcommand", ["run", "doctor"])
 def test_full_standard_error_does_not_change_the_status(tmp_path, subcommand):
     assert run(tmp_path, f"{subcommand} missing.ini 2>/dev/full").returncode == 78
+
+
+def test_interrupt_prints_no_traceback(tmp_path):
+    script = (
+        "import signal, lowsuper.check.command as check; "
+        f"check.main = lambda args: signal.default_int_handler(2, None); {COMMAND}"
+    )
+    done = run(tmp_path, "check", script)
+    assert (done.returncode, done.stderr) == (130, b"")
