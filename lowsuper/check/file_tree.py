@@ -97,7 +97,7 @@ class FileTree:
     def find_mount(self, path: str) -> tuple[str, File]:
         """Return the mount point and the source of the mount that contains a canonical path."""
         while path not in self._mounts:
-            path = os.path.dirname(path)
+            path = path.rpartition("/")[0] or "/"  # `dirname` never gets past "//"
         return path, self._mounts[path]
 
     def locate(self, path: str) -> str:

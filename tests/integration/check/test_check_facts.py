@@ -331,3 +331,17 @@ def test_log_that_is_a_directory_or_below_a_dangling_link_is_an_error(tmp_path, 
     (tmp_path / "a.ini").write_text(text)
     _, problems = read_and_check([f"{tmp_path}/a.ini"], runs_commands=False)
     assert [(each.origin.key, each.is_error) for each in problems] == [("log", True)]
+
+
+def find_problems(directory, options="", keys=""):
+    """Return the problems of a configuration with one daemon."""
+    text = f"[lowsuper]\nedition = 2\n{options}\n[daemon:web]\ncommand = sleep 1000\n{keys}\n"
+    with open(f"{directory}/a.ini", "w") as file:
+        file.write(text)
+    return read_and_check([f"{directory}/a.ini"], runs_commands=False)[1]
+
+
+def test_path_in_a_jail_may_begin_with_two_slashes(tmp_path):
+    (tmp_path / "root/logs").mkdir(parents=True)
+    problems = find_problems(tmp_path, f"namespace = {tmp_path}/root", "log = //logs/out")
+    assert "log" not in {each.origin.key for each in problems}
