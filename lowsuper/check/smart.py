@@ -109,7 +109,9 @@ def check_state_directory(path: str, uid: int) -> None:
 
     A missing directory is acceptable if the master can create it; see `pidfile.records`.
     """
-    parent = os.path.dirname(path.rstrip("/"))
+    if not os.path.isabs(path):
+        raise UnusableError("must be an absolute path")
+    parent = os.path.dirname(path.rstrip("/")) or "/"
     while not os.path.lexists(parent):
         parent, path = os.path.dirname(parent), parent
     try:
@@ -129,7 +131,7 @@ def check_state_directory(path: str, uid: int) -> None:
 
 
 def _explain_exposure(path: str, uid: int) -> str:
-    status = os.lstat(path.rstrip("/"))
+    status = os.lstat(path.rstrip("/") or "/")
     if not stat.S_ISDIR(status.st_mode):
         return "not a directory"
     if status.st_uid != uid and (status.st_uid != os.geteuid() or os.listdir(path)):

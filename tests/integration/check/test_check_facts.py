@@ -345,3 +345,8 @@ def test_path_in_a_jail_may_begin_with_two_slashes(tmp_path):
     (tmp_path / "root/logs").mkdir(parents=True)
     problems = find_problems(tmp_path, f"namespace = {tmp_path}/root", "log = //logs/out")
     assert "log" not in {each.origin.key for each in problems}
+
+
+def test_state_directory_without_a_parent_is_judged():
+    assert "absolute" in explain(check_state_directory, "relative", os.geteuid())
+    assert isinstance(explain(check_state_directory, "/", os.geteuid()), str)
