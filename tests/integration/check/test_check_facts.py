@@ -350,3 +350,11 @@ def test_path_in_a_jail_may_begin_with_two_slashes(tmp_path):
 def test_state_directory_without_a_parent_is_judged():
     assert "absolute" in explain(check_state_directory, "relative", os.geteuid())
     assert isinstance(explain(check_state_directory, "/", os.geteuid()), str)
+
+
+def test_hook_is_checked_in_the_directory_that_it_runs_in(make, tmp_path):
+    make("tool", b"#!/bin/sh\n")
+    (tmp_path / "sub").mkdir()
+    run, enter = "hook-as-user = exec:./tool\n", "hook-as-user = cd:sub\n"
+    assert not find_problems(tmp_path, run + enter)
+    assert [each.is_error for each in find_problems(tmp_path, enter + run)] == [True]
