@@ -358,3 +358,11 @@ def test_hook_is_checked_in_the_directory_that_it_runs_in(make, tmp_path):
     run, enter = "hook-as-user = exec:./tool\n", "hook-as-user = cd:sub\n"
     assert not find_problems(tmp_path, run + enter)
     assert [each.is_error for each in find_problems(tmp_path, enter + run)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("first", "errors"), [("print:x", [True]), ("exec:true", [False]), ("mkdirs:sub", [])]
+)
+def test_hook_needs_the_directory_that_it_enters(tmp_path, first, errors):
+    problems = find_problems(tmp_path, f"hook-as-user = {first}\nhook-as-user = cd:sub")
+    assert [each.is_error for each in problems] == errors
