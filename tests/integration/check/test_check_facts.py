@@ -9,6 +9,7 @@ import pytest
 from lowsuper.check.command import read_and_check
 from lowsuper.check.conditions import StartConditions, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
+from lowsuper.check.problems import check_settings
 from lowsuper.check.programs import Launcher
 from lowsuper.check.smart import (
     check_state_directory,
@@ -19,6 +20,7 @@ from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.spec.values import ConfigOrigin
 from lowsuper.process.plan import Environment, UserIdentity
 from lowsuper.process.user import read_own_identity, resolve_identity
+from tests.support.pure.config_world import load_text
 
 ORIGIN = ConfigOrigin("a.ini", 3, "attach-daemon2", "cmd=x")
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs: root")
@@ -366,3 +368,14 @@ def test_hook_is_checked_in_the_directory_that_it_runs_in(make, tmp_path):
 def test_hook_needs_the_directory_that_it_enters(tmp_path, first, errors):
     problems = find_problems(tmp_path, f"hook-as-user = {first}\nhook-as-user = cd:sub")
     assert [each.is_error for each in problems] == errors
+
+
+@pytest.mark.parametrize("is_master", [False, True])
+def test_new_socket_needs_a_writable_directory(not_root, is_master):
+    spec = load_text("[daemon:web]\ncommand = sleep 1000\nlisten = /lowsuper-none.sock")
+    conditions = StartConditions(spec, FileTree(), "/", Environment({}), ())
+    conditions.is_master = is_master
+    check_settings(conditions, spec.daemons[0])  # loads the modules while they are readable
+    not_root()
+    problems = check_settings(conditions, spec.daemons[0])
+    assert [each.is_error for each in problems] == [is_master]
