@@ -9,6 +9,7 @@ import pytest
 from lowsuper.check.command import read_and_check
 from lowsuper.check.conditions import StartConditions, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
+from lowsuper.check.jail import check_jail
 from lowsuper.check.problems import check_settings
 from lowsuper.check.programs import Launcher
 from lowsuper.check.smart import (
@@ -379,3 +380,14 @@ def test_new_socket_needs_a_writable_directory(not_root, is_master):
     not_root()
     problems = check_settings(conditions, spec.daemons[0])
     assert [each.is_error for each in problems] == [is_master]
+
+
+@needs_root
+def test_jail_root_in_a_private_directory_is_not_checked(open_directory, not_root):
+    os.makedirs(f"{open_directory}/private/root")
+    os.chmod(f"{open_directory}/private", 0o700)
+    spec = load_text(f"[lowsuper]\nnamespace = {open_directory}/private/root\nattach-daemon = a")
+    check_jail(spec, "/", bool)  # loads the modules while they are readable
+    not_root()
+    problems = [each for each in check_jail(spec, "/", bool) if each.origin.key == "namespace"]
+    assert [each.is_error for each in problems] == [False]
