@@ -208,3 +208,10 @@ def test_only_an_enforcing_policy_is_reported(tmp_path, monkeypatch, capfd, mode
     output = capfd.readouterr().out
     assert ("SELinux" in output) == (mode == "1")
     assert ("log_direct" in output) == (mode == "1")
+
+
+def test_own_user_needs_no_capabilities(monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 4321)
+    monkeypatch.setattr("os.getegid", lambda: 4321)
+    assert "capabilities" not in needs_of("attach-daemon2 = cmd=true,uid=4321,gid=4321")
+    assert "capabilities" in needs_of("attach-daemon2 = cmd=true,uid=1,gid=1")
