@@ -391,3 +391,9 @@ def test_jail_root_in_a_private_directory_is_not_checked(open_directory, not_roo
     not_root()
     problems = [each for each in check_jail(spec, "/", bool) if each.origin.key == "namespace"]
     assert [each.is_error for each in problems] == [False]
+
+
+@pytest.mark.parametrize("key", ["pidfile", "pidfile2", "master-fifo"])
+def test_later_hook_does_not_move_a_file_of_the_master(tmp_path, key):
+    (tmp_path / "sub").mkdir()
+    assert not find_problems(tmp_path, f"{key} = sub/file\nhook-as-user = cd:sub")
