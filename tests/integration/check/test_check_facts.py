@@ -397,3 +397,9 @@ def test_jail_root_in_a_private_directory_is_not_checked(open_directory, not_roo
 def test_later_hook_does_not_move_a_file_of_the_master(tmp_path, key):
     (tmp_path / "sub").mkdir()
     assert not find_problems(tmp_path, f"{key} = sub/file\nhook-as-user = cd:sub")
+
+
+def test_directory_that_is_a_loop_of_links_is_an_error(tmp_path):
+    (tmp_path / "loop").symlink_to("loop")
+    problems = find_problems(tmp_path, "chdir = loop", "pre_start = +true")
+    assert "chdir" in {each.origin.key for each in problems if each.is_error}
