@@ -60,16 +60,19 @@ class Launcher(Record):
             return
         if self.environment is None:
             return
-        failure = None
+        failure: UnusableError | OSError | None = None
         for path in map(os.fsdecode, self.environment.locate(program)):
             try:
-                with suppress(OSError):
-                    self._check_file(path, by_shell=by_shell, depth=depth)
-                    return
+                self._check_file(path, by_shell=by_shell, depth=depth)
             except NoFormatError:
                 raise
             except UnusableError as error:
                 failure = failure or error
+            except OSError as error:
+                if error.errno == EACCES and not _is_in_own_path(path):
+                    failure = failure or error  # the user of the master may find it there
+            else:
+                return
         raise failure or UnusableError(f"program {program} not found in PATH", _advise(program))
 
     def _check_file(self, path: str, *, by_shell: bool, depth: int) -> None:
@@ -129,6 +132,11 @@ class Launcher(Record):
             self.check(program, by_shell="/" not in program, depth=depth + 1)
         except UnusableError as error:
             raise UnusableError(f"cannot execute the {kind}: {error.reason}") from None
+
+
+def _is_in_own_path(path: str) -> bool:
+    """Return whether a directory is only inherited, like a closed one that su(1) leaves in PATH."""
+    return os.path.dirname(path) in map(os.path.normpath, os.get_exec_path())
 
 
 def _advise(program: str) -> str:

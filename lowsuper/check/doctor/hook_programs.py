@@ -27,6 +27,8 @@ def check_mountpoint(spec: MasterSpec, directory: str) -> ReportRow:
     launcher = Launcher(conditions.files, conditions.directory, None, conditions.environment)
     try:
         launcher.check("mountpoint", by_shell=True)
+    except OSError as error:
+        return ReportRow(MOUNTPOINT, OK, f"not tested: {error.strerror}")
     except UnusableError as error:
         effect = "wait-for-mountpoint times out, and no daemon starts"
         place = " in the jail" if spec.jail and spec.jail.has_separate_root else ""

@@ -403,3 +403,16 @@ def test_directory_that_is_a_loop_of_links_is_an_error(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     problems = find_problems(tmp_path, "chdir = loop", "pre_start = +true")
     assert "chdir" in {each.origin.key for each in problems if each.is_error}
+
+
+@needs_root
+def test_closed_directory_in_path_leaves_a_program_unchecked(open_directory, not_root, monkeypatch):
+    closed = f"{open_directory}/bin"
+    os.mkdir(closed, 0o700)
+    launcher = Launcher(FileTree(), "/", None, Environment({"PATH": closed}))
+    not_root()
+    with pytest.raises(PermissionError):
+        launcher.check("tool")
+    monkeypatch.setenv("PATH", closed)
+    with pytest.raises(UnusableError):
+        launcher.check("tool")
