@@ -1,0 +1,20 @@
+"""The client and its commands with a frozen master, unusable streams and extreme arguments."""
+
+import socket
+
+import pytest
+
+from lowsuper.commands.main import main
+
+
+@pytest.fixture
+def frozen(tmp_path):
+    """Yield the path of a socket that accepts no connection, and has room for two."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(tmp_path / "s"))
+        listener.listen(1)
+        yield str(tmp_path / "s")
+
+
+def test_shutdown_of_a_frozen_master_times_out(frozen):
+    assert main(["shutdown", "-n", frozen, "--timeout=1ms"]) == 124
