@@ -6,7 +6,7 @@ from os.path import lexists
 
 from lowsuper.client import ClientError
 from lowsuper.client.daemon import Exit
-from lowsuper.commands.screen import escape_line, write
+from lowsuper.commands.screen import escape_line, write, write_diagnostic
 from lowsuper.commands.status import query_masters
 from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
 from lowsuper.core.base import jsonline
@@ -103,7 +103,7 @@ def print_last_lines(lines: list[str], heading: str = "last output") -> None:
     """Print the end of a daemon's output after an error."""
     if lines:
         print_error(f"{heading}:")
-        write("".join(f"  {escape_line(line)}\n" for line in lines), fd=2)
+        write_diagnostic("".join(f"  {escape_line(line)}\n" for line in lines))
 
 
 def _suggest(call: Invocation, error: ClientError) -> str:

@@ -32,7 +32,7 @@ def main(args: Sequence[str]) -> int:
         screen.write(_HELP)
         return 0
     if operand.startswith("-") or parser.remaining:
-        screen.write(_HELP, 2)
+        screen.write_diagnostic(_HELP)
         return USAGE
     directory = os.path.join(lowsuper.__path__[0], "examples")
     files = {file.removesuffix(_SUFFIX): file for file in os.listdir(directory)}

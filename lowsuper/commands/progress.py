@@ -47,7 +47,7 @@ class ProgressLine:
     def clear(self) -> None:
         """Erase the progress line from the terminal."""
         if self.is_terminal and self._last_text:
-            screen.write("\r\x1b[K", 2)
+            screen.write_diagnostic("\r\x1b[K")
             self._last_text = ""
 
     def print_error(self, text: str) -> None:
@@ -78,9 +78,9 @@ class ProgressLine:
             line = f"waiting {now - self._started_at:.0f} s for {text}"
             width = max(20, screen.size(2).columns - 1)
             line = line if len(line) <= width else f"{line[: width - 1]}~"
-            screen.write(f"\r\x1b[K{line}", 2)
+            screen.write_diagnostic(f"\r\x1b[K{line}")
         elif is_new or now - self._last_printed_at >= REPEAT_INTERVAL:
-            screen.write(f"lowsuper: waiting for {text}\n", 2)
+            screen.write_diagnostic(f"lowsuper: waiting for {text}\n")
             self._last_printed_at = now
         self._last_text = text
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from lowsuper.core.base.output_text import split_colors
 from lowsuper.linux import stdio
@@ -17,6 +18,12 @@ YELLOW = "33"
 DIM = "2"
 
 write = stdio.write
+
+
+def write_diagnostic(text: str) -> None:
+    """Write to standard error. A failure must not end a command or change its exit status."""
+    with suppress(OSError):
+        write(text, 2)
 
 
 def escape(text: str) -> str:

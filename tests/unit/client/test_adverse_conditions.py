@@ -1,5 +1,6 @@
 """The client and its commands with a frozen master, unusable streams and extreme arguments."""
 
+import os
 import socket
 
 import pytest
@@ -18,3 +19,14 @@ def frozen(tmp_path):
 
 def test_shutdown_of_a_frozen_master_times_out(frozen):
     assert main(["shutdown", "-n", frozen, "--timeout=1ms"]) == 124
+
+
+def test_full_standard_error_keeps_the_exit_status():
+    saved = os.dup(2)
+    try:
+        with open("/dev/full", "wb") as full:
+            os.dup2(full.fileno(), 2)
+        assert main(["signal"]) == 2
+    finally:
+        os.dup2(saved, 2)
+        os.close(saved)
