@@ -2,9 +2,11 @@
 
 import os
 import socket
+from time import monotonic
 
 import pytest
 
+from lowsuper.client import Client, WaitTimeoutError
 from lowsuper.commands.main import main
 
 
@@ -30,3 +32,10 @@ def test_full_standard_error_keeps_the_exit_status():
     finally:
         os.dup2(saved, 2)
         os.close(saved)
+
+
+def test_full_queue_of_a_frozen_master_does_not_outlast_the_deadline(frozen):
+    for _ in range(2):
+        Client(frozen).close()
+    with pytest.raises(WaitTimeoutError):
+        Client(frozen, end=monotonic() + 0.05)
