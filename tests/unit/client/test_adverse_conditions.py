@@ -6,7 +6,7 @@ from time import monotonic
 
 import pytest
 
-from lowsuper.client import Client, WaitTimeoutError
+from lowsuper.client import Client, ClientError, WaitTimeoutError
 from lowsuper.commands.main import main
 
 
@@ -39,3 +39,10 @@ def test_full_queue_of_a_frozen_master_does_not_outlast_the_deadline(frozen):
         Client(frozen).close()
     with pytest.raises(WaitTimeoutError):
         Client(frozen, end=monotonic() + 0.05)
+
+
+@pytest.mark.parametrize("method", ["disable", "enable"])
+def test_timeout_covers_the_request(frozen, monkeypatch, method):
+    monkeypatch.setattr("lowsuper.client.master.TIMEOUT", 0.01)
+    with Client(frozen) as master, pytest.raises(ClientError, match="did not respond"):
+        getattr(master, method)("web", timeout=0.01)
