@@ -10,6 +10,7 @@ from stat import S_ISFIFO
 from time import monotonic, sleep
 
 from lowsuper.client import ClientError, WaitTimeoutError
+from lowsuper.client.connection import milliseconds_until
 from lowsuper.client.master import INPUT_RETRY_DELAY
 from lowsuper.commands import screen
 from lowsuper.commands.act import request_on_running
@@ -125,8 +126,7 @@ class AttachedSession:
         if not self._unsent and self._detach_at is None:
             poller.register(STDIN, POLLIN)
         retry_at = monotonic() + INPUT_RETRY_DELAY if self._unsent else None
-        times = [at for at in (self._deadline, self._detach_at, retry_at) if at is not None]
-        timeout = max(0.0, min(times) - monotonic()) * 1000 + 1 if times else None
+        timeout = milliseconds_until(self._deadline, self._detach_at, retry_at)
         return {fd for fd, _ in poller.poll(timeout)}
 
     def _receive(self, stream: Client) -> None:

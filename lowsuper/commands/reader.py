@@ -10,6 +10,7 @@ from select import POLLERR, POLLHUP, POLLIN, poll
 from time import monotonic
 
 from lowsuper.client import WaitTimeoutError
+from lowsuper.client.connection import milliseconds_until
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
     from lowsuper.client import Client
 
 STDOUT = 1
-MAX_POLL_TIMEOUT = 2**31 - 1  # milliseconds; see poll(2)
 
 
 class WatchPoller:
@@ -79,9 +79,6 @@ def poll_timeout(deadline: float | None) -> float | None:
     Raises:
         WaitTimeoutError: The deadline has passed.
     """
-    if deadline is None:
-        return None
-    remaining = deadline - monotonic()
-    if remaining <= 0:
+    if deadline is not None and monotonic() >= deadline:
         raise WaitTimeoutError("timeout", "timed out")
-    return min(remaining * 1000 + 1, MAX_POLL_TIMEOUT)
+    return milliseconds_until(deadline)

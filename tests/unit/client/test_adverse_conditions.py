@@ -7,6 +7,7 @@ from time import monotonic
 import pytest
 
 from lowsuper.client import Client, ClientError, WaitTimeoutError
+from lowsuper.client.connection import milliseconds_until
 from lowsuper.commands.main import main
 
 
@@ -46,3 +47,12 @@ def test_timeout_covers_the_request(frozen, monkeypatch, method):
     monkeypatch.setattr("lowsuper.client.master.TIMEOUT", 0.01)
     with Client(frozen) as master, pytest.raises(ClientError, match="did not respond"):
         getattr(master, method)("web", timeout=0.01)
+
+
+def test_month_fits_the_argument_of_poll():
+    assert milliseconds_until(None, monotonic() + 30 * 86400) < 2**31
+
+
+def test_timeout_of_zero_expires(frozen):
+    with Client(frozen) as master, pytest.raises(WaitTimeoutError):
+        master.apply(timeout=0)
