@@ -6,9 +6,10 @@ from time import monotonic
 
 import pytest
 
-from lowsuper.client import Client, ClientError, WaitTimeoutError
+from lowsuper.client import Client, ClientError, NoMasterError, WaitTimeoutError, connect, discovery
 from lowsuper.client.connection import milliseconds_until
 from lowsuper.commands.main import main
+from lowsuper.control.discovery import RunningMaster
 
 
 @pytest.fixture
@@ -56,3 +57,18 @@ def test_month_fits_the_argument_of_poll():
 def test_timeout_of_zero_expires(frozen):
     with Client(frozen) as master, pytest.raises(WaitTimeoutError):
         master.apply(timeout=0)
+
+
+def list_two(monkeypatch, path):
+    masters = [RunningMaster(name, 2**22 + 1, f"/{name}.ini", path) for name in "ab"]
+    monkeypatch.setattr(discovery, "list_instances", lambda: masters)
+
+
+@pytest.mark.parametrize("target", ["", "a.ini"])
+def test_search_in_a_deleted_directory(tmp_path, monkeypatch, target):
+    list_two(monkeypatch, "/absent")
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    with pytest.raises(NoMasterError):
+        connect(target)
