@@ -3,10 +3,19 @@
 import os
 import socket
 from time import monotonic
+from unittest.mock import Mock
 
 import pytest
 
-from lowsuper.client import Client, ClientError, NoMasterError, WaitTimeoutError, connect, discovery
+from lowsuper.client import (
+    Client,
+    ClientError,
+    NoMasterError,
+    UnknownNameError,
+    WaitTimeoutError,
+    connect,
+    discovery,
+)
 from lowsuper.client.connection import milliseconds_until
 from lowsuper.commands.main import main
 from lowsuper.control.discovery import RunningMaster
@@ -72,3 +81,13 @@ def test_search_in_a_deleted_directory(tmp_path, monkeypatch, target):
     (tmp_path / "gone").rmdir()
     with pytest.raises(NoMasterError):
         connect(target)
+
+
+@pytest.mark.parametrize("error", [ClientError("silent", ""), WaitTimeoutError("timeout", "")])
+def test_frozen_master_may_have_the_name(monkeypatch, error):
+    list_two(monkeypatch, "/absent")
+    errors = [error, UnknownNameError("unknown-name", "")]
+    monkeypatch.setattr(discovery, "connect_instance", Mock(side_effect=errors))
+    with pytest.raises(ClientError) as caught:
+        connect("", ["web"])
+    assert caught.value is error
