@@ -91,3 +91,9 @@ def test_frozen_master_may_have_the_name(monkeypatch, error):
     with pytest.raises(ClientError) as caught:
         connect("", ["web"])
     assert caught.value is error
+
+
+def test_empty_list_does_not_reload_the_master(frozen):
+    with Client(frozen, end=monotonic() + 1) as master, pytest.raises(ClientError) as caught:
+        master.reload([])
+    assert caught.value.code == "bad-request"
