@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from codecs import utf_8_decode
 from contextlib import ExitStack, suppress
+from errno import EBADF
 from select import POLLIN, poll
 from stat import S_ISFIFO
 from time import monotonic, sleep
@@ -15,6 +16,7 @@ from lowsuper.client.master import INPUT_RETRY_DELAY
 from lowsuper.commands import screen
 from lowsuper.commands.act import request_on_running
 from lowsuper.commands.subcommands import print_error
+from lowsuper.core.base.errors import KernelError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -96,7 +98,7 @@ class AttachedSession:
                 self._on_exit()
                 return
             if STDIN in ready:
-                self._unsent = os.read(STDIN, READ_BYTES)
+                self._unsent = _read_input(READ_BYTES)
                 self._has_input |= bool(self._unsent)
                 if not self._unsent:
                     self._detach_at = monotonic() + (0 if screen.is_terminal(STDIN) else REPLY_TIME)
@@ -157,7 +159,7 @@ class AttachedSession:
             return False
         poller = poll()
         poller.register(STDIN, POLLIN)
-        if self._unsent or (poller.poll(0) and os.read(STDIN, 1)):
+        if self._unsent or (poller.poll(0) and _read_input(1)):
             return True
         if not self._has_input:
             return False
@@ -187,6 +189,16 @@ class AttachedSession:
     def _notify(self, text: str) -> None:
         if not self._is_quiet:
             print_error(f"{self._name}: {text}")
+
+
+def _read_input(size: int) -> bytes:
+    """Read standard input. One that is open only for writing, as under nohup(1), is empty."""
+    try:
+        return os.read(STDIN, size)
+    except OSError as error:
+        if error.errno == EBADF:
+            return b""
+        raise KernelError("read", error.errno or 0, "standard input") from None
 
 
 def _writes_to_log_of(pid: int | None) -> bool:

@@ -17,6 +17,7 @@ from lowsuper.client import (
     discovery,
 )
 from lowsuper.client.connection import milliseconds_until
+from lowsuper.commands import attach
 from lowsuper.commands.main import main
 from lowsuper.control.discovery import RunningMaster
 
@@ -97,3 +98,9 @@ def test_empty_list_does_not_reload_the_master(frozen):
     with Client(frozen, end=monotonic() + 1) as master, pytest.raises(ClientError) as caught:
         master.reload([])
     assert caught.value.code == "bad-request"
+
+
+def test_attach_takes_the_input_of_nohup_as_empty(monkeypatch):
+    with open(os.devnull, "wb") as file:
+        monkeypatch.setattr(attach, "STDIN", file.fileno())
+        assert attach._read_input(1) == b""
