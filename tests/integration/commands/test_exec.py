@@ -379,3 +379,14 @@ def test_root_gets_neither_capabilities_nor_variables_from_the_daemons_user(mast
     script = "echo $(id -u) $own-$safe $(grep CapPrm /proc/self/status)"
     result = lowsuper(masters, "exec", "--user", "root", "web", "--", "sh", "-c", script)
     assert result.stdout == f"0 -1 CapPrm: {0:016}\n", result.stderr
+
+
+def test_command_survives_a_hangup_under_nohup(masters):
+    masters.start(DAEMON)
+    command = ["nohup", *PROGRAM, "exec", "web", "--", "sh", "-c", "echo; exec cat"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, env=masters.env, **pipes) as process:
+        process.stdout.readline()
+        process.send_signal(signal.SIGHUP)
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(60) == 128 + signal.SIGTERM
