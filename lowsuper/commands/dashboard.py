@@ -97,7 +97,8 @@ class DashboardState:
         rows = len(self.rows)
         steps = {UP: -1, DOWN: 1, PAGE_UP: -height, PAGE_DOWN: height}
         if key in steps and self.page:
-            self.top = max(0, self.top + steps[key])
+            direction = -1 if self.page == "logs" else 1  # see `show_page`
+            self.top = max(0, self.top + direction * steps[key])
         elif key in steps:
             self.selected = min(max(0, rows - 1), max(0, self.selected + steps[key]))
         elif key == "q":

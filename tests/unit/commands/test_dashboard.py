@@ -70,3 +70,11 @@ def test_page_wraps_scrolls_and_closes(board):
     assert board.page == ""
     press(board, "q")
     assert board.should_quit
+
+
+def test_up_shows_earlier_lines_of_the_log():
+    board = DashboardState()
+    board.set_rows(["m/a"])
+    for key in split_keys("l\x1b[A"):
+        board.press(key, 2)
+    assert board.show_page(["1", "2", "3"], 2, 9) == ["1", "2"]
