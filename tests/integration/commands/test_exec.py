@@ -385,19 +385,19 @@ def test_command_survives_a_hangup_under_nohup(masters):
     masters.start(DAEMON)
     command = ["nohup", *PROGRAM, "exec", "web", "--", "sh", "-c", "echo; exec cat"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, env=masters.env, **pipes) as process:
+    with subprocess.Popen(command, env=environment(masters), **pipes) as process:
         process.stdout.readline()
         process.send_signal(signal.SIGHUP)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(60) == 128 + signal.SIGTERM
+        assert process.wait(DEADLINE) == 128 + signal.SIGTERM
 
 
 @pytest.mark.parametrize(("options", "code"), [(["--timeout=2"], 124), ([], 128 + signal.SIGTERM)])
 def test_stalled_reader_defeats_neither_timeout_nor_signal(masters, options, code):
     masters.start(DAEMON)
     command = [*PROGRAM, "exec", *options, "web", "yes"]
-    with subprocess.Popen(command, env=masters.env, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(command, env=environment(masters), stdout=subprocess.PIPE) as process:
         process.stdout.read(1)
         if not options:
             process.terminate()
-        assert process.wait(20) == code
+        assert process.wait(DEADLINE) == code
