@@ -104,3 +104,9 @@ def test_attach_takes_the_input_of_nohup_as_empty(monkeypatch):
     with open(os.devnull, "wb") as file:
         monkeypatch.setattr(attach, "STDIN", file.fileno())
         assert attach._read_input(1) == b""
+
+
+def test_infinite_timeout_is_accepted(frozen, monkeypatch):
+    monkeypatch.setattr("lowsuper.client.connection.ControlConnection._check_version", Mock())
+    with Client(frozen, end=monotonic()) as master, pytest.raises(WaitTimeoutError):
+        master.wait("web", timeout=float("inf"))
