@@ -296,3 +296,8 @@ def test_launched_master_is_named_only_in_its_project_and_never_selected(tmp_pat
             assert master.path in text
             assert "start one" not in text
         assert master.path not in refuse("shop2")
+
+
+def test_caller_without_standard_streams():
+    code = "import lowsuper, os; os.closerange(0, 3)\nwith lowsuper.launch({'a': 'sleep 99'}): pass"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
