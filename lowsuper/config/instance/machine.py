@@ -53,7 +53,7 @@ def parse_modules(text: str) -> tuple[str, ...]:
     if not names:
         raise ValueError("must not be empty")
     for name in names:
-        if not name.replace("-", "_").isidentifier() and not name.replace("-", "").isalnum():
+        if not name.replace("-", "").replace("_", "").isalnum():
             raise ValueError(f"invalid module name {name}; expected a name such as virtio_net")
     return tuple(names)
 

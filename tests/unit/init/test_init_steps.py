@@ -359,3 +359,7 @@ def test_content_is_synced_before_the_rename_and_the_directory_after_it(tmp_path
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append((os.fstat(fd).st_ino, seed.exists())))
     save_seed(str(seed))
     assert synced == [(seed.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
+
+
+def test_module_name_may_start_with_a_digit():
+    assert machine.parse_modules("9pnet_virtio, snd-hda") == ("9pnet_virtio", "snd-hda")
