@@ -66,8 +66,8 @@ def parse_sysctl(text: str) -> tuple[WriteFile, ...]:
     name, equals, value = (part.strip() for part in text.partition("="))
     if not equals or not name or not value:
         raise ValueError("expected NAME=VALUE, such as net.ipv4.ip_forward=1")
-    parts = name.split(".") if "." in name else name.split("/")
-    words = [part.replace("/", ".") for part in parts]
+    is_path = "/" in name.partition(".")[0]  # the first separator decides
+    words = name.split("/") if is_path else [part.replace("/", ".") for part in name.split(".")]
     if any(word in ("", ".", "..") or "\0" in word for word in words):
         raise ValueError(f"invalid kernel parameter name {name}")
     return (WriteFile(SYSCTLS + "/".join(words), f"{value}\n"),)

@@ -363,3 +363,8 @@ def test_content_is_synced_before_the_rename_and_the_directory_after_it(tmp_path
 
 def test_module_name_may_start_with_a_digit():
     assert machine.parse_modules("9pnet_virtio, snd-hda") == ("9pnet_virtio", "snd-hda")
+
+
+def test_sysctl_name_with_slashes_keeps_its_dots():
+    (write,) = machine.parse_sysctl("net/ipv4/conf/eth0.100/rp_filter=2")
+    assert write.path == "/proc/sys/net/ipv4/conf/eth0.100/rp_filter"
