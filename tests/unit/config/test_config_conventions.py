@@ -354,3 +354,9 @@ def test_exit_hook_in_a_uwsgi_file_causes_a_warning():
     quiet = load_lines(*lines, "processes = 4", "ignore-options =")
     assert (len(quiet.notices), len(quiet.hooks)) == (1, 1)
     assert load_lines(*lines, "ignore-options = exec-as-user-atexit").hooks == ()
+
+
+def test_false_turns_a_flag_of_uwsgi_off():
+    (hook,) = load_lines("jailed = false", "exec-post-jail = mount -a").hooks
+    assert hook.phase == "post-jail"
+    assert load_lines("logto = /log", "logfile-chown = true", "logfile-chown = false").hooks == ()
