@@ -360,3 +360,7 @@ def test_false_turns_a_flag_of_uwsgi_off():
     (hook,) = load_lines("jailed = false", "exec-post-jail = mount -a").hooks
     assert hook.phase == "post-jail"
     assert load_lines("logto = /log", "logfile-chown = true", "logfile-chown = false").hooks == ()
+
+
+def test_socket_mode_of_1_means_true():
+    assert load_lines("chmod-socket = 1").socket_mode == 0o666
