@@ -38,7 +38,6 @@ def join_lines(text: str) -> tuple[str, list[SyntaxIssue]]:
                     lines[key_number - 1] = []  # the incomplete value would be a second error
                 parts.append(line)
             else:
-                parts[-1] = parts[-1].removesuffix("\\")  # as in a shell script or a unit file
                 parts.append(line)
             continue
         lines[-1].append(line)
@@ -69,7 +68,9 @@ def _join(parts: list[str]) -> str:
         text = remove_comments(text, "#")
     if len(parts) < 2:
         return text.strip(_BLANKS)
-    return " ".join(each.strip(_BLANKS) for each in text.split("\n"))
+    *continued, last = (each.strip(_BLANKS) for each in text.split("\n"))
+    # A line may end with a backslash, as in a shell script or a unit file.
+    return " ".join((*(each.removesuffix("\\").rstrip(_BLANKS) for each in continued), last))
 
 
 def remove_comments(text: str, mark: str) -> str:
