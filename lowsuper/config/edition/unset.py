@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from lowsuper.config import secrets
-from lowsuper.config.daemon import keys
+from lowsuper.config.daemon import keys, logs
 from lowsuper.config.edition import settings
 from lowsuper.config.edition.env import VARIABLE
 from lowsuper.config.edition.unset_commands import CommandRewriter
@@ -202,7 +202,10 @@ def _warn_about_rest(lines: Sequence[Option]) -> Iterator[ConfigProblem]:
 
 
 def _drop_file_settings(daemon: DaemonSpec) -> DaemonSpec:
-    """Remove the settings that would be errors now that a daemon has no log file."""
+    """Change the settings that would be errors now that a daemon has no log file."""
+    has_log_probe = daemon.ready is not None and daemon.ready.kind == "log"
+    if has_log_probe and daemon.log is None and (daemon.pidfile or daemon.stdin is True):
+        daemon = daemon.replace(log=logs.parse_output("ring"))  # by default, nothing is captured
     if any(each is not None and each.kind == "file" for each in (daemon.log, daemon.log_stderr)):
         return daemon
     return daemon.replace(log_maxsize=None, log_max_age=None, log_backups=None, log_direct=False)

@@ -263,3 +263,9 @@ def test_master_needs_its_own_variables(lines, errors):
     text = f"{HEAD}{lines}\n{APP}"
     assert list_errors(text) == errors
     assert not list_failing(load_text(text))
+
+
+def test_log_probe_of_a_lost_log_spares_the_boot():
+    text = f"{HEAD}{APP}pidfile = app.pid\nready = log:up\nlog = /log/$(DATA)/app{SSH}"
+    assert list_failing(load_text(text)) == []
+    assert list_errors(text) == [7]
