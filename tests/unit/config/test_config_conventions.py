@@ -364,3 +364,8 @@ def test_false_turns_a_flag_of_uwsgi_off():
 
 def test_socket_mode_of_1_means_true():
     assert load_lines("chmod-socket = 1").socket_mode == 0o666
+
+
+def test_fields_of_a_legion_may_be_aligned():
+    spec = load_lines("legion = db  127.0.0.1:4242   7  aes-256-gcm:0123456789abcdef")
+    assert spec.legions[0].valor == 7
