@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 SYSCTLS = "/proc/sys/"
 NONE = "none"
 _TAGS = ("UUID", "LABEL", "PARTUUID", "PARTLABEL")
+_FSTAB_OPTIONS = ("auto", "nofail", "nouser")  # they always hold, and the kernel refuses them
 DHCP = "dhcp"
 
 
@@ -99,7 +100,11 @@ def parse_mount(text: str) -> tuple[Mount, ...]:
     for option in filter(None, options.split(",")):
         if option in MOUNT_FLAGS:
             flags |= MOUNT_FLAGS[option]
-        else:
+        elif option == "rbind":
+            flags |= MOUNT_FLAGS["bind"] | MOUNT_FLAGS["rec"]
+        elif f"no{option}" in MOUNT_FLAGS:  # such as exec
+            flags &= ~MOUNT_FLAGS[f"no{option}"]
+        elif option not in _FSTAB_OPTIONS:
             data.append(option)
     target = target.rstrip("/") or "/"
     return (Mount(fstype, source, target, flags, ",".join(data)),)

@@ -368,3 +368,13 @@ def test_module_name_may_start_with_a_digit():
 def test_sysctl_name_with_slashes_keeps_its_dots():
     (write,) = machine.parse_sysctl("net/ipv4/conf/eth0.100/rp_filter=2")
     assert write.path == "/proc/sys/net/ipv4/conf/eth0.100/rp_filter"
+
+
+@pytest.mark.parametrize(
+    ("options", "meant"),
+    [("defaults,nofail", ""), ("nodev,noexec,exec,suid", "nodev"), ("rbind", "bind,rec")],
+)
+def test_options_of_mount_8_do_not_reach_the_file_system(options, meant):
+    assert machine.parse_mount(f"/a:/b:ext4:{options}") == machine.parse_mount(
+        f"/a:/b:ext4:{meant}"
+    )
