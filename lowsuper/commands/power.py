@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 
 from lowsuper.client import ClientError, WaitTimeoutError
 from lowsuper.commands.progress import ProgressLine, ShutdownReporter
@@ -31,15 +32,16 @@ def end(call: Invocation) -> int:
     if call.has("no-block"):
         signal_init(call.subcommand)
         return 0
-    try:
-        master = call.connect()
-    except ClientError:  # lowsuper-init can shut down without a running master
-        signal_init(call.subcommand)
-        return 0
-    with master, ProgressLine(call) as progress:
-        reporter = ShutdownReporter(call, progress, pids_visible=master.sees(master.hello()))
-        responses = master.watch_shutdown(end=call.deadline, asks=False)
-        first = next(responses, None)  # subscribe before signaling, to miss no report
+    with ExitStack() as stack, ProgressLine(call) as progress:
+        try:
+            master = stack.enter_context(call.connect())
+            pids_visible = master.sees(master.hello())
+            responses = master.watch_shutdown(end=call.deadline, asks=False)
+            first = next(responses, None)  # subscribe before signaling, to miss no report
+        except ClientError:  # lowsuper-init can shut down although the master is missing or stuck
+            signal_init(call.subcommand)
+            return 0
+        reporter = ShutdownReporter(call, progress, pids_visible=pids_visible)
         signal_init(call.subcommand)
         try:
             for response in responses if first is not None else ():
