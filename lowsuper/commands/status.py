@@ -12,10 +12,11 @@ from lowsuper.commands.output import (
     prefer_old_instances,
     print_json,
     render_status,
+    report_omitted_masters,
     status_exit_code,
 )
 from lowsuper.commands.procs import MemoryUsageReader
-from lowsuper.commands.subcommands import STATUS_NOT_RUNNING, exit_code, print_error
+from lowsuper.commands.subcommands import STATUS_NOT_RUNNING
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -82,11 +83,7 @@ def query_masters(
         raise problems[0]
     if notes_substitute and len(clients) == 1:  # several tables have headings with their files
         call.note_substitute(clients[0])
-    # With several masters, it is normal that some lack the daemon or deny access.
-    problems = [each for each in problems if each.code not in ("unknown-name", "not-permitted")]
-    for problem in problems:
-        print_error(problem.message)
-    return results, exit_code(call, problems[0]) if problems else 0
+    return results, report_omitted_masters(call, problems)
 
 
 def names(call: Invocation) -> int:
