@@ -25,7 +25,8 @@ def show(call: Invocation) -> int:
         print_json({"legions": legions})
         return code
     if call.has("is-lord"):
-        screen.write("".join(f"{each['name']}: {each['state']}\n" for each in legions))
+        if not call.has("quiet"):
+            screen.write("".join(f"{each['name']}: {each['state']}\n" for each in legions))
         return code
     limit = screen.width() if screen.is_terminal() else 0
     screen.write("\n".join(format_legion(each, limit) for each in legions))
