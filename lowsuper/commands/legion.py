@@ -39,14 +39,14 @@ def format_legion(legion: LegionElection, width: int = 0) -> str:
     """Format a legion's state and node table. A `width` of 0 disables truncation."""
     rows = [
         (
-            node["name"],
+            screen.escape(node["name"]),
             str(node["valor"]) if node["valor"] else "arbiter",
             "lord" if node["lord"] else "",
             "this node" if node["self"] else f"{node['seen']:.1f} s ago",
             node["vote"] or "-",
             node["kind"],
             node["uuid"],
-            node["scroll"] or "",
+            screen.escape(node["scroll"] or ""),
         )
         for node in legion["nodes"]
     ]
