@@ -143,7 +143,7 @@ def parse_option(text: str) -> CgroupSetting:
     Values for files that are not in `FILES` are passed through.
     """
     file, separator, value = text.partition("=")
-    if not separator:
+    if not separator or ":" in file:
         file, separator, value = text.partition(":")
     file = file.strip()
     if not separator or not file:

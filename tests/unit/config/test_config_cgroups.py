@@ -163,3 +163,8 @@ def test_wrong_option_is_refused(lines, reason):
 def test_setting_without_a_cgroup_does_nothing():
     (warning,) = warnings_of("cgroup-opt = memory.max=1G")
     assert warning == "has no effect without the cgroup option; add cgroup = PATH"
+
+
+def test_colon_form_of_an_option_allows_an_equals_sign():
+    spec = load_lines("cgroup = /a", "cgroup-opt = io.max:8:0 wbps=1000")
+    assert spec.cgroup_settings == (CgroupSetting("io.max", "8:0 wbps=1000"),)
