@@ -76,7 +76,7 @@ def _read_keys(text: str) -> CronJob:
         _translate(*(_parse_number(values.get(key, "-1")) for key in _KEYS[:5])),
         text.strip(),
         values.get("legion"),
-        None if harakiri is None else parse_int(harakiri, 0, _MAX_NUMBER) * SECOND,
+        None if harakiri is None else max(0, _parse_number(harakiri)) * SECOND,
         unique=values.get("unique", "0").strip().lower() not in _NOT_UNIQUE,
     )
 

@@ -136,3 +136,8 @@ def test_dependency_on_a_scheduled_daemon_is_refused():
     text = "[daemon:a]\ncommand = b\nevery = 5m\n[daemon:web]\ncommand = c\nrequires = a\n"
     (problem,) = problems_of(text)
     assert "cannot depend on scheduled daemon a" in problem.reason
+
+
+def test_negative_harakiri_lifts_the_timeout():
+    (job,) = load_lines("cron-harakiri = 30", "cron2 = harakiri=-1 a").daemons
+    assert job.start_timeout is None
