@@ -6,6 +6,7 @@ from lowsuper.core.daemon import Down, Finished, Up
 from lowsuper.core.master import find_pending
 from lowsuper.core.master.conditions import has_failed
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ class UnprovenStarts:
             name: run
             for name, run in self._old_runs.items()
             if name in configured and name not in stopped and self._is_unresolved(name)
+            if not is_scheduled(configured[name])  # it has become a job, and awaits its time
         }
         runs = {name: run for name, run in runs.items() if name not in stopped}
         self._old_runs = earlier | runs

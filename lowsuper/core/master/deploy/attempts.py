@@ -13,6 +13,7 @@ from lowsuper.core.master.pending import select_enabled
 from lowsuper.core.master.states import TERMINATE
 from lowsuper.core.reload.changes import Attempt
 from lowsuper.core.spec.index import index_of
+from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,7 +31,8 @@ def stop_afterwards(
     if not attempts:
         return state, ()
     names = {each.name for each in attempts}
-    restarted = select_enabled(state, index_of(spec).select(names))
+    enabled = select_enabled(state, index_of(spec).select(names))
+    restarted = (each for each in enabled if not is_scheduled(each))  # a job awaits its time
     state = stop_order.enqueue(spec, state, names, TERMINATE, daemons)
     state = state.with_order(
         attempts=(*state.order.attempts, *attempts),
