@@ -1,0 +1,30 @@
+"""Includes, blocks and expressions, read from real files."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.config.read.files import load_config
+from lowsuper.core.base.errors import ConfigError
+
+HEAD = "[lowsuper]\nedition = 2\n"
+
+
+@pytest.fixture
+def load(tmp_path):
+    def run(files):
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        return load_config([str(tmp_path / next(iter(files)))], {"X": "1"})
+
+    return run
+
+
+def list_variables(spec):
+    return [each.name for each in spec.env]
+
+
+def test_section_of_the_current_file_after_an_include(load):
+    main = HEAD + "ini = b.ini\nini = :more\nattach-daemon = a\n[more]\nenv = A=1\n"
+    assert list_variables(load({"a.ini": main, "b.ini": "[lowsuper]\nenv = B=1\n"})) == ["B", "A"]
