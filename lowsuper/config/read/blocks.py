@@ -197,7 +197,7 @@ def open_block(
     """
     value = option.value
     if name == "for-glob":
-        return (yield from _open_glob(ListGlob(value, may_be_empty=bool(option.base))))
+        return (yield from _open_glob(value, option.base))
     if name in LOOP_OPENERS:
         return (yield from _open_loop(name, value))
     word = _ALIASES.get(name, name).removeprefix("if-")
@@ -232,12 +232,14 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
     return ControlBlock(tuple(line.rstrip("\r") for line in lines), is_loop=True)
 
 
-def _open_glob(request: ListGlob) -> RequestGenerator[ControlBlock | RequestFailure]:
-    paths = yield request
+def _open_glob(pattern: str, base: str) -> RequestGenerator[ControlBlock | RequestFailure]:
+    # The name of the directory that %(here) has inserted is no pattern.
+    prefix = f"{base}/" if "[" in base and pattern.startswith(f"{base}/") else ""
+    paths = yield ListGlob(pattern.removeprefix(prefix), may_be_empty=bool(base))
     if isinstance(paths, RequestFailure):
         return paths
     assert isinstance(paths, tuple)
-    return ControlBlock(tuple(str(path) for path in paths), is_loop=True)
+    return ControlBlock(tuple(f"{prefix}{path}" for path in paths), is_loop=True)
 
 
 def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) -> ControlBlock:

@@ -28,3 +28,9 @@ def list_variables(spec):
 def test_section_of_the_current_file_after_an_include(load):
     main = HEAD + "ini = b.ini\nini = :more\nattach-daemon = a\n[more]\nenv = A=1\n"
     assert list_variables(load({"a.ini": main, "b.ini": "[lowsuper]\nenv = B=1\n"})) == ["B", "A"]
+
+
+def test_wildcard_below_a_directory_with_brackets(load):
+    main = HEAD + "for-glob = %(here)/d/*.ini\nini = %(_)\nendfor =\n"
+    spec = load({"site [old]/a.ini": main, "site [old]/d/b.ini": "[daemon:b]\ncommand = b\n"})
+    assert [each.name for each in spec.daemons] == ["b"]
