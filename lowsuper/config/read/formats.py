@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     Section: TypeAlias = tuple[int, str, Iterator[Entry]]
 
 _CONSTANTS = {"true": "1", "false": "0", "null": None}
+_BARE_DIRECTIVES = END_MARKERS | {"else", "if-reload", "if-not-reload"}
 _MAX_YAML_NODES = 250_000
 _MAX_YAML_DEPTH = 200
 _LIBYAML_FAULTS = ("unexpected ':'", "an indentation space", "unknown directive", "incompatible")
@@ -80,13 +81,15 @@ def parse_text(
         try:
             for number, key, value, is_empty in entries:
                 budget.charge(len(key), 2)
-                if value is None and section in (selected, *SECTIONS):
+                if value is None and key in _BARE_DIRECTIVES:
+                    lines.append(ConfigLine(number, section, key, "", bare=True))
+                elif value is None and section in (selected, *SECTIONS):
                     reason = "null is read as 0, as in uWSGI"
                     issues.append(SyntaxIssue(number, key, reason, "remove the option to unset it"))
                     lines.append(ConfigLine(number, section, key, "0", bare=False))
                 elif value is None:
                     continue
-                elif is_empty and not is_daemon_or_machine(section) and key not in END_MARKERS:
+                elif is_empty and not is_daemon_or_machine(section) and key not in _BARE_DIRECTIVES:
                     reason = "ignored because the value is missing, as in uWSGI"
                     issues.append(SyntaxIssue(number, key, reason, "set it to true or remove it"))
                 else:

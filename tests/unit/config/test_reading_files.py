@@ -34,3 +34,16 @@ def test_wildcard_below_a_directory_with_brackets(load):
     main = HEAD + "for-glob = %(here)/d/*.ini\nini = %(_)\nendfor =\n"
     spec = load({"site [old]/a.ini": main, "site [old]/d/b.ini": "[daemon:b]\ncommand = b\n"})
     assert [each.name for each in spec.daemons] == ["b"]
+
+
+def test_yaml_directives_without_a_value(load):
+    pytest.importorskip("yaml")
+    lines = ("edition: 2", "attach-daemon: a", "if-env: X", "env: A=1", "else:", "env: B=1")
+    lines += ("endif:", "if-reload:", "env: C=1", "endif:")
+    assert list_variables(load({"a.yaml": "\n  ".join(("lowsuper:", *lines))})) == ["A"]
+
+
+def test_json_directives_with_null(load):
+    daemon = '"command": "a", "if-env": "X", "else": null, "start": "manual", "endif": null'
+    spec = load({"a.json": '{"lowsuper": {"edition": 2}, "daemon:a": {' + daemon + "}}"})
+    assert spec.daemons[0].start == "auto"
