@@ -24,7 +24,7 @@ def replicate(
 
     def substitute(text: str) -> str:
         return expand.replace_references(
-            text, "%", lambda key: expand.compute_placeholder(key, look_up), budget
+            text, "%", lambda key: expand.compute_nested(key, look_up, budget), budget
         )
 
     counts = {

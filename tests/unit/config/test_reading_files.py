@@ -47,3 +47,26 @@ def test_json_directives_with_null(load):
     daemon = '"command": "a", "if-env": "X", "else": null, "start": "manual", "endif": null'
     spec = load({"a.json": '{"lowsuper": {"edition": 2}, "daemon:a": {' + daemon + "}}"})
     assert spec.daemons[0].start == "auto"
+
+
+@pytest.mark.parametrize("is_declared_first", [True, False])
+def test_operand_that_refers_to_a_placeholder(load, is_declared_first):
+    head = HEAD + "set-ph = k=2\nset-ph = n=%(k * 2)\n"
+    daemon = "[daemon:a]\ncommand = a %(n + 8000)\nreplicas = %(n - 1)\n"
+    spec = load({"a.ini": head + daemon if is_declared_first else daemon + head})
+    assert [each.command.text for each in spec.daemons] == ["a 8004"] * 3
+
+
+def test_operand_that_depends_on_the_replica(load):
+    text = "set-ph = p=%(8000 + replica)\n[daemon:a]\ncommand = a %(p + 100)\nreplicas = 2\n"
+    assert [x.command.text for x in load({"a.ini": HEAD + text}).daemons] == ["a 8101", "a 8102"]
+
+
+def test_circular_operand(load):
+    with pytest.raises(ConfigError):
+        load({"a.ini": HEAD + "set-ph = p=%(p + 1)\nattach-daemon = a %(p)\n"})
+
+
+def test_port_of_a_computed_address(load):
+    text = "set-ph = p=8000\n[daemon:a]\ncommand = a %(port:a)\nlisten = 127.0.0.1:%(p + 1)\n"
+    assert load({"a.ini": HEAD + text}).daemons[0].command.text == "a 8001"
