@@ -70,3 +70,7 @@ def test_circular_operand(load):
 def test_port_of_a_computed_address(load):
     text = "set-ph = p=8000\n[daemon:a]\ncommand = a %(port:a)\nlisten = 127.0.0.1:%(p + 1)\n"
     assert load({"a.ini": HEAD + text}).daemons[0].command.text == "a 8001"
+
+
+def test_colon_in_the_directory_of_any_format(load):
+    assert load({"12:30/a.json": '{"lowsuper": {"edition": 2, "attach-daemon": "a"}}'}).daemons
