@@ -74,3 +74,8 @@ def test_port_of_a_computed_address(load):
 
 def test_colon_in_the_directory_of_any_format(load):
     assert load({"12:30/a.json": '{"lowsuper": {"edition": 2, "attach-daemon": "a"}}'}).daemons
+
+
+def test_for_readline_skips_a_byte_order_mark(load):
+    main = HEAD + "for-readline = v\nenv = %(_)\nendfor =\nattach-daemon = a\n"
+    assert list_variables(load({"a.ini": main, "v": "\ufeffA=1\r\n"})) == ["A"]
