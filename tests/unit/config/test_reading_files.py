@@ -79,3 +79,14 @@ def test_colon_in_the_directory_of_any_format(load):
 def test_for_readline_skips_a_byte_order_mark(load):
     main = HEAD + "for-readline = v\nenv = %(_)\nendfor =\nattach-daemon = a\n"
     assert list_variables(load({"a.ini": main, "v": "\ufeffA=1\r\n"})) == ["A"]
+
+
+@pytest.mark.parametrize(
+    "text", ["[uwsgi]\nattach-daemon = a %v\n", HEAD + "attach-daemon = a %(start-dir)\n"]
+)
+def test_deleted_working_directory(load, tmp_path, monkeypatch, text):
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    with pytest.raises(ConfigError):
+        load({"a.ini": text})

@@ -1,0 +1,18 @@
+"""Unusual but valid inputs and surroundings of `convert`."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.convert.command import main
+
+PROGRAM = "[program:a]\ncommand = /bin/a\n"
+
+
+def test_deleted_working_directory(tmp_path, monkeypatch):
+    (tmp_path / "a.conf").write_text(PROGRAM)
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    monkeypatch.setattr("os.path.isfile", lambda _: False)  # the output is a pipe
+    assert main([str(tmp_path / "a.conf")]) == 0
