@@ -16,3 +16,11 @@ def test_deleted_working_directory(tmp_path, monkeypatch):
     (tmp_path / "gone").rmdir()
     monkeypatch.setattr("os.path.isfile", lambda _: False)  # the output is a pipe
     assert main([str(tmp_path / "a.conf")]) == 0
+
+
+def test_include_pattern_skips_a_directory(tmp_path, capfd):
+    (tmp_path / "conf.d/disabled").mkdir(parents=True)
+    (tmp_path / "conf.d/a").write_text(PROGRAM)
+    (tmp_path / "main.conf").write_text("[supervisord]\n[include]\nfiles = conf.d/*\n")
+    assert main([str(tmp_path / "main.conf")]) == 0
+    assert "[daemon:a]" in capfd.readouterr().out
