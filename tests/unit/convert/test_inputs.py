@@ -24,3 +24,20 @@ def test_include_pattern_skips_a_directory(tmp_path, capfd):
     (tmp_path / "main.conf").write_text("[supervisord]\n[include]\nfiles = conf.d/*\n")
     assert main([str(tmp_path / "main.conf")]) == 0
     assert "[daemon:a]" in capfd.readouterr().out
+
+
+@pytest.fixture
+def compose(tmp_path, capfd):
+    pytest.importorskip("yaml")
+
+    def run(settings, rest=""):
+        (tmp_path / ".volumes/v").mkdir(parents=True)
+        (tmp_path / "a.yml").write_text(f"services: {{a: {{image: a, {settings}}}}}\n{rest}")
+        assert main(["--images", "--strict", str(tmp_path / "a.yml")]) == 0
+        return capfd.readouterr().out
+
+    return run
+
+
+def test_other_spellings_of_false_are_no_loss(compose):
+    compose("read_only: False, tty: no", "networks: {n: {internal: False, external: FALSE}}")
