@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from lowsuper.convert.compose.yaml_loader import Value
 
 _HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", "z", "Z", ""}
+_CONVERTED_OPTIONS = {"bind": {"create_host_path"}, "volume": {"nocopy"}}
 _NOT_MOUNTED = "not mounted without an image; use mounts = SOURCE:TARGET"
 
 
@@ -107,7 +108,8 @@ def convert_mount(values: ServiceValues, mount: Mount) -> None:
     if mount.is_bind:
         values.volumes.bound.add(source)
         # Compose does not create the directory of a volume that `driver_opts` binds.
-        may_create = isinstance(mount.entry, str) and not is_device
+        is_wanted = isinstance(mount.entry, str) or _has_option(mount, "bind", "create_host_path")
+        may_create = is_wanted and not is_device
         _provide_source(values, source, mount.target, may_create=may_create)
     else:
         source = _place_volume(values, mount, is_copied=is_copied)
@@ -232,8 +234,14 @@ def has_nocopy(mount: Mount) -> bool:
     """Return whether a volume starts without the files of the image."""
     entry = mount.entry
     if isinstance(entry, dict):
-        return as_mapping(entry.get("volume")).get("nocopy") == "true"
+        return _has_option(mount, "volume", "nocopy")
     return "nocopy" in as_text(entry).rpartition(":")[2].split(",")
+
+
+def _has_option(mount: Mount, group: str, name: str) -> bool:
+    """Return whether a boolean option of an entry in the long syntax is true."""
+    value = as_mapping(as_mapping(mount.entry).get(group)).get(name)
+    return format_value(value).lower() in ("true", "yes", "on")
 
 
 def _describe_volume(entry: Value) -> str:
@@ -257,7 +265,9 @@ def _parse_volume(values: ServiceValues, entry: Value) -> tuple[str, str, bool, 
 def _parse_entry(values: ServiceValues, entry: Value) -> tuple[str, str, bool, bool]:
     if isinstance(entry, dict):
         known = ("type", "source", "target", "read_only", "consistency")
-        for key, _ in values.items(entry):
+        for key, options in values.items(entry):
+            if key in _CONVERTED_OPTIONS and set(as_mapping(options)) <= _CONVERTED_OPTIONS[key]:
+                continue
             # For one run, a tmpfs gets a note about its options.
             if key not in known and not (key == "tmpfs" and values.volumes.is_for_one_run):
                 values.daemon.comment_on(f"volumes.{key}", _describe_volume(entry), UNSUPPORTED)

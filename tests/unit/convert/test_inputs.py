@@ -41,3 +41,14 @@ def compose(tmp_path, capfd):
 
 def test_other_spellings_of_false_are_no_loss(compose):
     compose("read_only: False, tty: no", "networks: {n: {internal: False, external: FALSE}}")
+
+
+def test_long_syntax_creates_the_source_on_request(compose):
+    mount = "{type: bind, source: ./new, target: /a, bind: {create_host_path: true}}"
+    assert "mkdirs:" in compose(f"volumes: [{mount}]")
+
+
+@pytest.mark.parametrize(("options", "is_copied"), [("", True), ("nocopy: True", False)])
+def test_converted_volume_options_are_no_loss(compose, options, is_copied):
+    mount = f"{{type: volume, source: v, target: /a, volume: {{{options}}}}}"
+    assert (":/a:copy" in compose(f"volumes: [{mount}]")) == is_copied
