@@ -52,3 +52,9 @@ def test_long_syntax_creates_the_source_on_request(compose):
 def test_converted_volume_options_are_no_loss(compose, options, is_copied):
     mount = f"{{type: volume, source: v, target: /a, volume: {{{options}}}}}"
     assert (":/a:copy" in compose(f"volumes: [{mount}]")) == is_copied
+
+
+def test_empty_default_leaves_a_key_unset(compose):
+    text = compose('hostname: "${A_NAME:-}", mem_limit: "${A_SIZE:-}", cpus: "${A_COUNT:-}"')
+    assert "\nhostname" not in text
+    assert "\ncgroup" not in text
