@@ -201,6 +201,8 @@ def _parse_yaml(text: str) -> Iterator[Section]:
         number = name.start_mark.line + 1
         if node.id == "mapping":
             yield number, section, (each for pair in node.value for each in _read_yaml(*pair))
+        elif section == "lowsuper" and node.id == "sequence" and node.value:
+            raise FormatError(number, "lowsuper must be a mapping", "remove the - before each key")
         else:
             yield number, section, iter(())
 

@@ -90,3 +90,9 @@ def test_deleted_working_directory(load, tmp_path, monkeypatch, text):
     (tmp_path / "gone").rmdir()
     with pytest.raises(ConfigError):
         load({"a.ini": text})
+
+
+def test_options_in_a_yaml_list_are_not_dropped(load):
+    pytest.importorskip("yaml")
+    with pytest.raises(ConfigError):
+        load({"a.yaml": "lowsuper:\n  - uid: nobody\ndaemon:a:\n  command: a\n"})
