@@ -20,6 +20,9 @@ HTTPS = "X-Forwarded-Proto: https"
         ((HOST,), "https://shop.example/a/up", Request("/a/up", (HOST, HTTPS))),
         ((HOST, HTTPS), "https://shop.example/in", Request("/in", (HOST, HTTPS))),
         ((HOST, HTTPS), "https://shop.example/a/up", None),
+        ((HOST,), "http://shop.example:8000/a/up/", Request("/a/up/", (HOST,))),  # as nginx does
+        (("Host: shop:81",), "//shop:8000/", Request("/", ("Host: shop:81",))),
+        ((HOST,), "http://shop.example:8001/a/up/", None),
         ((), "http://127.0.0.1:8001/a/up", None),
         ((HOST,), "https://shop.example@login.example/", None),
         ((), "http://[::1/", None),
