@@ -9,11 +9,13 @@ import io
 import os
 import stat
 import struct
+from errno import EIO, EMFILE, ENFILE, ENOMEM
 from zoneinfo import ZoneInfo
 
 LOCALTIME_PATH = "/etc/localtime"
 ZONEINFO_DIRECTORY = "/usr/share/zoneinfo/"
 _MAX_FILE_SIZE = 1 << 20
+_TRANSIENT_ERRNOS = (EIO, EMFILE, ENFILE, ENOMEM)
 _DEFAULT_TRANSITIONS = ",M3.2.0,M11.1.0"  # glibc's, for a daylight saving zone without dates
 
 
@@ -25,7 +27,7 @@ def find_zone(name: str | None, directory: str | None = None) -> ZoneInfo:
         directory: The value of TZDIR, which is searched before the system directory.
 
     Raises:
-        ValueError: The time zone is unknown.
+        ValueError: The time zone is unknown, or cannot be read at the moment.
     """
     if name is None:
         return _read_zone(LOCALTIME_PATH) or _zone_from_rule("UTC0")
@@ -47,7 +49,9 @@ def _read_zone(path: str) -> ZoneInfo | None:
     """Load a tzfile(5) file; return None if it is missing or invalid."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
-    except OSError:
+    except OSError as error:
+        if error.errno in _TRANSIENT_ERRNOS:  # unlike a missing /etc/localtime, this is not UTC
+            raise ValueError(f"cannot read {path}: {error.strerror}") from None
         return None
     try:
         status = os.fstat(fd)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 from datetime import UTC, datetime, timedelta
@@ -322,4 +323,17 @@ def test_job_keeps_its_schedule_when_its_zone_cannot_be_read_again(begin, monkey
     monkeypatch.setattr(zones, "find_zone", lambda *_: find_zone("No/Such"))
     clock.sleep_until_alarm()
     assert owner.due == ["a"]
+    assert table.next_run("a") == at("2026-12-24 13:00")
+
+
+def test_system_zone_does_not_become_utc_for_lack_of_descriptors(begin, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(zones, "_read_zone", lambda _: zones._zone_from_rule("CET-1"))
+        table, clock, _ = begin(daemon(at=("0 14 * * *",)), zone=None)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", fail)
+        clock.sleep_until_alarm()
     assert table.next_run("a") == at("2026-12-24 13:00")
