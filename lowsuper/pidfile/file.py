@@ -32,10 +32,11 @@ from errno import (
     EPERM,
     EXDEV,
 )
+from time import time_ns
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.report.log_events import PIDFILE_MISSING
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno, write_and_rename
 from lowsuper.linux.paths import pathpolicy, safepath
 from lowsuper.pidfile.verify import PidfileContents
@@ -144,8 +145,16 @@ def _read_at(dir_fd: int, name: str) -> PidfileContents:
                 safe=not writers and safepath.is_owned(fd, status),
                 complete=complete,
                 written=status.st_mtime_ns,
+                precedes_clock_step=_precedes_clock_step(fd, status),
             )
     return PidfileContents(reason="keeps being replaced")
+
+
+def _precedes_clock_step(fd: int, status: os.stat_result) -> bool:
+    """Return whether a file is dated in the future, although it was written during this boot."""
+    # A copy of an older file keeps its mtime, but gets the present time as its ctime.
+    is_from_future = min(status.st_mtime_ns, status.st_ctime_ns) > time_ns()
+    return is_from_future and proc.is_in_memory(f"/proc/self/fd/{fd}")
 
 
 def _open_entry(dir_fd: int, name: str) -> int:

@@ -54,6 +54,7 @@ class PidfileContents(Record):
     safe: bool = False  # only root or the master's user can write the file and its ancestors
     complete: bool = False  # its first line ends in a newline
     written: int = 0  # st_mtime_ns, which chown does not change; 0: unknown
+    precedes_clock_step: bool = False  # written during this boot, before the clock was set back
 
 
 def matches(recorded: DaemonRecord, process: ProcessInfo, boot_id: str) -> bool:
@@ -143,14 +144,18 @@ def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationRes
     reading = claim.reading
     if doubt := _doubt_file(process, claim):
         return VerificationResult(False, doubt)
-    # A time in the future stems from another clock, and would hide that the file predates the boot.
-    is_from_future = 0 < claim.now < reading.written - _CLOCK_SLACK
-    if reading.safe and _is_finished(reading, claim.now) and not is_from_future:
+    if reading.safe and _is_finished(reading, claim.now) and not _hides_age(reading, claim.now):
         writers = "root"
         if reading.owner > 0:
             writers += f" and uid {reading.owner}"
         return VerificationResult(True, f"only {writers} can write the pidfile")
     return _verify_program(process, claim)
+
+
+def _hides_age(reading: PidfileContents, now: int) -> bool:
+    """Return whether a time in the future may hide that a pidfile predates the boot."""
+    is_from_future = 0 < now < reading.written - _CLOCK_SLACK
+    return is_from_future and not reading.precedes_clock_step
 
 
 def _is_finished(reading: PidfileContents, now: int) -> bool:

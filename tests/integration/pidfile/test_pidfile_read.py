@@ -561,3 +561,15 @@ def test_long_symlink_chain_terminates(safe):
         safepath.UntrustedPathError, match=r"/tmp\S* is writable by users other than uid 0"
     ):
         safepath.open_trusted("/tmp")
+
+
+@pytest.mark.parametrize("is_in_memory", [True, False])
+def test_only_a_file_in_memory_proves_a_clock_step(tmp_path, monkeypatch, is_in_memory):
+    monkeypatch.setattr("lowsuper.linux.proc.is_in_memory", lambda _: is_in_memory)
+    path = tmp_path / "pid"
+    path.write_text("123\n")
+    written = path.stat().st_mtime_ns
+    os.utime(path, ns=(2 * written, 2 * written))  # as in a copy from another machine
+    assert not read_pidfile(str(path)).precedes_clock_step
+    monkeypatch.setattr("lowsuper.pidfile.file.time_ns", lambda: written // 2)
+    assert read_pidfile(str(path)).precedes_clock_step == is_in_memory

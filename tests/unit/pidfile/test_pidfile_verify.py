@@ -404,3 +404,9 @@ def test_pidfile_from_the_future_identifies_only_the_configured_program():
     claim = SAFE.replace(reading=SAFE.reading.replace(written=3600 * SECOND), now=60 * SECOND)
     assert not verify_process(script("python3", "other.py"), claim).trusted
     assert verify_process(DAEMON, claim).trusted
+
+
+def test_pidfile_of_this_boot_is_trusted_after_the_clock_was_set_back():
+    reading = SAFE.reading.replace(written=3600 * SECOND, precedes_clock_step=True)
+    claim = SAFE.replace(reading=reading, now=60 * SECOND)
+    assert verify_process(script("python3", "other.py"), claim).trusted
