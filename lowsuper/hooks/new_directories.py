@@ -29,16 +29,23 @@ class FormerDirectory(Record):
     status: os.stat_result | None  # None: it did not exist
 
 
-def list_new_directories(active: MasterSpec, spec: MasterSpec) -> list[Hook]:
-    """Return the `mkdirs` hooks that a reload would run and the active configuration lacks."""
+def list_new_hooks(active: MasterSpec, spec: MasterSpec) -> list[Hook]:
+    """Return the hooks that the active configuration lacks, or whose directory `chdir` moves."""
     known = {hook.action for hook in active.hooks}
     found = []
-    for hook in find_hooks(spec, *reload_phases(spec)):
-        if isinstance(hook.action, MakeDirectories):
-            has_moved = active.chdir != spec.chdir and not os.path.isabs(hook.action.path)
-            if has_moved or hook.action not in known:
-                found.append(hook)
+    for hook in spec.hooks:
+        action = hook.action
+        is_relative = isinstance(action, MakeDirectories) and not os.path.isabs(action.path)
+        if action not in known or (is_relative and active.chdir != spec.chdir):
+            found.append(hook)
     return found
+
+
+def list_new_directories(active: MasterSpec, spec: MasterSpec) -> list[Hook]:
+    """Return the new `mkdirs` hooks that a reload would run."""
+    new = {hook.action for hook in list_new_hooks(active, spec)}
+    hooks = find_hooks(spec, *reload_phases(spec))
+    return [x for x in hooks if isinstance(x.action, MakeDirectories) and x.action in new]
 
 
 def make_new_directories(
