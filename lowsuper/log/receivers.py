@@ -18,6 +18,7 @@ from lowsuper.process.backlog import open_sock_diag
 
 _ANY4 = bytes(4)
 _ANY6 = bytes(16)
+_MAPPED_PREFIX = bytes(10) + b"\xff\xff"  # see ipv6(7)
 
 
 def is_listening(address: str, port: str) -> bool:
@@ -50,9 +51,13 @@ def _is_bound(host: str, port: int) -> bool:
         return bool(_list_addresses("udp6", port) & wanted)
     if not host.startswith("127."):
         return False
-    if _list_addresses("udp", port) & {_socket.inet_pton(_socket.AF_INET, host), _ANY4}:
+    address = _socket.inet_pton(_socket.AF_INET, host)
+    if _list_addresses("udp", port) & {address, _ANY4}:
         return True
-    return _ANY6 in _list_addresses("udp6", port) and not _is_ipv6_only(port)
+    bound = _list_addresses("udp6", port)
+    if _MAPPED_PREFIX + address in bound:  # as by a Java program
+        return True
+    return _ANY6 in bound and not _is_ipv6_only(port)
 
 
 def _list_addresses(table: str, port: int) -> set[bytes]:

@@ -166,7 +166,7 @@ def test_receiver_on_ipv6_counts_only_if_it_takes_ipv4(masters, is_v6_only, prob
         assert list_problems(masters) == problems
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "::", "::ffff:127.0.0.1"])
 def test_udp_receiver_is_found_without_netlink(monkeypatch, host):
     def refuse():
         raise OSError(errno.EAFNOSUPPORT, "as under RestrictAddressFamilies=")
