@@ -138,3 +138,15 @@ def test_file_returns_with_its_directory(masters, tmp_path):
     (tmp_path / "logs").mkdir()
     wait_for(masters, "tee")
     wait_until(lambda: notices(masters) not in ([], [dropping]), "the loss is not counted")
+
+
+def test_end_of_rotation_survives_a_missing_directory(masters, tmp_path):
+    (tmp_path / "logs").mkdir()
+    head = LOGTO + "log-mkdir = false\n"
+    masters.begin(head + "log-maxsize = 1M\n" + daemon("sleep 1000", "", "idle"))
+    wait_listening(socket_of(masters))
+    request(masters, "wait", "idle")
+    (tmp_path / "logs").rename(tmp_path / "moved")
+    masters.write(head + daemon("sleep 1000", "", "idle"))
+    request(masters, "apply")
+    wait_text(tmp_path / "moved/log", "cannot reopen the log file")
