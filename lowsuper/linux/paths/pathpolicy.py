@@ -63,6 +63,7 @@ _LACKS = {
 LEADS_OUT = "a link leads out of {path}, which root in a container can modify"
 LEADS_OUT_ADVICE = "remove the link, or specify its target"
 STREAM_ADVICE = "leads to a stream, not a file; use log = stdout or log_stderr = stderr"
+NO_READER = "the FIFO has no reader"
 _SHARED = "in a directory that other users can modify"
 _REFUSALS = {
     lib.LOWSUPER_REFUSED_LINK: f"{{path}} is a symbolic link owned by {{user}}{_LINK_REMEDY}",
@@ -79,7 +80,7 @@ _REFUSALS = {
     lib.LOWSUPER_REFUSED_OWNER: (
         f"{{path}} is owned by {{user}}, {_SHARED}; give it to root or to the daemon's user"
     ),
-    lib.LOWSUPER_REFUSED_NO_READER: "the FIFO has no reader",
+    lib.LOWSUPER_REFUSED_NO_READER: NO_READER,
     lib.LOWSUPER_REFUSED_EXPOSED: f"{LEADS_OUT}; {LEADS_OUT_ADVICE}",
 }
 

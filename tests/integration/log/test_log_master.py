@@ -141,3 +141,19 @@ def test_rotation_of_a_linked_or_moved_log(tmp_path, capfd, is_moved):
     log.reopen(rotate=True)
     assert os.path.samestat(os.fstat(2), (tmp_path / "file").stat())
     assert len(list(tmp_path.glob("file.*"))) == 1
+
+
+def test_running_master_does_not_wait_for_the_reader_of_a_fifo(tmp_path, capfd):
+    fifo = tmp_path / "fifo"
+    os.mkfifo(fifo)
+    log = MasterLog()
+    with pytest.raises(OSError, match="no reader"):
+        log.configure(str(fifo), None)
+    read_fd = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
+    log.configure(str(fifo), None)
+    os.close(read_fd)
+    assert os.get_blocking(2)  # daemons inherit it
+    log.tap = []
+    log.reopen(rotate=False)
+    log._writer.close()
+    assert "no reader" in log.tap[0]
