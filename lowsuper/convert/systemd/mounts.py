@@ -113,6 +113,8 @@ def _is_settled(daemon: DaemonSection, key: str, word: str, path: str, writable:
             daemon.set("protect_system", "strict")
             daemon.comment_on(key, word, harm.KERNEL_STAYS_WRITABLE)
         return path == "/"
+    if real_path == "/":  # writable anyway, unless ProtectSystem=strict takes precedence
+        return True
     homes = _list_homes() if daemon.get("protect_home") else []
     # As in systemd, the protection of the same path takes precedence.
     return real_path in (*_READ_ONLY.get(daemon.get("protect_system"), ()), *homes, *writable)

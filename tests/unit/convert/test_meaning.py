@@ -213,3 +213,8 @@ def test_variable_that_may_name_a_volume_is_reported(convert, monkeypatch, value
     monkeypatch.setenv("STORAGE", value)
     _, losses = convert(compose("image: a, volumes: ['${STORAGE}:/data']"), images=True)
     assert losses == ["STORAGE", *["volumes"] * count]
+
+
+def test_a_writable_root_needs_no_mount(convert):
+    text, _ = convert({"a.service": SERVICE + "ProtectSystem=full\nReadWritePaths=/ /etc/a"})
+    assert values(text, "mounts") == ["/etc/a:/etc/a"]
