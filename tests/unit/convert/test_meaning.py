@@ -218,3 +218,7 @@ def test_variable_that_may_name_a_volume_is_reported(convert, monkeypatch, value
 def test_a_writable_root_needs_no_mount(convert):
     text, _ = convert({"a.service": SERVICE + "ProtectSystem=full\nReadWritePaths=/ /etc/a"})
     assert values(text, "mounts") == ["/etc/a:/etc/a"]
+
+
+def test_a_refused_mount_is_a_loss(convert):
+    assert convert({"a.service": SERVICE + "BindPaths=DIR:/"})[1] == ["mounts"]
