@@ -222,3 +222,15 @@ def test_a_writable_root_needs_no_mount(convert):
 
 def test_a_refused_mount_is_a_loss(convert):
     assert convert({"a.service": SERVICE + "BindPaths=DIR:/"})[1] == ["mounts"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "key", "kept"),
+    [
+        ("[Unit]\nConditionFileNotEmpty=/a\nConditionPathExists=", "pre_start", []),
+        ("[Unit]\nAssertPathExists=/\nConditionPathExists=", "pre_start", ["+test -e /"]),
+        ("BindPaths=/a\nBindReadOnlyPaths=\nBindPaths=/b", "mounts", ["/b:/b"]),
+    ],
+)
+def test_an_empty_assignment_resets_the_sibling_keys(convert, settings, key, kept):
+    assert values(convert({"a.service": SERVICE + settings})[0], key) == kept
