@@ -234,3 +234,15 @@ def test_a_refused_mount_is_a_loss(convert):
 )
 def test_an_empty_assignment_resets_the_sibling_keys(convert, settings, key, kept):
     assert values(convert({"a.service": SERVICE + settings})[0], key) == kept
+
+
+@pytest.mark.parametrize(
+    ("settings", "lost"),
+    [
+        ("ProtectClock=yes\nProtectClock=no\nSystemCallFilter=@aio\nSystemCallFilter=", []),
+        ("ProtectClock=no\nProtectClock=yes", ["ProtectClock"]),
+        ("[Unit]\nOnFailure=b.service\nOnFailure=", ["OnFailure"]),
+    ],
+)
+def test_a_withdrawn_setting_is_no_loss(convert, settings, lost):
+    assert convert({"a.service": SERVICE + settings})[1] == lost
