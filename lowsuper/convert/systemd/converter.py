@@ -131,7 +131,8 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
         raise ConvertError("missing [Service] section; only services can be converted")
     if description := unit.text("Description"):
         unit.daemon.note(description)
-    kind = unit.choice("Type", "dbus" if unit.raw("BusName") else "simple", _TYPES)
+    default_kind = "simple" if unit.raw("ExecStart") else "oneshot"
+    kind = unit.choice("Type", "dbus" if unit.raw("BusName") else default_kind, _TYPES)
     is_held = _needs_holder(unit, kind) and not triggers.timers and not unit.raw("RootDirectory")
     commands = _collect_commands(unit, kind, is_held=is_held)
     _report_group(unit, commands)
@@ -244,13 +245,22 @@ def _mark_variables(word: str) -> list[str]:
     return [_VARIABLE.sub(replace, word)]
 
 
+def _read_start_commands(unit: Unit, kind: str, *, is_held: bool) -> list[_Command]:
+    """Return the commands of ExecStart, or true(1) if the unit only acts at a stop."""
+    has_stop = bool(unit.raw("ExecStop"))
+    commands = _read_commands(unit, "ExecStart")
+    if len(commands) > 1 and kind != "oneshot":
+        raise ConvertError("more than one ExecStart command requires Type=oneshot")
+    if commands:
+        return commands
+    if kind == "oneshot" and is_held and has_stop:
+        return [_Command("ExecStart", "", ("/bin/true",), unit.daemon.config.location)]
+    raise ConvertError("missing ExecStart setting")
+
+
 def _collect_commands(unit: Unit, kind: str, *, is_held: bool) -> dict[str, list[_Command]]:
     """Return the unit's commands by lowsuper's key."""
-    main = _read_commands(unit, "ExecStart")
-    if not main:
-        raise ConvertError("missing ExecStart setting")
-    if len(main) > 1 and kind != "oneshot":
-        raise ConvertError("more than one ExecStart command requires Type=oneshot")
+    main = _read_start_commands(unit, kind, is_held=is_held)
     if conditions := _read_commands(unit, "ExecCondition"):
         unit.report("ExecCondition", "an unmet condition counts as a failed start")
     stop: list[_Command] = []

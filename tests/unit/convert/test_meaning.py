@@ -246,3 +246,9 @@ def test_an_empty_assignment_resets_the_sibling_keys(convert, settings, key, kep
 )
 def test_a_withdrawn_setting_is_no_loss(convert, settings, lost):
     assert convert({"a.service": SERVICE + settings})[1] == lost
+
+
+def test_a_unit_may_only_have_a_stop_command(convert):
+    text, _ = convert({"a.service": "[Service]\nRemainAfterExit=yes\nExecStop=/bin/b"})
+    assert values(text, "stop_command") == ["/bin/b"]
+    assert values(text, "ready") == ["fd:9"]
