@@ -128,6 +128,7 @@ def _convert_units(text: str, path: str, read: Callable[[str], str]) -> list[Uni
 
 def _convert_service(unit: Unit, triggers: Triggers) -> None:
     if not any(each.section == "Service" for each in unit.settings):
+        unit.daemon.config.at(1, unit.path)
         raise ConvertError("missing [Service] section; only services can be converted")
     if description := unit.text("Description"):
         unit.daemon.note(description)

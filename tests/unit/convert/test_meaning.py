@@ -252,3 +252,8 @@ def test_a_unit_may_only_have_a_stop_command(convert):
     text, _ = convert({"a.service": "[Service]\nRemainAfterExit=yes\nExecStop=/bin/b"})
     assert values(text, "stop_command") == ["/bin/b"]
     assert values(text, "ready") == ["fd:9"]
+
+
+def test_a_missing_section_is_blamed_on_its_unit(convert):
+    with pytest.raises(ValueError, match=r"a\.service:1: missing"):
+        convert({"a.service": "[Unit]\nWants=b.timer", "b.timer": "[Timer]\nOnCalendar=daily"})
