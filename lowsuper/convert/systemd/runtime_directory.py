@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 _KEY = "RuntimeDirectory"
 _PLAIN_PATH = re.compile(r"/run/[\w@+./-]+", re.ASCII)  # such as /run/app/1; it needs no quotes
 _RUN_PATH = re.compile(r"(?:/run|%t)/([\w@+./%-]+)", re.ASCII)  # in "ListenStream=%t/app/socket"
+_INSTANCE_SPECIFIER = re.compile("%[iInNf]")
 _MASTERS_DIRECTORY = "/run/lowsuper"
 
 
@@ -68,8 +69,9 @@ def _list_paths_of_others(unit: Unit) -> Iterator[str]:
 def _find_obstacle(unit: Unit, path: str, others: list[str]) -> str:
     """Return why the files in a directory must stay, or ""."""
     daemon = unit.daemon
-    unexpanded = _parse_directories(" ".join(unit.values(_KEY)).split())
-    is_for_all_instances = "@" in unit.name and path in unexpanded
+    words = " ".join(unit.values(_KEY)).split()
+    common = (unit.expand(word) for word in words if not _INSTANCE_SPECIFIER.search(word))
+    is_for_all_instances = "@" in unit.name and path in _parse_directories(common)
     if is_for_all_instances or any(is_below(x, [path]) for x in (*others, _MASTERS_DIRECTORY)):
         return "other daemons use it too"
     addresses = (each.value.removeprefix("/var") for each in daemon.find("listen"))

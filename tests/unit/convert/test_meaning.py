@@ -257,3 +257,9 @@ def test_a_unit_may_only_have_a_stop_command(convert):
 def test_a_missing_section_is_blamed_on_its_unit(convert):
     with pytest.raises(ValueError, match=r"a\.service:1: missing"):
         convert({"a.service": "[Unit]\nWants=b.timer", "b.timer": "[Timer]\nOnCalendar=daily"})
+
+
+@pytest.mark.parametrize(("name", "is_emptied"), [("%p", False), ("%p/%i", True), ("%N", True)])
+def test_an_instance_empties_only_its_own_directory(convert, name, is_emptied):
+    text, _ = convert({"a@x.service": f"{SERVICE}RuntimeDirectory={name}"})
+    assert bool(values(text, "post_stop")) == is_emptied
