@@ -49,6 +49,10 @@ def _list_hosts(value: Value) -> list[Value]:
     ]
 
 
+def _list_tmpfs(value: Value) -> Value:
+    return [value] if isinstance(value, str) else value  # a mapping is a volume of this name
+
+
 def _as_build(value: Value) -> Value:
     return {"context": value} if isinstance(value, str) else value
 
@@ -58,6 +62,7 @@ _NORMALIZERS: dict[str, Callable[[Value], Value]] = {
     "depends_on": as_mapping,
     "networks": as_mapping,
     "env_file": as_list,
+    "tmpfs": _list_tmpfs,
     "extra_hosts": _list_hosts,
     "build": _as_build,
 }

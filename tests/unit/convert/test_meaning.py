@@ -263,3 +263,8 @@ def test_a_missing_section_is_blamed_on_its_unit(convert):
 def test_an_instance_empties_only_its_own_directory(convert, name, is_emptied):
     text, _ = convert({"a@x.service": f"{SERVICE}RuntimeDirectory={name}"})
     assert bool(values(text, "post_stop")) == is_emptied
+
+
+def test_a_single_tmpfs_is_merged(convert):
+    text, _ = convert(compose("image: a, tmpfs: /one", "{tmpfs: [/two]}"), tests=True)
+    assert [each.rpartition(":")[2] for each in values(text, "mounts")] == ['/one"', '/two"']
