@@ -51,8 +51,8 @@ class Outline:
         """The variables of `env_file` and `environment`."""
         result: dict[str, str] = {}
         for entry in as_list(self.service.get("env_file")):
-            name = self.expand(entry.get("path") if isinstance(entry, dict) else entry)
-            path = os.path.join(self.values.directory, name)
+            name = entry.get("path") if isinstance(entry, dict) else entry
+            path = os.path.join(self.values.find_directory(name), self.expand(name))
             with suppress(KernelError, ValueError):
                 result |= parse_dotenv(self._read_optional(path), path, self.values.variables)
         for name, value in as_mapping(self.service.get("environment")).items():
@@ -63,9 +63,10 @@ class Outline:
     def read_mounted_files(self) -> Iterator[str]:
         """Yield the text of each single file of the project in `volumes`, such as a script."""
         for entry in as_list(self.service.get("volumes")):
-            source = self.expand(entry.get("source") if isinstance(entry, dict) else entry)
+            value = entry.get("source") if isinstance(entry, dict) else entry
+            source = self.expand(value)
             if source.startswith("."):
-                path = os.path.join(self.values.directory, source.partition(":")[0])
+                path = os.path.join(self.values.find_directory(value), source.partition(":")[0])
                 with suppress(ValueError):  # unreadable, or too large for a configuration
                     yield self._read_optional(path)
 

@@ -268,3 +268,13 @@ def test_an_instance_empties_only_its_own_directory(convert, name, is_emptied):
 def test_a_single_tmpfs_is_merged(convert):
     text, _ = convert(compose("image: a, tmpfs: /one", "{tmpfs: [/two]}"), tests=True)
     assert [each.rpartition(":")[2] for each in values(text, "mounts")] == ['/one"', '/two"']
+
+
+def test_an_extended_service_has_its_own_env_file(convert):
+    files = {
+        "compose.yaml": "services: {a: {extends: {file: s/b.yml, service: b}}}",
+        "s/b.yml": "services: {b: {image: postgres, env_file: e}}",
+        "s/e": "PGDATA=/pg",
+    }
+    [mount] = values(convert(files, tests=True)[0], "mounts")
+    assert ":/pg" in mount
