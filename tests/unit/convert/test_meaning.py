@@ -278,3 +278,10 @@ def test_an_extended_service_has_its_own_env_file(convert):
     }
     [mount] = values(convert(files, tests=True)[0], "mounts")
     assert ":/pg" in mount
+
+
+def test_an_include_skips_what_is_no_file(convert, tmp_path):
+    (tmp_path / "c" / "old").mkdir(parents=True)
+    (tmp_path / "c" / "gone.conf").symlink_to("nowhere")
+    text, _ = convert({"s.conf": "[include]\nfiles=c/*", "c/a.conf": PROGRAM})
+    assert values(text, "command") == ["a"]
