@@ -221,7 +221,7 @@ def test_a_writable_root_needs_no_mount(convert):
 
 
 def test_a_refused_mount_is_a_loss(convert):
-    assert convert({"a.service": SERVICE + "BindPaths=DIR:/"})[1] == ["mounts"]
+    assert convert({"a.service": SERVICE + "BindPaths=DIR:/"}, edition_2=True)[1] == ["mounts"]
 
 
 @pytest.mark.parametrize(
