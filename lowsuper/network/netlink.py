@@ -107,9 +107,28 @@ def _gateway_metric(name: str, gateway: str, links: Sequence[NetworkLink]) -> in
     return first_metric + gateways[::-1].index((name, gateway))
 
 
-def _order_settings(link: NetworkLink) -> list[str]:
-    """Return the addresses and gateways. IPv6 comes last, because it may be disabled."""
-    return sorted((*link.addresses, *link.gateways), key=lambda text: ":" in text)
+def _add_settings(
+    netlink: NetlinkClient, index: int, link: NetworkLink, links: Sequence[NetworkLink], mode: int
+) -> None:
+    """Add a link's addresses and gateways, and then raise KernelError for the first failure.
+
+    The others may keep the machine within reach, as when IPv6 is disabled.
+    """
+    errors = []
+    for text in link.addresses:
+        try:
+            add_address(netlink, index, text)
+        except OSError as error:
+            errors.append(KernelError(f"add the address {text}", error.errno or 0))
+    for text in link.gateways:
+        metric = _gateway_metric(link.name, text, links)
+        try:
+            with suppress(FileExistsError):  # EXCLUSIVE has kept another route
+                add_route(netlink, index, DEFAULT, text, metric, mode=mode)
+        except OSError as error:
+            errors.append(KernelError(f"add the gateway {text}", error.errno or 0))
+    if errors:
+        raise errors[0]
 
 
 def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
@@ -122,24 +141,15 @@ def configure(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
         KernelError: The interface does not exist or the kernel rejected a change.
     """
     index = find_index(link.name, 0)
-    netlink = NetlinkClient()
-    step = f"bring up {link.name}"
-    try:
-        attributes = {} if link.mtu is None else {IFLA_MTU: _NUMBER.pack(link.mtu)}
-        if link.mac is not None:
-            attributes[IFLA_ADDRESS] = bytes.fromhex(link.mac.replace(":", ""))
-        netlink.execute(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), attributes)
-        for text in _order_settings(link):
-            if text in link.addresses:
-                step = f"add the address {text}"
-                add_address(netlink, index, text)
-            else:
-                step = f"add the gateway {text}"
-                add_route(netlink, index, DEFAULT, text, _gateway_metric(link.name, text, links))
-    except OSError as error:
-        raise KernelError(step, error.errno or 0) from None
-    finally:
-        netlink.close()
+    attributes = {} if link.mtu is None else {IFLA_MTU: _NUMBER.pack(link.mtu)}
+    if link.mac is not None:
+        attributes[IFLA_ADDRESS] = bytes.fromhex(link.mac.replace(":", ""))
+    with closing(NetlinkClient()) as netlink:
+        try:
+            netlink.execute(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), attributes)
+        except OSError as error:
+            raise KernelError(f"bring up {link.name}", error.errno or 0) from None
+        _add_settings(netlink, index, link, links, REPLACE)
 
 
 def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
@@ -153,13 +163,7 @@ def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
     index = find_index(link.name, 0)
     with closing(NetlinkClient()) as netlink:
         if {each for each in link.addresses if ":" not in each} <= _list_addresses(netlink, index):
-            for text in _order_settings(link):
-                if text in link.addresses:
-                    add_address(netlink, index, text)
-                else:
-                    metric = _gateway_metric(link.name, text, links)
-                    with suppress(FileExistsError):
-                        add_route(netlink, index, DEFAULT, text, metric, mode=EXCLUSIVE)
+            _add_settings(netlink, index, link, links, EXCLUSIVE)
 
 
 def _list_addresses(netlink: NetlinkClient, index: int) -> set[str]:

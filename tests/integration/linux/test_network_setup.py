@@ -106,3 +106,10 @@ def test_name_servers_are_set_on_a_full_disk(tmp_path):
     etc.mkdir()
     setup = f"mount -t tmpfs -o size=4k none {etc}; cat /dev/zero >{etc}/filler || :"
     assert "nameserver 192.0.2.1" in run_isolated(setup, NAME_SERVERS.format(tmp_path))
+
+
+def test_ipv6_works_although_the_ipv4_gateway_is_rejected():
+    link = "address=10.9.0.2/24,address=fd00::2/64,gateway=10.9.0.255,gateway=fd00::1"
+    code = CONFIGURE.format(link).replace("ip route", "ip -6 route")
+    for output in run_isolated(PAIR, code).split("restored"):
+        assert "default via fd00::1" in output
