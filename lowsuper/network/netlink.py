@@ -203,7 +203,11 @@ def _describe_route(index: int, destination: str, metric: int) -> tuple[int, dic
     address, _, length = destination.partition("/")
     attributes = {RTA_OIF: _NUMBER.pack(index)}
     if int(length):
-        attributes[RTA_DST] = pack_address(address)[1]
+        # The kernel rejects host bits, which a DHCP client must clear (RFC 3442).
+        packed = pack_address(address)[1]
+        host_bits = 8 * len(packed) - int(length)
+        network = int.from_bytes(packed) >> host_bits << host_bits
+        attributes[RTA_DST] = network.to_bytes(len(packed))
     if metric:
         attributes[RTA_PRIORITY] = _NUMBER.pack(metric)
     return int(length), attributes

@@ -86,7 +86,7 @@ def test_renewal_replaces_the_routes_and_keeps_a_configured_mtu(start):
         return routes - {"10.0.0.0/24"}
 
     # The first route is invalid, which must not affect the others.
-    routes = renew("staticroutes=192.0.2.1/8 10.0.0.2 192.0.2.0/24 10.0.0.2 0.0.0.0/0 10.0.0.3")
+    routes = renew("staticroutes=192.0.2.1/33 10.0.0.2 192.0.2.0/24 10.0.0.2 0.0.0.0/0 10.0.0.3")
     assert routes == {"default via 10.0.0.3", "192.0.2.0/24 via 10.0.0.2"}
     assert renew("routes=192.0.2.7/10.0.0.2") == {"default via 10.0.0.1", "192.0.2.7 via 10.0.0.2"}
     assert renew("router=") == set()

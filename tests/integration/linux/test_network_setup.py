@@ -113,3 +113,20 @@ def test_ipv6_works_although_the_ipv4_gateway_is_rejected():
     code = CONFIGURE.format(link).replace("ip route", "ip -6 route")
     for output in run_isolated(PAIR, code).split("restored"):
         assert "default via fd00::1" in output
+
+
+def test_host_bits_of_a_route_are_cleared():
+    setup = f"{PAIR}; ip link set eth0 up; ip address add 10.9.0.2/24 dev eth0"
+    code = """
+import os
+from lowsuper.network import netlink
+
+route = netlink.NetlinkClient(), netlink.find_index("eth0"), "192.0.2.132/25"
+netlink.add_route(*route, "10.9.0.1")
+os.system("ip route; echo removed")
+netlink.remove_route(*route, 0)
+os.system("ip route")
+"""
+    before, after = run_isolated(setup, code).split("removed")
+    assert "192.0.2.128/25 via 10.9.0.1" in before
+    assert "192.0.2" not in after
