@@ -16,6 +16,7 @@ from time import monotonic, sleep
 from lowsuper.config.instance.network import MACVLAN, VETH, parse_link
 from lowsuper.linux import mount, proc, unix
 from lowsuper.linux.installation import advise_on_extra
+from lowsuper.network.netlink import find_broadcast
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -237,9 +238,11 @@ class LinkBuilder:
     ) -> None:
         for text in addresses:
             address, _, length = text.partition("/")
-            flags = {"flags": _NODAD} if ":" in address else {}
+            fields: dict[str, object] = {"flags": _NODAD} if ":" in address else {}
+            if broadcast := find_broadcast(text):
+                fields["broadcast"] = broadcast
             with self._translate_errors(f"add the address {text}", link):
-                sock.addr("add", index=index, address=address, prefixlen=int(length), **flags)
+                sock.addr("add", index=index, address=address, prefixlen=int(length), **fields)
 
     def _add_gateways(self, index: int, link: NetworkLink) -> None:
         for gateway in link.gateways:

@@ -177,6 +177,19 @@ def _list_addresses(netlink: NetlinkClient, index: int) -> set[str]:
     return found
 
 
+def find_broadcast(text: str) -> str:
+    """Return the broadcast address for an address in CIDR notation, or "" if it has none.
+
+    The kernel does not derive it, so programs that ask for it would get 0.0.0.0.
+    """
+    address, _, length = text.partition("/")
+    family, packed = pack_address(address)
+    if family == _socket.AF_INET6 or int(length) >= 31:
+        return ""
+    broadcast = int.from_bytes(packed) | 0xFFFFFFFF >> int(length)
+    return _socket.inet_ntoa(broadcast.to_bytes(4))
+
+
 def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     """Add an address in CIDR notation to an interface, unless it is already present."""
     address, _, length = text.partition("/")
@@ -184,9 +197,8 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     attributes = {IFA_LOCAL: packed, IFA_ADDRESS: packed}
     if family == _socket.AF_INET6:
         attributes[IFA_FLAGS] = _NUMBER.pack(NODAD)  # usable immediately
-    elif int(length) < 31:  # otherwise programs that ask for it get 0.0.0.0
-        broadcast = int.from_bytes(packed) | 0xFFFFFFFF >> int(length)
-        attributes[IFA_BROADCAST] = broadcast.to_bytes(4)
+    if broadcast := find_broadcast(text):
+        attributes[IFA_BROADCAST] = _socket.inet_aton(broadcast)
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     with suppress_errno(EEXIST):
         netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, attributes)

@@ -487,3 +487,12 @@ def test_link_keeps_the_mtu_of_its_bridge(masters, hosts, root):
     master = masters.start(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
     assert "mtu 9000" in host.run("ip", "link", "show", "br0")
     assert master.stop() == 0
+
+
+def test_subnet_of_a_link_has_a_broadcast_address(masters, host, root):
+    link = f"{ON_BRIDGE},address=10.8.0.0/31"
+    hook = f"exec-as-root = {BUSYBOX} ip address show eth0"
+    master = masters.begin(jail(root, link, hook, DAEMON), prefix=host.prefix).wait_ready()
+    master.wait_output("10.9.0.2/24 brd 10.9.0.255")
+    master.wait_output("10.8.0.0/31 scope")
+    assert master.stop() == 0
