@@ -81,8 +81,10 @@ class MountPoints:
         is_directory = stat.S_ISDIR(os.fstat(tree_fd).st_mode)
         target_fd = self._find(path, is_directory)
         try:
+            # A file that is mounted on itself stays visible, and programs may need to lock it.
+            needs_lock = not os.path.sameopenfile(tree_fd, target_fd)
             # Another jail with the same root may be removing its mount points concurrently.
-            while not self._lock(target_fd, is_directory):
+            while needs_lock and not self._lock(target_fd, is_directory):
                 with closing_fd(target_fd) as removed_fd:
                     target_fd = -1
                     target_fd = self._find(path, is_directory)
