@@ -409,3 +409,13 @@ def test_only_a_container_ignores_one_sigterm_after_a_shutdown_command(ends_cont
     if ends_container:
         assert play.do(SignalReceived(SIGTERM)) == []
     assert SignalJail(SIGINT) in play.do(SignalReceived(SIGTERM))
+
+
+def test_configuration_that_arrives_during_a_recreation_gets_its_own_hooks():
+    play = Play(SPEC.replace(hooks=(hook("pre-jail"),)))
+    play.do(Boot(), HookFinished(0), JailEntered(), JailReady(), SignalReceived(SIGHUP))
+    play.do(KILLED, after=60)
+    new = hook("pre-jail", Exec(parse_command("new")))
+    play.spec = SPEC.replace(hooks=(new,))
+    assert play.do(ConfigReloaded(), HookFinished(0)) == [RunHook(new)]
+    assert play.do(HookFinished(0)) == [CreateJail()]
