@@ -588,3 +588,13 @@ def test_watches_follow_a_later_mount(bench):
         bench.expect_call("disk/pid", lambda: (disk / "pid").write_text("1"))
         bench.expect_call("disk/file", lambda: (disk / "file").write_text("new"))
         mount.detach(str(disk))
+
+
+def test_first_touch_is_seen_after_a_directory_in_use_was_replaced(bench, monkeypatch):
+    site = bench.path / "site"
+    site.mkdir()
+    monkeypatch.chdir(site)
+    bench.watch(touch=["site/file"])
+    bench.expect_none("site/file", site.rmdir)
+    bench.expect_none("site/file", site.mkdir)
+    bench.expect_call("site/file", (site / "file").touch)
