@@ -34,10 +34,16 @@ def resolv_conf(jail: JailSpec) -> bytes:
 def private_resolv_conf(*, has_pasta: bool) -> bytes:
     """Return the resolver configuration for another network namespace, or raise OSError."""
     text = _read(HOST_FILE)
+    servers = _list_servers(text)
+    is_all_local = bool(servers) and not _list_servers(_remove_local_servers(text))
     if has_pasta and forwarded_server():
         text = f"nameserver {NAME_SERVER}\n".encode() + text
-    elif _STUB_SERVER in _list_servers(text):
+    elif _STUB_SERVER in servers or is_all_local:
         text = _read(UPSTREAM_FILE) or text
+    return _remove_local_servers(text)
+
+
+def _remove_local_servers(text: bytes) -> bytes:
     return b"".join(line for line in text.splitlines(keepends=True) if not _is_local_server(line))
 
 

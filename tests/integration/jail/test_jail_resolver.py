@@ -42,3 +42,10 @@ def test_copy_follows_a_resolver_that_starts_later(files, tmp_path):
             upstream.write_text("nameserver 192.0.2.2\n")
             while "192.0.2.2" not in copy.read_text():
                 loop.run_once(lambda: None)
+
+
+def test_local_cache_gives_way_to_the_servers_of_systemd_resolved(files):
+    host, upstream = files
+    host.write_text("nameserver 127.0.0.1\n")
+    upstream.write_text("nameserver 192.0.2.1\n")
+    assert b"192.0.2.1" in build()
