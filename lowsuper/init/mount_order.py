@@ -46,17 +46,33 @@ def find_parents(mount: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
 def list_views(mount: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
     """Return the later mounts that show a mount's files elsewhere, such as bind mounts."""
     found = [mount]
-    for other in mounts[mounts.index(mount) + 1 :]:
-        if any(_shows(other, each) for each in found):
+    for index in range(mounts.index(mount) + 1, len(mounts)):
+        other = mounts[index]
+        if any(_find_holder(path, mounts[:index]) in found for path in _list_shown(other)):
             found.append(other)
     return found[1:]
 
 
-def _shows(mount: AnyMount, other: AnyMount) -> bool:
+def _list_shown(mount: AnyMount) -> Sequence[str]:
+    """Return the paths whose files a mount shows."""
+    if mount.target == ROOT:
+        return ()
     if mount.fstype == "overlay":
-        return uses(mount, other)
+        return _list_paths(mount)
     # A path in the options of any other type, such as a share's password file, is read only once.
-    return mount.target != ROOT and is_within(mount.source, other.target)
+    return (mount.source,)
+
+
+def _find_holder(path: str, mounts: Sequence[AnyMount]) -> AnyMount | None:
+    """Return the mount that a path is on, which is the nearest one above it."""
+    above = [each for each in mounts if is_within(path, each.target)]
+    return max(reversed(above), key=lambda each: len(each.target), default=None)
+
+
+def _list_paths(mount: AnyMount) -> Sequence[str]:
+    """Return a mount's source, and the words of its options, any of which may be a path."""
+    options = mount.data.replace("=", ",").replace(":", ",").split(",")
+    return (mount.source, *options)
 
 
 def is_underlay(mount: AnyMount, mounts: Sequence[AnyMount]) -> bool:
@@ -66,8 +82,7 @@ def is_underlay(mount: AnyMount, mounts: Sequence[AnyMount]) -> bool:
 
 def uses(mount: AnyMount, other: AnyMount) -> bool:
     """Return whether a mount's source or one of its overlay directories is on another mount."""
-    options = mount.data.replace("=", ",").replace(":", ",").split(",")
-    paths = (mount.source, *options)
+    paths = _list_paths(mount)
     return mount.target != "/" and any(is_within(path, other.target) for path in paths)
 
 

@@ -118,7 +118,8 @@ def test_removed_disk_takes_the_mounts_of_its_files_with_it(monkeypatch, tmp_pat
         FstabMount("/srv/img", "/img", "none", "bind"),
         FstabMount("overlay", "/etc", "overlay", "lowerdir=/etc,upperdir=/data/etc"),
         FstabMount("//nas/share", "/nas", "cifs", "credentials=/data/secret"),
-        FstabMount("/dev/b", "/other"),
+        FstabMount("/dev/b", "/data/other"),
+        FstabMount("/data/other/db", "/db", "none", "bind"),
     )
     state = STATE.replace(
         mounts=mounts,
