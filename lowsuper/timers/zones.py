@@ -50,7 +50,8 @@ def _read_zone(path: str) -> ZoneInfo | None:
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
     except OSError as error:
-        if error.errno in _TRANSIENT_ERRNOS:  # unlike a missing /etc/localtime, this is not UTC
+        # Only a missing /etc/localtime means UTC. Any other name may still be a rule.
+        if path == LOCALTIME_PATH and error.errno in _TRANSIENT_ERRNOS:
             raise ValueError(f"cannot read {path}: {error.strerror}") from None
         return None
     try:
