@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import stat
 
+from lowsuper.core.spec.values import Endpoint
+from lowsuper.linux import listener
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.listener import remove_stale_socket
 
@@ -15,3 +17,13 @@ def test_stale_socket_with_a_long_name_is_removed(tmp_path):
     with closing_fd(os.open(tmp_path, os.O_PATH)) as dir_fd:
         remove_stale_socket(path.name, dir_fd, None)
     assert not path.exists()
+
+
+def test_forgotten_sockets_are_neither_examined_nor_closed(monkeypatch):
+    monkeypatch.setattr(listener, "_open", {})
+    monkeypatch.setattr(listener, "_unclaimed", {})
+    endpoint = Endpoint("127.0.0.1:0", "tcp", "127.0.0.1", 0)
+    fd = listener.Listener("stats", endpoint, None, (-1, -1)).fd
+    listener.forget_all()
+    os.close(fd)
+    assert listener.list_inodes() == set()
