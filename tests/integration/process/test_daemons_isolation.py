@@ -307,6 +307,15 @@ def test_mount_on_the_root_fails_only_its_daemon(masters):
     master.wait_started("other")
 
 
+@needs_root
+def test_root_mounted_on_itself_starts_and_stays_protected(masters):
+    master = masters.begin("attach-daemon2 = cmd=sleep 1000,name=web,mounts=/:/,protect_system=1")
+    mounts = read_proc(master.wait_started("web"), "mountinfo").splitlines()
+    points = [line.split()[4] for line in mounts]
+    assert "/usr" in points
+    assert points.count("/") == 1  # /../usr would lead to a second, writable copy
+
+
 def namespaces_of(pid):
     """Return the namespaces of a process that are not ours."""
     names = ("pid", "mnt", "net", "uts", "ipc", "cgroup")
