@@ -29,7 +29,7 @@ from lowsuper.core.spec.hook import (
     mount_source_use,
 )
 from lowsuper.linux import mount, passwd, proc
-from lowsuper.linux.files import closing_fd, write_all
+from lowsuper.linux.files import closing_fd, kernel_errors, write_all
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
 from lowsuper.linux.paths import pathpolicy
@@ -261,7 +261,9 @@ def _unmount(action: Unmount) -> None:
     if action.recursive:
         with pathpolicy.pin("umount", action.target, "replace") as target:
             directory = canonical_path(target.path)
-        for submount in _list_submounts(directory):
+        with kernel_errors("open", proc.MOUNTINFO):
+            submounts = _list_submounts(directory)
+        for submount in submounts:
             try:
                 _unmount_one(submount.mount_point, action.flags)
             except KernelError:

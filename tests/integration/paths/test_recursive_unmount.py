@@ -7,6 +7,10 @@ import sys
 
 import pytest
 
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.hook import Unmount
+from lowsuper.hooks.file_actions import perform_action
+from lowsuper.linux import proc
 from tests.support.masters import DEADLINE
 
 UNMOUNT = """
@@ -31,3 +35,9 @@ def test_submounts_are_unmounted_first(tmp_path, layout, left):
     command = ["unshare", "--mount", "sh", "-ec", script, "sh", sys.executable, "-c", UNMOUNT]
     mounts = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=DEADLINE)
     assert mounts.count(f"{tmp_path}/a") == left
+
+
+def test_unreadable_mount_table_is_a_kernel_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(proc, "MOUNTINFO", str(tmp_path / "missing"))
+    with pytest.raises(KernelError, match="missing"):
+        perform_action(Unmount(str(tmp_path), 0, recursive=True))
