@@ -50,3 +50,7 @@ def test_script_is_left_to_the_entrypoint(text):
 )
 def test_assignment_may_contain_the_word_exec(assignments, level):
     assert run(f"{assignments} db $SIZE").stdout == f"db|a|b|{level}|"
+
+
+def test_line_may_be_continued_after_exec():
+    assert run("exec \\\n  db $SIZE").stdout == "db|a|b||"
