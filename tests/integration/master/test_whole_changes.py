@@ -91,3 +91,13 @@ def test_option_that_only_the_start_reads_is_no_change(masters, opener):
 def test_check_expects_the_directories_that_the_master_creates(masters, options, is_created):
     path = masters.write(options + "stats = {T}/new/stats\nmaster-fifo = {T}/new/fifo\n" + ONE)
     assert (masters.run("check", path).returncode == 0) == is_created
+
+
+def test_socket_can_get_another_path_to_the_same_file(masters):
+    (masters.directory / "link").symlink_to(".")
+    masters.start("setns-socket = {T}/setns\n" + ONE)
+    options = "setns-socket = {T}/link/setns\n"
+    for refused, status in (("pidfile = /proc/self/pid\n", 1), ("", 0)):
+        assert apply(masters, options + refused) == status
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(masters.directory / "setns"))
