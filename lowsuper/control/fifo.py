@@ -56,6 +56,10 @@ class MasterFifo:
             yield
             if not paths:
                 self._close_fd()
+        elif self._is_open(paths[0]):  # replacing the file could not be undone
+            yield
+            self._path = paths[0]
+            self._created_paths.add(paths[0])
         else:
             is_new = not os.path.lexists(paths[0])
             fd = self._open(paths[0])
@@ -73,6 +77,13 @@ class MasterFifo:
         """Create the current FIFO again if its path no longer names it, and log any failure."""
         if self._path in self._slots and is_displaced(self._path, self._fd_identity()):
             self.select_slot(self._slots.index(self._path))
+
+    def _is_open(self, path: str) -> bool:
+        """Return whether a path names the current FIFO."""
+        try:
+            return self._fd >= 0 and os.path.samestat(os.lstat(path), os.fstat(self._fd))
+        except OSError:
+            return False
 
     def _fd_identity(self) -> tuple[int, int]:
         status = os.fstat(self._fd)

@@ -101,3 +101,12 @@ def test_socket_can_get_another_path_to_the_same_file(masters):
         assert apply(masters, options + refused) == status
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(str(masters.directory / "setns"))
+
+
+def test_refusal_keeps_a_fifo_that_would_get_another_path(masters):
+    (masters.directory / "link").symlink_to(".")
+    masters.start("master-fifo = {T}/fifo\n" + ONE)
+    options = "master-fifo = {T}/link/fifo\n"
+    for refused, status in (("pidfile = /proc/self/pid\n", 1), ("", 0)):
+        assert apply(masters, options + refused) == status
+        os.close(os.open(masters.directory / "fifo", os.O_WRONLY | os.O_NONBLOCK))
