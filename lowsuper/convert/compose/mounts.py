@@ -9,7 +9,7 @@ import zlib
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert import harm
 from lowsuper.convert.compose.project import as_list, as_mapping
-from lowsuper.convert.compose.values import as_text, format_value, locate
+from lowsuper.convert.compose.values import as_text, format_value, is_false, locate
 from lowsuper.convert.harm import UNSUPPORTED
 from lowsuper.convert.model import RELATIVE_MARK, has_variable, starts_with_variable
 from lowsuper.convert.quoting import mkdirs_hook
@@ -108,8 +108,7 @@ def convert_mount(values: ServiceValues, mount: Mount) -> None:
     if mount.is_bind:
         values.volumes.bound.add(source)
         # Compose does not create the directory of a volume that `driver_opts` binds.
-        is_wanted = isinstance(mount.entry, str) or _has_option(mount, "bind", "create_host_path")
-        may_create = is_wanted and not is_device
+        may_create = _creates_source(mount) and not is_device
         _provide_source(values, source, mount.target, may_create=may_create)
     else:
         source = _place_volume(values, mount, is_copied=is_copied)
@@ -234,14 +233,17 @@ def has_nocopy(mount: Mount) -> bool:
     """Return whether a volume starts without the files of the image."""
     entry = mount.entry
     if isinstance(entry, dict):
-        return _has_option(mount, "volume", "nocopy")
+        value = as_mapping(entry.get("volume")).get("nocopy")
+        return format_value(value).lower() in ("true", "yes", "on")
     return "nocopy" in as_text(entry).rpartition(":")[2].split(",")
 
 
-def _has_option(mount: Mount, group: str, name: str) -> bool:
-    """Return whether a boolean option of an entry in the long syntax is true."""
-    value = as_mapping(as_mapping(mount.entry).get(group)).get(name)
-    return format_value(value).lower() in ("true", "yes", "on")
+def _creates_source(mount: Mount) -> bool:
+    """Return whether Compose creates a missing source. In the long syntax, that needs `bind`."""
+    if not isinstance(mount.entry, dict):
+        return True
+    options = mount.entry.get("bind")
+    return isinstance(options, dict) and not is_false(options.get("create_host_path"))
 
 
 def _describe_volume(entry: Value) -> str:

@@ -58,3 +58,9 @@ def test_empty_default_leaves_a_key_unset(compose):
     text = compose('hostname: "${A_NAME:-}", mem_limit: "${A_SIZE:-}", cpus: "${A_COUNT:-}"')
     assert "\nhostname" not in text
     assert "\ncgroup" not in text
+
+
+@pytest.mark.parametrize(("options", "is_created"), [("", True), ("create_host_path: no", False)])
+def test_bind_options_create_the_source_by_default(compose, options, is_created):
+    mount = f"{{type: bind, source: ./new, target: /a, bind: {{{options}}}}}"
+    assert ("mkdirs:" in compose(f"volumes: [{mount}]")) == is_created
