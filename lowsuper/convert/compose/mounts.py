@@ -150,14 +150,18 @@ def _explain_missing_mount(values: ServiceValues, entry: Value) -> str:
 
 def convert_files(values: ServiceValues, key: str, entries: Value, definitions: Value) -> None:
     """Convert `secrets` or `configs` to `mounts`. Like Compose, keep each file's owner and mode."""
+    directory = "/run/secrets" if key == "secrets" else "/"
+    by_target = {}  # the last entry wins
     for entry in as_list(entries):
         locate(values.daemon.config, entry)
         options = dict(values.items(entry)) if isinstance(entry, dict) else {"source": entry}
         name = values.resolve(key, options.get("source"))
+        target = values.resolve(key, options.get("target")) or name
+        by_target[os.path.join(directory, target)] = name, options.get("source")
+    for target, (name, source) in by_target.items():
+        locate(values.daemon.config, source)
         if file := as_mapping(as_mapping(definitions).get(name)).get("file"):
-            target = values.resolve(key, options.get("target")) or name
-            directory = "/run/secrets" if key == "secrets" else "/"
-            _add_line(values, values.path(key, file), os.path.join(directory, target), "ro")
+            _add_line(values, values.path(key, file), target, "ro")
         else:
             reason = "only files are converted; write one and add it to mounts"
             values.daemon.comment_separately(key, name, reason)

@@ -285,3 +285,11 @@ def test_an_include_skips_what_is_no_file(convert, tmp_path):
     (tmp_path / "c" / "gone.conf").symlink_to("nowhere")
     text, _ = convert({"s.conf": "[include]\nfiles=c/*", "c/a.conf": PROGRAM})
     assert values(text, "command") == ["a"]
+
+
+def test_a_later_secret_replaces_the_one_with_its_target(convert):
+    pytest.importorskip("yaml")
+    service = "{image: a, secrets: [old, {source: new, target: /run/secrets/old}]}"
+    files = "{old: {file: /absent}, new: {file: /new}}"
+    text, _ = convert({"a.yml": f"services: {{a: {service}}}\nsecrets: {files}"}, images=True)
+    assert values(text, "mounts") == ["/new:/run/secrets/old:ro"]
