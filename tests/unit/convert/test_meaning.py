@@ -293,3 +293,17 @@ def test_a_later_secret_replaces_the_one_with_its_target(convert):
     files = "{old: {file: /absent}, new: {file: /new}}"
     text, _ = convert({"a.yml": f"services: {{a: {service}}}\nsecrets: {files}"}, images=True)
     assert values(text, "mounts") == ["/new:/run/secrets/old:ro"]
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'depends_on: ["${A_NAME:-db}"]',
+        'links: ["${A_NAME:-db}:alias"]',
+        'network_mode: "service:${A_NAME:-db}"',
+    ],
+)
+def test_a_variable_can_name_a_dependency(convert, setting):
+    pytest.importorskip("yaml")
+    services = f"services: {{db: {{image: a}}, a: {{image: a, {setting}}}}}"
+    assert values(convert({"a.yml": services}, images=True)[0], "after") == ["db"]
