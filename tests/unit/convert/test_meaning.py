@@ -307,3 +307,12 @@ def test_a_variable_can_name_a_dependency(convert, setting):
     pytest.importorskip("yaml")
     services = f"services: {{db: {{image: a}}, a: {{image: a, {setting}}}}}"
     assert values(convert({"a.yml": services}, images=True)[0], "after") == ["db"]
+
+
+@pytest.mark.parametrize(
+    "setting", ["NoNewPrivileges=yes", "ProtectClock=yes", "UMask=0077", "Restart=on-failure"]
+)
+def test_an_empty_value_that_systemd_ignores_changes_nothing(convert, setting):
+    key = setting.partition("=")[0]
+    expected = convert({"a.service": f"{SERVICE}{setting}"})
+    assert convert({"a.service": f"{SERVICE}{setting}\n{key}="}) == expected
