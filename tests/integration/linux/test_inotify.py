@@ -592,9 +592,26 @@ def test_watches_follow_a_later_mount(bench):
 
 def test_first_touch_is_seen_after_a_directory_in_use_was_replaced(bench, monkeypatch):
     site = bench.path / "site"
-    site.mkdir()
+    inner = site / "tmp"
+    inner.mkdir(parents=True)
     monkeypatch.chdir(site)
+    bench.watch(touch=["site/tmp/file"])
+    for step in (inner.rmdir, site.rmdir, site.mkdir, inner.mkdir):
+        bench.expect_none("site/tmp/file", step)
+    bench.expect_call("site/tmp/file", (inner / "file").touch)
+
+
+def test_untouched_file_ignores_deletions_beside_its_directory(bench):
+    (bench.path / "site").mkdir()
+    (bench.path / "other").touch()
     bench.watch(touch=["site/file"])
-    bench.expect_none("site/file", site.rmdir)
-    bench.expect_none("site/file", site.mkdir)
-    bench.expect_call("site/file", (site / "file").touch)
+    bench.settle()
+    (bench.path / "other").unlink()
+    assert not bench.turn(bench.loop.now() + PAUSE)
+
+
+def test_new_link_to_a_directory_with_an_empty_touch_file_is_reported(bench):
+    (bench.path / "release").mkdir()
+    (bench.path / "release/file").touch()
+    bench.watch(touch=["current/file"])
+    bench.expect_call("current/file", lambda: (bench.path / "current").symlink_to("release"))
