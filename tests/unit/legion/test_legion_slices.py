@@ -42,3 +42,16 @@ def test_renewal_does_not_wait_for_the_starts(lord):
     manager, owner, _ = lord
     manager._on_message(messages.Lease("l", master.now_boot() + 700 * SECOND))
     assert not owner.is_busy("l")
+
+
+def test_remaining_starts_get_the_deadline_of_the_resignation(lord):
+    manager, owner, _ = lord
+    deadlines = []
+
+    def start_daemon():
+        deadlines.extend((manager.lease_expiry("l"), owner.fence.call_args.args[1]))
+
+    owner.finish_event.side_effect = start_daemon
+    now = master.now_boot()
+    manager._on_message(messages.Resign("l", now, "another node has the lord key"))
+    assert deadlines == [now, now]
