@@ -11,7 +11,13 @@ from lowsuper.config.secrets import hide_value
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.legion import EtcdSpec
-from tests.support.pure.config_world import errors_of, load_lines, problems_of, warnings_of
+from tests.support.pure.config_world import (
+    errors_of,
+    load_lines,
+    load_text,
+    problems_of,
+    warnings_of,
+)
 
 SECRET = "a-secret-of-some-length"
 CIPHER = f"aes-256-gcm:{SECRET}"
@@ -311,3 +317,15 @@ def test_link_local_address_gets_the_interface():
     assert (found.address.host, found.nodes[0].host) == ("ff02::91%eth1", "ff02::91%eth1")
     (error,) = errors_of(f"legion = l [fe80::1]:9191 5 {CIPHER}", "legion-quorum = l 1")
     assert "add legion-link = l INTERFACE" in str(error)
+
+
+@pytest.mark.parametrize("url", ["http://::1:2379", "http://[::1:2379", "http://a:1;b:2"])
+def test_etcd_url_that_the_agent_cannot_read_is_refused(url):
+    with pytest.raises(ConfigError):
+        load_text(configure_etcd(url), facts={"reload": "1"})
+    assert load_text(configure_etcd(url)).legions  # the host still boots
+    assert load_text(configure_etcd("http://[::1]:2379"), facts={"reload": "1"}).legions
+
+
+def configure_etcd(url):
+    return f"[lowsuper]\nlegion-etcd = l {url}\nlegion-attach-daemon = l x\nattach-daemon = y\n"
