@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -18,15 +19,27 @@ from pathlib import Path
 
 from lowsuper.client.discovery import list_instances
 from lowsuper.control import discovery
-from lowsuper.control.discovery import RunningMaster
+from lowsuper.control.default_file import names_file
+from lowsuper.control.discovery import DEFAULT_FILE, RunningMaster
 from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.linux import proc
+from lowsuper.linux.files import closing_fd
 from lowsuper.master.reexec.execute import REEXEC_VARIABLE
 
 TIMEOUT = 60  # seconds, for a file on a dead server
-CHECK = (
-    "import json, sys; from lowsuper.check.command import main; "
-    "sys.exit(main(sys.argv[1:], json.load(sys.stdin)))"
+STREAM = re.compile(r"-|/dev/stdin|/dev/fd/(?![12]$)\d+")
+# Not the command `check`, whose own options, such as --exec, a master must not be able to give.
+CHECK = """
+import json, sys
+from lowsuper.check.command import read_and_check
+from lowsuper.config.advice.diagnostics import format_problem
+environ = json.load(sys.stdin)
+_, problems = read_and_check(sys.argv[1:], runs_commands=False, is_check=True, environ=environ)
+sys.exit("\\n".join(format_problem(each) for each in problems if each.is_error) or 0)
+"""
+TITLE_ADVICE = (
+    "its title hides its arguments, so only its first file was checked; "
+    "if it has more, remove the title, run lowsuper apply and lowsuper reexec, and install again"
 )
 
 
@@ -40,6 +53,7 @@ class Start:
     uid: int
     gid: int
     groups: list[int]
+    has_title: bool  # it has replaced the arguments
     has_dropped: bool  # root has started it, and its present user may have altered all this
 
 
@@ -52,6 +66,19 @@ def list_locks(pid: int) -> list[Path]:
                 if fd.readlink().suffix == ".lock":
                     locks.append(fd)
     return locks
+
+
+def is_started_by_root(pid: int) -> bool:
+    """Return whether a lock of root names this process. Any process can open another's lock."""
+    holder = f"{pid} {proc.start_time(pid)}\n".encode()
+    for path in list_locks(pid):
+        with (
+            suppress(OSError),
+            closing_fd(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)) as fd,
+        ):
+            if os.fstat(fd).st_uid == 0 and os.pread(fd, len(holder), 0) == holder:
+                return True
+    return False
 
 
 def find_masters(pids: list[int]) -> list[RunningMaster]:
@@ -67,18 +94,34 @@ def read_words(path: str) -> list[str]:
     return os.fsdecode(Path(path).read_bytes()).removesuffix("\0").split("\0")
 
 
-def find_arguments(command: list[str], file: str) -> list[str]:
-    """Return the arguments of `check` for a master's command line, which a title may replace."""
-    for index, word in enumerate(command[1:], 1):
-        if os.path.basename(word) == "lowsuper":
-            arguments = command[index + 1 :]
-            return arguments[1:] if arguments[:1] in (["run"], ["boot"]) else arguments
-    return [file]
+def find_arguments(command: list[str], file: str) -> list[str] | None:
+    """Return a master's arguments with its default file, or None if a title has replaced them."""
+    names = [os.path.basename(word) for word in command]
+    if "lowsuper" not in names[1:]:
+        return None
+    arguments = command[names.index("lowsuper", 1) + 1 :]
+    match arguments:
+        case ["boot", *rest]:
+            return rest if rest and not rest[0].startswith("-") else [file, *rest]
+        case ["run", *rest]:
+            is_default = os.path.basename(file) == DEFAULT_FILE and not names_file(rest)
+            return [DEFAULT_FILE, *rest] if is_default else rest
+    return arguments
+
+
+def list_values(arguments: list[str]) -> list[str]:
+    """Return the arguments, with only the value of each --OPTION=VALUE."""
+    return [word.partition("=")[2] if word.startswith("--") else word for word in arguments]
+
+
+def reads_stream(arguments: list[str]) -> bool:
+    """Return whether a part of the configuration came from a descriptor, which is now used up."""
+    return any(map(STREAM.fullmatch, list_values(arguments)))
 
 
 def list_directories(arguments: list[str], file: str, *candidates: str) -> list[str]:
     """Return the directories in which a master may have been started, the most likely first."""
-    for word in arguments:
+    for word in list_values(arguments):
         if file.endswith(suffix := f"/{os.path.normpath(word)}"):
             return [file.removesuffix(suffix) or "/"]
     return [each for each in dict.fromkeys((*candidates, "/")) if os.path.isdir(each)]
@@ -87,19 +130,21 @@ def list_directories(arguments: list[str], file: str, *candidates: str) -> list[
 def read_start(master: RunningMaster) -> Start:
     """Describe the start of a master."""
     file = master.typed or master.file
-    arguments = find_arguments(read_words(f"/proc/{master.pid}/cmdline"), file)
+    given = find_arguments(read_words(f"/proc/{master.pid}/cmdline"), file)
+    has_title = given is None
+    arguments = [file] if given is None else given
     assignments = (each.partition("=") for each in read_words(f"/proc/{master.pid}/environ"))
     environ = {name: value for name, _, value in assignments if name}
     environ.pop(REEXEC_VARIABLE, None)
     current = os.readlink(f"/proc/{master.pid}/cwd")
-    directories = list_directories(arguments, file, current, environ.get("PWD", current))
+    directories = list_directories(arguments, file, environ.get("PWD", current), current)
     status = proc.status(master.pid)
     uid = int(status["Uid"].split()[0])
-    if any(fd.stat().st_uid == 0 for fd in list_locks(master.pid)):
-        return Start(arguments, environ, directories, 0, 0, [], has_dropped=uid != 0)
+    if is_started_by_root(master.pid):
+        return Start(arguments, environ, directories, 0, 0, [], has_title, has_dropped=uid != 0)
     gid = int(status["Gid"].split()[0])
     groups = [int(each) for each in status["Groups"].split()]
-    return Start(arguments, environ, directories, uid, gid, groups, has_dropped=False)
+    return Start(arguments, environ, directories, uid, gid, groups, has_title, has_dropped=False)
 
 
 def check(start: Start, directory: str) -> str:
@@ -138,12 +183,14 @@ def find_errors(master: RunningMaster) -> str:
         return ""  # it has exited
     if "--" in start.arguments:
         return ""  # a test run of 1.8.0, whose name has no mark
+    if reads_stream(start.arguments) or (start.has_title and not master.file):
+        return ""  # its configuration is unknown
     failures = []
     for directory in start.directories:
         failures.append(check(start, directory))
         if not failures[-1]:
             return ""
-    return failures[0]
+    return f"{failures[0].rstrip()}\n{TITLE_ADVICE}" if start.has_title else failures[0]
 
 
 def main(pids: list[str]) -> int:
