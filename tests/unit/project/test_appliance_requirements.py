@@ -92,3 +92,11 @@ def test_image_has_the_modules_that_are_imported_by_a_computed_name():
     subcommands = {"lowsuper.init.command", "lowsuper.check.command", "lowsuper.commands.power"}
     assert subcommands | {"lowsuper.config.daemon.restart"} <= found.keys()
     assert not {"pytest", "pyroute2"} & found.keys()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [("-F -R", True), ("-FER", True), ("-RF", True), ("-F -r /a-R", False)]
+)
+def test_dropbear_may_combine_its_options(tmp_path, options, expected):
+    needs = read_needs(tmp_path, f"[daemon:ssh]\ncommand = dropbear {options}")
+    assert needs["generates_host_key"] == expected
