@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from builder import EXAMPLES, Image
+from builder import EXAMPLES, Image, check_fallback
 from config_files import IncludedFiles
 from image import Archive, MissingError
 from import_checks import check_modules
@@ -275,3 +275,18 @@ def test_missing_module_gets_the_commands_for_the_full_kernel(image, target):
     target.architecture = ARCHITECTURES["arm64"]
     target.is_foreign = True
     assert "LOWSUPER_VM_KERNEL" not in target.advise_on_kernel()  # an ARM image ignores it
+
+
+def test_long_word_of_a_shell_command_is_no_program(image, target):
+    write(target.root / "usr/bin/true", "")
+    assert not image.programs.add_program("x" * 300)
+
+
+@pytest.mark.parametrize(
+    ("source", "path", "is_refused"),
+    [("LABEL=data", "/data/x", True), ("/dev/vda", "/data", True), ("/dev/vda", "/data-0", False)],
+)
+def test_fallback_must_not_use_a_disk(source, path, is_refused):
+    main = SimpleNamespace(mounts=[(source, "/data", "ext4")])
+    fallback = SimpleNamespace(mounts=[], includes=[])
+    assert bool(check_fallback(f"chdir = {path}", fallback, main)) == is_refused

@@ -137,10 +137,7 @@ class LifecyclePrograms:
         search_path = ":".join(command.search_path)
         if self._programs.is_applet(word) or self._programs.find(word, search_path):
             return False
-        try:
-            return self._target.find_program(word) is not None
-        except OSError:  # as for a word that is too long for a file name
-            return False
+        return self._target.find_program(word) is not None
 
     def _is_mounted(self, command: Command, path: str) -> bool:
         return self._archive.leads_to_mount(path, command.mount_points)

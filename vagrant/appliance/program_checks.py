@@ -98,7 +98,7 @@ def _may_exist(archive: Archive, target: Target, command: Command, word: str) ->
         is_in_image = any(stat.S_ISREG(entry.mode) for entry in entries)
         # If the target has it, the builder has added it or has said why not.
         return is_in_image or target.find_program(paths[0] if "/" in word else word) is not None
-    except (BuildError, OSError):  # a loop of links, or a name that is too long
+    except BuildError:  # a loop of links
         return False
 
 
