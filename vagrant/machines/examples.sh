@@ -170,7 +170,8 @@ prepare_sshd_jail() {
   [ ! -e /root/.ssh/authorized_keys ] || cp /root/.ssh/authorized_keys /srv/guests/root/.ssh/
 }
 
-install -d /etc/lowsuper
+mkdir -p /etc/lowsuper # may hold secrets: its mode stays
+umask 022              # the daemons' users must read their applications
 for file in "$examples"/*.ini; do
   [ -e "/etc/lowsuper/${file##*/}" ] || cp "$file" /etc/lowsuper/
 done

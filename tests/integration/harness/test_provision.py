@@ -327,3 +327,24 @@ def test_box_gets_only_the_programs_of_known_examples(tmp_path, examples, packag
     else:
         assert (done.returncode, "quikstart" in done.stderr) == (1, True)
         assert not (tmp_path / "provisioned").exists()
+
+
+@needs_root
+def test_examples_are_readable_and_keep_the_configurations_private(tmp_path):
+    need(not ROOT.is_relative_to("/srv"), "a checkout outside /srv")
+    for name in ("etc", "srv"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "etc/lowsuper").mkdir(mode=0o700)
+    script = 'mount --bind etc /etc; mount --bind srv /srv; exec sh "$1" node'
+    command = (
+        "unshare",
+        "--mount",
+        "sh",
+        "-ec",
+        script,
+        "sh",
+        ROOT / "vagrant/machines/examples.sh",
+    )
+    subprocess.run(command, cwd=tmp_path, umask=0o077, check=True)
+    assert (tmp_path / "etc/lowsuper").stat().st_mode & 0o777 == 0o700
+    assert (tmp_path / "srv/site/server.js").stat().st_mode & 0o004
