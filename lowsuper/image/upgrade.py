@@ -10,6 +10,8 @@ import os
 from contextlib import suppress
 
 from lowsuper.config.daemon.images import IMAGE_ROOT
+from lowsuper.config.daemon.keys import find_key
+from lowsuper.config.read.keyval import parse_items
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.model import is_alias
 from lowsuper.image import declared
@@ -21,6 +23,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.reexec import ReexecSnapshot
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import ConfigOrigin
     from lowsuper.image.settings import ImageSettings
 
 
@@ -53,14 +56,16 @@ def _expand_command(daemon: DaemonSpec, settings: ImageSettings) -> DaemonSpec:
     arguments = daemon.command.argv[len(entrypoint) :]
     if not entrypoint or daemon.expand_command or arguments[1:-1] != ("-c",):
         return daemon
-    if not _has_shell_syntax(daemon):
+    if not has_shell_syntax(daemon.origin):
         return daemon
     command = expand_first(entrypoint, daemon.command.replace(argv=arguments))
     return daemon.replace(command=command or daemon.command)
 
 
-def _has_shell_syntax(daemon: DaemonSpec) -> bool:
-    lines = [each.value for each in daemon.origin.settings if each.key == "command"]
+def has_shell_syntax(origin: ConfigOrigin) -> bool:
+    """Return whether the command of a section or an `attach-daemon2` line needs a shell."""
     with suppress(IndexError, ValueError):  # the image's Cmd, or valid only once it is expanded
-        return parse_command(lines[-1]).shell
+        settings = origin.settings or parse_items(origin.value)
+        commands = [each.value for each in settings if find_key(each.key) == find_key("command")]
+        return parse_command(commands[-1] or "").shell
     return False
