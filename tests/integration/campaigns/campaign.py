@@ -150,7 +150,7 @@ def main() -> int:
     options = parser.parse_args()
     failed = False
     with ThreadPoolExecutor(int(os.environ.get("JOBS", "6"))) as pool:
-        for what in options.request or COUNTS:
+        for what in options.what or COUNTS:
             seeds = range(options.first, options.first + (options.count or COUNTS[what]))
             if what == "simulation":
                 seeds = seeds[::50]
