@@ -10,11 +10,13 @@ import sys
 import threading
 from enum import Enum
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import lowsuper
 from lowsuper.client.launch import write_sections
+from lowsuper.pytest_remote import agent
 from tests.support.masters import DEADLINE, is_alive, needs_root
 from tests.support.polling import wait_until
 
@@ -301,3 +303,26 @@ def test_launched_master_is_named_only_in_its_project_and_never_selected(tmp_pat
 def test_caller_without_standard_streams():
     code = "import lowsuper, os; os.closerange(0, 3)\nwith lowsuper.launch({'a': 'sleep 99'}): pass"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+def test_suspension_for_tests_neither_runs_nor_misses_a_job(tmp_path, monkeypatch):
+    path = tmp_path / "services.ini"
+    path.write_text(
+        "[lowsuper]\nedition = 2\n[daemon:new, used, off]\ncommand = true\nat = 0 3 29 2 *\n"
+        "[daemon:new]\n[daemon:used]\n[daemon:off]\n"
+    )
+    with lowsuper.launch(path) as master:
+        instance = SimpleNamespace(file="/vagrant/services.ini", pid=master.pid)
+        monkeypatch.setattr(agent, "list_instances", lambda: [instance])
+        monkeypatch.setattr(agent, "connect", lambda _: master.open_another())
+        monkeypatch.setattr(agent, "LOCK_DIRECTORY", tmp_path / "locks")
+
+        def describe():
+            return {x.name: (x.run, x.operator_stop) for x in master.status().values()}
+
+        master.start(["used", "off"])
+        master.stop("off")
+        before = describe()
+        with agent.suspend_service("services.ini"):
+            assert all(each.operator_stop for each in master.status().values())
+        assert describe() == before
