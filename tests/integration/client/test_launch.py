@@ -326,3 +326,14 @@ def test_suspension_for_tests_neither_runs_nor_misses_a_job(tmp_path, monkeypatc
         with agent.suspend_service("services.ini"):
             assert all(each.operator_stop for each in master.status().values())
         assert describe() == before
+
+
+@pytest.mark.slow
+def test_many_failures_do_not_block_the_master():
+    command = f"sh -c 'yes {'x' * 280} | head -n 40; exit 1'"
+    job = f"type = oneshot\nstart = manual\nrestart = never\ncommand = {command}\n"
+    with lowsuper.launch(f"[lowsuper]\nedition = 2\n[daemon:job]\n{job}") as master:
+        for _ in range(80):  # their reports exceed two socket buffers
+            with pytest.raises(lowsuper.ClientError) as caught:
+                master.start("job")
+            assert caught.value.code == "failed"
