@@ -59,6 +59,7 @@ class DaemonHistory:
     """The counters and recent events of one daemon, updated by `record`."""
 
     __slots__ = (
+        "adopted_start",
         "domain_type",
         "events",
         "exit",
@@ -87,6 +88,7 @@ class DaemonHistory:
         self.pid = 0
         # 0: not yet; a completed oneshot counts as ready.
         self.first_started_at = self.first_ready_at = 0
+        self.adopted_start: Ns | None = None  # when the first adopted process had started
         self.reset_at = 0  # `reset-failed` has acknowledged the kills until then
         self.events: list[tuple[Ns, LogEvent]] = []  # a deque would need ten times the memory
 
@@ -125,6 +127,8 @@ class DaemonHistory:
         self.events = [*self.events[1 - MAX_RECENT_EVENTS :], (now, event)]
         if not self.first_ready_at:
             self._record_startup(event, now)
+        if isinstance(event, DaemonAdopted) and self.adopted_start is None:
+            self.adopted_start = now - event.age
         match event:
             case DaemonStarted() | DaemonAdopted():
                 self.pid, self.uid, self.gid, self.domain_type = (

@@ -764,3 +764,15 @@ def test_failed_start_names_the_running_master_of_the_same_file(masters, run):
     assert result.returncode == 125
     assert f"pid {master.pid})" in result.stderr
     assert master.stop() == 0
+
+
+def test_adoption_is_remembered_after_many_events(masters, begin):
+    masters.allow_survivors()
+    text = "[daemon:a]\ncommand = sleep 1000\npidfile = {T}/a.pid\ndaemonize = true\n"
+    text += "reloadsignal = WINCH\n"
+    master = masters.launch(str(masters.write(text)))
+    pid = master.wait_started("a")
+    assert master.stop() == 0
+    script = "import lowsuper\nfor _ in range(11): lowsuper.connect().reload('a')"
+    assert begin(text, sys.executable, "-c", script).wait() == 0
+    assert is_alive(pid)
