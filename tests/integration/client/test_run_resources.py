@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 import lowsuper
+from lowsuper.config.read.files import load_config
+from lowsuper.session.channel import RunnerChannel
 from tests.support.masters import DEADLINE, PROGRAM, RUNTIME
 
 PORTS = """
@@ -199,3 +201,10 @@ def test_status_survives_a_directory_that_is_too_deep_to_remove(begin):
             assert run.returncode == 7
         finally:
             subprocess.run(["rm", "-rf", directory], check=True)
+
+
+def test_run_without_directory_keeps_the_usual_state_directory(tmp_path):
+    path = tmp_path / "test.ini"
+    path.write_text("[uwsgi]\nsmart-attach-daemon = /run/x.pid sleep 1000\n")
+    spec = load_config([str(path)], {})
+    assert RunnerChannel(-1, None, None).adapt(spec).state_dir == spec.state_dir
