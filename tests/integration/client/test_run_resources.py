@@ -172,13 +172,20 @@ def test_non_local_address_is_refused(begin):
     assert "listen=192.0.2.1:0: Cannot assign requested address" in log
 
 
-def test_run_continues_without_temporary_directory(begin, monkeypatch):
+def test_unwritable_tmpdir_is_passed_over(begin, monkeypatch):
     monkeypatch.setenv("TMPDIR", "/proc/self")
+    with begin("[uwsgi]\nrun-env = OWN=%(run-dir)\n", "printenv", "OWN") as run:
+        output, log = run.communicate(timeout=DEADLINE)
+    assert output.startswith("/tmp/lowsuper-"), log
+
+
+def test_run_continues_without_temporary_directory(begin, monkeypatch):
+    monkeypatch.setenv("TMPDIR", "/proc")  # seems writable to root
     with begin("[uwsgi]\nattach-daemon = sleep 1000\n", "echo", "hi") as run:
         output, log = run.communicate(timeout=DEADLINE)
     assert (run.returncode, output) == (0, "hi\n"), log
     with pytest.raises(lowsuper.LaunchError, match="set TMPDIR to"):
-        lowsuper.launch("[daemon:web]\ncommand = sleep 1000\n").__enter__()
+        lowsuper.launch("[uwsgi]\n", _state={"parent": "/proc"}).__enter__()
 
 
 def test_smart_daemon_records_are_removed_after_run(begin):
