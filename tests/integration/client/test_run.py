@@ -776,3 +776,13 @@ def test_adoption_is_remembered_after_many_events(masters, begin):
     script = "import lowsuper\nfor _ in range(11): lowsuper.connect().reload('a')"
     assert begin(text, sys.executable, "-c", script).wait() == 0
     assert is_alive(pid)
+
+
+@needs_root
+@pytest.mark.slow
+def test_leftover_of_another_user_is_reported(run):
+    prefix = ("unshare", "--pid", "--fork", "--mount-proc", "setpriv", "--bounding-set=-kill")
+    script = "setpriv --reuid=65534 sh -c 'echo; exec sleep 1000' 2>&- & exit"
+    result = run(ONE, "sh", "-c", f"({script}) | read -r _", prefix=prefix)
+    assert result.returncode == 125
+    assert "cannot kill leftover processes" in result.stderr
