@@ -786,3 +786,16 @@ def test_leftover_of_another_user_is_reported(run):
     result = run(ONE, "sh", "-c", f"({script}) | read -r _", prefix=prefix)
     assert result.returncode == 125
     assert "cannot kill leftover processes" in result.stderr
+
+
+def test_empty_command_is_reported(run):
+    result = run(ONE, "")
+    assert result.returncode == 125
+    assert "missing command" in result.stderr
+
+
+def test_keep_logs_in_a_deleted_directory(run):
+    prefix = ("sh", "-c", 'mkdir gone && cd gone && rmdir ../gone && exec "$@"', "sh")
+    result = run(ONE, "true", options=("--keep-logs", "logs"), prefix=prefix)
+    assert result.returncode == 125
+    assert result.stderr.startswith("lowsuper: run: --keep-logs logs: ")
