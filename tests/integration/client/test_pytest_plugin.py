@@ -8,10 +8,12 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
 
+from lowsuper.pytest_plugin import _read_timeout
 from tests.support.masters import DEADLINE, ROOT, is_alive, need, needs_root
 
 SERVICES = """
@@ -842,3 +844,8 @@ def test(services, number):
     services = f"[daemon:cat]\ncommand = cat\nstdin = pipe\n{log}\n"
     output = project({"services.ini": services, "test_a.py": test}, code=1)
     assert [x for x in output.splitlines() if x.startswith("word-")] == ["word-3", "word-6"]
+
+
+def test_infinite_timeout_is_a_usage_error():
+    with pytest.raises(pytest.UsageError):
+        _read_timeout(SimpleNamespace(getini=lambda _: "inf"))
