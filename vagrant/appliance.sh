@@ -25,7 +25,8 @@ case ${1:-} in
 build)
   architecture='' previous=''
   for word; do
-    case $previous=$word in --arch=* | *=--arch=*) architecture=${word#--arch=} ;; esac
+    [ "$previous" != --arch ] || architecture=$word
+    case $word in --arch=*) architecture=${word#--arch=} ;; esac
     previous=$word
   done
   case " $* " in

@@ -348,3 +348,13 @@ def test_examples_are_readable_and_keep_the_configurations_private(tmp_path):
     subprocess.run(command, cwd=tmp_path, umask=0o077, check=True)
     assert (tmp_path / "etc/lowsuper").stat().st_mode & 0o777 == 0o700
     assert (tmp_path / "srv/site/server.js").stat().st_mode & 0o004
+
+
+@pytest.mark.parametrize("option", [["--arch", "arm64"], ["--arch=arm64"]])
+def test_appliance_is_provisioned_for_its_architecture(tmp_path, option):
+    script = tmp_path / "vagrant/appliance.sh"
+    script.parent.mkdir()
+    script.write_text((Path(__file__).parents[3] / "vagrant/appliance.sh").read_text())
+    script.with_name("provision.sh").write_text('echo "$2"; exit 1')
+    command = ["sh", script, "build", *option, "x.ini"]
+    assert subprocess.run(command, capture_output=True, check=False).stdout == b"arm64\n"
