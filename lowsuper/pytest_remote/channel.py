@@ -19,6 +19,10 @@ class MachineError(LaunchError):
         """Store the message."""
         super().__init__("machine", message)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """See `ClientError`, whose constructor has other arguments."""
+        return type(self), (self.message,), vars(self)
+
 
 class Channel:
     """Sockets for the standard input and output of a subprocess.

@@ -1,6 +1,7 @@
 """The client and its commands with a frozen master, unusable streams and extreme arguments."""
 
 import os
+import pickle
 import socket
 from time import monotonic
 from unittest.mock import Mock
@@ -17,6 +18,8 @@ from lowsuper.client import (
     discovery,
 )
 from lowsuper.client.connection import milliseconds_until
+from lowsuper.client.fetch import MissingFileError
+from lowsuper.client.launch import LaunchError
 from lowsuper.commands import attach
 from lowsuper.commands.main import main
 from lowsuper.control.discovery import RunningMaster
@@ -110,3 +113,10 @@ def test_infinite_timeout_is_accepted(frozen, monkeypatch):
     monkeypatch.setattr("lowsuper.client.connection.ControlConnection._check_version", Mock())
     with Client(frozen, end=monotonic()) as master, pytest.raises(WaitTimeoutError):
         master.wait("web", timeout=float("inf"))
+
+
+@pytest.mark.parametrize("kind", [ClientError, WaitTimeoutError, LaunchError, MissingFileError])
+def test_error_survives_pickling(kind):
+    error = kind("code", "text", {"web": "down"})
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (kind, "text", vars(error))
