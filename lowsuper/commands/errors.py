@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from os.path import lexists
 
 from lowsuper.client import ClientError
-from lowsuper.client.daemon import Exit
 from lowsuper.commands.screen import escape_line, write, write_diagnostic
 from lowsuper.commands.status import query_masters
 from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
-from lowsuper.core.base import jsonline
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.verbs import ANY, SUBCOMMANDS
 
@@ -81,9 +80,8 @@ def report_error(call: Invocation, error: LowsuperError) -> int:
     if call.has("json"):
         failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
         answer = {**failed, **(error.answer or {})}  # the master's response, or a daemon's status
-        if isinstance(last_exit := answer.get("exit"), Exit):
-            answer["exit"] = vars(last_exit)
-        write(jsonline.encode(answer) + "\n")
+        # The status of a daemon, at any depth, may hold an `Exit`.
+        write(json.dumps(answer, separators=(",", ":"), default=vars) + "\n")
     else:
         problems = (error.answer or {}).get("problems", ())  # the message joins these with "; "
         print_error("\n".join(problems) or error.message + _suggest(call, error))

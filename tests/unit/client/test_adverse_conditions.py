@@ -1,5 +1,6 @@
 """The client and its commands with a frozen master, unusable streams and extreme arguments."""
 
+import json
 import os
 import pickle
 import socket
@@ -11,6 +12,7 @@ import pytest
 from lowsuper.client import (
     Client,
     ClientError,
+    Daemon,
     NoMasterError,
     UnknownNameError,
     WaitTimeoutError,
@@ -21,7 +23,9 @@ from lowsuper.client.connection import milliseconds_until
 from lowsuper.client.fetch import MissingFileError
 from lowsuper.client.launch import LaunchError
 from lowsuper.commands import attach
+from lowsuper.commands.errors import report_error
 from lowsuper.commands.main import main
+from lowsuper.commands.subcommands import Invocation
 from lowsuper.control.discovery import RunningMaster
 
 
@@ -120,3 +124,10 @@ def test_error_survives_pickling(kind):
     error = kind("code", "text", {"web": "down"})
     copy = pickle.loads(pickle.dumps(error))
     assert (type(copy), str(copy), vars(copy)) == (kind, "text", vars(error))
+
+
+def test_json_error_with_an_earlier_exit(capfd):
+    answer = {"daemons": [vars(Daemon({"exit": {"code": 1}}))]}
+    call = Invocation("stop", ("web",), {"json": ""})
+    assert report_error(call, WaitTimeoutError("timeout", "", answer)) == 124
+    assert json.loads(capfd.readouterr().out)["daemons"] == [{"exit": {"code": 1}}]
