@@ -131,3 +131,10 @@ def test_json_error_with_an_earlier_exit(capfd):
     call = Invocation("stop", ("web",), {"json": ""})
     assert report_error(call, WaitTimeoutError("timeout", "", answer)) == 124
     assert json.loads(capfd.readouterr().out)["daemons"] == [{"exit": {"code": 1}}]
+
+
+def test_relative_socket_survives_a_change_of_directory(frozen, monkeypatch):
+    monkeypatch.chdir(os.path.dirname(frozen))
+    with Client("./s") as master:
+        monkeypatch.chdir("/")
+        master.open_another().close()
