@@ -21,7 +21,7 @@ from lowsuper.client import (
 )
 from lowsuper.client.connection import milliseconds_until
 from lowsuper.client.fetch import MissingFileError
-from lowsuper.client.launch import LaunchError
+from lowsuper.client.launch import LaunchError, launch
 from lowsuper.commands import attach
 from lowsuper.commands.errors import report_error
 from lowsuper.commands.main import main
@@ -138,3 +138,9 @@ def test_relative_socket_survives_a_change_of_directory(frozen, monkeypatch):
     with Client("./s") as master:
         monkeypatch.chdir("/")
         master.open_another().close()
+
+
+def test_launch_accepts_an_infinite_timeout(monkeypatch):
+    monkeypatch.setattr("subprocess.Popen", Mock(side_effect=ChildProcessError))
+    with pytest.raises(ChildProcessError), launch("a.ini", timeout=float("inf")):
+        pass
