@@ -144,3 +144,8 @@ def test_launch_accepts_an_infinite_timeout(monkeypatch):
     monkeypatch.setattr("subprocess.Popen", Mock(side_effect=ChildProcessError))
     with pytest.raises(ChildProcessError), launch("a.ini", timeout=float("inf")):
         pass
+
+
+def test_timeout_of_apply_names_the_master(frozen):
+    with Client(frozen, "shop") as master, pytest.raises(WaitTimeoutError, match="master shop"):
+        master.apply(timeout=0.01)
