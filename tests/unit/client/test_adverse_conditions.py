@@ -24,6 +24,7 @@ from lowsuper.client.fetch import MissingFileError
 from lowsuper.client.launch import LaunchError, launch
 from lowsuper.commands import attach
 from lowsuper.commands.errors import report_error
+from lowsuper.commands.execute import StreamRelay
 from lowsuper.commands.main import main
 from lowsuper.commands.subcommands import Invocation
 from lowsuper.control.discovery import RunningMaster
@@ -149,3 +150,16 @@ def test_launch_accepts_an_infinite_timeout(monkeypatch):
 def test_timeout_of_apply_names_the_master(frozen):
     with Client(frozen, "shop") as master, pytest.raises(WaitTimeoutError, match="master shop"):
         master.apply(timeout=0.01)
+
+
+def test_signal_for_exec_is_forgotten_once_the_reader_moves(tmp_path):
+    relay = StreamRelay.__new__(StreamRelay)  # the constructor would block signals
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as idle,
+        (tmp_path / "out").open("wb") as out,
+    ):
+        vars(relay).update(
+            _signal_fd=idle.fileno(), _deadline=None, _stop_signal=1, _signalled_at=0
+        )
+        relay._write_output(b"text", out.fileno())
+    assert not relay._stop_signal
