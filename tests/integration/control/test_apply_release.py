@@ -7,6 +7,8 @@ import os
 import re
 import signal
 import socket
+import subprocess
+import sys
 
 import pytest
 
@@ -195,6 +197,17 @@ def test_python_api_and_metrics_after_a_reexec(masters, root):
     assert_deployed(masters, "v2")
     assert masters.run("reexec").returncode == 0
     assert f'old="{root}/releases/v2",new="{root}/releases/v3",outcome="failed"' in scrape(root)
+
+
+def test_python_api_in_a_program_without_standard_streams(masters, root):
+    start(masters)
+    (path,) = root.rglob("*.sock")
+    code = (
+        "import os, sys; from lowsuper.client import connect; master = connect(sys.argv[1]); "
+        "os.closerange(0, 3); master.apply(release=sys.argv[2], wait=True)"
+    )
+    subprocess.run([sys.executable, "-c", code, path, add_release(root, "v2")], check=True)
+    assert_deployed(masters, "v2")
 
 
 def test_last_success_of_a_job_outlasts_the_master(masters):
