@@ -66,6 +66,15 @@ def test_environment_of_the_daemons_follows_the_user(dropped, open_masters):
     assert master.stop() == 0
 
 
+def test_alert_of_root_ignores_a_home_that_is_meant_for_daemons(masters):
+    masters.begin(
+        "env = HOME=/var/www\non-failure = echo home=$HOME. >{T}/alert\n"
+        "[daemon:one]\ncommand = false\nuid = www-data\nrestart = never\n",
+        env={"HOME": "/root"},
+    )
+    assert wait_text(masters.directory / "alert", r"home=(.*)\.")[1] == "/root"
+
+
 def test_commands_of_the_master_follow_its_user(dropped, open_masters):
     master = dropped(
         "on-failure = echo $HOME >{T}/alert\n"
