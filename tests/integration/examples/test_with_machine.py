@@ -216,6 +216,16 @@ def test_run_env_uses_the_placeholders_of_the_masters_arguments(machine, masters
 
 
 @pytest.mark.slow
+def test_run_env_comes_from_each_file_of_the_master(machine, masters):
+    second = machine.directory / "second.ini"
+    second.write_text("[uwsgi]\nrun-env = NAME=second\n")
+    first = masters.write("[daemon:web]\ncommand = sleep 1000\n")
+    arguments = (f"--ini={first}", f"--ini={second}")
+    masters.launch(*arguments, prefix=machine.network.prefix).wait_started("web")
+    assert machine.run("printenv", "NAME").stdout == "second\n"
+
+
+@pytest.mark.slow
 def test_free_port_in_run_env_is_refused(machine, start):
     start(f"[uwsgi]\nrun-env = DB=%(run-address):%(free-port:db)\n{SERVICES}")
     done = machine.run("echo", "ran")
