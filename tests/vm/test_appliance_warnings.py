@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from builder import EXAMPLES, Image, check_fallback
+from builder import EXAMPLES, Image, check_fallback, list_checked_types
 from config_files import IncludedFiles
 from image import Archive, MissingError
 from import_checks import check_modules
@@ -290,3 +290,21 @@ def test_fallback_must_not_use_a_disk(source, path, is_refused):
     main = SimpleNamespace(mounts=[(source, "/data", "ext4")])
     fallback = SimpleNamespace(mounts=[], includes=[])
     assert bool(check_fallback(f"chdir = {path}", fallback, main)) == is_refused
+
+
+def test_fallback_must_not_use_a_disk_whose_mount_point_ends_in_a_slash():
+    main = SimpleNamespace(mounts=[("/dev/vda", "/data/", "ext4")])
+    assert check_fallback("chdir = /data/x", SimpleNamespace(mounts=[], includes=[]), main)
+
+
+@pytest.mark.parametrize(
+    ("operand", "expected"),
+    [("LABEL=boot", ["vfat"]), ("/data", ["ext4"]), ("/dev/vdz", ["ext4", "xfs"])],
+)
+def test_fsck_needs_only_the_checker_of_its_disk(operand, expected):
+    mounts = [
+        ("LABEL=boot", "/boot", "vfat"),
+        ("/dev/vda", "/data/", "ext4"),
+        ("/dev/vdb", "/srv", "xfs"),
+    ]
+    assert list_checked_types(f"fsck -p {operand}", mounts) == expected
