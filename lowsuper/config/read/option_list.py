@@ -9,6 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.config.read.expand import LookUp, SizeBudget
     from lowsuper.config.read.option import Option
+    from lowsuper.core.spec.values import ConfigProblem
 
 _MAX_OPTIONS = 100_000
 
@@ -43,12 +44,12 @@ class OptionList:
         self.used.add(option.name)
         return option.value
 
-    def replicate(self, look_up: LookUp) -> bool:
+    def replicate(self, look_up: LookUp, problems: list[ConfigProblem]) -> bool:
         """Copy the options of daemons with `replicas`; return whether there may be any."""
         if not any(each.name == "replicas" or "replicas" in each.value for each in self.items):
             return False
         from lowsuper.config.read.replicas import replicate  # lazy for fast startup
 
-        self.items = replicate(self.items, look_up, self.budget)
+        self.items = replicate(self.items, look_up, self.budget, problems)
         self.require_capacity(0)
         return True

@@ -7,6 +7,7 @@ from lowsuper.config.read.ini import MACHINE
 from lowsuper.config.read.keyval import parse_items, unquote
 from lowsuper.config.values import MAX_REPLICAS
 from lowsuper.core.base.units import parse_int, strip_comment
+from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,29 +19,47 @@ KEY = "replicas"
 
 
 def replicate(
-    options: Sequence[Option], look_up: expand.LookUp, budget: expand.SizeBudget
+    options: Sequence[Option],
+    look_up: expand.LookUp,
+    budget: expand.SizeBudget,
+    problems: list[ConfigProblem],
 ) -> list[Option]:
     """Copy each option of a replicated daemon once per replica, unless already copied."""
 
-    def substitute(text: str) -> str:
-        return expand.replace_references(
-            text, "%", lambda key: expand.compute_nested(key, look_up, budget), budget
-        )
+    def find_count(option: Option) -> int:
+        intended = _count(option, lambda key: expand.compute_nested(key, look_up, budget), budget)
+        if option.base or "%(" not in option.value:
+            return intended
+        # An upgrade must not multiply the daemons of a file in edition 1.
+        count = _count(option, lambda key: expand.compute_placeholder(key, look_up), budget)
+        if count != intended:
+            reason = f"an operand that uses a placeholder counts as 0, so replicas is {count}"
+            advice = f"write the number; edition 2 would give {intended}"
+            problems.append(ConfigProblem(option.origin, reason, option.daemon, advice, False))
+        return count
 
-    counts = {
-        option.daemon: _parse_count(option.value, substitute)
-        for option in options
-        if option.name == KEY and option.daemon not in ("", MACHINE)
-    }
+    last_lines = {x.daemon: x for x in options if x.name == KEY and x.daemon not in ("", MACHINE)}
+    counts = {daemon: find_count(option) for daemon, option in last_lines.items()}
     result: list[Option] = []
     for option in options:
-        count = counts.get(option.daemon, 0) if option.daemon else _inline_count(option, substitute)
+        count = counts.get(option.daemon, 0) if option.daemon else find_count(option)
         if count and not option.replica:
             budget.charge(count * len(option.value), count)
             result += (option.replace(replica=number) for number in range(1, count + 1))
         else:
             result.append(option)
     return result
+
+
+def _count(option: Option, compute: expand.LookUp, budget: expand.SizeBudget) -> int:
+    """Return the count in a `replicas` key or in an option of the master."""
+
+    def substitute(text: str) -> str:
+        return expand.replace_references(text, "%", compute, budget)
+
+    if option.daemon:
+        return _parse_count(option.value, substitute)
+    return _inline_count(option, substitute)
 
 
 def _inline_count(option: Option, substitute: Callable[[str], str]) -> int:

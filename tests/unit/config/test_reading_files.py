@@ -96,3 +96,17 @@ def test_options_in_a_yaml_list_are_not_dropped(load):
     pytest.importorskip("yaml")
     with pytest.raises(ConfigError):
         load({"a.yaml": "lowsuper:\n  - uid: nobody\ndaemon:a:\n  command: a\n"})
+
+
+def test_edition_1_keeps_its_replica_count_and_warns(load):
+    head = "[uwsgi]\nset-ph = k=2\nset-ph = n=%(k * 2)\n"
+    spec = load({"a.ini": head + "[daemon:a]\ncommand = a\nreplicas = %(n + 2)\n"})
+    assert len(spec.daemons) == 2
+    assert [each.origin.line for each in spec.notices] == [6]
+
+
+def test_edition_1_keeps_its_inline_replica_count_and_warns(load):
+    head = "[uwsgi]\nset-ph = k=2\nset-ph = n=%(k * 2)\n"
+    spec = load({"a.ini": head + "attach-daemon2 = name=a,cmd=a,replicas=%(n + 2)\n"})
+    assert len(spec.daemons) == 2
+    assert [each.origin.line for each in spec.notices] == [4]
