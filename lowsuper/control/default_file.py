@@ -27,6 +27,8 @@ _SECTION = (
     r"^\s*(\[(uwsgi|lowsuper|daemon:.+)]\s*$|(uwsgi|lowsuper):\s*$"
     r'|\{?\s*"(uwsgi|lowsuper)"\s*:\s*\{|<(uwsgi|lowsuper)[ >])'
 )
+# Matches "lowsuper: web: started", also after a date, but not in a comment or a value.
+_LOG_LINE = r"^[^#;=\"\n]*lowsuper: \w"
 _EXAMINED_CHARACTERS = 8192
 _WORK = (options.DAEMON, options.CRON, options.HOOK, options.JAIL, options.LEGION)
 
@@ -83,9 +85,12 @@ def _is_configuration(path: str) -> bool:
         return False
     try:
         with open(path, encoding="utf-8-sig", errors="replace") as file:
-            return bool(re.search(_SECTION, file.read(_EXAMINED_CHARACTERS), re.MULTILINE))
+            text = file.read(_EXAMINED_CHARACTERS)
     except OSError:
         return False
+    # A daemon can print its configuration into the log, as uWSGI does with show-config.
+    is_log = re.search(_LOG_LINE, text, re.MULTILINE)
+    return not is_log and bool(re.search(_SECTION, text, re.MULTILINE))
 
 
 def names_file(args: list[str]) -> bool:
