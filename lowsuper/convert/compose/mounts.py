@@ -108,7 +108,7 @@ def convert_mount(values: ServiceValues, mount: Mount) -> None:
     if mount.is_bind:
         values.volumes.bound.add(source)
         # Compose does not create the directory of a volume that `driver_opts` binds.
-        may_create = _creates_source(mount) and not is_device
+        may_create = _creates_source(values, mount) and not is_device
         _provide_source(values, source, mount.target, may_create=may_create)
     else:
         source = _place_volume(values, mount, is_copied=is_copied)
@@ -242,12 +242,15 @@ def has_nocopy(mount: Mount) -> bool:
     return "nocopy" in as_text(entry).rpartition(":")[2].split(",")
 
 
-def _creates_source(mount: Mount) -> bool:
+def _creates_source(values: ServiceValues, mount: Mount) -> bool:
     """Return whether Compose creates a missing source. In the long syntax, that needs `bind`."""
     if not isinstance(mount.entry, dict):
         return True
     options = mount.entry.get("bind")
-    return isinstance(options, dict) and not is_false(options.get("create_host_path"))
+    if not isinstance(options, dict):
+        return False
+    choice = values.resolve("volumes", options.get("create_host_path"))
+    return not (is_false(choice) or has_variable(choice))
 
 
 def _describe_volume(entry: Value) -> str:

@@ -60,7 +60,10 @@ def test_empty_default_leaves_a_key_unset(compose):
     assert "\ncgroup" not in text
 
 
-@pytest.mark.parametrize(("options", "is_created"), [("", True), ("create_host_path: no", False)])
+@pytest.mark.parametrize(
+    ("options", "is_created"),
+    [("", True), ("create_host_path: no", False), ('create_host_path: "${A_FLAG:-false}"', False)],
+)
 def test_bind_options_create_the_source_by_default(compose, options, is_created):
     mount = f"{{type: bind, source: ./new, target: /a, bind: {{{options}}}}}"
     assert ("mkdirs:" in compose(f"volumes: [{mount}]")) == is_created
