@@ -67,6 +67,17 @@ def test_change_is_reported_and_left_to_apply(masters, domain, config, keys):
     assert not find_changed(masters)
 
 
+@pytest.mark.parametrize(
+    ("rotation", "changed"), [("", {}), ("log_maxsize = 1M", {"d": ["log"]})], ids=["run", "daemon"]
+)
+def test_new_log_is_a_change_unless_the_output_follows(masters, rotation, changed):
+    """The rotation of another writer takes away the FIFO that a master could direct elsewhere."""
+    other = f"[daemon:other]\ncommand = sleep 1000\nlog = {{T}}/old.log\n{rotation}\n"
+    launch(masters, CONFIG + "log_timestamps = false\nlog = {T}/old.log\n" + other)
+    masters.start(CONFIG + "log_timestamps = false\nlog = {T}/new.log\n" + other)
+    assert find_changed(masters) == changed
+
+
 @pytest.mark.slow
 def test_change_is_remembered_until_it_is_undone(masters):
     pid = launch(masters)
