@@ -77,13 +77,16 @@ class LegionHooks:
                 )
         self._run_next()
 
-    def abort(self) -> None:
+    def abort(self, spared_event: str = "") -> None:
         """Skip the queued hooks and kill the running ones, because the shutdown has timed out."""
-        for entry in self._queue:
+        skipped = [entry for entry in self._queue if entry.event != spared_event]
+        self._queue = [entry for entry in self._queue if entry.event == spared_event]
+        for entry in skipped:
             origin = entry.hook.origin
             self._context.log_line(f"{origin.key}: {origin.value}: skipped: shutdown timed out")
-        self._queue = []
         for runner, entry in tuple(self._running.items()):
+            if entry.event == spared_event:
+                continue
             origin = entry.hook.origin
             self._context.log_line(f"{origin.key}: {origin.value}: timed out; sending SIGKILL")
             runner.kill()
