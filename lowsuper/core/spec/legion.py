@@ -35,6 +35,12 @@ class EtcdSpec(Record):
     password: Secret | None = None
 
     @property
+    def urls(self) -> tuple[str, ...]:
+        """The servers without any USER:PASSWORD@, which etcd does not use and no log may show."""
+        parts = (server.partition("://") for server in self.servers)
+        return tuple(f"{scheme}://{rest.rpartition('@')[2]}" for scheme, _, rest in parts)
+
+    @property
     def uses_tls(self) -> bool:
         """Whether any server is reached through HTTPS."""
         return any(server.startswith("https:") for server in self.servers)

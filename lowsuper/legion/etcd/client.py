@@ -101,7 +101,7 @@ class SharedClientState:
         self.etcd = etcd
         self.context = create_tls_context(etcd)
         patience = request_timeout(config) / SECOND / 4  # half of the time for a renewal
-        self.addresses = [ServerAddresses(url, patience) for url in etcd.servers]
+        self.addresses = [ServerAddresses(url, patience) for url in etcd.urls]
         self.tokens: dict[int, str] = {}  # authentication token by server index
         self.cluster = ""  # ID of the cluster that granted the last lease
 
@@ -177,7 +177,7 @@ class EtcdClient:
         client = self._clients.get(server)
         if client is None:
             session = create_session(self._shared.addresses[server], self._shared.context)
-            url = urlsplit(self._shared.etcd.servers[server])
+            url = urlsplit(self._shared.etcd.urls[server])
             client = self._clients[server] = Etcd3Client(
                 host=url.hostname or "",
                 port=url.port or 2379,

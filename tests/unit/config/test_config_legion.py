@@ -11,6 +11,7 @@ from lowsuper.config.secrets import hide_value
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.legion import EtcdSpec
+from lowsuper.legion.etcd.driver import build_config
 from tests.support.pure.config_world import (
     errors_of,
     load_lines,
@@ -325,6 +326,13 @@ def test_etcd_url_that_the_agent_cannot_read_is_refused(url):
         load_text(configure_etcd(url), facts={"reload": "1"})
     assert load_text(configure_etcd(url)).legions  # the host still boots
     assert load_text(configure_etcd("http://[::1]:2379"), facts={"reload": "1"}).legions
+
+
+def test_password_in_an_etcd_url_reaches_no_message():
+    spec = load_text(configure_etcd("http://bob:hunter?2@a:1,[::1]:2"))
+    assert build_config(spec.legions[0], "n", SECOND).servers == ("http://a:1", "http://[::1]:2")
+    assert "legion-etcd-user" in str(spec.notices)
+    assert "hunter" not in str(spec.notices)
 
 
 def configure_etcd(url):
