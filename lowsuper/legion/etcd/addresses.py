@@ -31,7 +31,7 @@ class ServerAddresses:
             url: The server's URL.
             patience: The seconds for which a connection waits for a new lookup.
         """
-        self._url = urlsplit(url)
+        self._url = url
         self._patience = patience
         self._lock = Lock()
         self._lookup: Thread | None = None
@@ -86,8 +86,9 @@ class ServerAddresses:
 
     def _look_up(self) -> None:
         try:
-            found = socket.getaddrinfo(self._url.hostname, self._url.port, type=socket.SOCK_STREAM)
-        except UnicodeError:
+            url = urlsplit(self._url)
+            found = socket.getaddrinfo(url.hostname, url.port, type=socket.SOCK_STREAM)
+        except ValueError:  # a master starts despite such a URL, for its other legions
             self._failure = (socket.EAI_NONAME, "invalid name")
         except OSError as error:
             self._failure = (error.errno or socket.EAI_FAIL, error.strerror or "")

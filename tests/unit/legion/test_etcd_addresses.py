@@ -81,3 +81,10 @@ def test_address_that_worked_is_tried_first(names, ports):
     reach(addresses)
     names.ports = list(ports)
     assert reach(addresses) == ports[1]
+
+
+@pytest.mark.parametrize("url", ["http://::1:2379", "http://[::1:2379"])
+def test_malformed_url_fails_only_its_own_connections(names, url):
+    addresses = ServerAddresses(url, 30)
+    with pytest.raises(socket.gaierror):
+        reach(addresses)
