@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from threading import Lock, Thread
+from threading import Lock, Thread, local
 from time import monotonic
 from urllib.parse import urlsplit
 
@@ -38,6 +38,8 @@ class ServerAddresses:
         self._lookup_deadline = 0.0
         self._known: list[Address] = []
         self._working: Address | None = None
+        self._failed_at: dict[Address, float] = {}
+        self._thread = local()  # its `address` is the one that the thread has tried last
         self._failure = (0, "")  # the error of the last lookup, if no address is known
         self._look_up()
 
@@ -48,8 +50,7 @@ class ServerAddresses:
             OSError: No address is known, or the last one has failed.
         """
         self._refresh()
-        # A dead address uses up a request's time, so begin with the one that worked last.
-        addresses = sorted(self._known, key=lambda address: address != self._working)
+        addresses = sorted(self._known, key=self._rank)
         if not addresses:
             raise socket.gaierror(*self._failure)
         for address in addresses[:-1]:
@@ -57,7 +58,22 @@ class ServerAddresses:
                 return self._connect_to(address, timeout)
         return self._connect_to(addresses[-1], timeout)
 
+    def report_failure(self) -> None:
+        """Try the address of this thread's latest connection last from now on.
+
+        A name can stand for all members of a cluster, and one that is cut off from the majority
+        still accepts connections.
+        """
+        address = getattr(self._thread, "address", None)
+        if address is not None:
+            self._failed_at[address] = monotonic()
+
+    def _rank(self, address: Address) -> tuple[float, bool]:
+        """Sort the most promising address first, because a dead one uses up a request's time."""
+        return self._failed_at.get(address, 0), address != self._working
+
     def _connect_to(self, address: Address, timeout: float | None) -> socket.socket:
+        self._thread.address = address
         family, target = address
         connection = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -66,6 +82,7 @@ class ServerAddresses:
             connection.connect(target)
         except OSError:
             connection.close()
+            self.report_failure()
             raise
         self._working = address
         return connection

@@ -139,6 +139,14 @@ class EtcdClient:
 
     def execute(self, pending: PendingRequest) -> Response:
         """Send a request and wait for the response; errors are returned as `RequestFailed`."""
+        response = self._try_request(pending)
+        if _blames_server(pending, response):
+            self._shared.addresses[pending.server].report_failure()
+            if pending.server in self._clients:
+                self._clients[pending.server].session.close()  # the next request connects again
+        return response
+
+    def _try_request(self, pending: PendingRequest) -> Response:
         try:
             return self._send_authenticated(pending)
         except (Etcd3Exception, requests.RequestException, OSError) as error:
@@ -398,6 +406,13 @@ class EtcdClient:
         pair = event["kv"]
         is_put = event.get("type", "PUT") == "PUT"
         return is_put and pair["key"] == self._lord_key and int(pair.get("version", 1)) > 1
+
+
+def _blames_server(pending: PendingRequest, response: Response) -> bool:
+    """Return whether a request has failed in a way that another member of the cluster might not."""
+    if not isinstance(response, RequestFailed) or isinstance(pending.request, WatchKeys):
+        return False  # a watch also fails when it has been idle
+    return not response.is_full and not response.lease
 
 
 def encode64(data: bytes) -> str:

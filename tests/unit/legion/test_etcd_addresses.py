@@ -88,3 +88,11 @@ def test_malformed_url_fails_only_its_own_connections(names, url):
     addresses = ServerAddresses(url, 30)
     with pytest.raises(socket.gaierror):
         reach(addresses)
+
+
+def test_addresses_that_accept_but_fail_are_tried_in_turn(names, ports):
+    names.ports = list(ports)
+    addresses = ServerAddresses("http://etcd.test:2379", 30)
+    for port in (*ports, ports[0]):
+        assert reach(addresses) == port
+        addresses.report_failure()
