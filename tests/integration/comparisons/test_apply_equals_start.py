@@ -17,16 +17,26 @@ from tests.integration.comparisons.snapshot import HISTORY_FIELDS, Snapshot, com
 from tests.support.masters import needs_root
 
 
+def is_history_of(daemon: str, name: str, before: Snapshot, fresh: Snapshot) -> bool:
+    """Return whether a fact about one daemon depends on its past."""
+    subject = name.rpartition(": ")[0]
+    if not belongs_to(daemon, subject):
+        return False
+    reports = (f"status {daemon}", f"status {daemon}-1")  # the latter is its first replica
+    was_started = any(before.get(f"{each}: ready") for each in reports)
+    is_unstarted = any(fresh.get(f"{each}: run") == 0 for each in reports)
+    if was_started and is_unstarted:
+        return True  # `apply` does not stop a daemon that a new master would start only on request
+    # No master removes the socket file of a daemon that can outlive it.
+    was_smart = any(before.get(f"{each}: smart") for each in reports)
+    return was_smart and before.get(f"{subject}: type") == "s" and name not in fresh
+
+
 def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:
     """Return whether a fact depends on the past, as it would if the master had been restarted."""
     subject, _, fact = name.rpartition(": ")
-    for daemon in DAEMONS:
-        # `apply` does not stop a daemon that a new master would start only on request.
-        reports = (f"status {daemon}", f"status {daemon}-1")  # the latter is its first replica
-        was_started = any(before.get(f"{each}: ready") for each in reports)
-        is_unstarted = any(fresh.get(f"{each}: run") == 0 for each in reports)
-        if was_started and is_unstarted and belongs_to(daemon, subject):
-            return True
+    if any(is_history_of(each, name, before, fresh) for each in DAEMONS):
+        return True
     if is_unused_log(name, fresh):
         return True
     if subject.startswith("status"):
