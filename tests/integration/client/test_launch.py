@@ -337,3 +337,8 @@ def test_many_failures_do_not_block_the_master():
             with pytest.raises(lowsuper.ClientError) as caught:
                 master.start("job")
             assert caught.value.code == "failed"
+
+
+def test_suspension_needs_no_newer_field_than_the_guest_may_have():
+    job = SimpleNamespace(name="job", state="scheduled", next_run=1.0)  # as in 1.8.0
+    assert agent._list_active([job]) == ["[j]ob"]
