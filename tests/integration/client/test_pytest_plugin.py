@@ -8,12 +8,10 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
-from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
 
-from lowsuper.pytest_plugin import _read_timeout
 from tests.support.masters import DEADLINE, ROOT, is_alive, need, needs_root
 
 SERVICES = """
@@ -846,6 +844,9 @@ def test(services, number):
     assert [x for x in output.splitlines() if x.startswith("word-")] == ["word-3", "word-6"]
 
 
-def test_infinite_timeout_is_a_usage_error():
-    with pytest.raises(pytest.UsageError):
-        _read_timeout(SimpleNamespace(getini=lambda _: "inf"))
+def test_timeout_may_be_infinite(project):
+    files = {
+        "services.ini": "[daemon:a]\ncommand = sleep 1000\n",
+        "test_a.py": "def test(services): services.stop('a')",
+    }
+    project(files, "-o", "lowsuper_timeout=inf", "-o", "lowsuper_isolate=true")
