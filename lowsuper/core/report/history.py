@@ -88,7 +88,7 @@ class DaemonHistory:
         self.pid = 0
         # 0: not yet; a completed oneshot counts as ready.
         self.first_started_at = self.first_ready_at = 0
-        self.adopted_start: Ns | None = None  # when the first adopted process had started
+        self.adopted_start: Ns | None = None  # of the first process adopted since the last start
         self.reset_at = 0  # `reset-failed` has acknowledged the kills until then
         self.events: list[tuple[Ns, LogEvent]] = []  # a deque would need ten times the memory
 
@@ -129,6 +129,8 @@ class DaemonHistory:
             self._record_startup(event, now)
         if isinstance(event, DaemonAdopted) and self.adopted_start is None:
             self.adopted_start = now - event.age
+        elif isinstance(event, DaemonStarted):
+            self.adopted_start = None
         match event:
             case DaemonStarted() | DaemonAdopted():
                 self.pid, self.uid, self.gid, self.domain_type = (

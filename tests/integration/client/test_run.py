@@ -778,6 +778,17 @@ def test_adoption_is_remembered_after_many_events(masters, begin):
     assert is_alive(pid)
 
 
+def test_adopted_daemon_is_stopped_once_the_run_has_restarted_it(masters, begin):
+    masters.allow_survivors()
+    text = "[daemon:a]\ncommand = sleep 1000\npidfile = {T}/a.pid\ndaemonize = true\n"
+    master = masters.launch(str(masters.write(text)))
+    master.wait_started("a")
+    assert master.stop() == 0
+    front = begin(text, *PROGRAM, "restart", "a")
+    assert front.wait() == 0
+    assert "leftover" not in front.text
+
+
 @needs_root
 @pytest.mark.slow
 def test_leftover_of_another_user_is_reported(run):
