@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import re
 import signal
@@ -810,3 +811,23 @@ def test_keep_logs_in_a_deleted_directory(run):
     result = run(ONE, "true", options=("--keep-logs", "logs"), prefix=prefix)
     assert result.returncode == 125
     assert result.stderr.startswith("lowsuper: run: --keep-logs logs: ")
+
+
+def test_second_signal_ends_a_run_whose_standard_error_is_full(masters, tmp_path):
+    reader, writer = os.pipe()
+    os.write(writer, bytes(fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)))
+    script = "trap 'touch signalled' TERM; touch started; while :; do sleep 0.1; done 2>&-"
+    command = [*RUN, str(masters.write(ONE)), "-q", "--", "sh", "-c", script]
+    env = {**os.environ, RUNTIME: str(masters.runtime)}
+    with subprocess.Popen(
+        command, stderr=writer, cwd=tmp_path, env=env, start_new_session=True
+    ) as front:
+        try:
+            for name in ("started", "signalled"):
+                wait_until((tmp_path / name).exists, name)
+                front.terminate()
+            assert front.wait(DEADLINE) == 128 + signal.SIGKILL
+        finally:
+            os.close(reader)
+            os.close(writer)
+            front.kill()
