@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
-from select import POLLOUT, poll
+import stat
+from contextlib import suppress
+from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.primitives import _socket
 
 
 def write(text: str | bytes, fd: int = 1) -> None:
@@ -31,3 +34,30 @@ def write(text: str | bytes, fd: int = 1) -> None:
         except OSError as error:
             stream_name = "standard error" if fd == 2 else "standard output"
             raise KernelError("write", error.errno or 0, stream_name) from None
+
+
+class PartialWriter:
+    """Writes as much as a stream takes at once, after poll(2) has reported it as writable.
+
+    O_NONBLOCK on the stream itself would affect the other processes that share it.
+    """
+
+    def __init__(self, fd: int) -> None:
+        """Write to `fd`. A further descriptor for it stays open until the process exits."""
+        self._fd = fd
+        mode = os.fstat(fd).st_mode
+        self._socket = _socket.socket(fileno=os.dup(fd)) if stat.S_ISSOCK(mode) else None
+        if stat.S_ISFIFO(mode):
+            with suppress(OSError):  # /proc is missing, or the pipe is another user's
+                self._fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK)
+        may_block = os.isatty(fd) or (stat.S_ISFIFO(mode) and self._fd == fd)
+        self._limit = PIPE_BUF if may_block else None
+
+    def write(self, data: bytes) -> int:
+        """Return the number of bytes that were written, which may be 0, or raise OSError."""
+        try:
+            if self._socket is not None:
+                return self._socket.send(data, _socket.MSG_DONTWAIT)
+            return os.write(self._fd, data[: self._limit])
+        except BlockingIOError:
+            return 0

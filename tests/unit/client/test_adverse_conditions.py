@@ -28,6 +28,7 @@ from lowsuper.commands.execute import StreamRelay
 from lowsuper.commands.main import main
 from lowsuper.commands.subcommands import Invocation
 from lowsuper.control.discovery import RunningMaster
+from lowsuper.linux.stdio import PartialWriter
 
 
 @pytest.fixture
@@ -161,5 +162,20 @@ def test_signal_for_exec_is_forgotten_once_the_reader_moves(tmp_path):
         vars(relay).update(
             _signal_fd=idle.fileno(), _deadline=None, _stop_signal=1, _signalled_at=0
         )
+        relay._writers = {out.fileno(): PartialWriter(out.fileno())}
         relay._write_output(b"text", out.fileno())
     assert not relay._stop_signal
+
+
+@pytest.mark.parametrize("kind", ["pipe", "socket"])
+def test_bulk_output_takes_few_writes_and_never_blocks(kind):
+    source, target = os.pipe() if kind == "pipe" else (x.detach() for x in socket.socketpair())
+    writer = PartialWriter(target)
+    sizes = list(iter(lambda: writer.write(bytes(1 << 16)), 0))
+    assert sizes[0] > 4096
+    assert os.get_blocking(target)
+    assert len(os.read(source, 1 << 24)) == sum(sizes)
+    for fd in {source, target, writer._fd}:
+        os.close(fd)
+    if writer._socket is not None:
+        writer._socket.close()
