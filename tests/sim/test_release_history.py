@@ -56,3 +56,19 @@ def test_earlier_failure_of_a_manual_daemon_does_not_hold_up_the_outcome():
 def test_history_is_limited():
     steps = [f"apply web: release=/v{number}" for number in range(2, 2 * MAX_KEPT)]
     assert len(list_outcomes(*steps)) == MAX_KEPT - 1
+
+
+def test_release_fails_for_a_link_whose_daemon_is_only_sent_back():
+    operator = Operator()
+    tracker = ReleaseTracker()
+    for step in (
+        "boot web: release=/v1; worker: release=/v1",
+        "apply web: release=/v2 --crash=0.5; worker: release=/v2",
+    ):
+        operator.play(step)
+        supervisor = operator.master.supervisor
+        daemons = (each.replace(release=f"/{each.name}") for each in supervisor.spec.daemons)
+        spec = supervisor.spec.replace(daemons=tuple(daemons))
+        supervisor.evidence.failed_releases.clear()  # as if the worker had a subdirectory
+        tracker.update(spec, supervisor.master, supervisor.table, supervisor.evidence, 0)
+    assert supervisor.evidence.releases["/worker"][-1].outcome == "failed"
