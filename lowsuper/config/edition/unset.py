@@ -198,7 +198,8 @@ def _warn_about_rest(lines: Sequence[Option]) -> Iterator[ConfigProblem]:
                 seen.add(name)
                 problem = _refuse(option, name).replace(spares_boot=False)
                 result = f"$({_show(option, name)}) is left unexpanded"
-                yield problem.replace(reason=f"{problem.reason}, so {result}")
+                advice = f"{problem.advice}; for awk, omit the parentheses"
+                yield problem.replace(reason=f"{problem.reason}, so {result}", advice=advice)
 
 
 def _drop_file_settings(daemon: DaemonSpec) -> DaemonSpec:

@@ -276,3 +276,12 @@ def test_check_rejects_an_unusable_backup_name(masters, name, is_valid):
     path = masters.write(f"logto = {{T}}/log\nlog-backupname = {{T}}/{name}\n{TALKER}")
     _, problems = read_and_check([str(path)], runs_commands=False)
     assert is_valid == all(each.origin.key != "log-backupname" for each in problems)
+
+
+@pytest.mark.parametrize(("target", "count"), [("/dev/stdout", 1), ("other.log", 0)])
+def test_check_names_a_log_that_is_linked_to_a_stream(tmp_path, target, count):
+    (tmp_path / "a.log").symlink_to(target)
+    path = tmp_path / "a.ini"
+    path.write_text("[lowsuper]\nedition = 2\n[daemon:a]\ncommand = true\nlog = a.log\n")
+    _, problems = read_and_check([str(path)], runs_commands=False, is_check=True)
+    assert len([each for each in problems if "log = stdout" in each.reason]) == count

@@ -258,3 +258,10 @@ def test_optional_file_that_exists_only_below_chdir_is_an_error(lines, is_refuse
         (problem,) = caught.value.problems
         assert DOTENV in problem.reason
         assert f"{CWD}/app/.env" in problem.reason
+
+
+def test_file_below_chdir_is_named_beside_an_error_that_stops_the_boot():
+    text = f"[lowsuper]\nedition = 2\nchdir = app\ndotenv = -.env\nstate-dir = /$(NO_DIR)\n{WEB}"
+    with pytest.raises(ConfigError) as caught:
+        load_text(text, {f"{CWD}/app/.env": "KEY=1"}, facts=RELOAD)
+    assert {each.origin.line for each in caught.value.problems if each.is_error} == {4, 5}
