@@ -87,6 +87,21 @@ def test_configuration_without_daemons_is_an_error(check):
     assert "a.ini: error: no daemons defined; add attach-daemon" in text.splitlines()[-2]
 
 
+@pytest.mark.parametrize(
+    ("valor", "hook", "expected"),
+    [(0, "", 0), (90, "legion-lord = jobs cmd:true", 0), (90, "", 78)],
+    ids=["arbiter", "hook", "idle-lord"],
+)
+def test_node_that_serves_its_legion_needs_no_daemon(check, valor, hook, expected):
+    pytest.importorskip("cryptography")
+    status, text = check(
+        "[lowsuper]\nedition = 2\n"
+        f"legion = jobs 127.0.0.3:9191 {valor} aes-256-gcm:a-long-enough-test-secret\n"
+        f"legion-node = jobs 127.0.0.1:9191\nlegion-quorum = jobs 2\n{hook}\n"
+    )
+    assert (status, "no daemons defined" in text) == (expected, bool(expected))
+
+
 def test_all_errors_are_reported_in_line_order_with_exit_status_78(check):
     status, text = check(
         "[uwsgi]\nlogto = /nope/x\numask = 9\nattach-daemon = /nope/y\nattach-daemon2 = cmd=x,b=1\n"
