@@ -3,6 +3,8 @@
 As with the logger, the daemon opens its FIFO for reading too, so the pipe cannot break. The FIFOs
 are `relay-KEY/DESCRIPTOR.RANDOM` in the state directory, where KEY identifies the pidfile. The read
 end carries a flock(2), so a FIFO without one has lost its relay.
+
+A relay also copies a smart daemon's default output to one of its rings.
 """
 
 from __future__ import annotations

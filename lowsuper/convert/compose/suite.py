@@ -26,6 +26,7 @@ _NOT_PUBLISHED = (
     "none are published, so tests that use the usual port reach whatever listens there on the "
     "host; add publish = HOSTPORT:PORT if they need this server"
 )
+# The result does not set fetch-unused-images, because `start` would then depend on the cache.
 _NOT_STARTED = (
     "not started, as without --profile, but the image is fetched; remove start = manual if the "
     "tests need it, or else set fetch-unused-images = false"
