@@ -28,7 +28,8 @@ _SECTION = (
     r'|\{?\s*"(uwsgi|lowsuper)"\s*:\s*\{|<(uwsgi|lowsuper)[ >])'
 )
 # Matches "lowsuper: web: started", also after a date, but not in a comment or a value.
-_LOG_LINE = r"^[^#;=\"\n]*lowsuper: \w"
+_TEXT_LINE = r"^(?![ \t<])[^#;=\"\n]*lowsuper: \w"
+_JSON_LINE = r'^\{"time":.*"event":'
 _EXAMINED_CHARACTERS = 8192
 _WORK = (options.DAEMON, options.CRON, options.HOOK, options.JAIL, options.LEGION)
 
@@ -89,7 +90,7 @@ def _is_configuration(path: str) -> bool:
     except OSError:
         return False
     # A daemon can print its configuration into the log, as uWSGI does with show-config.
-    is_log = re.search(_LOG_LINE, text, re.MULTILINE)
+    is_log = re.search(f"{_TEXT_LINE}|{_JSON_LINE}", text, re.MULTILINE)
     return not is_log and bool(re.search(_SECTION, text, re.MULTILINE))
 
 
