@@ -104,7 +104,8 @@ def test_scheduled_legion_daemon_runs_only_on_the_lord():
 
 
 def test_reload_restarts_interrupted_daemons_once_all_others_are_up():
-    play = Play(config(daemon("web"), BACKUP), web=UP, backup=UP.replace(ready=False)).boot()
+    play = Play(config(daemon("web"), BACKUP), web=UP).boot()
+    play.daemons["backup"] = UP.replace(ready=False)
     assert Dispatch("backup", Start()) not in play.step(ConfigReloaded(changed=("backup",)))
     play.daemons["backup"] = Down()
     assert play.step(DaemonDown("backup")) == []
