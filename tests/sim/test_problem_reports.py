@@ -17,7 +17,7 @@ from tests.sim.scenario import Operator, read_scenarios
 
 TEXT = Path(__file__).with_name("problem_reports.txt").read_text(encoding="utf-8")
 POINTERS = (
-    r"<.*?>|lowsuper (?:example )?[\w-]+(?: --rolling \w+)?|start_timeout"
+    r"<.*?>|lowsuper (?:example )?[\w-]+(?: --rolling \w+)?|start_timeout|stop_timeout"
     r"|previous settings|exec-as-root|(?<=started; see the )master's log"
     r"|(?<=waiting for )(?!the|its)\w+|(?<=blocked by )\w+|also restarts [\w, -]+"
 )
