@@ -342,3 +342,21 @@ def test_many_failures_do_not_block_the_master():
 def test_suspension_needs_no_newer_field_than_the_guest_may_have():
     job = SimpleNamespace(name="job", state="scheduled", next_run=1.0)  # as in 1.8.0
     assert agent._list_active([job]) == ["[j]ob"]
+
+
+def test_failed_start_names_its_timeout_although_the_retry_has_begun(monkeypatch):
+    keys = {"command": "sleep 1000", "ready": "file:/no/such", "start": "manual"}
+    keys |= {"start_timeout": "1s", "exponential_backoff": "true"}
+    why = lowsuper.Client.why
+
+    def ask_during_a_retry(master, name):
+        def ask():
+            reasons = why(master, name)
+            return reasons if reasons.run > 1 and reasons.failure is None else None
+
+        return wait_until(ask)
+
+    with lowsuper.launch({"web": keys}) as master:
+        monkeypatch.setattr(lowsuper.Client, "why", ask_during_a_retry)
+        with pytest.raises(lowsuper.ClientError, match="not ready after"):
+            master.start("web")
