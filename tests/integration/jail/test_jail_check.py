@@ -188,6 +188,19 @@ def test_state_directory_on_a_read_only_root_is_reported(check, root):
     assert "read-only" not in "".join(check(*options, "namespace-tmpfs = /state", *daemon))
 
 
+@pytest.mark.parametrize(
+    ("directory", "advice"),
+    [
+        ("/run/state", "add namespace-tmpfs = /run"),
+        ("/state", "create {root}/state and add namespace-tmpfs = /state"),
+    ],
+)
+def test_advised_tmpfs_for_the_state_is_not_open_to_all_users(check, root, directory, advice):
+    options = (f"namespace = {root}", "namespace-readonly = true", f"state-dir = {directory}")
+    problems = check(*options, "[daemon:a]", "command = sleep 9", "log = ring")
+    assert any(each.endswith(advice.format(root=root)) for each in problems)
+
+
 def test_private_mounts_need_a_chroot_that_is_a_mount_point(check, root):
     lines = (f"chroot = {root}", "[daemon:a]", "command = sleep 9", "private_tmp = true")
     assert "not a mount point" in "".join(check(*lines))
