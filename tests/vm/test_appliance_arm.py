@@ -52,6 +52,7 @@ WORD_SIZE_CONFIG = """
 [lowsuper]
 legion = solo 127.0.0.1:4242 90 aes-256-gcm:0123456789abcdef0123456789abcdef
 legion-node = solo 127.0.0.1:4243
+legion-quorum = solo 1
 [daemon:lord]
 command = sleep 999
 legion = solo
