@@ -82,8 +82,6 @@ class BlockState:
 
     def set_aside(self, keyword: str, option: Option) -> bool:
         """Return whether a line is no marker: as in uWSGI, `end = 10` can define a placeholder."""
-        if option.base and is_opener(keyword):
-            return False  # edition 2 need not read `if-uid` as uWSGI would
         is_outside = self._open is None and not self._skips_end and not option.daemon
         if is_outside and option.value and is_extension(keyword):
             self.stray.append(option)
