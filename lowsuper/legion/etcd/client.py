@@ -81,7 +81,12 @@ _TLS_ADVICE = (
     # The server's TLS alert can be lost.
     ("EOF OCCURRED", f"; if a client certificate is required, {_SET_CERT}"),
 )
-_TOKEN_ERRORS = ("invalid auth token", "revision of auth store is old", "user name is empty")
+_TOKEN_ERRORS = (
+    "invalid auth token",
+    "revision of auth store is old",
+    "revision in header is old",  # the same error in early releases of etcd 3.5
+    "user name is empty",
+)
 """etcd errors for a missing or stale token, as when authentication has just been enabled."""
 
 

@@ -522,6 +522,16 @@ def test_errors_mean_the_same_in_each_version(mock, say):
     assert found == RequestFailed(7, "server error: etcdserver: no leader")
 
 
+def test_token_from_before_a_change_of_the_users_is_replaced(mock):
+    outdated = 500, {"code": 2, "message": "auth: revision in header is old"}
+    granted = 200, {"header": {"cluster_id": "1"}, "ID": "9"}
+    tokens = [(200, {"token": "old"}), (200, {"token": "new"})]
+    found = query_mock(
+        mock, GrantLease(15), auth_authenticate=tokens, lease_grant=[outdated, granted]
+    )
+    assert found == LeaseGranted(7, 9)
+
+
 @pytest.mark.slow
 def test_error_of_a_stream_is_an_object(mock):
     error = {"error": {"code": 5, "message": GONE}}
