@@ -7,50 +7,65 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.linux.paths import pathpolicy
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from lowsuper.core.spec.legion import LegionSpec
 
+_MAX_FILE_SIZE = 4 * 1024 * 1024  # bytes; a system's whole CA bundle is far smaller
+
 
 class CertificateFiles:
-    """Remembers the versions of the legions' TLS files."""
+    """Remembers the contents of the TLS files that the agent has loaded."""
 
     def __init__(self, log_line: Callable[[str], None]) -> None:
-        """Start without any known versions."""
+        """Start without any known files."""
         self._log_line = log_line
-        self.stamps: dict[str, str] = {}  # by legion; missing after an upgrade from 1.8.0
+        self.stamps: dict[str, str] = {}  # by legion
+        self._refused: dict[str, str] = {}  # the latest stamps with an unusable file
 
     def record(self, legions: Iterable[LegionSpec]) -> None:
-        """Remember the files that a new agent is about to load."""
-        self.stamps = {each.name: stamp for each in legions if (stamp := _stamp_legion(each))}
+        """Remember the current files as those of the agent."""
+        self.stamps = _stamp_legions(legions)
 
-    def take_renewal(self, legion: LegionSpec) -> bool:
-        """Return whether a legion's files have changed since the last call, and are usable."""
-        stamp = _stamp_legion(legion)
-        if not stamp or stamp == self.stamps.get(legion.name):
+    def are_renewed(self, legions: Collection[LegionSpec]) -> bool:
+        """Return whether a file has changed, and a new agent could load those of every legion."""
+        stamps = _stamp_legions(legions)
+        if stamps in (self.stamps, self._refused):
             return False
-        self.stamps[legion.name] = stamp
-        from lowsuper.legion.etcd.tls import check_tls_files  # loads OpenSSL
+        from lowsuper.legion.etcd.tls import check_tls_files  # lazy for fast startup
 
-        problems = check_tls_files(legion, must_open=True)
-        for problem in problems:
-            self._log_line(f"legion {legion.name}: keeping the old TLS files: {problem.reason}")
-        return not problems
+        for legion in legions:
+            for problem in check_tls_files(legion, must_open=True):
+                self._log_line(f"legion {legion.name}: keeping the old TLS files: {problem.reason}")
+                self._refused = stamps
+        return stamps != self._refused
 
 
-def _stamp_legion(legion: LegionSpec) -> str:
-    """Return a text that changes with each of a legion's TLS files, or "" if it has none."""
-    etcd = legion.etcd
-    if etcd is None or not etcd.uses_tls:
-        return ""
-    return " ".join(_stamp_file(path) for path in (etcd.ca, etcd.certificate, etcd.key) if path)
+def _stamp_legions(legions: Iterable[LegionSpec]) -> dict[str, str]:
+    """Return a text that changes with the contents of its files for each legion that has any."""
+    stamps = {}
+    for legion in legions:
+        etcd = legion.etcd
+        if etcd is None or not etcd.uses_tls:
+            continue
+        if paths := [path for path in (etcd.ca, etcd.certificate, etcd.key) if path]:
+            stamps[legion.name] = " ".join(map(_stamp_file, paths))
+    return stamps
 
 
 def _stamp_file(path: str) -> str:
+    """Return a digest, because deployment tools also rewrite files that have not changed."""
+    from hashlib import sha256  # lazy for fast startup
+
     try:
-        status = os.stat(path)
+        fd = pathpolicy.open_path(path, "read", os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+        try:
+            return sha256(os.read(fd, _MAX_FILE_SIZE)).hexdigest()
+        finally:
+            os.close(fd)
     except OSError:
-        return "missing"
-    return f"{status.st_ino}:{status.st_size}:{status.st_ctime_ns}"
+        return "unreadable"

@@ -7,7 +7,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from lowsuper.core.base.serialize import to_plain
 from lowsuper.legion import master, messages
+from lowsuper.legion.reexec_state import LegionSnapshot
 from tests.support.legion.etcd import Certificates
 from tests.support.pure.config_world import load_text
 
@@ -17,12 +19,12 @@ pytest.importorskip("cryptography")
 class Node:
     """A master with a client certificate, whose agent the test plays."""
 
-    def __init__(self, monkeypatch, directory):
+    def __init__(self, monkeypatch, directory, other=""):
         self.files = Certificates(directory)
-        spec = load_text("[lowsuper]\nlegion-etcd = l https://127.0.0.1:1\n")
+        spec = load_text(f"[lowsuper]\nlegion-etcd = l https://127.0.0.1:1\n{other}\n")
         certificate, key = self.files.client
         etcd = spec.legions[0].etcd.replace(ca=self.files.ca, certificate=certificate, key=key)
-        self.spec = spec.replace(legions=(spec.legions[0].replace(etcd=etcd),))
+        self.spec = spec.replace(legions=(spec.legions[0].replace(etcd=etcd), *spec.legions[1:]))
         self.agent = MagicMock(is_running=False)
         agent_class = MagicMock(return_value=self.agent)
         monkeypatch.setattr(master, "AgentProcess", agent_class)
@@ -40,8 +42,8 @@ class Node:
         if is_reload:
             self.manager.reload_certificates()
 
-    def report(self, state):
-        self.receive(messages.LegionStatus("l", state, "", 0, 0, 0, ()))
+    def report(self, state, legion="l"):
+        self.receive(messages.LegionStatus(legion, state, "", 0, 0, 0, ()))
 
     @property
     def is_restarting(self):
@@ -70,4 +72,45 @@ def test_node_without_contact_loads_the_files_once_they_match(node):
     assert not node.is_restarting
     node.renew(1)
     node.report("waiting")
+    assert node.is_restarting
+
+
+def test_rewritten_file_with_the_same_contents_is_no_renewal(node):
+    key = Path(node.files.client[1])
+    copy = key.with_name("copy")
+    copy.write_bytes(key.read_bytes())
+    copy.replace(key)
+    node.configure(is_reload=True)
+    assert not node.is_restarting
+
+
+def test_outage_of_one_etcd_disturbs_no_other_legion(monkeypatch, tmp_path):
+    node = Node(monkeypatch, tmp_path, "legion-etcd = m http://127.0.0.1:2")
+    node.renew(0, 1)
+    node.report("lord", "m")
+    node.report("waiting")
+    assert not node.is_restarting
+    node.report("waiting", "m")
+    assert node.is_restarting
+
+
+def test_renewal_waits_for_the_files_of_every_legion(monkeypatch, tmp_path):
+    other = "legion-etcd = m https://127.0.0.1:2\nlegion-etcd-ca = m " + str(tmp_path / "later")
+    node = Node(monkeypatch, tmp_path, other)
+    node.renew(0, 1)
+    node.configure(is_reload=True)
+    assert not node.is_restarting
+    (tmp_path / "later").write_bytes(Path(node.files.ca).read_bytes())
+    node.configure(is_reload=True)
+    assert node.is_restarting
+
+
+def test_state_without_stamps_is_no_renewal(node):
+    snapshot = to_plain(LegionSnapshot(messages.PROTOCOL_VERSION))
+    commands = node.manager._commands.save_state()
+    node.manager.resume(node.spec, {"agent": None, "snapshot": snapshot, "commands": commands})
+    node.configure(is_reload=True)
+    assert not node.is_restarting
+    node.renew(0, 1)
+    node.configure(is_reload=True)
     assert node.is_restarting
