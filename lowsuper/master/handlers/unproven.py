@@ -6,16 +6,13 @@ from lowsuper.core.daemon import Down, Finished, Up
 from lowsuper.core.master import find_pending
 from lowsuper.core.master.conditions import has_failed
 from lowsuper.core.spec.index import index_of
-from lowsuper.core.spec.model import MANUAL, is_scheduled
+from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from lowsuper.core.base.units import RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.saved_state import SavedUnproven
-    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
 
 
@@ -48,20 +45,6 @@ class UnprovenStarts:
         for name in runs.keys() & states.keys():
             self.on_state_change(name, states[name])  # a fast start may be over already
         return {*earlier}, runs
-
-    def forget_repaired(self, changed: Iterable[str], before: MasterSpec) -> list[str]:
-        """Forget and return the failed manual services that an apply changes without a start."""
-        old = index_of(before).by_name
-        repaired = [
-            each.name
-            for each in index_of(self._supervisor.spec).select(self._old_runs.keys() & changed)
-            if each.start == MANUAL and each.kind != "oneshot" and each != old.get(each.name)
-            if has_failed(self._supervisor.states[each.name])
-            if not find_pending(self._supervisor.master, each.name).start
-        ]
-        for name in repaired:
-            del self._old_runs[name]
-        return repaired
 
     def on_state_change(self, name: str, state: State) -> None:
         """Forget a daemon once its start and its trial have succeeded."""
