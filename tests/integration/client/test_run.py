@@ -831,3 +831,13 @@ def test_second_signal_ends_a_run_whose_standard_error_is_full(masters, tmp_path
             os.close(reader)
             os.close(writer)
             front.kill()
+
+
+def test_message_does_not_wait_for_a_read_only_standard_error():
+    reader, writer = os.pipe()
+    code = "from lowsuper.session.front import print_message; print_message('lost')"
+    try:
+        subprocess.run([sys.executable, "-c", code], stderr=reader, timeout=DEADLINE, check=True)
+    finally:
+        os.close(reader)
+        os.close(writer)
