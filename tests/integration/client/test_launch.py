@@ -360,3 +360,16 @@ def test_failed_start_names_its_timeout_although_the_retry_has_begun(monkeypatch
         monkeypatch.setattr(lowsuper.Client, "why", ask_during_a_retry)
         with pytest.raises(lowsuper.ClientError, match="not ready after"):
             master.start("web")
+
+
+def test_apply_keeps_failing_while_the_manual_service_that_one_broke_is_down(tmp_path):
+    path = tmp_path / "manual.ini"
+    head = "[lowsuper]\nedition = 2\n[daemon:web]\nstart = manual\nrestart = never\n"
+    head += "auto_revert = false\n"
+    path.write_text(f"{head}command = sleep 1000\n")
+    with lowsuper.launch(path) as master:
+        master.start("web")
+        for build in (1, 2):
+            path.write_text(f"{head}command = /bin/false\nready = file:/no\nenv = BUILD={build}\n")
+            with pytest.raises(lowsuper.ClientError, match="failed to start"):
+                master.apply(wait=True)
