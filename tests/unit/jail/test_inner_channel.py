@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import socket
+from tempfile import TemporaryFile
 
 import pytest
 
@@ -19,7 +19,7 @@ def pair():
 
 def offer(pair, number):
     outer, inner = pair
-    with open(os.memfd_create("daemons"), "wb", buffering=0) as file:
+    with TemporaryFile(buffering=0) as file:
         file.write(number.encode())
         channel.send(outer, "daemons", number, fds=(file.fileno(),))
     inner.handle_pending()
