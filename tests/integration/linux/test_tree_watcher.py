@@ -155,6 +155,29 @@ def test_root_follows_a_switched_link(project, pattern):
     assert project.settle() == {"current/lib/a.py"}
 
 
+@pytest.mark.parametrize("pattern", ["src", "src/lib/a.py"])
+def test_only_a_write_counts_if_size_and_mtime_stay(project, pattern):
+    path = project.directory / "src/lib/a.py"
+    os.utime(path, (1, 1))
+    project.watch(pattern)
+    project.settle()
+    time.sleep(0.02)  # file timestamps are coarse
+    path.open("a").close()
+    assert project.settle() == set()
+    path.chmod(0o600)
+    os.link(path, project.directory / "link")
+    assert project.settle() == set()
+    for text in (b"next", b"last"):
+        time.sleep(0.02)
+        with path.open("wb", buffering=0) as file:  # as cp -p does
+            file.write(text)
+            os.utime(path, (1, 1))
+            project.settle()
+        assert project.settle() == {"src/lib/a.py"}
+        path.open("a").close()
+        assert project.settle() == set()
+
+
 def test_change_before_the_first_scan_is_reported(project):
     project.watch("src")
     time.sleep(0.02)  # file timestamps are coarse
