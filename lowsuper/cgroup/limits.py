@@ -65,7 +65,7 @@ def write_settings(directory_fd: int, path: str, settings: Iterable[CgroupSettin
     Raises:
         KernelError: A setting cannot be applied.
     """
-    latest = {(each.file, _find_device(each)): each.value for each in settings}
+    latest = {each.target: each.value for each in settings}
     for (file, _), value in latest.items():
         try:
             _write(directory_fd, file, value)
@@ -73,12 +73,6 @@ def write_settings(directory_fd: int, path: str, settings: Iterable[CgroupSettin
             subject = f"{file} = {value} in {path}"
             advice = _explain_file(directory_fd, path, file, error.errno or 0)
             raise KernelError("cgroup", error.errno or 0, subject, advice) from error
-
-
-def _find_device(setting: CgroupSetting) -> str:
-    """Return the MAJOR:MINOR of a value for a file with one line per device, or else ""."""
-    first_word = setting.value.partition(" ")[0]
-    return first_word if ":" in first_word else ""
 
 
 def _explain_file(directory_fd: int, path: str, file: str, errno: int) -> str:

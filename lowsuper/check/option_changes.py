@@ -8,7 +8,14 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.config.instance.options import AT_START, BACKGROUND, IDENTITY, LOG_FILE, OPTIONS
+from lowsuper.config.instance.options import (
+    AT_START,
+    BACKGROUND,
+    IDENTITY,
+    LOG_FILE,
+    OPTIONS,
+    REMOVAL,
+)
 from lowsuper.config.paths import find_origin
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.spec.model import keeps_root
@@ -21,8 +28,11 @@ if TYPE_CHECKING:
 
     from lowsuper.config.instance.options import OptionDefinition
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import CgroupSetting
 
 _RESTART = "restart the master"
+# A restart is no remedy, because the cgroup may outlive the master.
+_OVERWRITE = "keep the line with a value that lifts the limit, such as max, until the next start"
 
 
 def require_changeable(active: MasterSpec, spec: MasterSpec) -> None:
@@ -51,19 +61,39 @@ def postpone_changes(
         The configuration for the reload, and a warning for each value that is kept.
     """
     warnings = []
-    for change in (AT_START, BACKGROUND, LOG_FILE):  # a kept `daemonize` is also a log file
+    for change in (
+        AT_START,
+        BACKGROUND,
+        LOG_FILE,
+        REMOVAL,
+    ):  # a kept `daemonize` is a log file
         kept = {}
         for row in OPTIONS:
             if row.change == change and (reason := _explain_refusal(row, active, spec)):
-                kept[row.field] = getattr(active, row.field)
+                kept[row.field] = _find_kept_value(row, active, spec)
                 warnings.append(_describe(row, spec, reason).replace(is_error=False))
         spec = spec.replace(**kept)
     return spec, warnings
 
 
+def _find_kept_value(row: OptionDefinition, active: MasterSpec, spec: MasterSpec) -> object:
+    if row.change == REMOVAL:  # the other settings can still change
+        return (*_list_removed_settings(active, spec), *spec.cgroup_settings)
+    return getattr(active, row.field)
+
+
+def _list_removed_settings(active: MasterSpec, spec: MasterSpec) -> list[CgroupSetting]:
+    """Return the settings of the master's cgroup that are in force and get no new value."""
+    if active.cgroup is None or active.cgroup != spec.cgroup:
+        return []  # they have no effect, or the change of the cgroup is refused
+    targets = {each.target for each in spec.cgroup_settings}
+    return [each for each in active.cgroup_settings if each.target not in targets]
+
+
 def _describe(row: OptionDefinition, spec: MasterSpec, reason: str) -> ConfigProblem:
     origin = find_origin(spec, row.names, "")
-    return ConfigProblem(origin, f"a running master {reason}", advice=_RESTART)
+    advice = _OVERWRITE if row.change == REMOVAL else _RESTART
+    return ConfigProblem(origin, f"a running master {reason}", advice=advice)
 
 
 def _explain_refusal(row: OptionDefinition, active: MasterSpec, spec: MasterSpec) -> str:
@@ -75,9 +105,11 @@ def _explain_refusal(row: OptionDefinition, active: MasterSpec, spec: MasterSpec
         return "cannot move to or from the background"
     if row.change == LOG_FILE and not _has_any(spec, LOG_FILE, BACKGROUND):
         return "cannot return to its standard error, which the log file has replaced"
-    if row.change == IDENTITY and spec.jail is None:  # each reload replaces a jailed master
-        return "cannot change its privileges" if _is_new_identity(row, active, spec) else ""
-    return ""
+    if row.change == REMOVAL and (removed := _list_removed_settings(active, spec)):
+        return "cannot undo " + ", ".join(f"{each.file}={each.value}" for each in removed)
+    # Each reload replaces a jailed master.
+    is_refused = row.change == IDENTITY and not spec.jail and _is_new_identity(row, active, spec)
+    return "cannot change its privileges" if is_refused else ""
 
 
 def _has_any(spec: MasterSpec, *changes: str) -> bool:

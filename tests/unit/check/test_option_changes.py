@@ -9,7 +9,7 @@ from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.reload.changes import compare
 from lowsuper.core.spec.command import parse_command
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec, master_log_of
-from lowsuper.core.spec.values import NO_ORIGIN
+from lowsuper.core.spec.values import NO_ORIGIN, CgroupSetting
 
 USER = {"user": "4321", "group": "4321"}
 AS_ROOT = {**USER, "master_as_root": True}
@@ -28,6 +28,7 @@ AS_ROOT = {**USER, "master_as_root": True}
         (USER, {**USER, "add_groups": ("5",)}, "add-gid"),
         (USER, AS_ROOT, "master-as-root"),
         ({"caps": (1,)}, {}, "cap"),
+        ({"cgroup_mode": 0o700}, {}, "cgroup-dir-mode"),
     ],
 )
 def test_refusal_names_the_option(before, after, option):
@@ -84,3 +85,27 @@ def test_reload_keeps_what_only_a_start_can_change(before, after):
 def test_reload_does_not_postpone_a_change_of_privileges():
     spec = MasterSpec("a", group="4321")
     assert postpone_changes(MasterSpec("a", **USER), spec) == (spec, [])
+
+
+def limited(*settings, cgroup="/a"):
+    parsed = tuple(CgroupSetting(*each.split("=", 1)) for each in settings)
+    return MasterSpec("a", cgroup=cgroup, cgroup_settings=parsed)
+
+
+@pytest.mark.parametrize(
+    ("removed", "other"),
+    [("pids.max=5", "memory.max=1"), ("io.max=8:0 wbps=1", "io.max=8:16 wbps=1")],
+)
+def test_removed_cgroup_setting_is_refused_or_kept(removed, other):
+    active = limited(removed, other)
+    changed = limited(f"{other}0")
+    with pytest.raises(ConfigError):
+        require_changeable(active, changed)
+    spec, warnings = postpone_changes(active, changed)
+    assert spec == limited(removed, f"{other}0")
+    assert [removed in each.reason for each in warnings] == [True]
+    require_changeable(active, spec)
+
+
+def test_cgroup_setting_without_a_cgroup_can_be_removed():
+    require_changeable(limited("pids.max=5", cgroup=None), limited(cgroup=None))
