@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.serialize import to_plain
+from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
+from lowsuper.core.spec import values
 from lowsuper.core.spec.model import (
     without_templates,
 )
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.base.serialize import Plain, SharedValues
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import EnvChange
     from lowsuper.master.context import MasterContext
     from lowsuper.process.plan import SpawnPlan, UserIdentity
 
@@ -44,6 +48,8 @@ class StartPreparer:
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
         # running daemons whose user could not modify their environment files at the start
         self.protected: set[str] = set()
+        # for the "+" commands of running daemons, from files that were protected at the start
+        self.privileged_env: dict[str, tuple[EnvChange, ...]] = {}
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, tuple[str, ...]] = {}
         # The environments of the last save. `SharedValues` knows them again by their identity.
@@ -96,6 +102,10 @@ class StartPreparer:
         paths = (*spec.envfile, *spec.expand_file)
         if plan.uid and paths and not spec.edited_files and all(map(envfile.is_protected, paths)):
             self.protected.add(spec.name)
+        self.privileged_env.pop(spec.name, None)
+        if paths and envfile.has_privileged_command(spec):
+            with suppress(KernelError):  # the command reads the files again, and reports the error
+                self.privileged_env[spec.name] = self.builder.find_privileged_env(spec)
 
     def forget_plan(self, name: str) -> None:
         """Discard the plan of a daemon's last start."""
@@ -111,6 +121,8 @@ class StartPreparer:
         if name in self.protected:
             self.protected.remove(name)
             self.protected.add(new_name)
+        if name in self.privileged_env:
+            self.privileged_env[new_name] = self.privileged_env.pop(name)
         if plan is not None:
             self.started[new_name] = plan
         if saved is not None:
@@ -133,6 +145,15 @@ class StartPreparer:
     def resume(self, environments: Mapping[str, tuple[str, ...]]) -> None:
         """Restore the environments returned by `save_state`."""
         self._resumed = dict(environments)
+
+    def save_privileged_env(self) -> dict[str, Plain]:
+        """Return `privileged_env` for a re-exec."""
+        return {name: to_plain(changes) for name, changes in self.privileged_env.items()}
+
+    def resume_privileged_env(self, saved: Mapping[str, Plain]) -> None:
+        """Restore the result of `save_privileged_env`."""
+        classes = find_classes((values,))
+        self.privileged_env = {name: from_plain(each, classes) for name, each in saved.items()}
 
     def repair_sockets(self, spec: DaemonSpec, before_close: Callable[[int], None]) -> None:
         """Reopen a daemon's unusable listening sockets, and discard the cached plans."""

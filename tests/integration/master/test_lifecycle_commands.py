@@ -57,6 +57,41 @@ def test_commands_run_in_order_with_the_environment_of_the_run(masters, trace, e
     assert trace.read_text() == f"first v\nsecond\nreload v {pid}\nstop v {pid}\npost v\n"
 
 
+@pytest.mark.parametrize("extra", ["", "pidfile = pid\ndaemonize = true"])
+def test_privileged_commands_have_the_values_of_the_run(masters, trace, extra):
+    envfile = masters.directory / "env"
+    envfile.write_text("V=old\n")
+    keys = f"""command = sleep 600
+        envfile = env
+        pre_start = +echo pre $V >>trace
+        stop_command = +echo stop $V >>trace; kill $MAINPID
+        post_stop = +echo post $V >>trace
+        {extra}"""
+    with start(masters, keys) as (_, client):
+        client.wait("ready", "d")
+        envfile.write_text("V=new\n")
+        assert masters.run("reexec").returncode == 0
+        assert masters.run("restart", "d").returncode == 0
+        envfile.unlink()
+        assert masters.run("stop", "d").returncode == 0
+    assert trace.read_text() == "pre old\nstop old\npost old\npre new\nstop new\npost new\n"
+
+
+@needs_root
+def test_privileged_stop_command_gets_no_values_that_a_user_has_supplied(open_masters):
+    envfile = open_masters.directory / "env"
+    envfile.write_text("X=forged\n")
+    os.chown(envfile, 4321, 4321)
+    master = open_masters.start(
+        f"[daemon:d]\ncommand = sleep 600\nuid = 4321\ngid = 4321\nenvfile = {envfile}\n"
+        "post_stop = +printenv X\n"
+    )
+    envfile.unlink()
+    envfile.write_text("X=trusted\n")
+    master.stop()
+    assert "forged" not in master.text
+
+
 @pytest.mark.slow_matrix
 @pytest.mark.parametrize("command", ["/nonexistent", "exit 127;", "true", "-true"])
 def test_daemon_is_signalled_if_its_stop_command_cannot_run(masters, command):
