@@ -7,6 +7,7 @@ import gc
 import os
 import shutil
 import stat
+import subprocess
 import time
 from pathlib import Path
 
@@ -15,10 +16,11 @@ import pytest
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.patterns import select
-from lowsuper.linux import native, tree_watcher
+from lowsuper.linux import mount, native, tree_watcher
 from lowsuper.linux.loop import EventLoop
 from lowsuper.linux.paths.safepath import absolute_path
-from tests.support.masters import DEADLINE
+from tests.support.hosts.jails import own_mounts
+from tests.support.masters import DEADLINE, needs_root
 from tests.support.polling import attempts
 
 
@@ -176,6 +178,22 @@ def test_only_a_write_counts_if_size_and_mtime_stay(project, pattern):
         assert project.settle() == {"src/lib/a.py"}
         path.open("a").close()
         assert project.settle() == set()
+
+
+@needs_root
+@pytest.mark.parametrize("point", ["src", "src/lib"])
+def test_watch_follows_a_later_mount(project, point):
+    project.write("disk/old.py")
+    target = str(project.directory / point)
+    with own_mounts():
+        project.watch("src")
+        project.settle()
+        subprocess.run(["mount", "--bind", project.directory / "disk", target], check=True)
+        project.watcher.follow_mount(target)
+        assert project.settle() == set()
+        project.write(f"{point}/old.py", "edited")
+        assert project.settle() == {f"{point}/old.py"}
+        mount.detach(target)
 
 
 def test_change_before_the_first_scan_is_reported(project):
