@@ -1,0 +1,134 @@
+"""Report the lines of edition 2 whose meaning the order of reading distorts.
+
+Blocks are opened before values are expanded, `inherit` files are not expanded, and a repeated
+section is read at its first header. Another order would silently change the daemons of existing
+files, so a line is an error if the order makes a difference to it.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config.daemon import keys
+from lowsuper.config.edition.reader import EditionReader
+from lowsuper.config.instance import options
+from lowsuper.config.read import blocks
+from lowsuper.config.read.ini import OF_OPTION
+from lowsuper.config.read.requests import restore_literal
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from lowsuper.config.read.expand import LookUp
+    from lowsuper.config.read.option import Option
+    from lowsuper.config.read.report import ReadReport
+    from lowsuper.config.read.requests import RequestGenerator
+
+    Substitute = Callable[[Option], str]  # expands variables and declared placeholders
+    Opened = tuple[Option, blocks.ControlBlock]  # a block and its first line
+
+_OTHER_REFERENCES = ("@(", "%(replica)", "%(start-dir)", "%(port:", "%(free-port:")
+"""What only the full expansion resolves, apart from `%(daemon)`."""
+_TEST_VARIABLE = (
+    "compare literal values: test a variable with if-env, or copy it first with the three lines "
+    "if-env = VARIABLE, set-ph = NAME=%(_) and endif =, followed by set-ph = NAME=DEFAULT"
+)
+
+
+def check_blocks(
+    opened: Sequence[Opened],
+    expanded: Sequence[Option],
+    substitute: Substitute,
+    find_variable: LookUp,
+    report: ReadReport,
+) -> RequestGenerator[None]:
+    """Report the blocks that would be read differently if values were expanded first."""
+    values = {options.normalize(x.name): x.value for x in reversed(expanded) if not x.daemon}
+
+    def find_option(name: str) -> str | None:
+        return values.get(options.normalize(name))
+
+    for opener, block in opened:
+        if block.is_loop:
+            _check_words(opener, block, substitute, report)
+            continue
+        intended = opener.replace(value=substitute(opener))
+        is_different = yield from _is_different(intended, block, find_variable, find_option)
+        if is_different or "@(" in opener.value:
+            reason = "values are compared before substitution, which changes the result"
+            report.spare_boot(opener, reason, _TEST_VARIABLE)
+
+
+def _check_words(
+    opener: Option, block: blocks.ControlBlock, substitute: Substitute, report: ReadReport
+) -> None:
+    words = [substitute(opener.replace(value=item or "")) for item in block.items]
+    if words == substitute(opener).split() and "@(" not in opener.value:
+        return
+    reason = "the list is split before substitution, and only at spaces"
+    advice = "write the words here with spaces between them, or use for-readline"
+    if len(words) == 1:
+        report.spare_boot(opener, reason, advice)
+    else:  # each reference may be meant as one item
+        report.warn(opener.origin, reason, advice)
+
+
+def _is_different(
+    opener: Option, block: blocks.ControlBlock, find_variable: LookUp, find_option: LookUp
+) -> RequestGenerator[bool]:
+    """Evaluate a condition again, and return whether it selects the other branch."""
+
+    def unmark(find: LookUp) -> LookUp:
+        return lambda name: (value := find(name)) and restore_literal(value)
+
+    keyword = options.find_reader_option(opener.name)
+    opener = opener.replace(value=restore_literal(opener.value))
+    again = yield from blocks.open_block(
+        keyword, opener, unmark(find_variable), unmark(find_option)
+    )
+    return isinstance(again, blocks.ControlBlock) and bool(again.items) != bool(block.items)
+
+
+def check_inherited(lines: Sequence[Option], substitute: Substitute, report: ReadReport) -> None:
+    """Report the references that stay text only because `inherit` has read their line."""
+    for line in lines:
+        if line.placeholder or blocks.is_block_line(line.name):
+            continue
+        if not line.daemon and options.find_reader_option(line.name):
+            continue
+        has_name = bool(line.daemon) and "%(daemon)" in EditionReader.keep_formats(line).value
+        has_other = any(each in line.value for each in _OTHER_REFERENCES)
+        if has_name or has_other or substitute(line) != line.value:
+            is_daemon = not line.daemon and options.is_daemon(line.name)
+            culprit = line.replace(daemon=OF_OPTION) if is_daemon else line
+            reason = "nothing is substituted in a file that inherit reads"
+            report.spare_boot(culprit, reason, "replace inherit with ini, at the end of its file")
+
+
+def check_reopened(
+    early: Sequence[Option],
+    between: Sequence[Option],
+    conditions: Sequence[Opened],
+    look_ups: tuple[LookUp, LookUp],
+    report: ReadReport,
+) -> RequestGenerator[None]:
+    """Report the lines of a repeated section that depend on what stands between its headers.
+
+    Args:
+        early: The lines below the repeated header, which have been read already.
+        between: The options that have been read since.
+        conditions: The blocks among `early`.
+        look_ups: The functions that find a variable and an option.
+        report: Receives the errors.
+    """
+    later = {(each.daemon, keys.find_key(each.name)): each for each in between if each.daemon}
+    for line in early:
+        key = keys.find_key(line.name)
+        winner = later.get((line.daemon, key))
+        if key is None or key.adds or winner is None or winner.value == line.value:
+            continue
+        reason = f"{winner.origin.file} overrides this, as a section is read at its first header"
+        report.spare_boot(line, reason, "remove one of the two lines")
+    for opener, block in conditions:
+        if not block.is_loop and (yield from _is_different(opener, block, *look_ups)):
+            reason = "a section is read at its first header, where this test has another result"
+            report.spare_boot(opener, reason, "move what it tests above that header")
