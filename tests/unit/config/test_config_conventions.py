@@ -362,8 +362,8 @@ def test_false_turns_a_flag_of_uwsgi_off():
     assert load_lines("logto = /log", "logfile-chown = true", "logfile-chown = false").hooks == ()
 
 
-def test_socket_mode_of_1_means_true():
-    assert load_lines("chmod-socket = 1").socket_mode == 0o666
+def test_socket_mode_of_1_does_not_admit_everyone():
+    assert load_lines("chmod-socket = 1").socket_mode == 0o001
 
 
 def test_fields_of_a_legion_may_be_aligned():
