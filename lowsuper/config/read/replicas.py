@@ -28,14 +28,18 @@ def replicate(
 
     def find_count(option: Option) -> int:
         intended = _count(option, lambda key: expand.compute_nested(key, look_up, budget), budget)
-        if option.base or "%(" not in option.value:
+        if "%(" not in option.value:
             return intended
-        # An upgrade must not multiply the daemons of a file in edition 1.
         count = _count(option, lambda key: expand.compute_placeholder(key, look_up), budget)
-        if count != intended:
+        if count == intended:
+            return count
+        if option.base:
+            reason, advice = expand.explain_operand(str(count))
+            count = intended
+        else:  # an upgrade must not multiply the daemons of a file in edition 1
             reason = f"an operand that uses a placeholder counts as 0, so replicas is {count}"
             advice = f"write the number; edition 2 would give {intended}"
-            problems.append(ConfigProblem(option.origin, reason, option.daemon, advice, False))
+        problems.append(ConfigProblem(option.origin, reason, option.daemon, advice, False))
         return count
 
     last_lines = {x.daemon: x for x in options if x.name == KEY and x.daemon not in ("", MACHINE)}

@@ -110,3 +110,19 @@ def test_edition_1_keeps_its_inline_replica_count_and_warns(load):
     spec = load({"a.ini": head + "attach-daemon2 = name=a,cmd=a,replicas=%(n + 2)\n"})
     assert len(spec.daemons) == 2
     assert [each.origin.line for each in spec.notices] == [4]
+
+
+@pytest.mark.parametrize(
+    ("lines", "named"),
+    [
+        ("[daemon:a]\ncommand = a\nreplicas = %(n + 1)", [7]),
+        ("[daemon:a]\ncommand = a %(m + 1)\nreplicas = 3\n[lowsuper]\nset-ph = m=%(n)", [6]),
+        ("set-ph = p=%(80 + replica)\n[daemon:a]\ncommand = a %(p + 1)\nreplicas = 2", [7]),
+        ("attach-daemon = a\nif-exists = /%(n + 1)\nenv = A=1\nendif =", [6]),
+        ("[daemon:a]\ncommand = a %(n + 1)\nlisten = :%(n + 8000)\nreplicas = %(k - 1)", []),
+        ("[daemon:a]\ncommand = a\nreplicas = %(k * 2 + 1)", []),
+    ],
+)
+def test_only_an_expression_whose_result_has_changed_is_named(load, lines, named):
+    spec = load({"a.ini": f"{HEAD}set-ph = k=2\nset-ph = n=%(k * 2)\n{lines}\n"})
+    assert [each.origin.line for each in spec.notices] == named
