@@ -5,8 +5,9 @@ Values are converted to the format of the cgroup v2 interface files; see cgroups
 
 from __future__ import annotations
 
+from lowsuper.config.values import parse_sparing_boot
 from lowsuper.core.base.suggest import nearest_name
-from lowsuper.core.base.units import parse_bool, parse_int, parse_mode, parse_size
+from lowsuper.core.base.units import AmbiguousValueError, parse_bool, parse_int, parse_mode, parse_size
 from lowsuper.core.spec.values import CgroupSetting, ConfigProblem
 
 TYPE_CHECKING = False
@@ -158,6 +159,8 @@ def parse_option(text: str) -> CgroupSetting:
     parse = FILES.get(file, _parse_plain)
     try:
         return CgroupSetting(file, parse(value))
+    except AmbiguousValueError:
+        raise
     except ValueError as error:
         raise ValueError(f"invalid value for {file}: {error}") from None
 
@@ -190,7 +193,7 @@ def read_cgroup(
     settings = []
     for option in by_field.get("cgroup_settings", ()):
         try:
-            settings.append(parse_option(option.value))
+            settings.append(parse_sparing_boot(parse_option, option.value, option.origin, problems))
         except ValueError as error:
             fault(option, str(error))
         if "cgroup" not in by_field:

@@ -304,7 +304,7 @@ def read_machine(
             problems.append(ConfigProblem(option.origin, "must not contain a NUL byte"))
         else:
             try:
-                _add(key, option.value, fields)
+                _add(key, option, fields, problems)
             except ValueError as error:
                 problems.append(ConfigProblem(option.origin, str(error)))
             else:
@@ -365,8 +365,10 @@ def create_dhcp_client(link: NetworkLink, origin: ConfigOrigin) -> DaemonSpec:
     )
 
 
-def _add(key: KeyDefinition, text: str, fields: dict[str, object]) -> None:
-    value = key.parse(text)
+def _add(
+    key: KeyDefinition, option: Option, fields: dict[str, object], problems: list[ConfigProblem]
+) -> None:
+    value = values.parse_sparing_boot(key.parse, option.value, option.origin, problems)
     if key.adds:
         previous = fields.get(key.field, ())
         assert isinstance(previous, tuple)

@@ -7,7 +7,7 @@ that becomes part of a string value, such as a path, is reported separately.
 from __future__ import annotations
 
 from lowsuper.config.read.ini import may_contain_comment
-from lowsuper.core.base.units import strip_comment
+from lowsuper.core.base.units import AmbiguousValueError, strip_comment
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
@@ -44,6 +44,8 @@ class InlineCommentChecker:
             return option
         try:
             parse(stripped)
+        except AmbiguousValueError:
+            pass  # the builder reports it
         except ValueError:
             return option
         self._cleaned.append(option)

@@ -31,8 +31,21 @@ _DURATION_UNITS = {
     "h": 3_600 * SECOND,
     "d": 86_400 * SECOND,
 }
+_NUMERALS = "0123456789."
 _SIZE_UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 NO_LIMIT = 100 * 365 * 86_400 * SECOND  # the longest duration
+
+
+class AmbiguousValueError(ValueError):
+    """A part of a value that 1.8.0 accepted, but hardly read as it was meant.
+
+    `reading` is a valid text for what 1.8.0 made of `part`; see `config.values.parse_sparing_boot`.
+    """
+
+    def __init__(self, reason: str, part: str, reading: str) -> None:
+        super().__init__(reason)
+        self.part = part
+        self.reading = reading
 
 
 def parse_bool(text: str) -> bool:
@@ -92,6 +105,21 @@ def _split_units(text: str) -> list[tuple[str, str]]:
     return [*pairs, (number, unit)]
 
 
+def _has_split_number(text: str) -> bool:
+    """Return whether only spaces separate two numbers, which `_split_units` would join."""
+    words = text.split()
+    neighbors = zip(words, words[1:], strict=False)  # noqa: RUF007
+    return any(left[-1] in _NUMERALS and right[0] in _NUMERALS for left, right in neighbors)
+
+
+def _has_falling_units(units: list[str]) -> bool:
+    """Return whether units form one duration, as in `1m30`, unlike `1s 30s` or `1h30`."""
+    scales = [_DURATION_UNITS[unit] for unit in units]
+    if len(units) > 1 and not units[-1] and scales[-2] != _DURATION_UNITS["m"]:
+        return False
+    return scales == sorted(set(scales), reverse=True)
+
+
 def parse_duration(text: str) -> Ns:
     """Parse `10s`, `1.5`, `500ms` or `1m30s` into nanoseconds. The default unit is seconds.
 
@@ -99,7 +127,8 @@ def parse_duration(text: str) -> Ns:
         ValueError: The duration is invalid or exceeds 100 years.
     """
     total = 0
-    for number, unit in _split_units(text):
+    pairs = _split_units(text)
+    for number, unit in pairs:
         whole, _, fraction = number.partition(".")
         if not whole + fraction or "." in fraction or unit not in _DURATION_UNITS:
             raise ValueError("invalid duration; expected a value such as 10, 1.5, 500ms, 30s or 2m")
@@ -108,6 +137,9 @@ def parse_duration(text: str) -> Ns:
         total += int(fraction or "0") * scale // 10 ** len(fraction)
     if total > NO_LIMIT:
         raise ValueError("must not exceed 100 years")
+    if _has_split_number(text) or not _has_falling_units([unit for _, unit in pairs]):
+        reason = "ambiguous duration; write one such as 90s or 1h30m, or 1..30 for a backoff"
+        raise AmbiguousValueError(reason, text.strip(), f"{total // SECOND}.{total % SECOND:09}s")
     return total
 
 
@@ -137,7 +169,13 @@ def parse_size(text: str) -> int:
     unit = (unit.removesuffix("ib") or unit) if unit.endswith("ib") else unit.removesuffix("b")
     if len(pairs) > 1 or not number.isdigit() or unit not in _SIZE_UNITS:
         raise ValueError("invalid size; expected a value such as 4096, 64k, 10M or 1G")
-    return int(number) * _SIZE_UNITS[unit]
+    size = int(number) * _SIZE_UNITS[unit]
+    first, *groups = text.lower().rstrip("bikmgt \t").split()
+    is_grouped = len(first) <= 3 and all(len(each) == 3 for each in groups)  # as in 10 000 000
+    if groups and not is_grouped:
+        reason = "ambiguous size; write one number, such as 4096, 64k, 10M or 1G"
+        raise AmbiguousValueError(reason, text.strip(), str(size))
+    return size
 
 
 def parse_mode(text: str) -> int:

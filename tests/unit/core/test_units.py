@@ -162,3 +162,22 @@ def test_nearest_name_is_empty_without_a_close_match():
 def test_near_miss_gets_the_parsers_own_error(parse, text, reason):
     with pytest.raises(ValueError, match=reason):
         parse(text)
+
+
+@pytest.mark.parametrize("text", ["1 30", "1 30s", "1. 5", "1s 30s", "1s 30", "500ms 2s", "1h30"])
+def test_two_durations_are_not_merged(text):
+    with pytest.raises(ValueError, match="ambiguous"):
+        parse_duration(text)
+
+
+@pytest.mark.parametrize("text", ["1 min 30 s", "1m 30s", "1m30", "0h 1.5 m"])
+def test_spaces_and_units_within_one_duration(text):
+    assert parse_duration(text) == 90 * SECOND
+
+
+def test_spaces_in_a_size_only_separate_thousands():
+    assert parse_size("10 000 000") == 10_000_000
+    assert parse_size("1 024 KiB") == 1 << 20
+    for text in ("1 2G", "4096 8192", "1024 512"):
+        with pytest.raises(ValueError, match="ambiguous"):
+            parse_size(text)
