@@ -66,6 +66,22 @@ def parse_unenv(text: str) -> tuple[EnvChange]:
     return (EnvChange(text, None),)
 
 
+def explain_bad_variable(name: str, text: str) -> tuple[str, str] | None:
+    """Return the reason and the advice if the option `name` would miss the intended variable."""
+    if name.startswith("hook-") and text.startswith("putenv:"):
+        text = text.removeprefix("putenv:")
+    elif name not in ("env", "unenv", "run-env") or text.lstrip()[:1] in ("", "#"):
+        return None
+    variable, equals, _ = text.partition("=")
+    if name == "run-env" and not (variable and equals):
+        return "expected NAME=value", ""
+    if not variable.strip() or variable.split() == [variable] or (name == "env" and not equals):
+        return None  # it is valid, or its parser reports it
+    has_export = variable.split()[0] == "export"
+    advice = "remove the word export" if has_export else "write one name, without spaces"
+    return "the variable's name contains a space", advice
+
+
 def parse_envdir(text: str) -> tuple[str]:
     """Accept the path of a directory that `config.load` has already read."""
     return (text,)
