@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.client.sections import write_sections
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
 
@@ -126,3 +127,15 @@ def test_edition_1_keeps_its_inline_replica_count_and_warns(load):
 def test_only_an_expression_whose_result_has_changed_is_named(load, lines, named):
     spec = load({"a.ini": f"{HEAD}set-ph = k=2\nset-ph = n=%(k * 2)\n{lines}\n"})
     assert [each.origin.line for each in spec.notices] == named
+
+
+@pytest.mark.parametrize("text", ["x ", " x\t", " ", "50% ", "x\r"])
+def test_dictionary_keeps_trailing_spaces(load, text):
+    keys = {"command": ["a", text], "env": {"A": text}, "chdir": f"/{text}"}
+    sections = {"lowsuper": {"env": [f"B={text}"], "run-env": {"C": text}}, "a": keys}
+    spec = load({"a.ini": write_sections(sections) + "[uwsgi]\n"})
+    (daemon,) = spec.daemons
+    assert [each.value for each in (*spec.env, *daemon.env)] == [text, text]
+    assert spec.exports == (f"C={text}",)
+    assert daemon.chdir == f"/{text}"
+    assert not spec.notices
