@@ -7,7 +7,13 @@ from __future__ import annotations
 
 from lowsuper.config.values import parse_sparing_boot
 from lowsuper.core.base.suggest import nearest_name
-from lowsuper.core.base.units import AmbiguousValueError, parse_bool, parse_int, parse_mode, parse_size
+from lowsuper.core.base.units import (
+    AmbiguousValueError,
+    parse_bool,
+    parse_int,
+    parse_mode,
+    parse_size,
+)
 from lowsuper.core.spec.values import CgroupSetting, ConfigProblem
 
 TYPE_CHECKING = False
