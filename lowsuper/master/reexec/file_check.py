@@ -12,6 +12,7 @@ from errno import ENOENT
 from stat import S_ISREG
 
 from lowsuper.config.advice import diagnostics
+from lowsuper.config.read.expand import OPERAND_ADVICE
 from lowsuper.core.base.errors import WARNING, ConfigError, LowsuperError, SpawnPlanError
 from lowsuper.core.report.evidence import Fault
 from lowsuper.core.spec.values import COMMAND_LINE
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.values import ConfigProblem
     from lowsuper.master.context import MasterContext
 
-    FindErrors = Callable[[], Sequence[ConfigProblem]]
+    FindProblems = Callable[[], Sequence[ConfigProblem]]
 
 MAX_LINES = 50  # of errors, in the log and in each `hello`
 MAX_LOCATIONS = 3  # in the text of the problem
@@ -43,7 +44,7 @@ class FileCheck:
         self._context = context
         self._fingerprint: list[int] | None = None  # of the inputs that were checked
         self.lines: list[str] = []
-        """The errors, or the reason why the files could not be checked."""
+        """The errors and changed values, or the reason why the files could not be checked."""
         self.fault: Fault | None = None
         """The locations of the errors."""
 
@@ -68,13 +69,15 @@ class FileCheck:
             self.fault = None
 
 
-def check_files(spec: MasterSpec, find_errors: FindErrors, *, has_dropped: bool) -> dict[str, Any]:
+def check_files(
+    spec: MasterSpec, find_problems: FindProblems, *, has_dropped: bool
+) -> dict[str, Any]:
     """Return the argument of `FileCheck.record`. This blocks, so it is for a worker."""
     result: dict[str, Any] = {"fingerprint": _take_fingerprint(spec), "lines": []}
     if any(map(_is_stream, spec.files)):
         return result
     try:
-        problems = find_errors()
+        problems = find_problems()
     except (ConfigError, SpawnPlanError) as error:
         if has_dropped and isinstance(error, ConfigError) and error.was_denied:
             return result | {"lines": [_describe_unchecked("the master's user cannot read them")]}
@@ -86,7 +89,9 @@ def check_files(spec: MasterSpec, find_errors: FindErrors, *, has_dropped: bool)
     if has_removed_file and any(map(_names_removed_argument, errors)):
         return result  # a script has generated the file, and gives the next start another
     locations = dict.fromkeys(diagnostics.format_location(each.origin) for each in errors)
-    result["lines"] = [diagnostics.format_problem(each) for each in errors[:MAX_LINES]]
+    # The next start accepts these lines, but with other values than 1.8.0 has read.
+    shown = errors + [each for each in problems if each.advice == OPERAND_ADVICE]
+    result["lines"] = [diagnostics.format_problem(each) for each in shown[:MAX_LINES]]
     result["locations"] = list(locations)[:MAX_LOCATIONS]
     return result
 

@@ -7,6 +7,7 @@ import pytest
 from lowsuper.client.sections import write_sections
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError
+from lowsuper.master.reexec.file_check import check_files
 
 HEAD = "[lowsuper]\nedition = 2\n"
 
@@ -139,3 +140,12 @@ def test_dictionary_keeps_trailing_spaces(load, text):
     assert spec.exports == (f"C={text}",)
     assert daemon.chdir == f"/{text}"
     assert not spec.notices
+
+
+def test_reexec_names_a_changed_expression_without_a_fault(load):
+    head = f"{HEAD}set-ph = k=2\nset-ph = n=%(k * 2)\n"
+    spec = load({"a.ini": head + "[daemon:a]\ncommand = a\nreplicas = %(n + 1)\n"})
+    result = check_files(spec, lambda: spec.notices, has_dropped=False)
+    (line,) = result["lines"]
+    assert "a.ini:7" in line
+    assert not result["locations"]
