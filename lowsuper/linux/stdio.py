@@ -8,7 +8,6 @@ from contextlib import suppress
 from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux.primitives import _socket
 
 
 def write(text: str | bytes, fd: int = 1) -> None:
@@ -44,9 +43,12 @@ class PartialWriter:
 
     def __init__(self, fd: int) -> None:
         """Write to `fd`. A further descriptor for it stays open until the process exits."""
+        import socket  # too slow for the commands that only call `write`
+
         self._fd = fd
         mode = os.fstat(fd).st_mode
-        self._socket = _socket.socket(fileno=os.dup(fd)) if stat.S_ISSOCK(mode) else None
+        self._socket = socket.socket(fileno=os.dup(fd)) if stat.S_ISSOCK(mode) else None
+        self._flags = socket.MSG_DONTWAIT
         if stat.S_ISFIFO(mode):
             with suppress(OSError):  # /proc is missing, or the pipe is another user's
                 self._fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK)
@@ -57,7 +59,7 @@ class PartialWriter:
         """Return the number of bytes that were written, which may be 0, or raise OSError."""
         try:
             if self._socket is not None:
-                return self._socket.send(data, _socket.MSG_DONTWAIT)
+                return self._socket.send(data, self._flags)
             return os.write(self._fd, data[: self._limit])
         except BlockingIOError:
             return 0

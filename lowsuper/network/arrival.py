@@ -8,6 +8,7 @@ on pasta. Unlike a rule of nftables, the filter survives a member that flushes t
 
 from __future__ import annotations
 
+import socket
 from contextlib import closing
 from errno import EEXIST, EINVAL, ENOENT
 from struct import Struct
@@ -16,7 +17,6 @@ from lowsuper.core.base import bpf
 from lowsuper.core.spec.publish import INTERFACE
 from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.netlink import NetlinkClient, pack_attributes
-from lowsuper.linux.primitives import _socket
 from lowsuper.network import firewall
 from lowsuper.network.return_path import LOOPBACK_INDEX, MARK
 
@@ -33,7 +33,7 @@ _CREATE_EXCLUSIVE = 0x600  # NLM_F_CREATE | NLM_F_EXCL
 _CREATE_OR_REPLACE = 0x500  # NLM_F_CREATE | NLM_F_REPLACE
 _MESSAGE = Struct("=4xiIII")  # struct tcmsg: interface, handle, parent, priority and protocol
 _QDISC = _MESSAGE.pack(LOOPBACK_INDEX, 0xFFFF0000, 0xFFFFFFF1, 0)  # TC_H_INGRESS
-_ALL_PROTOCOLS = _socket.htons(3)  # ETH_P_ALL
+_ALL_PROTOCOLS = socket.htons(3)  # ETH_P_ALL
 _FILTER = _MESSAGE.pack(LOOPBACK_INDEX, 1, 0xFFFFFFF2, MARK << 16 | _ALL_PROTOCOLS)
 _MIRRED = Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of action, interface
 _SHORT = Struct("=H")
@@ -88,7 +88,7 @@ def place_filter() -> None:
 
 def _find_interface() -> int:
     try:
-        return _socket.if_nametoindex(INTERFACE)
+        return socket.if_nametoindex(INTERFACE)
     except OSError:
         return 0
 

@@ -7,6 +7,7 @@ memory for an appliance.
 from __future__ import annotations
 
 import select
+import socket
 from contextlib import closing, suppress
 from errno import EADDRNOTAVAIL, EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
@@ -15,7 +16,6 @@ from time import monotonic
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient, read_attributes
-from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -74,8 +74,8 @@ TIMEOUT = 5.0
 
 def pack_address(text: str) -> tuple[int, bytes]:
     """Return the address family and binary form of an IP address."""
-    family = _socket.AF_INET6 if ":" in text else _socket.AF_INET
-    return family, _socket.inet_pton(family, text)
+    family = socket.AF_INET6 if ":" in text else socket.AF_INET
+    return family, socket.inet_pton(family, text)
 
 
 def find_index(name: str, timeout: float = TIMEOUT) -> int:
@@ -84,13 +84,13 @@ def find_index(name: str, timeout: float = TIMEOUT) -> int:
     Raises:
         KernelError: The interface did not appear (ENODEV).
     """
-    monitor = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_CLOEXEC, ROUTE)
+    monitor = socket.socket(NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, ROUTE)
     with closing(monitor):
         monitor.bind((0, LINK_GROUP))
         deadline = monotonic() + timeout
         while True:
             try:
-                return _socket.if_nametoindex(name)
+                return socket.if_nametoindex(name)
             except OSError:
                 remaining = deadline - monotonic()
             if remaining <= 0 or not select.select([monitor], [], [], remaining)[0]:
@@ -169,11 +169,11 @@ def restore(link: NetworkLink, links: Sequence[NetworkLink]) -> None:
 def _list_addresses(netlink: NetlinkClient, index: int) -> set[str]:
     """Return the IPv4 addresses of an interface in CIDR notation."""
     found = set()
-    for message in netlink.query(GET_ADDRESS, DUMP, _ADDRESS.pack(_socket.AF_INET, 0, 0, 0, 0)):
+    for message in netlink.query(GET_ADDRESS, DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
         family, length, _, _, address_index = _ADDRESS.unpack_from(message)
-        if family == _socket.AF_INET and address_index == index:
+        if family == socket.AF_INET and address_index == index:
             packed = read_attributes(message[_ADDRESS.size :])[IFA_LOCAL]
-            found.add(f"{_socket.inet_ntop(family, packed)}/{length}")
+            found.add(f"{socket.inet_ntop(family, packed)}/{length}")
     return found
 
 
@@ -184,10 +184,10 @@ def find_broadcast(text: str) -> str:
     """
     address, _, length = text.partition("/")
     family, packed = pack_address(address)
-    if family == _socket.AF_INET6 or int(length) >= 31:
+    if family == socket.AF_INET6 or int(length) >= 31:
         return ""
     broadcast = int.from_bytes(packed) | 0xFFFFFFFF >> int(length)
-    return _socket.inet_ntoa(broadcast.to_bytes(4))
+    return socket.inet_ntoa(broadcast.to_bytes(4))
 
 
 def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
@@ -195,10 +195,10 @@ def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     address, _, length = text.partition("/")
     family, packed = pack_address(address)
     attributes = {IFA_LOCAL: packed, IFA_ADDRESS: packed}
-    if family == _socket.AF_INET6:
+    if family == socket.AF_INET6:
         attributes[IFA_FLAGS] = _NUMBER.pack(NODAD)  # usable immediately
     if broadcast := find_broadcast(text):
-        attributes[IFA_BROADCAST] = _socket.inet_aton(broadcast)
+        attributes[IFA_BROADCAST] = socket.inet_aton(broadcast)
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     with suppress_errno(EEXIST):
         netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, attributes)
@@ -258,7 +258,7 @@ def add_route(
 def remove_route(netlink: NetlinkClient, index: int, destination: str, metric: int) -> None:
     """Remove an IPv4 route if it exists."""
     length, attributes = _describe_route(index, destination, metric)
-    body = _ROUTE.pack(_socket.AF_INET, length, 0, 0, MAIN, BOOT, SCOPE_ANY, UNICAST, 0)
+    body = _ROUTE.pack(socket.AF_INET, length, 0, 0, MAIN, BOOT, SCOPE_ANY, UNICAST, 0)
     with suppress_errno(ESRCH):
         netlink.execute(DELETE_ROUTE, 0, body, attributes)
 

@@ -8,6 +8,7 @@ port's socket on the host therefore gets a filter that discards everything; see 
 from __future__ import annotations
 
 import os
+import socket
 from array import array
 from contextlib import closing
 from errno import EBADF, ENOENT, ENOTSOCK, ESRCH
@@ -17,7 +18,6 @@ from lowsuper.core.base import bpf
 from lowsuper.linux.files import closing_fd, suppress_errno
 from lowsuper.linux.native import lib
 from lowsuper.linux.pidfd import open_pidfd
-from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -49,33 +49,33 @@ def switch(pid: int, is_open: Mapping[HostPort, bool]) -> None:
                     _set_filter(sock, is_open=is_open[port])
 
 
-def _copy_socket(pidfd: int, number: int) -> _socket.socket:
+def _copy_socket(pidfd: int, number: int) -> socket.socket:
     fd = lib.lowsuper_pidfd_getfd(pidfd, number)
     if fd < 0:
         raise OSError(-fd, os.strerror(-fd))
     try:
-        return _socket.socket(fileno=fd)
+        return socket.socket(fileno=fd)
     except OSError:
         os.close(fd)
         raise
 
 
-def _find_port(sock: _socket.socket) -> HostPort | None:
+def _find_port(sock: socket.socket) -> HostPort | None:
     """Return the port on which a socket awaits new clients, if any."""
-    if sock.family not in (_socket.AF_INET, _socket.AF_INET6):
+    if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return None
-    if sock.proto == _socket.IPPROTO_UDP:
+    if sock.proto == socket.IPPROTO_UDP:
         return sock.getsockname()[1], "udp"
-    if sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
+    if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
         return sock.getsockname()[1], "tcp"
     return None
 
 
-def _set_filter(sock: _socket.socket, *, is_open: bool) -> None:
+def _set_filter(sock: socket.socket, *, is_open: bool) -> None:
     if is_open:
         with suppress_errno(ENOENT):  # it has no filter
-            sock.setsockopt(_socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+            sock.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
         return
     program = array("B", _DISCARD)
     address, _ = program.buffer_info()
-    sock.setsockopt(_socket.SOL_SOCKET, _SO_ATTACH_FILTER, pack("HP", 1, address))  # sock_fprog
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, pack("HP", 1, address))  # sock_fprog

@@ -8,12 +8,12 @@ ports in the names of abstract sockets, which vanish with it.
 from __future__ import annotations
 
 import os
+import socket
 from contextlib import suppress
 
 from lowsuper.linux import proc, process_identity
 from lowsuper.linux.holders import describe_process, link_target, read_link
 from lowsuper.linux.native import move_high
-from lowsuper.linux.primitives import _socket
 from lowsuper.process.signals import list_descendants
 
 TYPE_CHECKING = False
@@ -35,7 +35,7 @@ class TwinRuns:
         if name in self._announced:
             return
         with suppress(OSError):
-            sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
             try:
                 sock.bind(f"\0{name}".encode())
                 self._announced[name] = move_high(sock.detach())

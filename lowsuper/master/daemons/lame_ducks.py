@@ -8,6 +8,7 @@ without accepting, so the master connects a few times, and checks who gets the c
 from __future__ import annotations
 
 import os
+import socket
 from contextlib import closing
 from select import POLLIN
 
@@ -16,7 +17,6 @@ from lowsuper.linux import discard, sockdiag
 from lowsuper.linux.holders import link_target
 from lowsuper.linux.native import poll_fd
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
-from lowsuper.linux.primitives import _socket
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class LameDuckTest:
         self._blind_until: Ns = loop.now() + MAX_BLIND_TIME
         self._rounds = 0  # in a row, in which no old process has accepted
         self._sockets: set[str] = set()  # of the old processes, when the round began
-        self._clients: list[_socket.socket] = []  # the connections of the round in progress
+        self._clients: list[socket.SocketType] = []  # the connections of the round in progress
 
     def may_have_answered(self) -> bool:
         """Return whether an old process may have answered the latest probe. If so, test again.
@@ -123,15 +123,15 @@ class LameDuckTest:
 
 def _defers_accept(listener: Listener) -> bool:
     """Return whether the kernel withholds a connection from all processes until it has data."""
-    if listener.socket.family == _socket.AF_UNIX:
+    if listener.socket.family == socket.AF_UNIX:
         return False
-    return bool(listener.socket.getsockopt(_socket.IPPROTO_TCP, _socket.TCP_DEFER_ACCEPT))
+    return bool(listener.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT))
 
 
 def _list_connections(listeners: Iterable[Listener]) -> set[str]:
     """Return the connections to these sockets as /proc names them, or raise OSError."""
     inodes: set[int] = set()
-    with closing(NetlinkClient(_socket.socket(NETLINK, _socket.SOCK_RAW, SOCK_DIAG))) as netlink:
+    with closing(NetlinkClient(socket.socket(NETLINK, socket.SOCK_RAW, SOCK_DIAG))) as netlink:
         for each in listeners:
             inodes.update(sockdiag.list_connections(netlink, each.socket, each.file))
     return set(map(link_target, inodes))
