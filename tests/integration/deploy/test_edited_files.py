@@ -115,6 +115,24 @@ def test_smoke_test_also_precedes_the_next_edit_after_a_reverted_overlap(masters
     assert site.apply("second") == (0, ["smoke:second", "web:second"])
 
 
+@pytest.mark.slow
+def test_correction_after_two_reverted_edits_needs_no_apply(masters):
+    site = Site(masters, f"{WEB}{ENVFILE}\n")
+    for value in ("fatal", "typo"):
+        assert site.apply(value) == (1, [f"web:{value}", "web:first"])
+    site.edit("second")
+    assert run(masters, "restart", "web")[0] == 0
+    wait_until((masters.directory / "trace").read_text, "web has not started")
+    assert site.take_trace() == ["web:second"]
+
+
+@pytest.mark.slow
+def test_revert_of_a_release_keeps_a_renewed_secret(masters):
+    site = Site(masters, f"{WEB}{ENVFILE}\n")
+    masters.write(f"[lowsuper]\nedition = 2\n{WEB.replace('app web', 'app broken')}{ENVFILE}\n")
+    assert site.apply("renewed") == (1, ["broken:renewed", "web:renewed"])
+
+
 def test_edit_during_a_trial_is_reverted_to_the_contents_that_have_worked(masters):
     site = Site(masters, f"{WEB}{ENVFILE}\n")
     masters.write(f"[lowsuper]\nedition = 2\n{WEB.replace('0.5s', '1h')}{ENVFILE}\n")
@@ -147,6 +165,11 @@ def test_daemon_that_could_not_be_reverted_is_only_reported(masters, key):
 def test_edit_that_changes_no_value_restarts_nothing(masters):
     site = Site(masters, f"{WEB}{ENVFILE}\n")
     assert site.apply("'first'") == (0, [])
+
+
+def test_edit_of_an_unused_variable_restarts_nothing(masters):
+    site = Site(masters, f"{WEB}expand_file = {{T}}/secret\nenv_expand = THEME=${{THEME:-dark}}\n")
+    assert site.apply("second") == (0, [])
 
 
 def test_file_that_pre_start_writes_is_not_deployed(masters):

@@ -70,3 +70,13 @@ def test_outer_process_in_a_namespace_is_not_taken_for_the_jail(masters, tmp_pat
     text = f"namespace = {root}\nexec-pre-jail = {WAIT}\nattach-daemon = sleep 1000\n"
     master = masters.begin(text, prefix=(find_program("unshare"), "--mount"))
     assert_refused_until_ready(masters, master, lambda: master.pid)
+
+
+def test_jail_can_be_entered_while_a_post_jail_hook_runs(masters, tmp_path):
+    root = make_root(tmp_path / "root")
+    text = f"namespace = {root}\nexec-post-jail = {WAIT}\nattach-daemon = sleep 1000\n"
+    master = masters.begin(text)
+    wait_file(masters.directory / "waiting")
+    done = enter(masters, master.pid)
+    (masters.directory / "go").touch()
+    assert done.stdout == "jail\n", done.stderr

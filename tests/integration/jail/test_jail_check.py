@@ -180,12 +180,19 @@ def test_watched_directory_is_looked_up_in_the_jail(check, root, tmp_path):
     assert "does not exist yet" in check(*lines, f"watch = {tmp_path}/**")[0]
 
 
-def test_state_directory_on_a_read_only_root_is_reported(check, root):
+@pytest.mark.parametrize("keys", ["pidfile = /tmp/pid", "log = /state/log\nlog_maxsize = 1M"])
+def test_state_directory_on_a_read_only_root_is_reported(check, root, keys):
     (root / "state").mkdir()
     options = (f"namespace = {root}", "namespace-readonly = true", "state-dir = /state")
-    daemon = ("[daemon:a]", "command = sleep 9", "pidfile = /tmp/pid")
-    assert "read-only" in "".join(check(*options, *daemon))
+    daemon = ("[daemon:a]", "command = sleep 9", keys)
+    assert "/state is read-only" in "".join(check(*options, *daemon))
     assert "read-only" not in "".join(check(*options, "namespace-tmpfs = /state", *daemon))
+
+
+def test_credential_on_a_read_only_root_is_reported(check, root):
+    options = (f"namespace = {root}", "namespace-readonly = true")
+    daemon = ("[daemon:a]", "command = sleep 9", "credential = key:/etc/passwd")
+    assert "read-only" in "".join(check(*options, *daemon))
 
 
 @pytest.mark.parametrize(

@@ -152,6 +152,14 @@ busybox head -c 1 /dev/extra /dev/.tree/extra | busybox od -An -b | busybox grep
     assert read_output(root) == ["kept"]
 
 
+def test_hook_can_mount_the_terminals(masters, root):
+    hook = "hook-in-jail = mount:devpts devpts /dev/pts nosuid newinstance,ptmxmode=666"
+    script = "exec 3<>/dev/ptmx; ls /dev/pts; echo done"
+    (root / "dev/pts").mkdir(parents=True)
+    masters.start(jail(root, hook, script=script))
+    assert read_output(root) == ["0", "ptmx"]
+
+
 @pytest.mark.parametrize("target", ["outer", "frozen outer", "shim"])
 def test_enter_is_confined(masters, root, target):
     master = masters.start(jail(root))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import signal
 import socket
 import sys
@@ -11,17 +12,20 @@ from contextlib import suppress
 
 import pytest
 
+from tests.support.events import Event
 from tests.support.hosts.jails import find_jail_init, is_namespace_init, make_root
 from tests.support.masters import (
     DEADLINE,
     PROGRAM,
     ROOT,
     children_of,
+    find_program,
     name_of,
     needs_root,
     quote,
     replace_file,
     status_of,
+    wait_file,
     wait_gone,
     wait_text,
 )
@@ -30,6 +34,8 @@ from tests.support.polling import wait_until
 pytestmark = needs_root
 
 SLEEPER = "[daemon:app]\ncommand = sleep 1000\nmin_uptime = 0s\n"
+SPEAKER = "[daemon:app]\ncommand = echo said; exec sleep 1000\nlog = /tmp/log"
+ROTATED = "log_maxsize = 1M"
 WRITERS = ("lowsuper-tee", "lowsuper-logger", "lowsuper-relay")
 
 
@@ -57,6 +63,24 @@ def succeed(masters, *words):
 def test_daemonize_fails_with_the_setup(masters, root, option):
     path = masters.write(jail(root, "namespace-keep-mount = /dev/null:/etc", SLEEPER))
     assert masters.run(path, option, masters.directory / "log").returncode != 0
+
+
+@pytest.mark.slow
+def test_daemonize_returns_while_a_hook_waits_for_the_caller(masters, root):
+    hook = "exec-pre-jail = until test -e {T}/go; do sleep 0.02; done"
+    caller = masters.begin(jail(root, "daemonize = {T}/log", hook, SLEEPER))
+    assert caller.wait() == 0
+    (masters.directory / "go").touch()
+    wait_text(masters.directory / "log", Event("StartupCompleted"))
+    succeed(masters, "shutdown")
+    caller.wait_family_gone()
+
+
+def test_daemonize_does_not_wait_for_the_master_to_join(masters):
+    caller = masters.begin(f"daemonize = {{T}}/log\nsetns = {{T}}/later\n{SLEEPER}")
+    assert caller.wait() == 0
+    wait_until(lambda: masters.run("shutdown").returncode == 0)
+    caller.wait_family_gone()
 
 
 # Releases.
@@ -98,6 +122,16 @@ def test_crash_keeps_the_release_and_reload_follows_the_link(masters, root, depl
 def test_restart_reports_a_switched_link(masters, root, deployed):
     switch(root, "v2")
     assert "/current has changed" in succeed(masters, "restart", "app")
+
+
+def test_users_link_does_not_lead_to_a_directory_of_root(masters, root):
+    switch(root, "v1")
+    (root / "v1").chmod(0o700)
+    os.lchown(root / "current", 1234, 1235)
+    daemon = "[daemon:web]\nrelease = /current\ncommand = sh app\nrestart = never"
+    master = masters.begin(jail(root, daemon, SLEEPER))
+    master.wait_line("uid 1234")
+    assert not (root / "tmp/runs").exists()
 
 
 # Changes of the file.
@@ -211,6 +245,46 @@ def test_killed_tee_is_replaced(masters, root):
     assert "later" in succeed(masters, "logs", "app")
 
 
+@pytest.mark.parametrize(("option", "keys"), [("uid = web", ROTATED), ("cap = setuid,setgid", "")])
+def test_writers_have_the_rights_of_the_master_and_end_with_it(masters, root, option, keys):
+    master = masters.start(jail(root, "state-dir = /tmp/state", option, SPEAKER, keys))
+    wait_text(root / "tmp/log", "said")
+    expected = status_of(find_jail_init(master))
+    writers = find_writers()
+    assert writers
+    for pid in writers:
+        status = status_of(pid)
+        assert (status["Uid"], status["Gid"]) == (expected["Uid"], expected["Gid"])
+        assert not int(status["CapPrm"], 16) & ~int(expected["CapPrm"], 16)
+        assert not os.path.exists(f"/proc/{pid}/root{root}")
+    assert master.stop() == 0
+    for pid in writers:
+        wait_gone(pid)
+
+
+def test_logger_is_not_bound_by_the_soft_limit_on_descriptors(masters, root):
+    limit = (find_program("prlimit"), "--nofile=128:1024")
+    masters.start(jail(root, SPEAKER, ROTATED), prefix=limit)
+    wait_text(root / "tmp/log", "said")
+    (logger,) = (pid for pid in find_writers() if name_of(pid) == "lowsuper-logger")
+    assert resource.prlimit(logger, resource.RLIMIT_NOFILE) == (1024, 1024)
+
+
+def test_link_in_the_path_of_a_rotated_log_stays_in_the_jail(masters, root, tmp_path):
+    outside = tmp_path / "logs"
+    inside = root / outside.relative_to("/")
+    for directory in (outside, inside):
+        directory.mkdir(parents=True)
+    os.chown(inside, 1234, 1235)
+    (root / "logs").symlink_to(outside)
+    daemon = "[daemon:app]\ncommand = echo said; sleep 1000\nlog = /logs/app\nlog_backups = 1"
+    masters.start(jail(root, "master-fifo = {T}/fifo", daemon, "uid = web"))
+    wait_text(inside / "app", "said")
+    (masters.directory / "fifo").write_text("L")
+    wait_text(inside / "app.1", "said")
+    assert not list(outside.iterdir())
+
+
 def test_ring_keeps_the_output(masters, root):
     masters.start(jail(root, "[daemon:app]", "command = echo kept; sleep 1000", "log = ring"))
     wait_until(lambda: "kept" in masters.run("logs", "app").stdout)
@@ -218,10 +292,28 @@ def test_ring_keeps_the_output(masters, root):
 
 def test_masters_log_is_rotated_on_the_host(masters, root):
     options = ("logto = {T}/log", "log-backups = 1", "log-maxsize = 1M", "touch-logrotate = rotate")
-    masters.begin(jail(root, *options, "[daemon:app]", "command = echo before; sleep 1000"))
+    state = ("state-dir = {T}/state", "namespace-keep-mount = {T}/state")
+    (masters.directory / "state").mkdir()
+    daemon = "[daemon:app]\ncommand = echo before; sleep 1000"
+    masters.begin(jail(root, *options, *state, daemon))
     wait_text(masters.directory / "log", "before")
+    # Through the FIFO of the logger, the jail could read the log.
+    assert not any(each.is_fifo() for each in masters.directory.glob("state/**/*"))
     replace_file(masters.directory / "rotate", "")
     wait_text(masters.directory / "log.1", "before")
+
+
+def test_logs_of_both_processes_are_rotated_without_a_separate_root(masters):
+    options = "unshare = pid\nlogto = {T}/log\nlog-backups = 2\nmaster-fifo = {T}/fifo\n"
+    daemon = "[daemon:app]\ncommand = echo said; sleep 1000\nlog = {T}/app\nlog_backups = 2\n"
+    master = masters.begin(options + daemon)
+    wait_text(masters.directory / "app", "said")
+    wait_text(masters.directory / "log", Event("StartupCompleted"))
+    (masters.directory / "fifo").write_text("L")
+    wait_text(masters.directory / "app.1", "said")
+    wait_text(masters.directory / "log.1", Event("StartupCompleted"))
+    assert master.stop() == 0
+    assert not list(masters.directory.glob("*.2"))
 
 
 # Statistics.
@@ -244,6 +336,16 @@ def test_statistics_are_served_on_the_host_and_survive_a_reload(masters, root):
         assert " 200 " in metrics
         assert '"app"' in metrics
         succeed(masters, "reload")
+
+
+def test_no_earlier_page_is_served_once_the_jail_is_gone(masters, root):
+    hook = "exec-pre-jail = test ! -e {T}/hold || (touch {T}/waiting; sleep 1000)"
+    master = masters.start(jail(root, "stats = {T}/stats", hook, SLEEPER))
+    assert '"app"' in fetch(masters.directory / "stats")
+    (masters.directory / "hold").touch()
+    os.kill(find_jail_init(master), signal.SIGKILL)
+    wait_file(masters.directory / "waiting")
+    assert fetch(masters.directory / "stats") == ""
 
 
 @pytest.mark.slow
@@ -290,3 +392,12 @@ def test_credential_is_private_to_its_daemon(masters, root, log):
     assert (
         "sesame" not in masters.run("exec", "other", "cat", "/run/lowsuper/credentials/key").stdout
     )
+
+
+def test_credential_does_not_follow_a_link_to_the_host(masters, root, tmp_path):
+    (tmp_path / "secret").write_text("sesame\n")
+    (root / "etc/secret").symlink_to(tmp_path / "secret")
+    daemon = "[daemon:app]\ncredential = key:/etc/secret\ncommand = cat $CREDENTIALS_DIRECTORY/key"
+    master = masters.begin(jail(root, daemon))
+    master.wait_line("/etc/secret.*No such file")
+    assert "sesame" not in master.text

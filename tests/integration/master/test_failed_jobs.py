@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 
 from tests.support.masters import needs_root
+from tests.support.polling import wait_until
 
 CONFIG = """\
 [uwsgi]
@@ -57,6 +60,25 @@ def test_record_follows_a_new_state_directory(masters):
     assert masters.run("apply").returncode == 0
     assert not is_next_healthy(masters, master)
     assert not list(masters.directory.glob("state/*.failed"))
+
+
+def test_master_without_the_job_clears_the_record(masters):
+    """Otherwise the failure would return with the job, even after a success."""
+    assert fail_job(masters).stop() == 0
+    masters.start("state-dir = {T}/state\nattach-daemon = sleep 1000\n")
+    wait_until(lambda: not list(masters.directory.glob("state/*.failed")), "the record stays")
+
+
+@needs_root
+@pytest.mark.usefixtures("own_mounts")
+def test_record_that_no_success_could_clear_is_ignored(masters):
+    master = fail_job(masters)
+    state = masters.directory / "state"
+    subprocess.run(["mount", "--bind", "-o", "ro", state, state], check=True)
+    try:
+        assert is_next_healthy(masters, master)
+    finally:
+        subprocess.run(["umount", state], check=True)
 
 
 @needs_root

@@ -216,6 +216,14 @@ def test_empty_lines_and_comments_of_an_env_file_set_nothing():
     assert spec.env == (EnvChange("A", "b"),)
 
 
+@pytest.mark.parametrize(
+    ("text", "is_fault"), [("\n", True), ("; no daemons\n", False), ("[app]\ndebug = 1\n", False)]
+)
+def test_lack_of_daemons_is_a_fault_only_in_a_file_without_any_text(text, is_fault):
+    notices = FakeEnvironment({MAIN: text}).load("main.ini").notices
+    assert any(each.is_fault for each in notices) == is_fault
+
+
 def test_daemon_in_an_unselected_section_is_reported():
     text = "[uwsgi]\nmaster = true\n[celery]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     (warning,) = problems_of(text)

@@ -41,6 +41,19 @@ def test_programs_are_found_without_the_path_of_the_unit():
     assert script.count("sleep ") == script.count("/bin/sleep ")
 
 
+def test_failed_start_command_keeps_its_status_and_is_never_ready():
+    with start(["sh", "-c", '"$@"; echo $?', "sh", *list_words("exit 78")]) as shim:
+        assert shim.communicate(timeout=60)[0] == "78\n"
+
+
+def test_readiness_follows_the_start_command_and_needs_no_server():
+    """The command may have asked another server, such as tmux, to start the program."""
+    words = list_words("sleep 0.1; echo launched")
+    words[2] = words[2].replace("/bin/sleep infinity", "echo stays")
+    with start(words) as shim:
+        assert shim.communicate(timeout=60)[0] == "launched\n\nstays\n"
+
+
 def test_server_that_forks_during_the_search_is_found(tmp_path):
     """In place of grep, a script makes the first process that is found fork and exit."""
     server = "exec 3<&0; (until [ -e go ]; do sleep 0.02; done; cat <&3 &) >/dev/null 2>&1 &"

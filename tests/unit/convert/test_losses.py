@@ -37,6 +37,7 @@ def convert(tmp_path):
         ("a.service", "Type=oneshot\nExecStart=/bin/b", "pre_start = /bin/a"),
         ("a.service", "Type=oneshot", "restart = never"),
         ("a.service", "Type=notify\nRestart=always", "start_timeout = 90s"),
+        ("a.service", "Restart=always\nRestartPreventExitStatus=78", "no_restart_codes = 78"),
         ("a.service", "Type=forking\nPIDFile=a.pid\nTimeoutSec=5", "start_timeout = 5s"),
         ("a.service", "ExecStartPre=/bin/b\nTimeoutStartSec=5", "start_timeout = 5s"),
         ("a.service", "PrivatePIDs=yes\nPrivateMounts=yes", "ns_pid = true"),
