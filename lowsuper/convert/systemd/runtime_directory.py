@@ -24,6 +24,16 @@ _PLAIN_PATH = re.compile(r"/run/[\w@+./-]+", re.ASCII)  # such as /run/app/1; it
 _RUN_PATH = re.compile(r"(?:/run|%t)/([\w@+./%-]+)", re.ASCII)  # in "ListenStream=%t/app/socket"
 _INSTANCE_SPECIFIER = re.compile("%[iInNf]")
 _MASTERS_DIRECTORY = "/run/lowsuper"
+_DELETE_ENTRY = (
+    'PATH=/usr/bin:/bin; cd "${2%/*}" && [ "$(realpath .)" = "${2%/*}" ] && '
+    '[ "$(stat -c %d .)" = "$(stat -c %d "$1")" ] && '
+    '{ rm -f "./${2##*/}" 2>/dev/null || rmdir "./${2##*/}"; }'
+)
+"""Deletes the entry $2 if it is on the device of $1; a slow substitute for the action -delete.
+
+BusyBox may lack that action, and ignores -xdev when it visits a directory's contents first. The
+whole path is not passed to rm(1), because a link may have replaced one of its directories.
+"""
 
 
 def apply(unit: Unit) -> None:
@@ -113,8 +123,12 @@ def _is_redirectable(unit: Unit, path: str) -> bool:
 
 def _build_command(unit: Unit, path: str) -> str:
     """Return a command for the daemon's user. Unlike rm -r, it leaves other file systems alone."""
-    words = [unit.find_program("find"), path, "-xdev", "-mindepth", "1"]
+    find = [unit.find_program("find"), path]
+    entries = ["-xdev", "-depth", "-mindepth", "1"]
     hooks = unit.daemon.config.find("hook-as-root")
     if any(f"{path}/" in hook.value for hook in hooks):  # nothing would create them again
-        words += ["-not", "-type", "d"]
-    return join([*words, "-delete"])
+        entries += ["-not", "-type", "d"]
+    # BusyBox refuses the first option, so it never gets to its own -delete.
+    fast = [*find, "-ignore_readdir_race", *entries, "-delete"]
+    portable = [*find, *entries, "-exec", "/bin/sh", "-c", _DELETE_ENTRY, "sh", path, "{}", ";"]
+    return f"{join(fast)} 2>/dev/null || {join(portable)}"

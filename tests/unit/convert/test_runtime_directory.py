@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import subprocess
 
 import pytest
 
 from lowsuper.convert.command import convert_with_losses
+from tests.support.masters import need
 from tests.support.pure.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/a\n"
@@ -24,18 +26,39 @@ def convert(tmp_path):
     return run
 
 
+def run_on(directory, command, find):
+    """Run a command for /run/a on another directory, with `find` in place of find(1)."""
+    script = command.removeprefix("-").replace("find ", f"{find} ")
+    script = script.replace("/run/a", shlex.quote(str(directory)))
+    subprocess.run(["/bin/sh", "-c", script], check=True)
+
+
+@pytest.mark.parametrize("find", ["find", "busybox find"])
 @pytest.mark.parametrize(("names", "left"), [("a", []), ("a a/b", ["b"])])
-def test_stop_leaves_only_the_declared_directories(convert, tmp_path, names, left):
+def test_stop_leaves_only_the_declared_directories(convert, tmp_path, names, left, find):
+    need(shutil.which(find.split()[0]), find)
     commands, losses = convert(f"RuntimeDirectory={names}")
     directory = tmp_path / "run"
     (directory / "b").mkdir(parents=True)
     (directory / "b/socket").touch()
-    (directory / ".link").symlink_to(tmp_path / "a.service")
-    words = shlex.split(commands[0].removeprefix("-"))
-    subprocess.run([directory if each == "/run/a" else each for each in words], check=True)
+    (directory / "-r *").touch()
+    (directory / ".link").symlink_to(tmp_path)
+    run_on(directory, commands[0], find)
     assert [each.name for each in directory.rglob("*")] == left
     assert (tmp_path / "a.service").exists()
     assert not losses
+
+
+def test_entry_behind_a_link_or_on_another_device_stays(convert, tmp_path):
+    (command,), _ = convert("RuntimeDirectory=a")
+    (tmp_path / "link").symlink_to(tmp_path)
+    words = shlex.split(command)
+    action = words[words.index("-exec") + 1 : words.index("{}") - 1]
+    subprocess.run([*action, tmp_path, tmp_path / "link/a.service"], check=False)
+    subprocess.run([*action, "/proc", tmp_path / "a.service"], check=False)
+    assert (tmp_path / "a.service").exists()
+    subprocess.run([*action, tmp_path, tmp_path / "a.service"], check=True)
+    assert not (tmp_path / "a.service").exists()
 
 
 def test_preserved_directory_is_no_loss(convert):
