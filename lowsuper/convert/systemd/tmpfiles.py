@@ -193,20 +193,21 @@ def _is_shared(path: str, declared: Mapping[str, _Line]) -> bool:
 def _build_command(unit: Unit, tree: list[_Line]) -> str:
     """Return a shell command that creates a directory and those below it, unless it exists.
 
-    install(1) follows links, so it hands over each directory only after those below it.
+    These programs follow links, so each directory is handed over only after its mode is set, and
+    after those below it. BusyBox may lack install(1).
     """
     top = tree[0].path
-    install = unit.find_program("install")
-    steps = []
+    mkdir, chmod, chown = map(unit.find_program, ("mkdir", "chmod", "chown"))
+    steps = ["umask 022"]  # for the parents
     if _is_sticky(parent := os.path.dirname(top)):  # any user may take the name first
-        mkdir = unit.find_program("mkdir")
         steps += [f"{mkdir} -p {parent}", f"{mkdir} {top}"]
     for line in reversed(tree):
-        owners = (("-o", line.user), ("-g", line.group))
-        options = "".join(f" {option} {name}" for option, name in owners if name not in _ROOT)
-        steps.append(f"{install} -d -m {line.mode}{options} {line.path}")
-    text = " && ".join(steps)
-    return f"test -e {top} || " + (f"({text})" if steps[1:] else text)
+        steps += [f"{mkdir} -p {line.path}", f"{chmod} {line.mode} {line.path}"]
+        user = "" if line.user in _ROOT else line.user
+        group = "" if line.group in _ROOT else f":{line.group}"
+        if user or group:
+            steps.append(f"{chown} {user}{group} {line.path}")
+    return f"test -e {top} || ({' && '.join(steps)})"
 
 
 def _prepend(daemon: DaemonSection, command: str, location: str, *, as_hook: bool) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pwd
 import re
-import shutil
 import socket
 import subprocess
 from types import SimpleNamespace
@@ -16,7 +15,6 @@ from lowsuper.cgroup import limits, paths
 from lowsuper.convert.command import main
 from lowsuper.convert.systemd import packages, services, tmpfiles, unit
 from lowsuper.convert.systemd.services import is_syslog_served
-from tests.support.masters import need
 from tests.support.pure.config_world import load_text
 
 SERVICE = "[Service]\nExecStart=/bin/sleep 9\n"
@@ -43,7 +41,8 @@ def convert(install, capfd):
     def run(text=SERVICE, name="systemd/system/web.service"):
         code = main(["--strict", str(install(name, text))])
         text, errors = capfd.readouterr()
-        created = re.findall(r"install -d -m ([^&\")\n]*[^&\")\n ])", text)
+        steps = re.findall(r"chmod (\d+) ([^ )]+)(?: && chown (\S+) \2)?", text)
+        created = [" ".join(filter(None, (mode, owner, path))) for mode, path, owner in steps]
         return SimpleNamespace(code=code, text=text, errors=errors, created=created)
 
     return run
@@ -63,7 +62,7 @@ def test_first_line_for_a_path_wins(install, convert):
     install("lib/00.conf", f"x {RUN}-a", f"d {RUN}-a 0700 5 -", f"L {RUN}-link", f"d {RUN}-other")
     result = convert()
     assert result.code == 0
-    assert result.created == [f"0700 -o 5 {RUN}-a", f"2770 -o 7 -g 8 {RUN}-b", f"0755 {RUN}-c"]
+    assert result.created == [f"0700 5 {RUN}-a", f"2770 7:8 {RUN}-b", f"0755 {RUN}-c"]
 
 
 def test_only_directories_of_the_unit_are_created(install, convert, tmp_path):
@@ -92,7 +91,6 @@ def test_only_directories_of_the_unit_are_created(install, convert, tmp_path):
 
 
 def test_command_creates_only_what_is_missing(install, convert, tmp_path):
-    need(shutil.which("install"), "install(1), which Debian's BusyBox lacks")
     install("lib/web.conf", f"d {RUN} 0770 {os.geteuid()} {os.getegid()}", f"d {RUN}/sub 0710")
     result = convert()
     assert [each.split()[-1] for each in result.created] == [f"{RUN}/sub", RUN]  # handed over last
@@ -127,7 +125,7 @@ def test_root_creates_nothing_in_the_directory_of_a_user(install, convert, other
 
 def test_name_in_the_lock_directory_is_taken_first(install, convert):
     install("lib/web.conf", "d /var/lock/lowsuper-test 0700 7")
-    assert "mkdir /run/lock/lowsuper-test && install" in convert().text
+    assert "mkdir /run/lock/lowsuper-test && " in convert().text
 
 
 def test_path_is_never_shell_code(install, convert):
