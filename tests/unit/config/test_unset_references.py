@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 
 import pytest
@@ -48,13 +49,16 @@ def list_failing(spec):
         "printf a/; echo $(DATA)",
         "echo a/$(echo $(DATA))",
         "echo a/`echo $(DATA)`",
-        "env DATA=a/$(DATA) printenv DATA",
+        "env DATA=a/$(DATA) awk 'BEGIN { print ENVIRON[\"DATA\"] }'",
         ': "a" . && echo a/$(echo $(DATA))',
         "sh -c 'echo a/$(DATA)'",
         "sh -c 'echo \"a/$(DATA)\" | cat'",
         "sh -c \"echo 'a/$(DATA)'\"",
         'sh -c "echo a/\\$(DATA)"',
-        "cd / && nice /bin/bash --norc -o pipefail -ec 'echo a/$(DATA) | cat'",
+        pytest.param(
+            "cd / && nice /bin/bash --norc -o pipefail -ec 'echo a/$(DATA) | cat'",
+            marks=pytest.mark.skipif(not os.path.exists("/bin/bash"), reason="needs: bash"),
+        ),
         "sh -c 'sh -c '\\''echo a/$(DATA)'\\'",
     ],
 )

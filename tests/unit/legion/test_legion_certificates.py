@@ -10,10 +10,12 @@ import pytest
 from lowsuper.core.base.serialize import to_plain
 from lowsuper.legion import master, messages
 from lowsuper.legion.reexec_state import LegionSnapshot
-from tests.support.legion.etcd import Certificates
 from tests.support.pure.config_world import load_text
 
 pytest.importorskip("cryptography")
+pytest.importorskip("ssl")  # the master loads the files with it
+
+from tests.support.legion.etcd import Certificates
 
 
 class Node:
