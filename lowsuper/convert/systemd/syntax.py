@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from decimal import Decimal
 
 from lowsuper.convert.model import ConvertError
 from lowsuper.core.base.record import Record
@@ -116,7 +115,8 @@ def convert_time(text: str, factor: int = 1, divisor: int = 1) -> str:
         part = _TIME.match(text, position)
         if part is None or part[2] not in _MICROSECONDS:
             raise ConvertError(f"invalid time span: {text}")
-        total += int(Decimal(part[1]) * _MICROSECONDS[part[2]])
+        whole, _, fraction = part[1].partition(".")  # a float would be inexact
+        total += int(whole + fraction) * _MICROSECONDS[part[2]] // 10 ** len(fraction)
         position = part.end()
     total = total * factor // divisor
     units = ("d", "h", "m", "s", "ms", "us")
