@@ -301,6 +301,17 @@ def test_wait_for_a_group_of_manual_daemons_lasts_until_they_run(masters):
         client.wait("ready", "tools")
 
 
+@pytest.mark.parametrize("pattern", ["*", "tools"])
+def test_wait_includes_a_manual_task_that_is_running(masters, pattern):
+    task = "command = sleep 1000\ntype = oneshot\nstart = manual\ngroups = tools\n"
+    master = masters.start(f"{sleeper('web')}[daemon:export]\n{task}")
+    with Client(socket_of(masters)) as client:
+        client.done("start", "export")
+        master.wait_started("export")
+        error, message = client.refused("wait", pattern, timeout=0)
+        assert (error, "export" in message) == ("timeout", True)
+
+
 def test_wait_for_a_manual_group_accepts_the_one_task_that_has_run(masters):
     task = "command = true\ntype = oneshot\nstart = manual\ngroups = tools\n"
     masters.start(f"{sleeper('web')}[daemon:export]\n{task}[daemon:import]\n{task}")

@@ -20,7 +20,7 @@ def run_isolated(setup, code):
 
 
 # The interface lo takes the place of pasta's.
-FILTER = """
+FILTERED = """
 import os, socket
 from lowsuper.core.spec.publish import PublishedPort
 from lowsuper.network import udp_filter
@@ -31,6 +31,8 @@ netns = os.open("/proc/self/ns/net", os.O_RDONLY)
 if udp_filter.install("", netns, []):
     print("unsupported")
     raise SystemExit
+"""
+FILTER = f"""{FILTERED}
 published = range(1000, 1400, 2)
 ports = [PublishedPort("0.0.0.0", each, each, "udp") for each in published]
 assert not udp_filter.install("", netns, ports)
@@ -50,6 +52,22 @@ for port in (1, *range(990, 1410), 65535):
 
 def test_filter_admits_exactly_the_published_ports_however_many():
     if "unsupported" in run_isolated("ip link set lo up", FILTER):
+        pytest.skip("needs: nftables")
+
+
+UPGRADE = f"""{FILTERED}
+udp_filter.read_version = lambda path: udp_filter.AUGUST_2024
+assert not udp_filter.install("", netns, [PublishedPort("0.0.0.0", 53, 53, "udp")])
+with socket.socket(type=socket.SOCK_DGRAM) as server:
+    server.bind(("127.0.0.1", 53))
+    server.sendto(b"new", ("127.0.0.1", 53))
+    server.settimeout(10)
+    server.recv(9)
+"""
+
+
+def test_filter_of_an_old_pasta_closes_no_port_after_its_upgrade():
+    if "unsupported" in run_isolated("ip link set lo up", UPGRADE):
         pytest.skip("needs: nftables")
 
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from lowsuper.client import ClientError, connect
-from tests.support.control import socket_of
+from tests.support.control import Client, socket_of
 from tests.support.live.deployments import pids, run
 from tests.support.masters import DEADLINE, is_alive, needs_root, quote
 from tests.support.polling import wait_until
@@ -145,6 +145,65 @@ def test_change_of_address_is_undone_while_an_old_process_holds_the_port(masters
             control.apply(wait=True)
         wait_until(lambda: is_served("127.0.0.1", port), "the old address is not served")
         assert control.status()["web~1"].state == "stopping"
+
+
+# After its stop signal, a process holds the socket until a file with its PID appears.
+DRAINING = """
+import os, signal, time
+def drain(*_):
+    while not os.path.exists(str(os.getpid())): time.sleep(0.02)
+    os._exit(0)
+signal.signal(15, drain)
+print("up", flush=True)
+"""
+
+
+def move_during_a_drain(masters, port, sections=""):
+    """Apply a new address beside a draining old process. Return the master and both gates."""
+
+    def write(address, version, prologue):
+        keys = f"overlap = true\nready = log:up\nstop_timeout = 600\n{sections.format(version)}"
+        write_server(masters, address, keys)
+        server = masters.directory / "server.py"
+        server.write_text(prologue + server.read_text())
+
+    write(f"127.0.0.1:{port}", 1, DRAINING)
+    master = masters.launch("test.ini").wait_ready()
+    with Client(socket_of(masters)) as client:
+        client.wait("ready", "web")
+        old = client.daemon("web")["pid"]
+        client.done("restart", "web")
+        master.wait_event("DaemonStopping", pid=old)
+        current = client.daemon("web")["pid"]
+        write(f":{port}", 2, "print('up', flush=True)\n")
+        client.send(b'{"do":"apply"}\n')  # the response comes only after the stop
+        master.wait_event("DaemonStopping", pid=current)
+    return master, masters.directory / str(old), masters.directory / str(current)
+
+
+@pytest.mark.slow
+def test_address_changes_if_the_old_process_ends_before_the_current_one(masters):
+    port = free_port()
+    master, *gates = move_during_a_drain(masters, port)
+    for gate in gates:
+        gate.touch()
+        master.wait_event("DaemonStopped", pid=int(gate.name), status=0)
+    wait_until(lambda: is_served("127.0.0.2", port), "the new address is not served")
+    master.expect_no_event("ReloadFailed")
+
+
+@pytest.mark.slow
+def test_change_of_address_is_not_undone_after_a_migration(masters):
+    """The previous release would run its migration again, on the new schema."""
+    port = free_port()
+    migration = "requires = migrate\n[daemon:migrate]\ntype = oneshot\ncommand = echo {} >>migrated"
+    master, old, current = move_during_a_drain(masters, port, migration)
+    current.touch()
+    master.wait_event("StartFailed", name="web")
+    master.expect_no_event("ReloadFailed")
+    old.touch()
+    wait_until(lambda: is_served("127.0.0.2", port), "the new address is not served")
+    assert (masters.directory / "migrated").read_text().split() == ["1", "2"]
 
 
 @pytest.mark.slow_matrix

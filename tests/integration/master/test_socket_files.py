@@ -220,6 +220,15 @@ def test_file_returns_for_another_daemon_with_the_same_path(masters, path):
     (masters.directory / "leave").touch()
 
 
+def test_file_has_no_spare_name_at_a_plain_start(masters, path):
+    """The path policy would refuse it as the source of a mount in a shared directory."""
+    (masters.directory / "server.sh").write_text("exec sleep 1000")
+    master = masters.begin(f"{WEB}replicas = 2\n")
+    master.wait_started("web-2")
+    master.wait_idle()
+    assert os.listdir(path.parent) == [path.name]
+
+
 def test_file_returns_after_a_failed_release(masters, path):
     master = masters.start(f"{WEB}overlap = true\nrestart = never\n")
     script = masters.directory / "server.sh"

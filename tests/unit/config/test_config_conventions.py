@@ -224,6 +224,11 @@ def test_lack_of_daemons_is_a_fault_only_in_a_file_without_any_text(text, is_fau
     assert any(each.is_fault for each in notices) == is_fault
 
 
+def test_only_section_is_offered_although_it_resembles_uwsgi():
+    problems = problems_of("[wsgi]\nattach-daemon = sleep 1\n")
+    assert any("main.ini:wsgi" in each.advice for each in problems)
+
+
 def test_daemon_in_an_unselected_section_is_reported():
     text = "[uwsgi]\nmaster = true\n[celery]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     (warning,) = problems_of(text)

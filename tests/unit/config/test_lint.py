@@ -118,3 +118,8 @@ def test_only_check_names_a_probe_that_replaces_another_in_edition_1(key, header
 def test_probe_that_is_overridden_on_purpose_causes_no_warning(lines):
     other = {"other.ini": "\n" * 9 + "[daemon:web]\nhealth = exec:b\n"}
     assert list_warnings(f"{HEAD}{WEB}health = exec:a\n{lines}\n", other) == []
+
+
+@pytest.mark.parametrize("command", ["su -s /bin/sh app -c web", "runuser -u app -- web"])
+def test_command_that_switches_its_user_causes_no_warning(command):
+    assert list_warnings(f"{HEAD}[daemon:web]\ncommand = {command}\n") == []
