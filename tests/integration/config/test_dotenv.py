@@ -171,6 +171,12 @@ def test_quiet_run_prints_no_warning(host, options):
     assert ".env:1: warning" in host.output("lowsuper run lowsuper.ini -- true 2>&1")
 
 
+@pytest.mark.parametrize(("text", "is_edit"), [("", False), ("# A=1\n", False), ("A=1\n", True)])
+def test_new_optional_file_is_an_edit_only_if_it_sets_something(tmp_path, text, is_edit):
+    (tmp_path / ".env.local").write_text(text)
+    assert bool(list_created([f"{tmp_path}/.env.local"])) == is_edit
+
+
 def test_optional_file_on_a_server_is_not_examined(tmp_path):
     remote = "/proc/version"  # like a file server, it is no local file system
     assert list_created([remote, __file__, f"{tmp_path}/missing"]) == [__file__]
