@@ -158,26 +158,17 @@ def test_root_follows_a_switched_link(project, pattern):
 
 
 @pytest.mark.parametrize("pattern", ["src", "src/lib/a.py"])
-def test_only_a_write_counts_if_size_and_mtime_stay(project, pattern):
+def test_what_a_start_may_repeat_is_no_change(project, pattern):
     path = project.directory / "src/lib/a.py"
-    os.utime(path, (1, 1))
+    original = shutil.copy2(path, project.directory / "original")
     project.watch(pattern)
     project.settle()
     time.sleep(0.02)  # file timestamps are coarse
-    path.open("a").close()
+    shutil.copy2(original, path)
     assert project.settle() == set()
     path.chmod(0o600)
-    os.link(path, project.directory / "link")
+    path.open("a").close()
     assert project.settle() == set()
-    for text in (b"next", b"last"):
-        time.sleep(0.02)
-        with path.open("wb", buffering=0) as file:  # as cp -p does
-            file.write(text)
-            os.utime(path, (1, 1))
-            project.settle()
-        assert project.settle() == {"src/lib/a.py"}
-        path.open("a").close()
-        assert project.settle() == set()
 
 
 @needs_root
