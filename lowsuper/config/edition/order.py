@@ -7,6 +7,8 @@ files, so a line is an error if the order makes a difference to it.
 
 from __future__ import annotations
 
+from bisect import bisect_right
+
 from lowsuper.config.daemon import keys
 from lowsuper.config.edition.reader import EditionReader
 from lowsuper.config.instance import options
@@ -16,9 +18,11 @@ from lowsuper.config.read.requests import restore_literal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from lowsuper.config.daemon.keys import KeyDefinition
     from lowsuper.config.read.expand import LookUp
+    from lowsuper.config.read.ini import ParsedFile
     from lowsuper.config.read.option import Option
     from lowsuper.config.read.report import ReadReport
     from lowsuper.config.read.requests import RequestGenerator
@@ -53,9 +57,11 @@ def check_blocks(
             continue
         intended = opener.replace(value=substitute(opener))
         is_different = yield from _is_different(intended, block, find_variable, find_option)
-        if is_different or "@(" in opener.value:
+        if is_different:
             reason = "values are compared before substitution, which changes the result"
             report.spare_boot(opener, reason, _TEST_VARIABLE)
+        elif "@(" in opener.value:  # the file is not read, so the result may be right
+            report.warn(opener.origin, "@(...) is compared as text", "compare literal values")
 
 
 def _check_words(
@@ -66,9 +72,9 @@ def _check_words(
         return
     reason = "the list is split before substitution, and only at spaces"
     advice = "write the words here with spaces between them, or use for-readline"
-    if len(words) == 1:
+    if len(words) == 1 and "@(" not in opener.value:
         report.spare_boot(opener, reason, advice)
-    else:  # each reference may be meant as one item
+    else:  # each reference may be meant as one item, and a file may hold only one
         report.warn(opener.origin, reason, advice)
 
 
@@ -104,31 +110,50 @@ def check_inherited(lines: Sequence[Option], substitute: Substitute, report: Rea
             report.spare_boot(culprit, reason, "replace inherit with ini, at the end of its file")
 
 
-def check_reopened(
-    early: Sequence[Option],
-    between: Sequence[Option],
-    conditions: Sequence[Opened],
-    look_ups: tuple[LookUp, LookUp],
-    report: ReadReport,
-) -> RequestGenerator[None]:
-    """Report the lines of a repeated section that depend on what stands between its headers.
+class RepeatedSections:
+    """Checks the lines that follow the repeated headers of a file, while the file is read."""
 
-    Args:
-        early: The lines below the repeated header, which have been read already.
-        between: The options that have been read since.
-        conditions: The blocks among `early`.
-        look_ups: The functions that find a variable and an option.
-        report: Receives the errors.
-    """
-    later = {(each.daemon, keys.find_key(each.name)): each for each in between if each.daemon}
-    for line in early:
+    def __init__(
+        self, path: str, parsed: ParsedFile, blocks_by_place: Mapping[tuple[str, int], Opened]
+    ) -> None:
+        self._path = path
+        self._headers = sorted(number for number, _ in parsed.headers)
+        self._blocks_by_place = blocks_by_place
+        self._by_header: dict[int, list[Option]] = {}  # the lines of this file
+        self._latest: dict[tuple[str, KeyDefinition | None], Option] = {}  # by daemon and key
+
+    def add(self, lines: Sequence[Option]) -> None:
+        """Record the options that have been read since the last call."""
+        for line in filter(lambda each: each.daemon, lines):
+            self._latest[line.daemon, keys.find_key(line.name)] = line
+            if line.base and line.origin.file == self._path:
+                header = self._headers[bisect_right(self._headers, line.origin.line) - 1]
+                self._by_header.setdefault(header, []).append(line)
+
+    def check(
+        self, header: int, look_ups: tuple[LookUp, LookUp], report: ReadReport
+    ) -> RequestGenerator[None]:
+        """Report the lines below a header that depend on what has been read since the first one.
+
+        Args:
+            header: The line number of the repeated header.
+            look_ups: The functions that find a variable and an option.
+            report: Receives the errors.
+        """
+        for line in self._by_header.pop(header, ()):
+            self._check_overridden(line, report)
+            if line.origin.place not in self._blocks_by_place:
+                continue
+            opener, block = self._blocks_by_place[line.origin.place]
+            if not block.is_loop and (yield from _is_different(opener, block, *look_ups)):
+                reason = "a section is read at its first header, where this test has another result"
+                report.spare_boot(opener, reason, "move what it tests above that header")
+
+    def _check_overridden(self, line: Option, report: ReadReport) -> None:
         key = keys.find_key(line.name)
-        winner = later.get((line.daemon, key))
-        if key is None or key.adds or winner is None or winner.value == line.value:
-            continue
-        reason = f"{winner.origin.file} overrides this, as a section is read at its first header"
-        report.spare_boot(line, reason, "remove one of the two lines")
-    for opener, block in conditions:
-        if not block.is_loop and (yield from _is_different(opener, block, *look_ups)):
-            reason = "a section is read at its first header, where this test has another result"
-            report.spare_boot(opener, reason, "move what it tests above that header")
+        winner = self._latest[line.daemon, key]
+        if key is None or key.adds or winner.origin.file == self._path:
+            return
+        if winner.value != line.value:
+            reason = "overrides this, as a section is read at its first header"
+            report.spare_boot(line, f"{winner.origin.file} {reason}", "remove one of the two lines")

@@ -35,6 +35,7 @@ def list_errors(text, files=FILES):
         (f"for = a\tb{LOOP}", "for"),
         (f"{WEB}[lowsuper]\ndotenv = vars\n[daemon:web]\nif-env = LATE{BODY}", "if-env"),
         (f"{WEB}[lowsuper]\nini = web.ini\n[daemon:web]\numask = 77\n", "umask"),
+        (f"{WEB}[lowsuper]\nini = web.ini\n[daemon:web]\n[daemon:web]\numask = 77\n", "umask"),
     ],
 )
 def test_line_that_the_order_distorts_is_an_error(lines, key):
@@ -49,6 +50,8 @@ def test_line_that_the_order_distorts_is_an_error(lines, key):
         f"if-opt = m=dev{BODY}set-ph = m=$(M:-dev)\n",
         f"if-env = M\nset-ph = m=%(_)\nendif =\nset-ph = m=dev\nif-opt = m=dev{BODY}",
         f"for = $(USER) b{LOOP}",
+        f"for = @(mode){LOOP}",
+        f"set-ph = m=prod\nif-opt = m=@(mode){BODY}",
         f"set-ph = one=a b\nfor = %(one) c{LOOP}",
         f"{WEB}if-env = LATE{BODY}[lowsuper]\ndotenv = vars\n[daemon:web]\nenv = B=1\n",
         f"{WEB}umask = 77\n[lowsuper]\nini = web.ini\n[daemon:web]\nenv = B=1\n",
@@ -75,3 +78,8 @@ def test_inherited_reference_is_an_error(shared, text, errors):
 def test_edition_1_compares_as_uwsgi_does():
     spec = load_text(f"[uwsgi]\na = dev\nm = %(a)\nif-opt = m=dev{BODY}attach-daemon = web\n")
     assert spec.umask is None
+
+
+def test_many_repeated_sections_stay_within_the_size_limit():
+    sections = "".join(f"[daemon:web]\nenv = A{number}=1\n" for number in range(9000))
+    assert list_errors(HEAD + WEB + sections) == []
