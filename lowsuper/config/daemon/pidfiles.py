@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.config.daemon import keys
 from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import AmbiguousValueError
 from lowsuper.core.spec.values import normalize_path
 
 TYPE_CHECKING = False
@@ -46,6 +47,7 @@ def parse_smart(text: str) -> SmartDaemonOption:
 
     Raises:
         SmartDaemonSyntaxError: A field is missing or invalid.
+        AmbiguousValueError: FREQ is ambiguous.
     """
     head, command = _split_at_whitespace(text.strip(" \t"))
     if not head:
@@ -84,6 +86,8 @@ def _parse_freq(text: str) -> Ns:
         )
     try:
         return keys.parse_timeout(text)
+    except AmbiguousValueError:
+        raise
     except ValueError as error:
         advice = "for example, use PIDFILE,10 COMMAND"
         if not text[0].isdigit():
