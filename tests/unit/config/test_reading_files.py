@@ -132,14 +132,22 @@ def test_only_an_expression_whose_result_has_changed_is_named(load, lines, named
 
 @pytest.mark.parametrize("text", ["x ", " x\t", " ", "50% ", "x\r"])
 def test_dictionary_keeps_trailing_spaces(load, text):
-    keys = {"command": ["a", text], "env": {"A": text}, "chdir": f"/{text}"}
+    keys = {"command": ["a", text], "env": {"A": text}}
     sections = {"lowsuper": {"env": [f"B={text}"], "run-env": {"C": text}}, "a": keys}
     spec = load({"a.ini": write_sections(sections) + "[uwsgi]\n"})
     (daemon,) = spec.daemons
     assert [each.value for each in (*spec.env, *daemon.env)] == [text, text]
     assert spec.exports == (f"C={text}",)
-    assert daemon.chdir == f"/{text}"
     assert not spec.notices
+
+
+def test_dictionary_trims_what_is_no_variable(load, tmp_path):
+    options = {"include": f"{tmp_path}/b.ini ", "set-ph": {"prompt": "> "}}
+    keys = {"command": "a", "chdir": "/srv ", "env": {"A": "%(prompt)"}}
+    text = write_sections({"lowsuper": options, "a": keys}) + "[uwsgi]\n"
+    spec = load({"a.ini": text, "b.ini": "[uwsgi]\numask = 77\n"})
+    (daemon,) = spec.daemons
+    assert (spec.umask, daemon.chdir, daemon.env[0].value) == (0o77, "/srv", "> ")
 
 
 def test_reexec_names_a_changed_expression_without_a_fault(load):
