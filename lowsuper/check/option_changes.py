@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _RESTART = "restart the master"
 # A restart is no remedy, because the cgroup may outlive the master.
-_OVERWRITE = "keep the line with a value that lifts the limit, such as max, until the next start"
+_OVERWRITE = "first apply the line with the value max, or else keep it until the next start"
 
 
 def require_changeable(active: MasterSpec, spec: MasterSpec) -> None:
@@ -61,12 +61,8 @@ def postpone_changes(
         The configuration for the reload, and a warning for each value that is kept.
     """
     warnings = []
-    for change in (
-        AT_START,
-        BACKGROUND,
-        LOG_FILE,
-        REMOVAL,
-    ):  # a kept `daemonize` is a log file
+    # The order matters: a kept `daemonize` is also a log file.
+    for change in (AT_START, BACKGROUND, LOG_FILE, REMOVAL):
         kept = {}
         for row in OPTIONS:
             if row.change == change and (reason := _explain_refusal(row, active, spec)):
@@ -87,7 +83,8 @@ def _list_removed_settings(active: MasterSpec, spec: MasterSpec) -> list[CgroupS
     if active.cgroup is None or active.cgroup != spec.cgroup:
         return []  # they have no effect, or the change of the cgroup is refused
     targets = {each.target for each in spec.cgroup_settings}
-    return [each for each in active.cgroup_settings if each.target not in targets]
+    removed = (each for each in active.cgroup_settings if each.target not in targets)
+    return [each for each in removed if not each.value.startswith("max")]  # max is no limit
 
 
 def _describe(row: OptionDefinition, spec: MasterSpec, reason: str) -> ConfigProblem:

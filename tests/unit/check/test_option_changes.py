@@ -109,3 +109,8 @@ def test_removed_cgroup_setting_is_refused_or_kept(removed, other):
 
 def test_cgroup_setting_without_a_cgroup_can_be_removed():
     require_changeable(limited("pids.max=5", cgroup=None), limited(cgroup=None))
+
+
+@pytest.mark.parametrize("lifted", ["pids.max=max", "cpu.max=max 100000"])
+def test_lifted_limit_can_be_removed(lifted):
+    require_changeable(limited(lifted), limited())
