@@ -226,10 +226,10 @@ def test_run_env_comes_from_each_file_of_the_master(machine, masters):
 
 
 @pytest.mark.slow
-def test_free_port_in_run_env_is_refused(machine, start):
+def test_variable_with_a_free_port_reaches_no_server(machine, start):
     start(f"[uwsgi]\nrun-env = DB=%(run-address):%(free-port:db)\n{SERVICES}")
-    done = machine.run("echo", "ran")
-    assert (done.returncode, done.stdout) == (125, "")
+    done = machine.run("printenv", "DB")
+    assert (done.returncode, done.stdout) == (0, "not-forwarded.invalid\n")
     assert "DB" in done.stderr
 
 
