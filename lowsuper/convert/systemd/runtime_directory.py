@@ -24,6 +24,10 @@ _PLAIN_PATH = re.compile(r"/run/[\w@+./-]+", re.ASCII)  # such as /run/app/1; it
 _RUN_PATH = re.compile(r"(?:/run|%t)/([\w@+./%-]+)", re.ASCII)  # in "ListenStream=%t/app/socket"
 _INSTANCE_SPECIFIER = re.compile("%[iInNf]")
 _MASTERS_DIRECTORY = "/run/lowsuper"
+_EXPLANATION = (
+    "this empties the RuntimeDirectory; only BusyBox's find, as in an appliance, needs the rest "
+    "of the line from 2>/dev/null on"
+)
 _DELETE_ENTRY = (
     'PATH=/usr/bin:/bin; cd "${2%/*}" && [ "$(realpath .)" = "${2%/*}" ] && '
     '[ "$(stat -c %d .)" = "$(stat -c %d "$1")" ] && '
@@ -52,6 +56,7 @@ def apply(unit: Unit) -> None:
         if obstacle := _find_obstacle(unit, path, others) or _find_danger(unit, path):
             unit.daemon.comment_on(_KEY, path, f"not emptied at a stop, because {obstacle}")
         else:
+            unit.daemon.note(_EXPLANATION)
             unit.daemon.set("post_stop", "-" + _build_command(unit, path))
 
 

@@ -49,6 +49,14 @@ def test_stop_leaves_only_the_declared_directories(convert, tmp_path, names, lef
     assert not losses
 
 
+def test_part_that_only_busybox_needs_is_named(tmp_path):
+    (tmp_path / "a.service").write_text(f"{SERVICE}RuntimeDirectory=a")
+    text, _ = convert_with_losses(str(tmp_path / "a.service"))
+    before, _, command = text.partition("\npost_stop = ")
+    assert "2>/dev/null" in before.splitlines()[-1]
+    assert command.partition(" 2>/dev/null")[0].endswith("-delete")
+
+
 def test_entry_behind_a_link_or_on_another_device_stays(convert, tmp_path):
     (command,), _ = convert("RuntimeDirectory=a")
     (tmp_path / "link").symlink_to(tmp_path)
