@@ -8,7 +8,9 @@ from lowsuper.core.daemon import Down
 from lowsuper.core.master import MasterState
 from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.master.deploy import recovery, retries
+from lowsuper.core.master.pending import find_dropped
 from lowsuper.core.master.states import RUNNING
+from tests.sim.scenario import Operator
 from tests.support.pure.config_world import load_text
 
 IDLE = MasterState(phase=RUNNING)
@@ -19,6 +21,14 @@ def test_revert_starts_the_failed_replica_but_no_stopped_sibling():
     daemons = dict.fromkeys(names, Down(1))
     retreat = recovery._plan_retreat(IDLE, "web-2", names, set(names), daemons)
     assert (retreat.first, retreat.queue) == (("web-2",), ())
+
+
+def test_only_a_requirement_that_the_file_lacks_is_tracked_for_a_reverted_daemon():
+    """A daemon with such a requirement is examined at every event, rather than with its cohort."""
+    operator = Operator()
+    operator.play("boot db; cache; web: v1 requires=db,cache; api: v1 requires=db")
+    operator.play("apply web: v2 requires=db --crash=1; api: v2 --crash=1")
+    assert find_dropped(operator.master.supervisor.master) == {"web": ("cache",)}
 
 
 def test_search_for_retries_examines_each_dependency_once():
