@@ -85,9 +85,8 @@ class DisableHandler:
         return success_response(names=names, runs=runs, ticket=context.verdicts.open(goals))
 
     def _starts_when_enabled(self, name: str) -> bool:
-        """Return whether a new master would start the daemon, and its work is still to do."""
+        """Return whether a new master would start the daemon, and it has not completed."""
         supervisor = self._supervisor
         spec = supervisor.specs[name]
-        is_outdated = name in supervisor.master.outdated_oneshots
-        is_done = has_finished(supervisor.states[name]) and not is_outdated
+        is_done = has_finished(supervisor.states[name])
         return starts_with_master(spec) and not (is_done or is_disallowed(supervisor.master, spec))

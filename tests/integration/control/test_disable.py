@@ -399,18 +399,15 @@ def test_record_of_a_jail_is_repaired_and_moved(own_mounts, masters):
     assert set(states(masters).values()) == {"stopped, disabled"}
 
 
-@pytest.mark.parametrize("subcommand", ["apply", "reload"])
-def test_enable_runs_a_oneshot_once_that_was_changed_while_disabled(masters, subcommand):
+def test_enable_does_not_repeat_a_oneshot_that_was_changed_back(masters):
     oneshot = "[daemon:migrate]\ncommand = echo first >>{T}/runs\ntype = oneshot\n"
     masters.start(STATE + oneshot + daemon("app"))
     ask(masters, "disable", "migrate")
-    masters.write(STATE + oneshot.replace("first", "second") + daemon("app"))
-    assert masters.run(subcommand).returncode == 0
-    runs = masters.directory / "runs"
-    assert runs.read_text() == "first\n"
-    for verb in ("enable", "disable", "enable"):
-        assert masters.run(verb, "migrate").returncode == 0
-    assert runs.read_text() == "first\nsecond\n"
+    for word in ("second", "first"):
+        masters.write(STATE + oneshot.replace("first", word) + daemon("app"))
+        assert masters.run("apply").returncode == 0
+    assert masters.run("enable", "migrate").returncode == 0
+    assert (masters.directory / "runs").read_text() == "first\n"
 
 
 @pytest.mark.slow
