@@ -122,18 +122,18 @@ def close_shared(fd: int) -> None:
     _close_unclosed(MAX_CHILDREN)
 
 
-def close_bound(fd: int, timeout_ms: int = EXIT_TIMEOUT_MS) -> None:
+def close_bound(fd: int) -> None:
     """Close a listening or datagram socket, and wait briefly until its address is free."""
     _unclosed.append(fd)
-    flush(timeout_ms)
+    flush()
 
 
-def flush(timeout_ms: int = EXIT_TIMEOUT_MS) -> None:
+def flush() -> None:
     """Close the sockets that are waiting for a child, which execve(2) would do in this process."""
     if pid := _close_unclosed(None):
         pidfd = lib.lowsuper_pidfd_open(pid)
         if pidfd >= 0:
-            poll_fd(pidfd, POLLIN, timeout_ms)
+            poll_fd(pidfd, POLLIN, EXIT_TIMEOUT_MS)
             os.close(pidfd)
         with suppress(ChildProcessError):  # SIGCHLD is ignored
             os.waitpid(pid, os.WNOHANG)

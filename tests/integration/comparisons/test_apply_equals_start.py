@@ -25,8 +25,11 @@ def is_history_of(daemon: str, name: str, before: Snapshot, fresh: Snapshot) -> 
     reports = (f"status {daemon}", f"status {daemon}-1")  # the latter is its first replica
     was_started = any(before.get(f"{each}: ready") for each in reports)
     is_unstarted = any(fresh.get(f"{each}: run") == 0 for each in reports)
-    # `apply` does not stop a daemon that a new master would start only on request.
-    return was_started and is_unstarted
+    if was_started and is_unstarted:
+        return True  # `apply` does not stop a daemon that a new master would start only on request
+    # No master removes the socket file of a daemon that can outlive it.
+    was_smart = any(before.get(f"{each}: smart") for each in reports)
+    return was_smart and before.get(f"{subject}: type") == "s" and name not in fresh
 
 
 def is_history(name: str, before: Snapshot, fresh: Snapshot) -> bool:

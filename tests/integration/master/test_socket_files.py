@@ -8,12 +8,14 @@ import socket
 import stat
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 from importlib.util import find_spec
 
 import pytest
 
 from lowsuper.core.spec.values import Endpoint
+from lowsuper.linux import discard
+from lowsuper.linux.files import closing_fd
 from lowsuper.linux.listener import Listener
 from tests.support.control import Client, socket_of
 from tests.support.masters import NOBODY, need, needs_root, wait_file
@@ -284,7 +286,8 @@ def test_only_a_removable_file_is_handed_over_and_is_then_replaceable(path, owne
     endpoint = Endpoint(str(path), "unix", str(path))
     first = Listener("listen", endpoint, 0o666, (-1, -1))
     first.hand_over(NOBODY, (NOBODY,))
-    first.close(remove=False)
+    with closing_fd(os.dup(first.fd)):
+        first.close(may_be_served=True)
     assert (path.stat().st_uid, path.stat().st_gid) == (expected, 0)
     with closing(Listener("listen", endpoint, 0o666, (-1, -1))):
         connect(path)
@@ -394,3 +397,14 @@ def test_spare_of_a_killed_master_is_replaced(listener, path):
     path.unlink()
     listener.restore_file()
     connect(path)
+
+
+@pytest.mark.parametrize("is_served", [False, True])
+def test_file_of_a_smart_daemon_stays_only_while_it_is_served(path, monkeypatch, is_served):
+    monkeypatch.setattr(discard, "EXIT_TIMEOUT_MS", 30_000)  # for a busy host
+    listener = Listener("listen", Endpoint(str(path), "unix", str(path)), 0o666, (-1, -1))
+    with ExitStack() as stack:
+        if is_served:
+            stack.callback(os.close, os.dup(listener.fd))
+        listener.close(may_be_served=True)
+    assert path.exists() == is_served

@@ -169,22 +169,16 @@ def test_daemon_that_survives_keeps_its_socket(masters):
 
 
 @needs_root
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_socket_file_of_a_removed_smart_daemon_stays_only_while_it_runs(masters, is_stopped):
+def test_socket_file_of_a_removed_smart_daemon_stays_while_it_runs(masters):
     masters.allow_survivors()
     path = masters.directory / "web.sock"
     other = "[daemon:other]\ncommand = sleep 600\n"
-    if is_stopped:
-        other = f"[lowsuper]\nedition = 2\n{other}"
     web = line("web", f"listen = {path}", "pidfile = {T}/web.pid", "daemonize = true")
     pid = masters.start(other + web).pid_of("web")
     assert read_response(str(path)) == str(pid)
     masters.write(other)
     assert masters.run("apply").returncode == 0
-    if is_stopped:
-        wait_until(lambda: not path.exists())
-    else:
-        assert read_response(str(path)) == str(pid)
+    assert read_response(str(path)) == str(pid)
 
 
 def smart_replicas(address: str) -> str:
