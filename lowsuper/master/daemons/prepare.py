@@ -10,6 +10,7 @@ from contextlib import suppress
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.spec import values
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import (
     without_templates,
 )
@@ -48,7 +49,7 @@ class StartPreparer:
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
         # running daemons whose user could not modify their environment files at the start
         self.protected: set[str] = set()
-        # for the "+" commands of running daemons, from files that were protected at the start
+        # for a "+" `stop_command` or `post_stop`, from files that were protected at the start
         self.privileged_env: dict[str, tuple[EnvChange, ...]] = {}
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, tuple[str, ...]] = {}
@@ -103,7 +104,8 @@ class StartPreparer:
         if plan.uid and paths and not spec.edited_files and all(map(envfile.is_protected, paths)):
             self.protected.add(spec.name)
         self.privileged_env.pop(spec.name, None)
-        if paths and envfile.has_privileged_command(spec):
+        stop_commands = map(parse_lifecycle_command, (*spec.stop_command, *spec.post_stop))
+        if paths and any(each.privileged for each in stop_commands):
             with suppress(KernelError):  # the command reads the files again, and reports the error
                 self.privileged_env[spec.name] = self.builder.find_privileged_env(spec)
 

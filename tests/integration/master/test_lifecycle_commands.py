@@ -58,23 +58,26 @@ def test_commands_run_in_order_with_the_environment_of_the_run(masters, trace, e
 
 
 @pytest.mark.parametrize("extra", ["", "pidfile = pid\ndaemonize = true"])
-def test_privileged_commands_have_the_values_of_the_run(masters, trace, extra):
+def test_only_a_privileged_stop_has_the_values_of_the_run(masters, trace, extra):
     envfile = masters.directory / "env"
     envfile.write_text("V=old\n")
     keys = f"""command = sleep 600
         envfile = env
         pre_start = +echo pre $V >>trace
+        reload_command = +echo reload $V >>trace
         stop_command = +echo stop $V >>trace; kill $MAINPID
         post_stop = +echo post $V >>trace
         {extra}"""
     with start(masters, keys) as (_, client):
         client.wait("ready", "d")
         envfile.write_text("V=new\n")
+        assert masters.run("reload", "d").returncode == 0
         assert masters.run("reexec").returncode == 0
         assert masters.run("restart", "d").returncode == 0
         envfile.unlink()
         assert masters.run("stop", "d").returncode == 0
-    assert trace.read_text() == "pre old\nstop old\npost old\npre new\nstop new\npost new\n"
+    first_run = "pre old\nreload new\nstop old\npost old\n"
+    assert trace.read_text() == first_run + "pre new\nstop new\npost new\n"
 
 
 @needs_root
