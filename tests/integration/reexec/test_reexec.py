@@ -174,7 +174,7 @@ def test_repeated_reexec_during_crashes_and_requests(masters):
     text = f"""
 [daemon:crash]
 command = sh -c 'echo $$ >> {masters.directory}/crash; sleep 0.2; exit 3'
-backoff = 50ms 50ms
+backoff = 100ms
 [daemon:inner]
 command = sh -c 'echo $$ >> {masters.directory}/inner; exec sleep 1000'
 ns_pid = true
