@@ -197,17 +197,21 @@ def _build_command(unit: Unit, tree: list[_Line]) -> str:
     after those below it. BusyBox may lack install(1).
     """
     top = tree[0].path
-    mkdir, chmod, chown = map(unit.find_program, ("mkdir", "chmod", "chown"))
-    steps = ["umask 022"]  # for the parents
+    mkdir, chmod, chown, rmdir = map(unit.find_program, ("mkdir", "chmod", "chown", "rmdir"))
+    first = ["umask 022"]  # for the parents
     if _is_sticky(parent := os.path.dirname(top)):  # any user may take the name first
-        steps += [f"{mkdir} -p {parent}", f"{mkdir} {top}"]
+        first += [f"{mkdir} -p {parent}", f"{mkdir} {top}"]
+    steps = []
     for line in reversed(tree):
         steps += [f"{mkdir} -p {line.path}", f"{chmod} {line.mode} {line.path}"]
         user = "" if line.user in _ROOT else line.user
         group = "" if line.group in _ROOT else f":{line.group}"
         if user or group:
             steps.append(f"{chown} {user}{group} {line.path}")
-    return f"test -e {top} || ({' && '.join(steps)})"
+    # If an owner does not exist yet, the next start must try again.
+    paths = " ".join(line.path for line in reversed(tree))
+    creation = f"({' && '.join(steps)} || ({rmdir} {paths}; false))"
+    return f"test -e {top} || ({' && '.join(first)} && {creation})"
 
 
 def _prepend(daemon: DaemonSection, command: str, location: str, *, as_hook: bool) -> None:

@@ -107,6 +107,15 @@ def test_command_creates_only_what_is_missing(install, convert, tmp_path):
     assert run() == [0o700, 0o700]
 
 
+def test_directory_that_cannot_be_handed_over_does_not_stay(install, convert, tmp_path):
+    install("lib/web.conf", f"d {RUN} 0770 no-such-user", f"d {RUN}/sub 0710")
+    [command] = re.findall(r"(?m)^pre_start = \+-(.*)", convert().text)
+    top = tmp_path / "top"
+    done = subprocess.run(["/bin/sh", "-c", command.replace(RUN, str(top))], check=False)
+    assert done.returncode != 0
+    assert not top.exists()
+
+
 @pytest.mark.parametrize(
     ("other", "keys"),
     [
