@@ -245,7 +245,10 @@ def test_killed_tee_is_replaced(masters, root):
     assert "later" in succeed(masters, "logs", "app")
 
 
-@pytest.mark.parametrize(("option", "keys"), [("uid = web", ROTATED), ("cap = setuid,setgid", "")])
+@pytest.mark.parametrize(
+    ("option", "keys"),
+    [("uid = web", ROTATED), ("cap = setuid,setgid", ""), ("cap = setuid,setgid", ROTATED)],
+)
 def test_writers_have_the_rights_of_the_master_and_end_with_it(masters, root, option, keys):
     master = masters.start(jail(root, "state-dir = /tmp/state", option, SPEAKER, keys))
     wait_text(root / "tmp/log", "said")
