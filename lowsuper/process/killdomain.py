@@ -146,7 +146,8 @@ class KillDomainManager:
         )
         leaf.limited = limited
         if "memory" in self._tree.controllers:
-            leaf.take_oom_kills()  # the previous program has reported them
+            with suppress(KernelError):  # during a dry run, the running master can remove the leaf
+                leaf.take_oom_kills()  # the previous program has reported them
         leaf.set_kill_deadline, leaf.defer_removal = self._plain_callbacks
         return leaf
 
