@@ -112,8 +112,10 @@ def _has_split_number(text: str) -> bool:
     return any(left[-1] in _NUMERALS and right[0] in _NUMERALS for left, right in neighbors)
 
 
-def _has_falling_units(units: list[str]) -> bool:
+def _is_one_duration(text: str, units: list[str]) -> bool:
     """Return whether units form one duration, as in `1m30`, unlike `1s 30s` or `1h30`."""
+    if units[-1] and " " not in text.strip():
+        return True  # scripts add times by joining them, as update-root does with `90s30s`
     scales = [_DURATION_UNITS[unit] for unit in units]
     if len(units) > 1 and not units[-1] and scales[-2] != _DURATION_UNITS["m"]:
         return False
@@ -137,7 +139,7 @@ def parse_duration(text: str) -> Ns:
         total += int(fraction or "0") * scale // 10 ** len(fraction)
     if total > NO_LIMIT:
         raise ValueError("must not exceed 100 years")
-    if _has_split_number(text) or not _has_falling_units([unit for _, unit in pairs]):
+    if _has_split_number(text) or not _is_one_duration(text, [unit for _, unit in pairs]):
         reason = "ambiguous duration; write one such as 90s or 1h30m, or 1..30 for a backoff"
         raise AmbiguousValueError(reason, text.strip(), f"{total // SECOND}.{total % SECOND:09}s")
     return total

@@ -170,7 +170,7 @@ def test_two_durations_are_not_merged(text):
         parse_duration(text)
 
 
-@pytest.mark.parametrize("text", ["1 min 30 s", "1m 30s", "1m30", "0h 1.5 m"])
+@pytest.mark.parametrize("text", ["1 min 30 s", "1m 30s", "1m30", "0h 1.5 m", "60s30s", "30s1m"])
 def test_spaces_and_units_within_one_duration(text):
     assert parse_duration(text) == 90 * SECOND
 
