@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 
@@ -16,13 +15,14 @@ from tests.integration.campaigns.injection import (
     find_leftovers,
     try_one,
 )
+from tests.support.effort import times
 from tests.support.events import REEXECUTED
 from tests.support.masters import needs_root
 
 pytestmark = needs_root
 
 SEED = 7
-COUNT = 2 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
+COUNT = max(2, times(2))
 KNOWN = (
     Injection("epoll_ctl", "ENOMEM", 3),  # the first client
     Injection("openat2", "EAGAIN", 1),  # a concurrent rename in the pidfile's path

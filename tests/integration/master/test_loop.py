@@ -13,6 +13,7 @@ import pytest
 from lowsuper.linux import loop as loops
 from lowsuper.linux.loop import HANGUP, READ, EventLoop
 from tests.support.control import Client, socket_of
+from tests.support.effort import times
 from tests.support.events import killed
 from tests.support.masters import DAEMONS, DEADLINE, RUNTIME, Master, needs_root
 
@@ -201,7 +202,7 @@ def test_descriptor_is_registered_later_if_epoll_is_full(pipe, monkeypatch):
 @pytest.mark.timing
 def test_master_loop_iterations_are_short(masters, tmp_path):
     """LOWSUPER_EFFORT=15 tries it with thousands of daemons."""
-    count = 200 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
+    count = max(200, times(200))
     lines = [f"attach-daemon2 = name=d{number},cmd=sleep 1000\n" for number in range(count)]
     path, report = masters.write("".join(lines)), tmp_path / "turns"
 
