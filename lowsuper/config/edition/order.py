@@ -107,7 +107,8 @@ def check_inherited(lines: Sequence[Option], substitute: Substitute, report: Rea
             is_daemon = not line.daemon and options.is_daemon(line.name)
             culprit = line.replace(daemon=OF_OPTION) if is_daemon else line
             reason = "nothing is substituted in a file that inherit reads"
-            report.spare_boot(culprit, reason, "replace inherit with ini, at the end of its file")
+            advice = "replace inherit with ini, in a [lowsuper] section at the end of its file"
+            report.spare_boot(culprit, reason, advice)
 
 
 class RepeatedSections:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.pure.config_world import CWD, load_text
+from tests.support.pure.config_world import CWD, load_text, problems_of
 
 HEAD = "[lowsuper]\nedition = 2\n"
 WEB = "[daemon:web]\ncommand = web\n"
@@ -73,6 +73,15 @@ def test_order_makes_no_difference(lines):
 def test_inherited_reference_is_an_error(shared, text, errors):
     files = {f"{CWD}/more.ini": f"[daemon:more]\ncommand = more {text}\n"}
     assert list_errors(f"{HEAD}inherit = more.ini\n{WEB}{shared}", files) == errors
+
+
+def test_advice_for_inherit_names_the_section_that_keeps_the_order():
+    files = {f"{CWD}/more.ini": "[daemon:web]\nchdir = %(start-dir)\n"}
+    web = f"{WEB}chdir = /overridden\n"
+    (problem,) = problems_of(f"{HEAD}inherit = more.ini\n{web}", files)
+    assert "in a [lowsuper] section at the end" in problem.advice
+    spec = load_text(f"{HEAD}{web}[lowsuper]\nini = more.ini\n", files)
+    assert spec.daemons[0].chdir == CWD
 
 
 def test_edition_1_compares_as_uwsgi_does():
