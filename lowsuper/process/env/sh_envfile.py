@@ -11,7 +11,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-COMMENT_ADVICE = "quote the value, or set envfile_syntax"
+COMMENT_ADVICE = "quote the value, or set envfile_syntax to compose or systemd"
 _CALL = "envfile"
 
 
