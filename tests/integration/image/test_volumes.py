@@ -219,6 +219,19 @@ def test_lost_volume_is_not_replaced_after_reexec(host):
     host.stop()
 
 
+def test_restart_after_reexec_records_a_volume_that_has_no_record(host):
+    """A master that was upgraded from 1.8.0 has such volumes."""
+    host.build_cached(files={"/data/seed": ""}, Cmd=["sleep", "1000"])
+    host.output("mkdir /run/volumes && mount -t tmpfs none /run/volumes")
+    host.start(VOLUME)
+    host.output(f"rm -r {CACHE}/volume-records && lowsuper reexec")
+    host.output(f"lowsuper restart app && ls {CACHE}/volume-records/*")
+    host.stop()
+    host.output("umount /run/volumes; lowsuper app.ini >>log 2>&1 & master=$!")
+    host.wait("grep 'which is not mounted' log")
+    host.stop()
+
+
 @pytest.mark.parametrize("hook", ["", "mount-as-root = tmpfs none /run/volumes\n"])
 def test_outer_volume_is_filled_first(host, hook):
     host.build_cached(files={"/data/seed": ""}, Cmd=["sh", "-c", "ls /data >/out/result"])
