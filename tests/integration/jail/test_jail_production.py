@@ -404,3 +404,15 @@ def test_credential_does_not_follow_a_link_to_the_host(masters, root, tmp_path):
     master = masters.begin(jail(root, daemon))
     master.wait_line("/etc/secret.*No such file")
     assert "sesame" not in master.text
+
+
+def test_jail_without_the_job_clears_the_record_of_its_failure(masters, root):
+    """Otherwise the failure would return with the job, even after a success."""
+    state = "state-dir = {T}/state"
+    job = "[daemon:backup]\ncommand = false\nat = 0 0 29 2 *"
+    master = masters.start(jail(root, state, SLEEPER, job))
+    masters.run("start", "backup")
+    (record,) = wait_until(lambda: list(masters.directory.glob("state/*.failed")))
+    assert master.stop() == 0
+    masters.start(jail(root, state, SLEEPER))
+    wait_until(lambda: not record.exists(), "the record stays")
