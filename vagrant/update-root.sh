@@ -178,6 +178,7 @@ run_lowsuper() {
 are_healthy() {
   settle=${UPDATE_SETTLE:-30} sum=''
   for time in "${UPDATE_TIMEOUT:-5m}" "$settle"; do
+    time=$(printf %s "$time" | tr -d ' ') # "90 s30s" would be refused
     case $time in *[0-9]) time=${time}s ;; esac
     sum=$sum$time # as in 5m30s
   done

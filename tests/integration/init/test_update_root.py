@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.core.base.units import parse_duration
 from lowsuper.init import roots
 from tests.support.releases import RELEASES, read_release
 
@@ -119,6 +120,16 @@ def test_confirmation_and_rollback_do_not_depend_on_the_log(log, failing):
     assert read_record() == (["b", "a", "tried"] if failing else ["a", "confirmed", "b"])
     assert ("unhealthy" in Path("record").read_text()[1024:]) == bool(failing)
     assert ("reboot" in Path("calls").read_text()) == bool(failing)
+
+
+@pytest.mark.parametrize("timeout", ["90", "90 s", "1m 30s"])
+def test_confirmation_adds_its_two_times(timeout):
+    stub = 'lowsuper() { [ "$1" != wait ] || { shift $(($# - 1)) && echo "$1" >sum; }; }\n'
+    Path("script").write_text(f"UPDATE_TIMEOUT='{timeout}'\n{stub}{SCRIPT.read_text()}")
+    Path("record").write_text("b a tried\n")
+    command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", "script", "confirm", "ssh")
+    subprocess.run(command, check=True, timeout=120)
+    assert parse_duration(Path("sum").read_text()) == parse_duration("2m")
 
 
 def run_script(script, *arguments):
