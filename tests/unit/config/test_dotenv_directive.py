@@ -236,8 +236,9 @@ def test_carriage_return_ends_a_line(text, value):
     assert (values["A"], values["B"]) == ("1", value)
 
 
-def test_quotes_keep_a_carriage_return_in_the_only_line():
-    assert values_of(load(WEB, "B='x\ry'\n"))["B"] == "x\ry"
+@pytest.mark.parametrize("end", ["\n", ""])
+def test_quotes_keep_a_carriage_return_in_the_only_line(end):
+    assert values_of(load(WEB, f"B='x\ry'{end}"))["B"] == "x\ry"
 
 
 @pytest.mark.parametrize(
