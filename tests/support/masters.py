@@ -28,6 +28,7 @@ from lowsuper.control.disabled_record import find_record
 from lowsuper.core.spec.model import MasterSpec
 from lowsuper.linux import native
 from tests.support.events import PREFIX, Event
+from tests.support.pidfds import pidfd_send_signal
 from tests.support.polling import DEADLINE, attempts, wait_until
 from tests.support.shell import PROGRAM, Shell
 
@@ -52,14 +53,6 @@ def need(condition: bool, what: str) -> None:
 needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs: root")
 
 Pattern = Event | str
-
-
-def _send_signal(pidfd: int, number: int) -> None:
-    """Like `signal.pidfd_send_signal`, which the Python of conda-forge lacks."""
-    try:
-        native.pidfd_send_signal(pidfd, number)
-    except OSError as error:
-        raise OSError(error.errno, error.strerror) from None  # such as ProcessLookupError
 
 
 def _search(patterns: Sequence[Pattern], line: str) -> re.Match[str] | None:
@@ -286,7 +279,7 @@ class Master:
     # Process control.
 
     def signal(self, number: int) -> None:
-        _send_signal(self.pidfd, number)
+        pidfd_send_signal(self.pidfd, number)
 
     def wait(self, timeout: float = DEADLINE) -> int:
         """Wait for the master to exit and return its `Popen.returncode`."""
@@ -331,7 +324,7 @@ class Master:
     def close(self) -> None:
         """Kill the master if it is running, and with it its plain daemons."""
         with contextlib.suppress(ProcessLookupError):
-            _send_signal(self.pidfd, signal.SIGKILL)
+            pidfd_send_signal(self.pidfd, signal.SIGKILL)
         self._process.wait()
         if self._out is not None:
             self._out.close()
@@ -638,7 +631,7 @@ def kill_all(pids) -> None:
         with contextlib.suppress(ProcessLookupError):
             pidfd = native.pidfd_open(pid)
             try:
-                _send_signal(pidfd, signal.SIGKILL)
+                pidfd_send_signal(pidfd, signal.SIGKILL)
             finally:
                 os.close(pidfd)
             wait_gone(pid)
@@ -648,7 +641,7 @@ def send(pid: int, number: int) -> None:
     """Send a signal through a pidfd."""
     pidfd = native.pidfd_open(pid)
     try:
-        _send_signal(pidfd, number)
+        pidfd_send_signal(pidfd, number)
     finally:
         os.close(pidfd)
 

@@ -19,6 +19,7 @@ from image import MissingError
 from machine import ROOT, Host
 
 from tests.support.masters import own_cgroup, remove_cgroup
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 
 SYSTEMD = "/lib/systemd/systemd"
 
@@ -95,7 +96,7 @@ class Container(Host):
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
         )
-        self._pidfd = os.pidfd_open(self._process.pid)
+        self._pidfd = pidfd_open(self._process.pid)
         try:
             self._boot()
         except BaseException:
@@ -115,7 +116,7 @@ class Container(Host):
     def close(self) -> None:
         """Kill all processes in the container."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            pidfd_send_signal(self._pidfd, signal.SIGKILL)
         os.close(self._pidfd)
         self._process.wait()
         self._process.stdout.close()

@@ -20,6 +20,8 @@ from pathlib import Path
 
 from image import QEMU
 
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
+
 BOARD = "q35,smm=off,vmport=off,sata=off,smbus=off"
 """Chipset without the devices that no test uses, which the firmware and kernel would set up."""
 
@@ -91,7 +93,7 @@ class Qemu:
                 # starves if it must split one share with all test workers and their children.
                 start_new_session=True,
             )
-        self._pidfd = os.pidfd_open(self._process.pid)
+        self._pidfd = pidfd_open(self._process.pid)
         self.events: list[dict] = []
         self._monitor.settimeout(60)
         self._qmp = self._monitor.makefile("rwb")
@@ -149,7 +151,7 @@ class Qemu:
     def cut_power(self) -> None:
         """Kill QEMU if it is running."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            pidfd_send_signal(self._pidfd, signal.SIGKILL)
         self._process.wait()
 
     def close(self) -> None:

@@ -18,6 +18,7 @@ from tests.bench.breadth.processes import end
 from tests.bench.breadth.protocol import (
     read_field,
 )
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 
 WRITE_PIDFILE = "sh -c 'echo $$ >d{i}.pid; exec sleep 600'"
 
@@ -55,7 +56,7 @@ def adopt(bench: Bench, count: int) -> None:
     text = FAST + daemons(count, "pidfile = d{i}.pid\n", WRITE_PIDFILE)
     text += f"[daemon:stray]\ncommand = {SLEEP}\npidfile = stray.pid\ndaemonize = true\n"
     with bench.running(text, label=""):
-        pidfds = [os.pidfd_open(pid) for pid in read_field("pid").values()]
+        pidfds = [pidfd_open(pid) for pid in read_field("pid").values()]
     try:
         with bench.running(text, label="run, adopting all"):
             bench.execute("stop stray")
@@ -70,5 +71,5 @@ def adopt(bench: Bench, count: int) -> None:
     finally:
         for pidfd in pidfds:  # smart daemons outlive their master
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)

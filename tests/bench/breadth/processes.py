@@ -13,6 +13,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from pathlib import Path
 
 from tests.bench.harness import become_subreaper, children_of
+from tests.support.pidfds import pidfd_open
 
 _OWN_PROGRAM = str(Path(sys.executable).with_name("lowsuper"))
 _PROGRAM = os.environ.get("LOWSUPER", _OWN_PROGRAM)
@@ -90,7 +91,7 @@ def _reap_orphans(others: set[int]) -> float:
 
 
 def _wait_for_exit(pid: int) -> bool:
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         poller = select.poll()
         poller.register(pidfd, select.POLLIN)

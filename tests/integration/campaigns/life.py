@@ -36,6 +36,8 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
+
 if not __package__:  # run as a script
     sys.path[0] = str(Path(__file__).resolve().parents[3])
 
@@ -174,9 +176,9 @@ class FaultRun:
 
     def send(self, pid: int, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(pid)
+            pidfd = pidfd_open(pid)
             try:
-                signal.pidfd_send_signal(pidfd, number)
+                pidfd_send_signal(pidfd, number)
             finally:
                 os.close(pidfd)
 

@@ -18,6 +18,7 @@ import lowsuper
 from lowsuper.client.launch import write_sections
 from lowsuper.pytest_remote import agent
 from tests.support.masters import DEADLINE, is_alive, needs_root
+from tests.support.pidfds import pidfd_open
 from tests.support.polling import wait_until
 
 WEB = '[daemon:web]\ncommand = sh -c "echo at %(run-address); exec sleep 1000"\n'
@@ -34,7 +35,7 @@ def file(tmp_path):
 def wait_end(pid):
     """Wait for the exit of a process that is not a child of the test."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
     except ProcessLookupError:
         return
     try:

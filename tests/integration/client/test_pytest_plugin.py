@@ -755,7 +755,7 @@ import os, select, pytest
 
 def kill(services, name):
     pid = services.status()[name].pid
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     os.kill(pid, 9)
     select.select([pidfd], [], [])
 

@@ -37,6 +37,7 @@ from tests.support.masters import (
     read_environ,
     wait_gone,
 )
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 from tests.support.seeds import SEED
 
 CLIENTS = 4
@@ -222,12 +223,12 @@ class RandomClient:
             return  # even the guard is briefly absent
         pid = self.rng.choice(pids)
         with contextlib.suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(pid)
+            pidfd = pidfd_open(pid)
             try:
                 is_reused = pid not in self.site.find_all()
                 if not is_reused and name_of(pid) != "lowsuper-shim":
                     self.note("kill", describe([pid]))
-                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                    pidfd_send_signal(pidfd, signal.SIGKILL)
             finally:
                 os.close(pidfd)
 

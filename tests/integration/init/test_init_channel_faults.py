@@ -32,6 +32,7 @@ from lowsuper.pidfile.smart_run import SmartDaemonRun
 from lowsuper.process.spawn import HELPER
 from tests.support.hosts.reboot import WITHOUT_REBOOT
 from tests.support.masters import DEADLINE
+from tests.support.pidfds import pidfd_open
 
 
 @pytest.fixture
@@ -127,7 +128,7 @@ def test_exit_status_of_adopted_daemon_comes_from_init(init, monkeypatch, comes_
     pid = os.fork()
     if pid == 0:
         os._exit(7)
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     events = []
     timeout = 10 * SECOND  # must not expire before the status is read
     daemon_run = SmartDaemonRun(

@@ -16,6 +16,7 @@ import pytest
 from tests.support.hosts.init_process import NAMESPACE
 from tests.support.hosts.reboot import WITHOUT_REBOOT
 from tests.support.masters import DEADLINE, need
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 
 pytestmark = pytest.mark.usefixtures("root")
 
@@ -139,7 +140,7 @@ def test_parent_death_sends_a_signal(tool, name):
     ) as shell:
         assert shell.stdout.readline() == b"up\n"
         (child,) = find_children(shell.pid)
-        init, command = (os.pidfd_open(pid) for pid in (child, *find_children(child)))
+        init, command = (pidfd_open(pid) for pid in (child, *find_children(child)))
         try:
             shell.stdin.write(b"\n")
             shell.stdin.flush()
@@ -147,7 +148,7 @@ def test_parent_death_sends_a_signal(tool, name):
             if name == "SIGTERM":  # forwarded to the command
                 assert select.select([command], [], [], DEADLINE)[0]
             else:
-                signal.pidfd_send_signal(command, signal.SIGKILL)
+                pidfd_send_signal(command, signal.SIGKILL)
         finally:
             os.close(init)
             os.close(command)

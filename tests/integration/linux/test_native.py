@@ -20,6 +20,7 @@ from lowsuper.linux.pidfd import exit_info, open_pidfd, send_signal
 from lowsuper.process.plan import FdSource
 from tests.support.hosts.jails import PatchedMaster
 from tests.support.masters import quote
+from tests.support.pidfds import pidfd_open
 from tests.support.spawn.spawning import NULL, SpawnedChild, in_child, make_plan, wait_for
 
 RESOLVE_NO_SYMLINKS = 4
@@ -101,7 +102,7 @@ def test_subreaper_gets_the_orphan_and_peek_child_reports_it():
         orphan, _ = os.waitpid(-1, os.WUNTRACED)
         alive = native.peek_child()
         os.kill(orphan, signal.SIGCONT)
-        pidfd = os.pidfd_open(orphan)
+        pidfd = pidfd_open(orphan)
         wait_for(pidfd)
         found = native.peek_child() == orphan
         status = native.reap(pidfd)

@@ -20,6 +20,7 @@ from lowsuper.linux import native, process_identity
 from lowsuper.pidfile.verify import find_mismatch
 from lowsuper.process.program import look_up_program
 from tests.support.masters import DEADLINE, children_of, find_program, kill_all, needs_root
+from tests.support.pidfds import pidfd_open
 from tests.support.spawn.spawning import in_child, wait_for
 
 NOBODY = 65534
@@ -73,7 +74,7 @@ def wait_for_argv(pid):
 
 def end(program):
     """Terminate a program without reaping it."""
-    pidfd = os.pidfd_open(program.pid)
+    pidfd = pidfd_open(program.pid)
     program.kill()
     wait_for(pidfd)
     os.close(pidfd)
@@ -96,7 +97,7 @@ def test_identity_of_an_ordinary_process():
         assert before - 2 * TICK <= process_identity.monotonic_start_time(process.id.start) <= after
         assert wall - (after - before) - 10**9 <= process.since <= wall + 10**9
         assert is_same_process(process.id, inspect_process(program.pid).id)
-        pidfd = os.pidfd_open(program.pid)
+        pidfd = pidfd_open(program.pid)
         assert process.id.inode in (0, os.fstat(pidfd).st_ino)
         os.close(pidfd)
 

@@ -17,6 +17,7 @@ from lowsuper.linux.discard import MAX_CHILDREN
 from tests.support.control import Client, socket_of
 from tests.support.hosts.jails import make_root
 from tests.support.masters import DEADLINE, children_of, name_of, needs_root, read_environ
+from tests.support.pidfds import pidfd_open
 from tests.support.polling import wait_until
 
 CONFIG = """
@@ -139,7 +140,7 @@ def test_master_answers_reexecs_and_exits(masters, master, stack, name, make):
 
 @contextmanager
 def open_pidfd(pid):
-    fd = os.pidfd_open(pid)
+    fd = pidfd_open(pid)
     yield fd
     os.close(fd)
 

@@ -35,6 +35,7 @@ from lowsuper.process.killdomain import KillDomainManager
 from lowsuper.process.signals import signal_members
 from lowsuper.process.spawn import ExecOk
 from tests.support.masters import DEADLINE, remove_cgroup
+from tests.support.pidfds import pidfd_open
 from tests.support.spawn.spawn_fixtures import wait_until_empty
 from tests.support.spawn.spawning import (
     SpawnedChild,
@@ -429,7 +430,7 @@ class DomainMaster:
         with os.fdopen(reader, "rb") as lines:
             wait_for(reader)
             self.pids = [int(word) for word in lines.readline().split()]
-        self.pidfds = [os.pidfd_open(pid) for pid in self.pids]
+        self.pidfds = [pidfd_open(pid) for pid in self.pids]
 
     @staticmethod
     def _fork(spec, still, leaves, writer) -> int:
@@ -630,7 +631,7 @@ sys.stdin.readline()
         self.out = self._process.stdout.fileno()
         text = read_until(self.out, b"\n", 2 if leader else 1)
         self.pid = int(text.replace(b"r", b""))
-        self.pidfd = os.pidfd_open(self.pid)
+        self.pidfd = pidfd_open(self.pid)
         self.parent = self._process.pid
 
     def reap(self) -> None:
@@ -660,7 +661,7 @@ def read_until(fd: int, end: bytes, marks: int) -> bytes:
 
 def has_group_flag() -> bool:
     """Return whether this kernel can signal the group of a pidfd (Linux 6.9)."""
-    pidfd = os.pidfd_open(os.getpid())
+    pidfd = pidfd_open(os.getpid())
     try:
         native.pidfd_send_signal(pidfd, 0, group=True)
     except OSError as error:
@@ -734,7 +735,7 @@ def test_signal_to_a_non_child_that_leads_no_group_reaches_only_that_process():
         assert os.getpgid(stranger.pid) != stranger.pid
         assert signal_non_child(stranger.pidfd, SIGTERM)
         wait_for(stranger.pidfd)
-        parent = os.pidfd_open(stranger.parent)
+        parent = pidfd_open(stranger.parent)
         assert not poll_fd(parent, timeout_ms=0)
         os.close(parent)
 
@@ -749,7 +750,7 @@ def test_signal_to_a_non_child_without_permission_raises():
         pytest.skip("needs: root")
 
     def act():
-        pidfd = os.pidfd_open(os.getppid())
+        pidfd = pidfd_open(os.getppid())
         try:
             signal_non_child(pidfd, 0)
         except KernelError as error:

@@ -47,6 +47,7 @@ from tests.support.masters import (
     wait_gone,
     wait_text,
 )
+from tests.support.pidfds import P_PIDFD, pidfd_open, pidfd_send_signal
 from tests.support.polling import attempts, wait_until
 
 KINDS = ("background", "foreground", "smart2")
@@ -559,11 +560,11 @@ def test_control_protocol(masters, domain_type, adopted):
         master.kill()
         master = case.start()
     pid = master.pid_of("web")
-    pidfd = os.pidfd_open(pid)
-    signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+    pidfd = pidfd_open(pid)
+    pidfd_send_signal(pidfd, signal.SIGTERM)
     if adopted:
         with contextlib.suppress(ChildProcessError):
-            os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+            os.waitid(P_PIDFD, pidfd, os.WEXITED)
     os.close(pidfd)
     assert master.wait() == 7, master.text
 

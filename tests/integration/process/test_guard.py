@@ -30,6 +30,7 @@ from lowsuper.process.guard import (
 from lowsuper.process.spawn import ChannelClosed, ExecOk
 from tests.support.live.descriptors import wait_fds
 from tests.support.live.tracing import suspended
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 from tests.support.polling import wait_until
 from tests.support.spawn.spawn_fixtures import wait_until_empty
 from tests.support.spawn.spawn_masters import SpawnMaster
@@ -383,7 +384,7 @@ def test_guard_that_waits_for_a_deadline_does_not_keep_the_next_master_waiting(
         os.close(directory)
         assert domain.is_alive()
         assert not poll_fd(guard, timeout_ms=0)
-        signal.pidfd_send_signal(guard, SIGKILL)
+        pidfd_send_signal(guard, SIGKILL)
         wait_for(guard)
         os.close(guard)
 
@@ -394,7 +395,7 @@ def leave_guard(helper: str, instance: Path, kill_fd: int, **options) -> int:
     master = start_guarding_master(helper, instance, kill_fd, write_fd, **options)
     os.close(write_fd)
     wait_for(read_fd)
-    guard = os.pidfd_open(int(os.read(read_fd, 20)))
+    guard = pidfd_open(int(os.read(read_fd, 20)))
     os.close(read_fd)
     os.kill(master, SIGKILL)
     os.waitpid(master, 0)

@@ -18,6 +18,7 @@ from lowsuper.process import spawn
 from lowsuper.process.plan import NSINIT, SHIM
 from lowsuper.process.spawn import ChannelClosed, MainExited, StepFailed
 from tests.support.live.descriptors import read_idle_fds, wait_fds
+from tests.support.pidfds import pidfd_open
 from tests.support.spawn.helper_roles import ANSWERING, DEEP, RoleRun
 from tests.support.spawn.spawn_masters import SpawnMaster
 from tests.support.spawn.spawning import (
@@ -74,7 +75,7 @@ def test_role_passes_signals_to_the_group_of_the_daemon(spawner, role):
         children = [int(child) for child in children_of(pid)]
         assert len(children) == 2
         member, outsider = sorted(children, key=lambda child: os.getpgid(child) != pid)
-        pidfds = [os.pidfd_open(child) for child in (member, outsider)]
+        pidfds = [pidfd_open(child) for child in (member, outsider)]
         assert spawn.send_signal(run.child.channel_fd, SIGTERM)
         assert run.receive() == MainExited(SIGTERM, True, last_signal=SIGTERM)
         wait_for(pidfds[0])
@@ -315,7 +316,7 @@ def test_orphaned_surviving_role_runs_until_its_domain_is_empty(spawner, role):
         wait_for(run.child.channel_fd)
         run.orphan()
         (left,) = map(int, children_of(run.child.pid))
-        with os.fdopen(os.pidfd_open(left)) as pidfd:
+        with os.fdopen(pidfd_open(left)) as pidfd:
             assert not poll_fd(run.child.pidfd, timeout_ms=50)
             send_signal(pidfd.fileno(), SIGTERM)
             assert run.wait() == 3 << 8

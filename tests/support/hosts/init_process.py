@@ -12,6 +12,7 @@ import sys
 
 from tests.support.hosts.reboot import WITHOUT_REBOOT, report_reboots
 from tests.support.masters import DEADLINE, children_of
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 from tests.support.polling import wait_until
 from tests.support.terminals import Terminal
 
@@ -48,7 +49,7 @@ class Master:
         self.channel = socket.socket(fileno=fd)
         self.channel.settimeout(DEADLINE)
         credentials = self._door.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-        self.pidfd = os.pidfd_open(struct.unpack("3i", credentials)[0])
+        self.pidfd = pidfd_open(struct.unpack("3i", credentials)[0])
 
     def send(self, op, value=0, extra=0, *fds):
         socket.send_fds(self.channel, [MESSAGE.pack(op, value, extra)], fds)
@@ -69,7 +70,7 @@ class Master:
         self.wait()
 
     def kill(self):
-        signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+        pidfd_send_signal(self.pidfd, signal.SIGKILL)
         self.wait()
 
     def wait(self):

@@ -27,6 +27,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
+
 if __name__ != "__main__":  # the subprocesses cannot import the tests, and do not poll
     from tests.support.polling import attempts
     from tests.support.ports import free_port
@@ -68,10 +70,10 @@ class EtcdMember:
                 stdout=log,
                 stderr=log,
             )
-        self.pidfd = os.pidfd_open(self.process.pid)
+        self.pidfd = pidfd_open(self.process.pid)
 
     def signal(self, number: int) -> None:
-        signal.pidfd_send_signal(self.pidfd, number)
+        pidfd_send_signal(self.pidfd, number)
 
     def kill(self) -> None:
         """Kill and reap the server."""
@@ -339,11 +341,11 @@ class Contender:
             stdout=subprocess.PIPE,
             pass_fds=(arena.lifeline,),
         )
-        self.pidfd = os.pidfd_open(self.process.pid)
+        self.pidfd = pidfd_open(self.process.pid)
         os.set_blocking(self.process.stdout.fileno(), False)
 
     def signal(self, number: int) -> None:
-        signal.pidfd_send_signal(self.pidfd, number)
+        pidfd_send_signal(self.pidfd, number)
 
     def send(self, text: str) -> None:
         self.process.stdin.write(f"{text}\n".encode())
@@ -561,7 +563,7 @@ class MinimalMaster:
                 # Signals for the contender's process group must not reach the daemon.
                 start_new_session=True,
             )
-            self.pidfd = os.pidfd_open(self.daemon.pid)
+            self.pidfd = pidfd_open(self.daemon.pid)
             self.poll.register(self.pidfd, select.POLLIN)
         self.order(f"until {self.until}")
         self.report_busy()

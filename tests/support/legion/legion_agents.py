@@ -19,6 +19,7 @@ from lowsuper.core.spec.legion import LegionSpec
 from lowsuper.core.spec.values import ConfigOrigin, Endpoint, Secret
 from lowsuper.legion import messages
 from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, encode_config
+from lowsuper.linux import native
 from tests.support.masters import DEADLINE
 from tests.support.ports import free_port
 
@@ -76,7 +77,7 @@ class Agent:
         self.answers = True
         waits = {legion.name: timeout for legion in legions}
         text = encode_config(legions, waits, name=name, pid=os.getpid(), uid=uid, gid=uid)
-        orders = os.memfd_create("orders")
+        orders = native.memfd_create("orders")
         os.write(orders, text)
         os.lseek(orders, 0, os.SEEK_SET)
         self.channel, agent_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -20,6 +20,7 @@ from tests.support.masters import (
     Masters,
     is_alive,
 )
+from tests.support.pidfds import P_PIDFD, pidfd_open, pidfd_send_signal
 from tests.support.polling import attempts, wait_until
 
 QUICK = 3.0
@@ -75,9 +76,9 @@ def count_starts(master: Master, name: str) -> int:
 
 def kill_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
     """Signal a process, wait for it to exit, and reap it if it is our child."""
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
-        signal.pidfd_send_signal(pidfd, number)
+        pidfd_send_signal(pidfd, number)
         wait_end(pid, pidfd)
     finally:
         os.close(pidfd)
@@ -86,7 +87,7 @@ def kill_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
 def wait_and_reap(pid: int) -> None:
     """Wait for a process to exit, and reap it if it is our child."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
@@ -108,7 +109,7 @@ def wait_end(pid: int, pidfd: int) -> None:
 def reap(pidfd: int) -> None:
     """Reap an exited process if it is our child."""
     try:
-        os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+        os.waitid(P_PIDFD, pidfd, os.WEXITED)
     except ChildProcessError:
         return  # not our child
 
@@ -117,7 +118,7 @@ def wait_for_uptime(pid: int, seconds: float) -> None:
     """Wait until a process is `seconds` old; fail if it exits first."""
     ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
-    pidfd = os.pidfd_open(pid)
+    pidfd = pidfd_open(pid)
     try:
         ready, _, _ = select.select([pidfd], [], [], max(0.0, seconds - age + 0.05))
         assert not ready, f"process {pid} exited early"

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.pidfds import pidfd_open
 from tests.support.spawn.spawning import read_all, read_exactly, wait_for
 
 
@@ -53,7 +54,7 @@ class SpawnMaster:
 
     def open_pidfd(self, pid: int) -> int:
         """Return a pidfd that is closed when the context exits."""
-        self._pidfds.append(os.pidfd_open(pid))
+        self._pidfds.append(pidfd_open(pid))
         return self._pidfds[-1]
 
     def kill(self) -> None:

@@ -15,9 +15,10 @@ import sysconfig
 import warnings
 from pathlib import Path
 
-from lowsuper.linux import pidfd
+from lowsuper.linux import native, pidfd
 from lowsuper.process import spawn
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
+from tests.support.pidfds import pidfd_open
 
 DEADLINE_MS = 20_000
 """Default timeout; generous because test hosts may be busy."""
@@ -175,8 +176,8 @@ def run_helper(
     with contextlib.suppress(FileExistsError):
         link.symlink_to(helper)
     reader, writer = os.pipe()
-    memory = os.memfd_create("plan")
-    master = os.pidfd_open(os.getpid())
+    memory = native.memfd_create("plan")
+    master = pidfd_open(os.getpid())
     head = struct.pack("4iqQ", writer, master, leaf_fd, -1, 0, ALL_SIGNALS)
     os.write(memory, head + spawn.pack(plan))
     helper_process = subprocess.Popen(
