@@ -36,7 +36,7 @@ pytestmark = pytest.mark.skipif(
     not PLATFORMS.name, reason="on demand: sh vagrant/release.sh DIRECTORY platforms"
 )
 
-# Like python:3.13-slim, this is Debian 13 with a Python into which pip may install.
+# Like python:3.15-slim, this is Debian 13 with a Python into which pip may install.
 BOOTSTRAP = """
 . "$0/vagrant/provision/mirrors.sh"
 bootstrap_debian trixie "$1" --quiet --format=tar --variant=essential --include=python3-pip \
