@@ -1,7 +1,4 @@
-"""A master works with site hooks, unusual installations and Python's development tools.
-
-.ci/newest-python runs this file too, without the programs that other tests need.
-"""
+"""A master works with site hooks, unusual installations and Python's development tools."""
 
 from __future__ import annotations
 
