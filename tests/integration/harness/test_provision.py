@@ -53,9 +53,10 @@ def test_unsuitable_python_is_skipped_unless_it_was_requested(provision, tmp_pat
 
 
 def test_installation_prefers_a_python_that_everyone_can_run(provision, tmp_path):
-    need(Path("/usr/bin/python3").resolve() == PYTHON, "the system's Python")
+    system = Path("/usr/bin/python3")
+    need(system.exists(), "the system's Python")
     (tmp_path / "bin").chmod(0o750)
-    (tmp_path / "bin/python3").symlink_to(PYTHON)
+    (tmp_path / "bin/python3").symlink_to(system)
     assert provision("select_python public; echo $python").stdout == "/usr/bin/python3\n"
 
 
