@@ -754,6 +754,7 @@ def test_only_a_missing_file_suggests_another_plugin(project, file):
 def test_crash_in_a_fixture_is_blamed_on_its_test(project):
     test = """
 import os, select, pytest
+from lowsuper.linux.native import pidfd_open
 
 def kill(services, name):
     pid = services.status()[name].pid
