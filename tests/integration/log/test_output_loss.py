@@ -201,16 +201,16 @@ def test_lines_survive_the_death_of_both_daemon_and_logger(masters, tmp_path):
 
 def test_own_log_has_no_fragment_and_its_count_survives_reexec(tmp_path):
     script = """
-from resource import RLIMIT_FSIZE, setrlimit
+from resource import RLIM_INFINITY, RLIMIT_FSIZE, setrlimit
 from lowsuper.log.master import MasterLog
 
 log, successor = MasterLog(), MasterLog(line_format="json")
-setrlimit(RLIMIT_FSIZE, (20, -1))
+setrlimit(RLIMIT_FSIZE, (20, RLIM_INFINITY))
 for _ in range(3):
     log.put("line")
 log.drain()
 successor.resume(log.save_state())
-setrlimit(RLIMIT_FSIZE, (-1, -1))
+setrlimit(RLIMIT_FSIZE, (RLIM_INFINITY, RLIM_INFINITY))
 successor.drain()
 """
     with (tmp_path / "log").open("wb") as log:
