@@ -44,7 +44,7 @@ class PreparedStart(Record):
 RESERVED_FDS = 32  # descriptors kept free for the master's own work
 FDS_PER_START = 8  # descriptors that one start uses temporarily
 AMPLE_FACTOR = 16  # with a limit this many times the demand, counting is unnecessary
-_UNLIMITED = 1 << 30  # stands in for RLIM_INFINITY, which Python reports as -1
+_UNLIMITED = 1 << 30  # stands in for RLIM_INFINITY, which is -1 before Python 3.15
 
 
 class DaemonLauncher:

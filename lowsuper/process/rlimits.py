@@ -1,4 +1,4 @@
-"""Map resource limit names to their architecture-specific numbers; see setrlimit(2)."""
+"""Read resource limits and map their names to architecture-specific numbers; see setrlimit(2)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lowsuper.core.spec.values import ResourceLimit
+
+
+def read_limit(number: int) -> tuple[int, int]:
+    """Return a soft and a hard limit of this process; -1 means unlimited, as in a configuration.
+
+    RLIM_INFINITY is -1 only before Python 3.15.
+    """
+    soft, hard = (-1 if x == resource.RLIM_INFINITY else x for x in resource.getrlimit(number))
+    return soft, hard
 
 
 def merge_limits(

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import resource
+
 import pytest
 
-from lowsuper.check.privileges import Privileges, privilege_warnings
+from lowsuper.check.privileges import Privileges, privilege_warnings, read_privileges
 from tests.support.pure.config_world import load_text
 
 POWERS = Privileges(1000, frozenset(("net_raw",)), 0, 0, {"nofile": 1024, "core": -1}, 1024)
@@ -44,6 +46,13 @@ def test_unprivileged_setting_causes_no_warning():
     lines = ("nice = 1", "rlimit_nofile = 1024", "rlimit_core = 5", "listen = 127.0.0.1:8000")
     more = ("caps = net_raw", "log = ring", "listen = /srv/web.sock")
     assert find("\n".join(("[daemon:web]", "command = sleep 1", *lines, *more, ""))) == []
+
+
+def test_unlimited_hard_limit_allows_any_value(monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (0, resource.RLIM_INFINITY))
+    powers = read_privileges().replace(caps=frozenset())
+    assert powers.min_nice == -20
+    assert find("[daemon:web]\ncommand = sleep 1\nrlimit_core = unlimited\n", powers) == []
 
 
 def test_warning_names_the_line_of_its_key():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import resource
 
 import pytest
 
@@ -56,6 +57,12 @@ def test_oom_score_that_the_user_may_have_raised_requires_nothing(monkeypatch):
     privileges = Privileges(1000, frozenset(), 0, 500, {}, 1024)
     monkeypatch.setattr(command, "read_privileges", lambda: privileges)
     assert "capabilities" not in needs_of("[daemon:a]\ncommand = true\noom_score = 100")
+
+
+def test_unlimited_resource_is_not_shown_as_a_number(monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY,) * 2)
+    _, processes = host._check_limits()
+    assert processes.seen.startswith("RLIMIT_NPROC no limit, ")
 
 
 def test_plain_daemon_has_only_basic_requirements():
