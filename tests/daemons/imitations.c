@@ -40,6 +40,9 @@ HIDE(stat, a)
 HIDE(stat64, a)
 HIDE(lstat, a)
 HIDE(lstat64, a)
+/* A program that was built with a glibc before 2.33 calls these instead. */
+HIDE(__xstat64, b)
+HIDE(__lxstat64, b)
 
 int fchmod(int fd, unsigned mode)
 {
