@@ -81,6 +81,11 @@ def wait_response(master, share):
     wait_until(lambda: not find_children(master.pid, "lowsuper-worker"))
 
 
+def wait_first_scan(master, share):
+    """Wait until workers poll. The master itself scans first, which an outage would block."""
+    wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
+
+
 def crash_in_outage(masters, share, *names):
     share.is_hung = True
     time.sleep(0.2)  # a response counts for a moment
@@ -132,6 +137,7 @@ def test_outage_is_reported_and_ends_by_itself(masters, share):
     keys = {name: f"{text}\nmax_restarts = 1/1h" for name, text in START_KEYS.items()}
     others = {"web": "", "idle": f"{CHDIR}\nstart = manual", "running": CHDIR}
     master = masters.start(configuration(**keys, **WATCH_KEYS, **others))
+    wait_first_scan(master, share)
     crash_in_outage(masters, share, *keys)
     wait_stuck(masters, share, {*keys, *WATCH_KEYS, "running"})
     assert str(share.mount_point) in masters.run("why", "chdir").stdout
@@ -169,6 +175,7 @@ def test_stop_cancels_a_waiting_start(masters, share, keys):
 @slow
 def test_master_shuts_down_during_an_outage(masters, share):
     master = masters.start(configuration(app=CHDIR, **WATCH_KEYS))
+    wait_first_scan(master, share)
     crash_in_outage(masters, share, "app")
     assert master.stop() == 0
 
@@ -176,6 +183,7 @@ def test_master_shuts_down_during_an_outage(masters, share):
 @slow
 def test_new_mount_replaces_a_hung_one(masters, share):
     master = masters.start(configuration(app=START_KEYS["log"], **WATCH_KEYS))
+    wait_first_scan(master, share)
     crash_in_outage(masters, share, "app")
     share.detach()
     wait_stuck(masters, share, {"app"})
@@ -192,7 +200,7 @@ def test_new_mount_replaces_a_hung_one(masters, share):
 def test_one_worker_polls_all_patterns(masters, share):
     watchers = {f"w{number}": f"watch = nas/app/*.{number}" for number in range(5)}
     master = masters.start(configuration(**watchers, **WATCH_KEYS))
-    wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
+    wait_first_scan(master, share)
     began = time.monotonic()
     share.requests.clear()
     wait_until(lambda: len({pid for x, pid in share.requests if x == OPENDIR}) >= 3)
@@ -243,7 +251,7 @@ def test_touch_does_not_wait_for_the_scan_of_a_tree(masters, share, daemons):
     for number in range(600):
         (share.export / f"app/{number}.conf").touch()
     master = masters.start(configuration(**daemons))
-    wait_until(lambda: any(x == OPENDIR and pid != master.pid for x, pid in share.requests))
+    wait_first_scan(master, share)
     share.delays[LOOKUP] = 0.1  # a scan takes a minute
     share.requests.clear()
     wait_until(lambda: sum(x == LOOKUP for x, _ in share.requests) > 20)
