@@ -117,7 +117,7 @@ def test_backups_of_another_master_stay_until_its_lines_expire(masters, tmp_path
     assert counts == ([1, 1, 1, 1] if is_same_master else [1, 2, 3, 1])
 
 
-QUIET = "[daemon:quiet]\ncommand = sh -c 'echo up; while :; do cat {T}/say; done'\n"
+QUIET = "[daemon:quiet]\ncommand = sh -c 'echo up; exec cat <>{T}/say'\n"
 
 
 @pytest.mark.parametrize(
