@@ -12,7 +12,7 @@ import struct
 from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.record import Record
-from lowsuper.linux.files import MAX_LINKS, closing_fd
+from lowsuper.linux.files import MAX_LINKS
 from lowsuper.linux.paths.safepath import PATH_FLAGS, absolute_path, describe_fd, has_other_writers
 
 TYPE_CHECKING = False
@@ -59,11 +59,13 @@ def trace(path: str, trusted: Collection[int] = ()) -> Route:
     links = 0
     with ExitStack() as stack, suppress(OSError):
         names = ["/", *absolute_path(path).split("/")]  # the working directory may be missing
-        dir_fd = stack.enter_context(closing_fd(os.open("/", PATH_FLAGS)))
+        dir_fd = os.open("/", PATH_FLAGS)
+        stack.callback(os.close, dir_fd)  # `enter_context` imports `inspect` since Python 3.15
         while names and links <= MAX_LINKS:
             name = names.pop(0) or "."
             try:
-                fd = stack.enter_context(closing_fd(_open_entry(dir_fd, name)))
+                fd = _open_entry(dir_fd, name)
+                stack.callback(os.close, fd)
             except FileNotFoundError:
                 lookups.append(_describe(dir_fd, None, trusted))
                 break
