@@ -36,8 +36,6 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.pidfds import pidfd_open, pidfd_send_signal
-
 if not __package__:  # run as a script
     sys.path[0] = str(Path(__file__).resolve().parents[3])
 
@@ -60,6 +58,7 @@ from tests.support.masters import (
     members_of,
     name_of,
 )
+from tests.support.pidfds import pidfd_open, pidfd_send_signal
 
 ROUNDS = 5  # in a whole life
 DISKS = {"state": "3m", "logs": "4m", "pids": "256k", ".run": "256k"}
