@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import subprocess
 import sys
@@ -111,5 +112,7 @@ def test_needrestart_leaves_the_unit_alone_after_a_live_upgrade():
         time.sleep(4)  # needrestart compares whole seconds, with a tolerance of two
         host.run(f"{PIP} && lowsuper reexec --all")
         guide = find_block("nrconf")
-        assert is_restarted(host, re.sub(".*blacklist_interp.*", "", guide))
+        # needrestart examines the script only if the interpreter has one of these paths.
+        is_known = bool(re.match(r"/usr/(local/)?bin/python", os.path.realpath(sys.executable)))
+        assert is_restarted(host, re.sub(".*blacklist_interp.*", "", guide)) == is_known
         assert not is_restarted(host, guide)
