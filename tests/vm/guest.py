@@ -137,6 +137,10 @@ def write_base(files: Mapping[str, Path], target: Path) -> None:
         else:
             archive.copy(path, name)
     archive.link("usr/bin/python3", os.path.realpath(sys.executable))
+    # The dynamic linker cannot expand a program's $ORIGIN until /proc is mounted.
+    for library in list_libraries([Path(os.path.realpath(sys.executable))]):
+        if ".." in library.parts:
+            archive.link(f"usr/lib/{library.name}", str(library))
     words = "sh mount umount swapon insmod sleep ls cat ps reboot dmesg"
     for word in words.split():
         archive.link(f"usr/bin/{word}", "/bin/busybox")
