@@ -11,6 +11,8 @@ import subprocess
 import time
 from pathlib import Path
 
+from lowsuper.linux.native import pidfd_open
+
 SCALE = 10.0
 DEADLINE = 6.0 * SCALE
 
@@ -102,7 +104,7 @@ class Master:
 
     def wait(self) -> int:
         """Wait for the master to exit, collect its output and return its exit status."""
-        pidfd = os.pidfd_open(self.pid)
+        pidfd = pidfd_open(self.pid)
         ready, _, _ = select.select([pidfd], [], [], DEADLINE)
         os.close(pidfd)
         assert ready, "the master did not exit:\n" + "\n".join(self.lines)
