@@ -27,9 +27,10 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from tests.support.pidfds import pidfd_open, pidfd_send_signal
+from lowsuper.linux.native import pidfd_open
 
 if __name__ != "__main__":  # the subprocesses cannot import the tests, and do not poll
+    from tests.support.pidfds import pidfd_send_signal
     from tests.support.polling import attempts
     from tests.support.ports import free_port
 
