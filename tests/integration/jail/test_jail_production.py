@@ -326,7 +326,8 @@ def fetch(path, request=b""):
     with socket.socket(socket.AF_UNIX) as client:
         client.settimeout(DEADLINE)
         client.connect(str(path))
-        client.sendall(request)
+        if request:  # otherwise the server may have closed the connection already
+            client.sendall(request)
         return b"".join(iter(lambda: client.recv(1 << 16), b"")).decode()
 
 
