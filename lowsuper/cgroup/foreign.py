@@ -36,7 +36,7 @@ def open_leaf(path: str) -> LeafCgroup | None:
         # Another file system could be mounted inside the cgroup hierarchy.
         is_valid = os.fstat(directory_fd).st_dev == os.stat(mount[0]).st_dev
         is_valid = is_valid and is_private(directory_fd)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         is_valid = False
     finally:
         if not is_valid:
@@ -60,7 +60,7 @@ def _remove_parents(leaf: str) -> None:
         fds.append(os.open(name, READ_DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
         try_lock_idle(fds[1])
         remove_instance(name, fds[1], fds[0])
-    except (FileNotFoundError, PermissionError, BlockingIOError):
+    except FileNotFoundError, PermissionError, BlockingIOError:
         pass  # already removed, owned by another user, or in use
     finally:
         for fd in reversed(fds):

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from errno import EACCES, EBUSY, ENOENT, EOPNOTSUPP, EPERM
 
@@ -30,16 +31,12 @@ from lowsuper.cgroup.paths import (
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import outlives_master
-from lowsuper.linux import proc, systemd
+from lowsuper.linux import proc
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from lowsuper.cgroup.tree import CgroupTree
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.spec.values import CgroupSetting
+lazy from lowsuper.cgroup.tree import CgroupTree
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import CgroupSetting
+lazy from lowsuper.linux import process_identity, systemd
 
 SUBTREE = "cgroup.subtree_control"
 CREATED_XATTR = "user.lowsuper"  # extended attribute of a cgroup created for the `cgroup` option
@@ -164,8 +161,6 @@ def _is_root(path: str) -> bool:
 
 def _is_movable(pid: int, master: int) -> bool:
     """Return whether a process in the master's cgroup belongs to it or to an earlier master."""
-    from lowsuper.linux import process_identity
-
     first = proc.find_front_process(master) or master
     if pid == first or systemd.is_main_process(first) or process_identity.is_descendant(pid, first):
         return True

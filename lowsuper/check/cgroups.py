@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from errno import EBUSY
 
-from lowsuper.cgroup import limits, paths
 from lowsuper.core.base.errors import KernelError, UnsupportedError
 from lowsuper.core.spec.model import outlives_master
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.linux import systemd
 from lowsuper.process.killdomain import instance_id
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from lowsuper.check.conditions import StartConditions
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.cgroup import limits, paths
+lazy from lowsuper.check.conditions import StartConditions
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.linux import systemd
 
 
 def require_limits(spec: MasterSpec, parent: str = "") -> None:

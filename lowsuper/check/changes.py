@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 from lowsuper.check.problems import check_options, check_settings
 from lowsuper.check.start import check_start
 from lowsuper.config.instance.options import SPEC, find_row, name_in_key
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.machine import MEMORY_LOG, NOT_FOR_DATA_DISKS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from lowsuper.check.conditions import StartConditions
-    from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.check.conditions import StartConditions
+lazy from lowsuper.core.spec.values import ConfigProblem
 
 _LOG_OPTIONS = ("logto", "logto2", "logger", "log-backupname")
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.core.spec.devices import LINK
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import devices, proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def device_warnings(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[ConfigProblem]:

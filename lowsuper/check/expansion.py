@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator, Mapping, Sequence
 
 from lowsuper.check.ineffective import SettingWarning
 from lowsuper.config.daemon.images import IMAGE_ROOT
-from lowsuper.core.spec import template
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, RELOAD_COMMAND, STOP_COMMAND
 from lowsuper.process.plan import MASTER_PREFIX, MASTER_VARIABLES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.core.spec import template
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.values import ConfigProblem
 
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?([\w.-]+)\s*[=:]\s*(.*)")
 _MAX_SHOWN = 10

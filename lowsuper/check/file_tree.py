@@ -7,21 +7,14 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from errno import ENOENT
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import closing_fd
 from lowsuper.process.namespaces import resolve_links
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator
-    from typing import TypeVar
-
-    from lowsuper.process.plan import UserIdentity
-
-    T = TypeVar("T")
+lazy from lowsuper.process.plan import UserIdentity
 
 
 class UnusableError(Exception):
@@ -119,7 +112,7 @@ class FileTree:
         """
         return self._attempt(lambda: self._find(path, directory, user))
 
-    def _attempt(self, look_up: Callable[[], T]) -> T:
+    def _attempt[T](self, look_up: Callable[[], T]) -> T:
         try:
             return look_up()
         except PermissionError:

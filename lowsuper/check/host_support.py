@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import resource
 
-from lowsuper.cgroup import limits, paths
 from lowsuper.config.paths import find_origin
 from lowsuper.core.base.capabilities import CAPABILITIES
-from lowsuper.linux import capabilities, proc
+from lowsuper.linux import proc
 from lowsuper.linux.native import lib
 from lowsuper.process.rlimits import merge_limits
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.check.conditions import Findings
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.cgroup import limits, paths
+lazy from lowsuper.check.conditions import Findings
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.linux import capabilities
 
 NO_PRCTL = "cannot import python-prctl"
 
@@ -68,7 +66,7 @@ def _may_raise(number: int, value: int) -> bool:
     if 0 <= hard < value:
         try:
             resource.setrlimit(number, (soft, value))
-        except (OSError, OverflowError, ValueError):
+        except OSError, OverflowError, ValueError:
             return False
         resource.setrlimit(number, (soft, hard))
     return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator, Sequence
 
 from lowsuper.check.doctor import namespaces
 from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, WORKS, ReportRow, run_probe
@@ -14,12 +15,7 @@ from lowsuper.image import declared, requirements
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
 from lowsuper.linux import rootless, subordinate_ids
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 
 ROOTLESS = "images without root"
 ROOTLESS_NETWORK = "networks without root"

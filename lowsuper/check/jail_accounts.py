@@ -15,13 +15,10 @@ from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import passwd
 from lowsuper.process.user import resolve_daemon
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.check.file_tree import FileTree
-    from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.check.file_tree import FileTree
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.process.plan import UserIdentity
 
 
 def uses_accounts(spec: MasterSpec) -> bool:

@@ -6,10 +6,7 @@ import re
 from importlib import metadata
 
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.core.spec.values import ConfigOrigin
 
 MIN_ETCD3GW = "2.6"  # as in pyproject.toml
 

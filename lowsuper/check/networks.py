@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from errno import EADDRINUSE, EADDRNOTAVAIL
 
@@ -14,24 +15,19 @@ from lowsuper.core.master.published_ports import is_occasional
 from lowsuper.core.spec.model import connector_name, is_connector
 from lowsuper.core.spec.publish import SHARED_PORT, SHARED_PORT_ADVICE, select_for_pasta
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.jail import resolver
 from lowsuper.linux import proc, process_identity, sockdiag
 from lowsuper.linux.holders import search_holders
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.linux.primitives import _socket
 from lowsuper.network import host_ports, pasta_command, pasta_faults
 from lowsuper.probes.address_conflicts import query_sockets
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.publish import PublishedPort
+lazy from lowsuper.jail import resolver
+lazy from lowsuper.linux.netlink import NetlinkClient
+lazy from lowsuper.linux.sockdiag import BoundSocket
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.publish import PublishedPort
-    from lowsuper.linux.netlink import NetlinkClient
-    from lowsuper.linux.sockdiag import BoundSocket
-
-    MemberPorts = list[tuple[DaemonSpec, PublishedPort]]
+type MemberPorts = list[tuple[DaemonSpec, PublishedPort]]
 
 
 class BusyPort(Record):

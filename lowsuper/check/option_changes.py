@@ -7,6 +7,7 @@ place may still fail, as with a port that is in use: see `master.config_reloader
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 
 from lowsuper.config.instance.options import (
     AT_START,
@@ -21,14 +22,9 @@ from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.spec.model import keeps_root
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.process.user import resolve_gid, resolve_master, resolve_uid
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.config.instance.options import OptionDefinition
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.spec.values import CgroupSetting
+lazy from lowsuper.config.instance.options import OptionDefinition
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import CgroupSetting
 
 _RESTART = "restart the master"
 # A restart is no remedy, because the cgroup may outlive the master.

@@ -12,11 +12,8 @@ from lowsuper.check.file_tree import UnusableError, describe_user
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.process_identity import ELF, MAX_INTERPRETERS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.check.file_tree import File, FileTree
-    from lowsuper.process.plan import Environment, UserIdentity
+lazy from lowsuper.check.file_tree import File, FileTree
+lazy from lowsuper.process.plan import Environment, UserIdentity
 
 _HEAD_BYTES = 4096  # includes the name of the dynamic linker
 _PT_INTERP = 3
@@ -54,7 +51,7 @@ class Launcher(Record):
         if "/" in program:
             try:
                 self._check_file(program, by_shell=by_shell, depth=depth)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 path = os.path.normpath(os.path.join(self.directory, program))
                 raise UnusableError(f"file {path} does not exist") from None
             return

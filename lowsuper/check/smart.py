@@ -9,14 +9,12 @@ from contextlib import suppress
 from lowsuper.check.conditions import find_directory, require_output
 from lowsuper.check.file_tree import FileTree, UnusableError
 from lowsuper.check.programs import read_head
-from lowsuper.linux.paths import pathpolicy, safepath
+from lowsuper.linux.paths import safepath
 from lowsuper.linux.process_identity import ELF
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.check.conditions import Findings, StartConditions
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.check.conditions import Findings, StartConditions
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.process.plan import UserIdentity
 
 _READ_ONLY_ADVICE = (
     "mount a tmpfs there, or set state-dir and runtime-dir to writable directories; in a "

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.spec.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.spec.legion import margin
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.spec.legion import LegionSpec
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.spec.legion import LegionSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 MIN_LEGION_SLACK = SECOND
 """A busy host can delay a process for about this long."""

@@ -12,14 +12,13 @@ from lowsuper.check.privileges import user_namespace_warnings
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-from lowsuper.jail import ids, users
+from lowsuper.jail import users
 from lowsuper.linux import mount
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.check.privileges import Privileges
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.check.doctor.kernel_features import run_probe
+lazy from lowsuper.check.privileges import Privileges
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.jail import ids
 
 OPTION = "namespace-user"
 
@@ -48,7 +47,6 @@ def find_user_problems(spec: MasterSpec, privileges: Privileges) -> list[ConfigP
 
 def check_idmapped_mount(root: str, id_range: tuple[int, int]) -> str:
     """Return an error message if an idmapped mount of `root` cannot be created, else ""."""
-    from lowsuper.check.doctor.kernel_features import run_probe
 
     def probe() -> str:
         try:

@@ -10,17 +10,13 @@ from __future__ import annotations
 import gc
 import os
 import sys
+from collections.abc import Callable
 from functools import cache, update_wrapper
 from operator import index
 from types import BuiltinFunctionType
+lazy from typing import Any
 
 from lowsuper.client.crashes import STOP_SIGNALS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
-
 
 _pids: set[int] = set()
 

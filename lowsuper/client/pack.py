@@ -25,7 +25,7 @@ def _resolve(path: str) -> str:
     """Return a path without links, or unchanged if one of them cannot be followed."""
     try:
         return os.path.realpath(path)  # noqa: TID251  # lowsuper cannot be imported here
-    except (OSError, RecursionError):
+    except OSError, RecursionError:
         return path
 
 
@@ -103,7 +103,7 @@ def main(path: str) -> None:
     try:
         with tarfile.open(fileobj=sys.stdout.buffer, mode="w|") as archive:
             Packer(archive, path).add(path, TOP)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         sys.exit(os.EX_NOINPUT)
     except PermissionError as error:
         sys.stderr.write(f"{error}\n")

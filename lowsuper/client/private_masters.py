@@ -12,8 +12,8 @@ from shlex import quote
 from lowsuper.control import discovery
 from lowsuper.core.base.errors import escape_unprintable
 from lowsuper.linux import proc
-from lowsuper.linux.paths import statedir
 from lowsuper.linux.paths.safepath import canonical_path
+lazy from lowsuper.linux.paths import statedir
 
 MAX_LISTED = 20
 

@@ -5,13 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
+lazy from typing import Any
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Any
-
-    Command = str | Sequence[str | os.PathLike[str]]
+type Command = str | Sequence[str | os.PathLike[str]]
 
 PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
 """Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from errno import EINVAL
 from stat import S_IRGRP, S_IROTH, S_IWGRP, S_IWOTH
@@ -11,12 +12,7 @@ from stat import S_IRGRP, S_IROTH, S_IWGRP, S_IWOTH
 from lowsuper.client.connection import ClientError, NotPermittedError
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.linux.paths.staging import name_staged
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.control.responses import ReleaseLinkFields
+lazy from lowsuper.control.responses import ReleaseLinkFields
 
 _LOCK = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 _LOCK_MODE = 0o600  # a reader of the directory, such as the application, must not block deployments
@@ -132,7 +128,7 @@ class ReleaseLink:
         """Return a descriptor that excludes other deployments, or None if one is in progress."""
         try:
             fd = self._open_lock()
-        except (PermissionError, FileNotFoundError):  # another deployment is beginning or ending
+        except PermissionError, FileNotFoundError:  # another deployment is beginning or ending
             return None
         with suppress(BlockingIOError, FileNotFoundError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -17,11 +17,8 @@ from lowsuper.commands import screen
 from lowsuper.commands.act import request_on_running
 from lowsuper.commands.subcommands import print_error
 from lowsuper.core.base.errors import KernelError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.client import Client
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.client import Client
+lazy from lowsuper.commands.subcommands import Invocation
 
 STDIN = 0
 READ_BYTES = 64 * 1024

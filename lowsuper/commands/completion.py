@@ -6,6 +6,8 @@ the master for daemon names at completion time, and offers none if no master is 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.commands import screen
 from lowsuper.commands.subcommands import (
     COMMON_OPTIONS,
@@ -17,12 +19,7 @@ from lowsuper.commands.subcommands import (
 from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.verbs import NONE, SUBCOMMANDS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.commands.subcommands import Invocation
 
 SHELLS = ("bash", "zsh", "fish")
 _VALUES = {

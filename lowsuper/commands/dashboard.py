@@ -6,11 +6,9 @@ Stopping or restarting a daemon requires confirmation.
 
 from __future__ import annotations
 
-from lowsuper.core.base.record import Record
+from collections.abc import Iterator, Sequence
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from lowsuper.core.base.record import Record
 
 UP = "up"
 DOWN = "down"

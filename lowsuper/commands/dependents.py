@@ -5,6 +5,7 @@ The report goes to standard error, and never affects the exit status.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from time import monotonic
 
@@ -15,13 +16,8 @@ from lowsuper.commands import screen
 from lowsuper.commands.output import format_daemon
 from lowsuper.commands.progress import ProgressLine
 from lowsuper.commands.subcommands import print_error
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from lowsuper.client import Client, Daemon
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.client import Client, Daemon
+lazy from lowsuper.commands.subcommands import Invocation
 
 RETURN_TIMEOUT = 10.0  # seconds for which a restart on a terminal waits for the dependents
 

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from os.path import normpath
 
 from lowsuper.client import ClientError
 from lowsuper.client.daemon import as_status
 from lowsuper.commands import screen
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from lowsuper.client import Client
-    from lowsuper.control.responses import Device, StatusResponse
+lazy from lowsuper.client import Client
+lazy from lowsuper.control.responses import Device, StatusResponse
+lazy from lowsuper.core.base.wildcards import matches
 
 PREFIXES = ("mount:", "link:")
 
@@ -24,8 +21,6 @@ def may_name_device(names: Sequence[str]) -> bool:
 
 
 def _matches(pattern: str, name: str) -> bool:
-    from lowsuper.core.base.wildcards import matches  # needed only if a device is named
-
     return matches(pattern, name)
 
 

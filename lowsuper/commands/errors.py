@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from os.path import lexists
+lazy from typing import Any
 
 from lowsuper.client import ClientError
 from lowsuper.commands.screen import escape_line, write, write_diagnostic
@@ -11,14 +13,10 @@ from lowsuper.commands.status import query_masters
 from lowsuper.commands.subcommands import FAILED, LOCAL_SUBCOMMANDS, USAGE, exit_code, print_error
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.verbs import ANY, SUBCOMMANDS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
-    from lowsuper.commands.subcommands import Invocation
-    from lowsuper.core.base.errors import LowsuperError
+lazy from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.config.advice.hints import find_name
+lazy from lowsuper.config.daemon.keys import NAMES
+lazy from lowsuper.core.base.errors import LowsuperError
 
 _OTHER_SUBJECTS = ("mount:", "link:", "legion:")
 _GROUP_ADVICE = "; unlike in supervisorctl, write GROUP for GROUP:*, and NAME for GROUP:NAME"
@@ -65,9 +63,6 @@ def explain_unknown(arg: str) -> str:
 def _explain_key(arg: str) -> str:
     """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
     # Slow to import, and a failed `status` has no use for them.
-    from lowsuper.config.advice.hints import find_name
-    from lowsuper.config.daemon.keys import NAMES
-
     key = arg if arg in NAMES else find_name(arg, NAMES)
     return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
 

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 
 import lowsuper
 from lowsuper.commands import screen
 from lowsuper.commands.subcommands import FAILED, USAGE, print_error
 from lowsuper.core.base.options import HELP, OPERAND, OptionParser
 from lowsuper.core.base.suggest import nearest_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _SUFFIX = ".ini"  # a file that a configuration needs keeps its suffix in its name
 _COMMENTS = {_SUFFIX: "; ", ".cjs": "// ", ".sh": "# "}

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import textwrap
+from collections.abc import Iterator, Sequence
 
 import lowsuper
 from lowsuper.commands import help_search, help_terms, screen
@@ -24,10 +25,7 @@ from lowsuper.config.daemon import keys
 from lowsuper.config.instance import options
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.verbs import SUBCOMMANDS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+lazy from lowsuper.commands.help_options import describe_option
 
 _MAX_SUGGESTIONS = 12
 _WIDTH = 79
@@ -63,8 +61,6 @@ def main(args: Sequence[str]) -> int:
         if text:
             text = _list_other_meanings(word) + text
         else:
-            from lowsuper.commands.help_options import describe_option  # loads every command
-
             status = FAILED  # even with related settings, because scripts test names this way
             text = describe_option(word) + _name_guides(word) + _list_related(word)
         if text:

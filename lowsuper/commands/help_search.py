@@ -5,13 +5,10 @@ from __future__ import annotations
 import re
 import textwrap
 from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 
 from lowsuper.commands.help_terms import SETTINGS
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 MAX_MATCHES = 15
 _WIDTH = 79

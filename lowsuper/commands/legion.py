@@ -5,12 +5,8 @@ from __future__ import annotations
 from lowsuper.commands import screen
 from lowsuper.commands.output import print_json
 from lowsuper.commands.table import format_legion_state, format_table
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.commands.subcommands import Invocation
-    from lowsuper.control.responses import LegionElection
-
+lazy from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.control.responses import LegionElection
 
 HEADERS = ("NODE", "VALOR", "", "SEEN", "VOTES FOR", "KIND", "UUID", "SCROLL")
 

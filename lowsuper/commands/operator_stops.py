@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from time import monotonic
 
 from lowsuper.client import ClientError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.client import Client, Daemon
-    from lowsuper.client.startup import ProgressCallback
-    from lowsuper.commands.progress import ProgressLine
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.client import Client, Daemon
+lazy from lowsuper.client.startup import ProgressCallback
+lazy from lowsuper.commands.progress import ProgressLine
+lazy from lowsuper.commands.subcommands import Invocation
 
 NOTICE_DELAY = 10.0  # seconds; a script may be about to start the daemon
 

@@ -6,19 +6,15 @@ until it is ready. The critical path is highlighted.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+lazy from typing import Any
+
 from lowsuper.commands import screen
 from lowsuper.commands.output import print_json
 from lowsuper.commands.subcommands import UsageError
 from lowsuper.commands.table import format_seconds
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from typing import Any
-
-    from lowsuper.commands.subcommands import Invocation
-
+lazy from lowsuper.commands.subcommands import Invocation
 
 MAX_START_GAP = 60.0
 """Starts that follow a gap of this many seconds are not part of the initial startup."""

@@ -8,10 +8,7 @@ from contextlib import ExitStack
 from lowsuper.client import ClientError, WaitTimeoutError
 from lowsuper.commands.progress import ProgressLine, ShutdownReporter
 from lowsuper.core.base.errors import LowsuperError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.commands.subcommands import Invocation
 
 SIGNALS = {"halt": 37, "poweroff": 38, "reboot": 39, "kexec": 40}
 """SIGRTMIN+3 to SIGRTMIN+6 in glibc's numbering; see lowsuper-init(8)."""

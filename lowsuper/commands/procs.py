@@ -6,14 +6,10 @@ The results are for display only, so pid reuse is harmless: no process is ever s
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 
 from lowsuper.linux import proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.client import Daemon
+lazy from lowsuper.client import Daemon
 
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _READ = os.O_RDONLY | os.O_CLOEXEC

@@ -5,7 +5,9 @@ On a terminal, a single line is updated in place and erased at the end.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from time import monotonic
+lazy from typing import Any, Self
 
 from lowsuper.client.startup import abridge
 from lowsuper.commands import screen
@@ -13,14 +15,8 @@ from lowsuper.commands.subcommands import print_error
 from lowsuper.commands.table import format_seconds
 from lowsuper.commands.tree import STATES, read_process
 from lowsuper.core.base import jsonline
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Any, Self
-
-    from lowsuper.client import Daemon
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.client import Daemon
+lazy from lowsuper.commands.subcommands import Invocation
 
 _WAITING_FOR = "waiting for "
 REPEAT_INTERVAL = 10.0

@@ -5,18 +5,14 @@ A write would reveal that too, but a quiet daemon may never cause one.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from select import POLLERR, POLLHUP, POLLIN, poll
 from time import monotonic
 
 from lowsuper.client import WaitTimeoutError
 from lowsuper.client.connection import milliseconds_until
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.client import Client
+lazy from lowsuper.client import Client
 
 STDOUT = 1
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 
 from lowsuper.core.base.output_text import split_colors
 from lowsuper.linux import stdio
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 RED = "31"
 GREEN = "32"

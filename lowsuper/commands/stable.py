@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from time import monotonic
@@ -10,13 +11,8 @@ from lowsuper.client.connection import WaitTimeoutError
 from lowsuper.client.startup import EventWaiter
 from lowsuper.commands.devices import find_unavailable, format_devices
 from lowsuper.commands.output import prefer_old_instances
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.client import Client, Daemon
-    from lowsuper.client.startup import ProgressCallback
+lazy from lowsuper.client import Client, Daemon
+lazy from lowsuper.client.startup import ProgressCallback
 
 
 def time_left(deadline: float | None) -> float | None:

@@ -17,20 +17,16 @@ from lowsuper.commands.output import (
 )
 from lowsuper.commands.procs import MemoryUsageReader
 from lowsuper.commands.subcommands import STATUS_NOT_RUNNING
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.client import Client, Daemon
-    from lowsuper.commands.subcommands import Invocation
-    from lowsuper.control.responses import StatusResponse
+lazy from lowsuper.client import Client, Daemon
+lazy from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.commands.watch import watch
+lazy from lowsuper.control.responses import StatusResponse
 
 
 def status(call: Invocation) -> int:
     """Print each master's status table. With names, the exit code reflects their state."""
     gc.disable()  # a collection would scan thousands of live objects and free nothing
     if call.has("watch"):
-        from lowsuper.commands.watch import watch
-
         return watch(call)
     results, code = query_masters(call, notes_substitute=True)
     daemons: list[Daemon] = []

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import lowsuper
 from lowsuper.commands.screen import is_terminal
 from lowsuper.core.verbs import SUBCOMMANDS
 from lowsuper.linux.stdio import write
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _TASKS = {
     "See what is running": "status why logs tree list events plot legion instances",

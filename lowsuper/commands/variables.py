@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from lowsuper.client import ClientError
 from lowsuper.commands.subcommands import print_error
 from lowsuper.core.spec.fingerprints import find_ignored
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from lowsuper.client import Client
-    from lowsuper.commands.subcommands import Invocation
+lazy from lowsuper.client import Client
+lazy from lowsuper.commands.subcommands import Invocation
 
 
 @contextmanager

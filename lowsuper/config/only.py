@@ -7,10 +7,7 @@ from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.wildcards import has_pattern
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import COMMAND_LINE, ConfigOrigin, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 
 _MAX_LISTED = 10
 

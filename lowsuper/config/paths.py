@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.config.daemon.images import split_file_reference
 from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.options import OPTIONS, SPEC
@@ -17,14 +19,9 @@ from lowsuper.core.spec.values import (
     OutputTarget,
     ProbeSpec,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.hook import Hook
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.paths import Declaration, PathUse
+lazy from lowsuper.core.spec.hook import Hook
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.paths import Declaration, PathUse
 
 ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
 _BEFORE_CHDIR = ("chdir", "logto", "daemonize")

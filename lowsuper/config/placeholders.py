@@ -6,17 +6,14 @@ change the meaning of such a file, so it yields to a configuration that refers t
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+
 from lowsuper.config.instance import options
 from lowsuper.core.base.units import parse_bool, strip_comment
 from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from lowsuper.config.read.option import Option, RawConfig
-    from lowsuper.core.base.errors import ConfigError
+lazy from lowsuper.config.read.option import Option, RawConfig
+lazy from lowsuper.core.base.errors import ConfigError
 
 _DUAL = """
 control-allow control-mode control-owner control-socket exit-when-done ignore-options image-dir

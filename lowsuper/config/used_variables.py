@@ -5,16 +5,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from lowsuper.config.edition.env import list_marked
-from lowsuper.core.spec import template
 from lowsuper.core.spec.fingerprints import UNSET, fingerprint
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.config.read.option import RawConfig
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.config.read.option import RawConfig
+lazy from lowsuper.core.spec import template
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def add_used_variables(

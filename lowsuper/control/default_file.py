@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+lazy import re
 
 from lowsuper.config.instance import options
 from lowsuper.config.read.arguments import (
@@ -16,10 +17,7 @@ from lowsuper.config.read.ini import FORMATS
 from lowsuper.control.discovery import DEFAULT_FILE, find_project_file
 from lowsuper.core.base.errors import ConfigError, LowsuperError
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.option import Option
 
 _NEUTRAL = ("daemonize", "daemonize2", "strict")  # they make no sense without a configuration
 # Matches [uwsgi], [daemon:web], a line "uwsgi:" of YAML, {"uwsgi": { and <uwsgi>.
@@ -80,8 +78,6 @@ def _refuse_configuration_as_log(args: list[str]) -> None:
 
 def _is_configuration(path: str) -> bool:
     """Return whether a file opens one of our sections, in any format, and is not a log."""
-    import re
-
     if not os.path.isfile(path):
         return False
     try:

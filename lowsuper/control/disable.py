@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator, Iterable, Iterator
+
 from lowsuper.control.protocol import FAILED, RequestError
 from lowsuper.control.server import PARK
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.master import disabled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator
-    from typing import TypeVar
-
-    from lowsuper.control.disabled_record import DisabledRecord
-    from lowsuper.control.protocol import ControlRequest
-    from lowsuper.control.server import ClientConnection
-    from lowsuper.control.worker import WorkerPool
-    from lowsuper.core.spec.model import MasterSpec
-
-    _Result = TypeVar("_Result")
+lazy from lowsuper.control.disabled_record import DisabledRecord
+lazy from lowsuper.control.protocol import ControlRequest
+lazy from lowsuper.control.server import ClientConnection
+lazy from lowsuper.control.worker import WorkerPool
+lazy from lowsuper.core.spec.model import MasterSpec
 
 TIMEOUT = 60 * SECOND  # fsync(2) can be slow on a busy disk
 STORED = b"+"
@@ -42,9 +36,9 @@ class RecordWriter:
         self._workers = workers
         self._queue: list[ClientConnection] = []
 
-    def take_turn(
-        self, connection: ClientConnection, job: Generator[bytes | int, None, _Result]
-    ) -> Generator[bytes | int, None, _Result]:
+    def take_turn[Result](
+        self, connection: ClientConnection, job: Generator[bytes | int, None, Result]
+    ) -> Generator[bytes | int, None, Result]:
         """Run a job that calls `update`, once the jobs of earlier clients have finished."""
         self._queue.append(connection)
         try:
@@ -61,7 +55,7 @@ class RecordWriter:
         connection: ClientConnection,
         record: DisabledRecord,
         change: Callable[[Iterable[str]], Iterable[str]],
-    ) -> Generator[bytes | int, None, None]:
+    ) -> Generator[bytes | int]:
         """Apply `change` to the stored names, or raise RequestError."""
 
         def write() -> Iterator[bytes]:

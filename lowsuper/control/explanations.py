@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from lowsuper.core.base.units import format_duration
 from lowsuper.core.daemon import (
     Backoff,
@@ -14,16 +16,11 @@ from lowsuper.core.daemon.transitions import decide_restart, follows_restart_pol
 from lowsuper.core.master.pending import find_retry_command
 from lowsuper.core.spec.command import stays_under_shell
 from lowsuper.core.spec.model import ON_DEMAND, is_alias, matches_codes
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master import MasterState
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.legion.messages import LegionStatus
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master import MasterState
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.legion.messages import LegionStatus
 
 SYSLOG_PATH = "/dev/log"
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from errno import EPERM
 
@@ -16,14 +17,9 @@ from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.listener import is_displaced
 from lowsuper.linux.loop import READ
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.core.saved_state import SavedFifo
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.saved_state import SavedFifo
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.linux.paths import pathpolicy
 
 MODE = 0o600
 READ_BYTES = 256

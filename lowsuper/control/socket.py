@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-from lowsuper.control import permissions
+from collections.abc import Callable
+
 from lowsuper.control.discovery import NO_SOCKET
 from lowsuper.control.instance_lock import find_socket_path
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import Endpoint
 from lowsuper.linux.acceptor import ConnectionAcceptor
 from lowsuper.linux.listener import Listener
+lazy from lowsuper.control import permissions
+lazy from lowsuper.control.instance_lock import InstanceLock
+lazy from lowsuper.control.server import ControlServer
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.linux.inotify import FileWatcher
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.process.plan import UserIdentity
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.control.instance_lock import InstanceLock
-    from lowsuper.control.server import ControlServer
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.linux.inotify import FileWatcher
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.plan import UserIdentity
-
-    SocketAccess = tuple[int, tuple[int, int]]
-    """The mode, and the UID and GID; -1 keeps the ID that a new file gets."""
+type SocketAccess = tuple[int, tuple[int, int]]
+"""The mode, and the UID and GID; -1 keeps the ID that a new file gets."""
 
 MODE = 0o660
 PUBLIC_MODE = 0o666  # with control-allow; the server checks each client's credentials

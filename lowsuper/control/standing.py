@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.control.describe import DaemonRuntimeInfo, name_stage
 from lowsuper.core.master.conditions import is_ready
 from lowsuper.core.master.dependencies import find_unmet
@@ -10,15 +12,10 @@ from lowsuper.core.master.legion import is_disallowed
 from lowsuper.core.master.pending import find_pending, find_waiting, replacements_of
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.master import MasterState
-    from lowsuper.core.master.dependencies import Unmet
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.core.master import MasterState
+lazy from lowsuper.core.master.dependencies import Unmet
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.supervisor import Supervisor
 
 
 def find_standing(

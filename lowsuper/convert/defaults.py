@@ -6,10 +6,7 @@ from contextlib import suppress
 
 from lowsuper.config.daemon.keys import NAMES
 from lowsuper.config.daemon.restart import parse_backoff, parse_max_restarts
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.model import DaemonSection, Setting
+lazy from lowsuper.convert.model import DaemonSection, Setting
 
 _FIXED = {
     **dict.fromkeys(("control", "daemonize", "notifypid", "ns_pid", "no_new_privs"), "false"),

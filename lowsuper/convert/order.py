@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.model import ConvertedConfig
+lazy from lowsuper.convert.model import ConvertedConfig
 
 _KEYS = ("after", "wants", "requires")
 

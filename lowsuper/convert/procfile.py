@@ -9,8 +9,9 @@ from lowsuper.convert.model import ConvertedConfig, ConvertError, DaemonSection
 from lowsuper.convert.quoting import keep_shell
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.command import parse_command
-from lowsuper.process.env import envfile, sh_envfile
+from lowsuper.process.env import sh_envfile
 from lowsuper.process.env.variables import parse_honcho
+lazy from lowsuper.process.env import envfile
 
 _LINE = re.compile(r"([A-Za-z0-9_-]+):\s*(.+)")
 _NOT_FOR_HONCHO = re.compile(r"""\s*export\s|\w+=[^\s"'#\\]+[ \t]+[^\s#]""")

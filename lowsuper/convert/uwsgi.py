@@ -42,11 +42,8 @@ from lowsuper.convert.quoting import keep_shell
 from lowsuper.convert.uwsgi_names import rename_wrapped
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.command import find_program_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.config.instance.options import OptionDefinition
-    from lowsuper.config.read.keyval import KeyValueItem
+lazy from lowsuper.config.instance.options import OptionDefinition
+lazy from lowsuper.config.read.keyval import KeyValueItem
 
 _DEFAULTS = ("master", "die-on-term")
 """Options that are true by default in lowsuper."""
@@ -432,7 +429,7 @@ class _UwsgiConverter:
                 lines = {"command": value, "control": str(row.field == "control").lower()}
             name = lines.pop("name", "")
             program = find_program_name(_REFERENCE.sub(r"\1", lines["command"]))
-        except (ValueError, KeyError, SmartDaemonSyntaxError):
+        except ValueError, KeyError, SmartDaemonSyntaxError:
             return False  # the line is copied, so `lowsuper check` reports any error
         self._config.used_names.discard(name)
         daemon = self._config.add_daemon(name or program)

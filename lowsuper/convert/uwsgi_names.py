@@ -11,10 +11,7 @@ import shlex
 from collections import Counter
 
 from lowsuper.config.daemon.keys import sanitize_name
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.model import ConvertedConfig, DaemonSection
+lazy from lowsuper.convert.model import ConvertedConfig, DaemonSection
 
 _WRAPPER = re.compile(r"env|nice|ionice|nohup|setsid|chrt|taskset|stdbuf|timeout|python[\d.]*")
 _NAME = re.compile(r"[A-Za-z][\w.-]*", re.ASCII)  # unlike "-n", "5" or "A=b"

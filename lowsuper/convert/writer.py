@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable, Mapping
 
 from lowsuper.config import secrets
 from lowsuper.convert import harm
@@ -20,13 +21,8 @@ from lowsuper.convert.model import (
 )
 from lowsuper.convert.quoting import escape_placeholders, has_placeholder, template
 from lowsuper.core.base.errors import escape_unprintable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from lowsuper.convert.model import ConvertedConfig, DaemonSection
-    from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.convert.model import ConvertedConfig, DaemonSection
+lazy from lowsuper.core.spec.values import ConfigProblem
 
 _WHITESPACE = " \t\r"
 _COMMAND_KEYS = ("command", "ready", "health", *LIFECYCLE_KEYS)  # may be run by a shell

@@ -32,15 +32,11 @@ from lowsuper.linux import mount, passwd, proc
 from lowsuper.linux.files import closing_fd, kernel_errors, write_all
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.native import lib
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.paths.pathpolicy import ResolvedPath
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.user import resolve_gid, resolve_uid
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.hook import FileAction
-
+lazy from lowsuper.core.spec.hook import FileAction
+lazy from lowsuper.linux.paths import pathpolicy
 
 RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 

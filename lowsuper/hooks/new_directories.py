@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from stat import S_IMODE
 
@@ -12,14 +13,9 @@ from lowsuper.core.spec.model import find_hooks
 from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux.paths.pathpolicy import ResolvedPath
 from lowsuper.process.user import reload_phases
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.core.spec.hook import Hook
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.process.env.environment import ExecContext
+lazy from lowsuper.core.spec.hook import Hook
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.process.env.environment import ExecContext
 
 
 class FormerDirectory(Record):

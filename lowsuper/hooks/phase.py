@@ -7,6 +7,7 @@ can be interrupted only by killing this process, which also kills them.
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from contextlib import closing
 
 from lowsuper.core.base.errors import LowsuperError
@@ -22,16 +23,11 @@ from lowsuper.hooks.runner import HookRunner
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import EventLoop
 from lowsuper.process.context import ProcessContext
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.core.spec.hook import Hook
-    from lowsuper.core.spec.values import EnvChange
-    from lowsuper.linux.native import SignalInfo
-    from lowsuper.log.master import MasterLog
-    from lowsuper.process.spawn import Spawner
+lazy from lowsuper.core.spec.hook import Hook
+lazy from lowsuper.core.spec.values import EnvChange
+lazy from lowsuper.linux.native import SignalInfo
+lazy from lowsuper.log.master import MasterLog
+lazy from lowsuper.process.spawn import Spawner
 
 
 class PhaseAbortedError(LowsuperError):

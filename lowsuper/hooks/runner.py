@@ -8,6 +8,7 @@ they are killed first. File and mount actions run in a worker (see `hooks.file_a
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from stat import S_ISREG
 
@@ -19,20 +20,14 @@ from lowsuper.core.report.log_events import StartFailed
 from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
 from lowsuper.hooks.file_actions import run_in_worker
 from lowsuper.linux.files import close_all
-from lowsuper.log import relay
 from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import SHIM, FdSource, build_plan
 from lowsuper.process.worker import Worker, fork
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.hook import FileAction, Hook
-    from lowsuper.process.command_run import CommandResult
-    from lowsuper.process.context import ProcessContext
-    from lowsuper.process.plan import Environment, SpawnPlan
-
+lazy from lowsuper.core.spec.hook import FileAction, Hook
+lazy from lowsuper.log import relay
+lazy from lowsuper.process.command_run import CommandResult
+lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.plan import Environment, SpawnPlan
 
 POLICY = CommandPolicy("detach", awaits_kill=True)
 TIMER = "hook"

@@ -15,18 +15,14 @@ import fcntl
 import hashlib
 import os
 import shutil
+from collections.abc import Sequence
 from contextlib import suppress
 
 from lowsuper.image.cache import ImageError, lock, replace_file, unlock
 from lowsuper.image.layout import BLOBS, select_layers
 from lowsuper.image.tools import run_file_tool, run_tool
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.image.cache import ImageCache
-    from lowsuper.image.layout import Layer, Layout
+lazy from lowsuper.image.cache import ImageCache
+lazy from lowsuper.image.layout import Layer, Layout
 
 SNAPSHOT_INTERVAL = 0.05
 """The least share of an image's size between snapshots, each of which copies all directories."""

@@ -5,14 +5,11 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Sequence
+lazy from typing import Any
 
 from lowsuper.core.base.record import Record
 from lowsuper.image.cache import ImageError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from typing import Any
 
 BLOBS = "layout/blobs/sha256"
 
@@ -47,7 +44,7 @@ def read_layout(scratch: str) -> Layout:
             diff_id = rootfs["diff_ids"][index]
             chain.update(json.dumps([*fields, diff_id]).encode())
             layers.append(Layer(*fields, diff_id, chain.hexdigest()))
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise ImageError("invalid manifest; is this a container image?") from None
     return Layout(digest, config, tuple(layers))
 

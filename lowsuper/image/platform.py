@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.image.settings import ImageSettings
+lazy from lowsuper.image.settings import ImageSettings
 
 _MACHINES = {"amd64": "x86_64", "arm64": "aarch64", "386": "i386", "loong64": "loongarch64"}
 """The architectures of the OCI specification for which the kernel and QEMU have another name."""

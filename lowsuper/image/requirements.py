@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 
 from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.linux import rootless, subordinate_ids
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 JAIL_NEEDS_ROOT = "a jail requires root privileges; run lowsuper as root"
 _TUN = "/dev/net/tun"

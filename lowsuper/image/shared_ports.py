@@ -6,20 +6,17 @@ against the wrong server.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator, Mapping
+
 from lowsuper.config.daemon.images import IMAGE_COMMAND
 from lowsuper.core.master.selection import find_left_out_at_startup
 from lowsuper.core.spec.model import starts_with_master
 from lowsuper.core.spec.publish import SHARED_PORT, SHARED_PORT_ADVICE
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-    ExposedPorts = Mapping[str, Collection[str]]  # such as "80/tcp", by image reference
+type ExposedPorts = Mapping[str, Collection[str]]  # such as "80/tcp", by image reference
 
 _EXPOSED_ADVICE = (
     "give each server its own network, or ignore this if they do not collide; the exposed ports of "

@@ -5,16 +5,13 @@ from __future__ import annotations
 import os
 import resource
 import stat
+from collections.abc import Iterator
+lazy from contextlib import ExitStack
 
 from lowsuper.config.daemon.images import split_file_reference
 from lowsuper.core.base.errors import KernelError
 from lowsuper.image.cache import ImageError
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from contextlib import ExitStack
+lazy from lowsuper.linux.paths import pathpolicy
 
 _LAYOUT_DEPTH = 3  # blobs/ALGORITHM/DIGEST
 

@@ -7,16 +7,13 @@ import re
 import shutil
 import signal
 import subprocess
+from collections.abc import Callable, Iterator, Mapping
 from select import POLLIN, poll
 
 from lowsuper.image import activity, logins
 from lowsuper.image.cache import ImageError
 from lowsuper.linux.fork import die_with
 from lowsuper.process.plan import DEFAULT_PATH
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
 
 _DISK_ADVICE = "free some space (see lowsuper image prune), or set image-dir"
 _LOGIN_ERRORS = "unauthorized|authentication required|invalid username|resource is denied"

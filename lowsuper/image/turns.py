@@ -13,18 +13,14 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from time import monotonic, sleep, time
 
 from lowsuper.image import activity
 from lowsuper.image.cache import lock, unlock
 from lowsuper.linux import proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.image.cache import ImageCache
+lazy from lowsuper.image.cache import ImageCache
 
 STALL_TIMEOUT = 10.0  # seconds
 _POLL_INTERVAL = 0.1

@@ -7,6 +7,7 @@ them that it has `pinned`, that is, named only by digest.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from zlib import crc32
 
@@ -15,12 +16,7 @@ from lowsuper.core.base import jsonline
 from lowsuper.core.base.record import Record
 from lowsuper.image.cache import ImageCache
 from lowsuper.linux import proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 class Usage(Record):

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from lowsuper.linux import passwd
 from lowsuper.process.user import resolve_identity
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.process.plan import UserIdentity
 
 
 def choose_user(

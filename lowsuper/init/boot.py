@@ -7,6 +7,7 @@ access a disk run as jobs, and `init.hotplug` takes over those that do not finis
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterable
 from select import POLLIN, poll
 from time import monotonic_ns
 
@@ -59,16 +60,11 @@ from lowsuper.linux.pidfd import send_signal
 from lowsuper.linux.primitives import _signal, _socket
 from lowsuper.network.namespace import bring_up_loopback
 from lowsuper.network.resolv_conf import CONFIGURED, update_name_servers
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.core.spec.values import Command
-    from lowsuper.init.channel import InitChannel
-    from lowsuper.init.check_plan import Scope
-    from lowsuper.init.disk_state import DiskState
-    from lowsuper.init.steps import BootAction, BootProgress, BootStep
+lazy from lowsuper.core.spec.values import Command
+lazy from lowsuper.init.channel import InitChannel
+lazy from lowsuper.init.check_plan import Scope
+lazy from lowsuper.init.disk_state import DiskState
+lazy from lowsuper.init.steps import BootAction, BootProgress, BootStep
 
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
@@ -140,7 +136,7 @@ class BootRunner:
             outcome = FAILED
             try:
                 detail = self._execute(step.action)
-            except (RebootRequiredError, BootInterruptedError):
+            except RebootRequiredError, BootInterruptedError:
                 raise
             except (LowsuperError, OSError, ValueError) as error:  # as for a NUL byte in a file
                 if step.is_essential:
@@ -253,7 +249,7 @@ class BootRunner:
         """Wait for the check that precedes a mount. A failure does not prevent the mount."""
         try:
             self._finish_check(key, scope, state)
-        except (RebootRequiredError, BootInterruptedError):
+        except RebootRequiredError, BootInterruptedError:
             raise
         except LowsuperError as error:
             self.report_failure(f"check of {source}: {error}")

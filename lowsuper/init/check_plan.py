@@ -20,12 +20,9 @@ from lowsuper.init.disk_state import (
     lookup_key,
 )
 from lowsuper.init.steps import DONE, FAILED
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.fstab import FstabMount
-    from lowsuper.core.spec.values import Command
-    from lowsuper.init.disk_state import DiskState, JobState
+lazy from lowsuper.core.spec.fstab import FstabMount
+lazy from lowsuper.core.spec.values import Command
+lazy from lowsuper.init.disk_state import DiskState, JobState
 
 HAS_ERRORS = "has uncorrected errors"
 IS_UNCHECKED = "has not passed its check"

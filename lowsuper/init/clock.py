@@ -7,9 +7,11 @@ import time
 from errno import EINVAL, ENODATA, ENOENT
 from fcntl import ioctl
 from struct import Struct
+lazy from calendar import timegm
+lazy from hashlib import blake2b
 
 from lowsuper.linux.files import closing_fd, unlink_if_exists
-from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.linux.paths import pathpolicy
 
 DEVICES = "/sys/class/rtc"
 READ_TIME = 0x80247009  # RTC_RD_TIME, see rtc(4)
@@ -35,8 +37,6 @@ def find_rtc() -> str:
 
 def read_rtc(path: str) -> int | None:
     """Return the Unix time of a hardware clock kept in UTC, or None if its time is invalid."""
-    from calendar import timegm
-
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         second, minute, hour, day, month, year, *_ = _TIME.unpack(
@@ -115,8 +115,6 @@ def save_seed(path: str, previous_seed: bytes = b"") -> None:
     Raises:
         KernelError: The file cannot be written.
     """
-    from hashlib import blake2b
-
     with open("/dev/urandom", "rb", buffering=0) as device:
         fresh = device.read(SEED_BYTES)
     seed = b"".join(

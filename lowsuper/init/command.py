@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Sequence
 
 from lowsuper.config.read.files import load_config
 from lowsuper.core.base.errors import ConfigError, LowsuperError
@@ -46,12 +47,9 @@ from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.reexec.execute import BOOT_REEXEC_VARIABLE
 from lowsuper.network.dhcp import install
 from lowsuper.process.plan import DEFAULT_PATH
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.core.saved_state import SavedInit
+lazy from lowsuper.core.saved_state import SavedInit
+lazy from lowsuper.init.early import main as plan
+lazy from lowsuper.master.reexec.resume import main as resume
 
 USAGE = """\
 usage: lowsuper boot [FILE] [--OPTION [VALUE]]...
@@ -96,8 +94,6 @@ def main(arguments: Sequence[str], serve: Callable[[Sequence[str], InitChannel],
         sys.stdout.write(USAGE)
         return 0
     if option == PLAN.name and not parser.remaining:
-        from lowsuper.init.early import main as plan
-
         return plan(CONFIG)
     if BOOT_REEXEC_VARIABLE in os.environ:
         return resume_after_reexec()
@@ -210,8 +206,6 @@ def resume_after_reexec() -> int:
     Raises:
         LowsuperError: There is no saved state to resume from.
     """
-    from lowsuper.master.reexec.resume import main as resume
-
     channels: list[InitChannel] = []
 
     def restore_channel(saved: SavedInit) -> InitChannel:
@@ -258,7 +252,7 @@ def add_data_disk_settings(
     """
     try:
         spec = ConfigLoader(list(arguments), "/", boot.channel).read(is_reload=False, fetch=False)
-    except (LowsuperError, OSError):
+    except LowsuperError, OSError:
         boot.report_failure("invalid configuration; using no [machine] keys from data disks")
         return image
     machine = image.replace(**{x: getattr(spec.machine or image, x) for x in DATA_DISK_FIELDS})

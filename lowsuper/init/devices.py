@@ -9,10 +9,7 @@ from struct import Struct
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 WATCHDOG = "/dev/watchdog"
 

@@ -12,12 +12,9 @@ from lowsuper.core.spec.devices import LINK
 from lowsuper.core.spec.machine import RUNTIME_DIR, dhcp_daemon_name
 from lowsuper.core.spec.model import DaemonSpec, apply_defaults
 from lowsuper.core.spec.values import Command, ProbeSpec
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.machine import MachineSpec
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.spec.values import NetworkLink
+lazy from lowsuper.core.spec.machine import MachineSpec
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import NetworkLink
 
 MARKER = ".static."  # no instance can have such a name
 """Plus an interface, a marker in the runtime directory. It is empty until an address is set."""

@@ -22,15 +22,12 @@ from lowsuper.init.disk_state import (
 )
 from lowsuper.init.mount_order import find_parents, list_views
 from lowsuper.init.steps import DONE, FAILED, RUN, is_standard_mount
+lazy from lowsuper.core.spec.fsck import AnyMount
+lazy from lowsuper.core.spec.values import Command
+lazy from lowsuper.init.disk_state import DiskState
+lazy from lowsuper.init.steps import MountedFileSystem
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.fsck import AnyMount
-    from lowsuper.core.spec.values import Command
-    from lowsuper.init.disk_state import DiskState
-    from lowsuper.init.steps import MountedFileSystem
-
-    Preparation = check_plan.Lookup | check_plan.ListedCheck | Command
+type Preparation = check_plan.Lookup | check_plan.ListedCheck | Command
 
 _READ_ONLY_TYPES = ("cramfs", "erofs", "iso9660", "romfs", "squashfs", "udf")
 _SCRATCH = ("/tmp", "/dev/shm")  # noqa: S108

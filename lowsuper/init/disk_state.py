@@ -8,19 +8,16 @@ job's result counts only for the medium that it saw. `init.disks` takes the snap
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.fsck import ROOT, TAGS, has_disk, is_bind
 from lowsuper.init.steps import DONE, FAILED, is_standard_mount
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from lowsuper.core.spec.fsck import AnyMount
-    from lowsuper.core.spec.fstab import FstabMount
-    from lowsuper.core.spec.machine import FormatDisk
-    from lowsuper.core.spec.values import Command
-    from lowsuper.init.steps import MountedFileSystem
+lazy from lowsuper.core.spec.fsck import AnyMount
+lazy from lowsuper.core.spec.fstab import FstabMount
+lazy from lowsuper.core.spec.machine import FormatDisk
+lazy from lowsuper.core.spec.values import Command
+lazy from lowsuper.init.steps import MountedFileSystem
 
 # Outcomes of a job, in addition to DONE and FAILED.
 DEFERRED = "deferred"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Sequence
 from errno import EINVAL, ENOENT
 from zlib import crc32
 
@@ -13,7 +14,7 @@ from lowsuper.core.spec.fstab import FSTAB, parse_entries
 from lowsuper.core.spec.hook import Mount, Unmount
 from lowsuper.core.spec.machine import LEASE_SCRIPT
 from lowsuper.hooks.file_actions import MNT_DETACH, perform_action
-from lowsuper.init import check_plan, disk_plan, fsck, jobs, mkfs, mount_points
+from lowsuper.init import check_plan, disk_plan, fsck, jobs, mount_points
 from lowsuper.init.disk_state import (
     ATTACHED,
     DAMAGED,
@@ -33,16 +34,12 @@ from lowsuper.init.mount_order import find_parents, is_underlay, list_visible
 from lowsuper.init.steps import DONE, FAILED, READ_ONLY, REMOUNT, list_directories, list_mounts
 from lowsuper.linux import devices, proc
 from lowsuper.linux.files import suppress_errno
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from lowsuper.core.spec.fsck import AnyMount
-    from lowsuper.core.spec.fstab import FstabEntry
-    from lowsuper.core.spec.machine import FormatDisk, MachineSpec
-    from lowsuper.core.spec.values import Command
-    from lowsuper.init.steps import MountedFileSystem
+lazy from lowsuper.core.spec.fsck import AnyMount
+lazy from lowsuper.core.spec.fstab import FstabEntry
+lazy from lowsuper.core.spec.machine import FormatDisk, MachineSpec
+lazy from lowsuper.core.spec.values import Command
+lazy from lowsuper.init import mkfs
+lazy from lowsuper.init.steps import MountedFileSystem
 
 
 def read_fstab(machine: MachineSpec) -> tuple[FstabEntry, ...]:

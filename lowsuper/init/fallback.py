@@ -7,6 +7,7 @@ that file and reads `FALLBACK` instead. A new process inherits nothing from the 
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 
 from lowsuper.config.advice.diagnostics import format_error_lines
 from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError, LowsuperError
@@ -20,14 +21,9 @@ from lowsuper.init.boot import (
 from lowsuper.init.markers import create_marker
 from lowsuper.init.roots import is_trial_boot, record_trial_failure
 from lowsuper.master.config_loader import ConfigLoader
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.init.boot import BootRunner
-    from lowsuper.init.channel import InitChannel
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.init.boot import BootRunner
+lazy from lowsuper.init.channel import InitChannel
 
 RETRIES = 2  # for failures that may be temporary; lowsuper-init allows five starts in total
 

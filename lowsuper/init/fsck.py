@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 
 from lowsuper.core.report.messages import format_status
 from lowsuper.init import jobs
@@ -10,13 +11,8 @@ from lowsuper.init.disk_state import DAMAGED, NEEDS_REBOOT, SKIPPED, JobState, i
 from lowsuper.init.steps import DONE, FAILED
 from lowsuper.linux import devices
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.init.check_plan import ListedCheck
-    from lowsuper.init.disk_state import DiskState
+lazy from lowsuper.init.check_plan import ListedCheck
+lazy from lowsuper.init.disk_state import DiskState
 
 SHELL_ERRORS = (126, 127)  # the shell could not execute the program
 

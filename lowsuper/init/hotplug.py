@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.core.base.signals import SIGUSR1
 from lowsuper.core.daemon import Up
@@ -19,16 +20,11 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.netlink import ROUTE
 from lowsuper.master.devices import RETRY_DELAY, observe_link
 from lowsuper.network.netlink import TIMEOUT, configure, find_index, restore
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.devices import DeviceStatus
-    from lowsuper.core.spec.machine import MachineSpec
-    from lowsuper.core.spec.values import NetworkLink
-    from lowsuper.init.disk_state import DiskState
-    from lowsuper.master.master import MasterProcess
+lazy from lowsuper.core.spec.devices import DeviceStatus
+lazy from lowsuper.core.spec.machine import MachineSpec
+lazy from lowsuper.core.spec.values import NetworkLink
+lazy from lowsuper.init.disk_state import DiskState
+lazy from lowsuper.master.master import MasterProcess
 
 TIMER = "hotplug"
 RETRY_TIMER = "hotplug retry"

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import gc
 import os
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from zlib import crc32
+lazy from typing import NoReturn
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.report.messages import format_status
@@ -23,12 +25,7 @@ from lowsuper.linux.primitives import _signal
 from lowsuper.process import oom
 from lowsuper.process.plan import DEFAULT_PATH
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from typing import NoReturn
-
-    Work = Callable[[], JobState]
+type Work = Callable[[], JobState]
 
 DIRECTORY = f"{RUNTIME_DIR}/.boot-jobs"  # no instance can have this name
 

@@ -7,16 +7,15 @@ options in /etc/modprobe.d require modprobe.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Sequence
 from errno import EEXIST, EINVAL, ENOEXEC, EOPNOTSUPP
+lazy import lzma
+lazy import zlib
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import native, proc
 from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.native import lib
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 IS_COMPRESSED = 4  # MODULE_INIT_COMPRESSED_FILE, Linux 5.17
 _CANNOT_UNPACK = (EINVAL, ENOEXEC, EOPNOTSUPP)  # the last without CONFIG_MODULE_DECOMPRESS
@@ -114,8 +113,6 @@ def _insert_unpacked(path: str) -> int:
 
 
 def _unpack_gzip(data: bytes) -> bytes | None:
-    import zlib
-
     try:
         return zlib.decompress(data, wbits=16 + zlib.MAX_WBITS)  # 16 selects the gzip format
     except zlib.error:
@@ -123,8 +120,6 @@ def _unpack_gzip(data: bytes) -> bytes | None:
 
 
 def _unpack_xz(data: bytes) -> bytes | None:
-    import lzma
-
     try:
         return lzma.decompress(data)
     except lzma.LZMAError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from errno import ENXIO
 from stat import S_ISFIFO
 from time import monotonic, sleep
@@ -10,17 +11,12 @@ from time import monotonic, sleep
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.machine import MEMORY_LOG
 from lowsuper.init.mount_points import resolve_all
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.log.directories import create_for_master
 from lowsuper.log.master import open_log
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.devices import DeviceStatus
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.master.master import MasterProcess
+lazy from lowsuper.core.spec.devices import DeviceStatus
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.master.master import MasterProcess
 
 MEMORY_LOG_BYTES = 512 << 10  # for the file, and again for its one backup
 _MEMORY_SETTINGS = {

@@ -7,6 +7,7 @@ still be repaired. This code runs in a job; see `init.jobs`.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from errno import EBUSY
 from glob import glob
@@ -17,12 +18,7 @@ from lowsuper.init import jobs
 from lowsuper.init.disk_state import JobState
 from lowsuper.init.steps import DONE
 from lowsuper.linux import devices, proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.machine import FormatDisk
+lazy from lowsuper.core.spec.machine import FormatDisk
 
 BLANK_BYTES = 16 << 20
 _CHUNK_BYTES = 64 << 10

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from lowsuper.core.spec.devices import is_within
 from lowsuper.core.spec.fsck import ROOT, is_read_only
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from lowsuper.core.spec.fsck import AnyMount
-    from lowsuper.linux.proc import MountInfo
+lazy from lowsuper.core.spec.fsck import AnyMount
+lazy from lowsuper.linux.proc import MountInfo
 
 
 def order_mounts(mounts: Iterable[AnyMount]) -> tuple[AnyMount, ...]:

@@ -7,6 +7,7 @@ not mislead programs that read the mount table.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from fcntl import ioctl
 from struct import Struct, calcsize
@@ -19,13 +20,8 @@ from lowsuper.init.disk_state import ATTACHED
 from lowsuper.init.steps import MountedFileSystem
 from lowsuper.linux import devices, proc
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.init.disk_state import JobState
+lazy from lowsuper.init.disk_state import JobState
+lazy from lowsuper.linux.paths import pathpolicy
 
 UNPROTECTED = ".unprotected"
 """A marker in the runtime directory: the master has failed to start, so nothing is protected."""

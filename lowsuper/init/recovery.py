@@ -6,6 +6,7 @@ A master that exits normally has stopped everything, so its successor starts fro
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 
 from lowsuper.core.daemon.states import DONE, Down, Finished, Starting
@@ -13,14 +14,9 @@ from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.core.spec.model import is_scheduled
 from lowsuper.linux import proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.supervisor import Supervisor
 
 # No instance can have these names.
 RUNNING = f"{RUNTIME_DIR}/.running"

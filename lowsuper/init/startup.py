@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.core.base.units import SECOND, Ns, format_duration
 from lowsuper.core.master.states import BOOTING, ENDED, STARTED, STOPPING
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.values import ConfigOrigin
-    from lowsuper.master.master import MasterProcess
+lazy from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.master.master import MasterProcess
 
 UP_TIMER = "up"
 HOOK_TIMER = "startup hook"

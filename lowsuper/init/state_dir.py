@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.init.markers import create_marker, has_marker
 from lowsuper.linux.paths.statedir import DEFAULT_DIRECTORY
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 
 MARKER = "state-in-memory"
 

@@ -10,6 +10,8 @@ that were added to the configuration.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.spec.devices import is_within
@@ -18,13 +20,7 @@ from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.machine import FormatDisk, MachineSpec
 from lowsuper.core.spec.values import Command
 from lowsuper.init.mount_order import order_mounts
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from lowsuper.core.spec.values import NetworkLink
-
+lazy from lowsuper.core.spec.values import NetworkLink
 
 CGROUPS = "/sys/fs/cgroup"
 RUN = "/run"

@@ -8,10 +8,7 @@ from contextlib import suppress
 
 from lowsuper.linux import passwd
 from lowsuper.process.namespaces import resolve_links
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.core.spec.jail import JailSpec
 
 _OTHER_WRITERS = stat.S_IWGRP | stat.S_IWOTH  # with an ACL, the group's bits are its mask
 

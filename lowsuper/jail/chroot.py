@@ -10,6 +10,7 @@ A namespace type that the jail creates is never joined.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Sequence
 from errno import EINVAL, ENOENT
 
 from lowsuper.core.base.errors import KernelError
@@ -18,14 +19,9 @@ from lowsuper.core.spec.jail import CHROOT, PIVOT
 from lowsuper.jail import root, standard_mounts
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.jail.mount_points import CreatedMountPoint
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.jail.mount_points import CreatedMountPoint
+lazy from lowsuper.linux.paths import pathpolicy
 
 CLONE_FLAGS = {
     "mount": mount.NEWNS,

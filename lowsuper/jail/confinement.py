@@ -8,22 +8,19 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from errno import EINVAL, ENOENT, ENOTDIR
 
 from lowsuper.core.spec.container import KERNEL_CONTROLS
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.seccomp import JAIL_CAPS
-from lowsuper.linux import capabilities, mount, native, proc
+from lowsuper.linux import mount, native, proc
 from lowsuper.linux.files import closing_fd, suppress_errno
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.container import list_masks
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.linux import capabilities
 
 _TREE_DEV = "/dev/.tree"  # the /dev of the root directory, which the standard one covers
 _KEPT_MOUNTS = ("/dev/shm", "/dev/mqueue", "/dev/hugepages")  # noqa: S108

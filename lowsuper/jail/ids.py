@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from collections.abc import Iterable, Iterator
 from errno import EACCES, EAGAIN, EBUSY
 from struct import pack
 from zlib import crc32
@@ -20,14 +21,9 @@ from lowsuper.jail.chroot import NamespaceFd
 from lowsuper.linux import mount
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.paths import safepath
+lazy from lowsuper.core.spec.jail import JailSpec
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lowsuper.core.spec.jail import JailSpec
-
-    IdRange = tuple[int, int]  # first ID and count
+type IdRange = tuple[int, int]  # first ID and count
 
 DIRECTORY = "/run/lowsuper"
 NAME = "ids"

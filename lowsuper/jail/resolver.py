@@ -7,16 +7,12 @@ rename. They have a separate file instead, which is rewritten in place.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.core.spec.publish import NAME_SERVER
 from lowsuper.linux.inotify import FileWatcher
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.linux.loop import EventLoop
 
 HOST_FILE = "/etc/resolv.conf"
 UPSTREAM_FILE = "/run/systemd/resolve/resolv.conf"

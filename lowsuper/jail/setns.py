@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from fcntl import ioctl
 from struct import calcsize
 
@@ -23,16 +24,11 @@ from lowsuper.linux import discard, mount, unix
 from lowsuper.linux.acceptor import ConnectionAcceptor
 from lowsuper.linux.listener import Listener
 from lowsuper.linux.loop import READ
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.linux.inotify import FileWatcher
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.linux.inotify import FileWatcher
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.linux.paths import pathpolicy
 
 MAGIC = b"uwsgi-setns"
 MAX_FDS = 64  # descriptors, as in uWSGI

@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from errno import EINVAL, ENOSPC, ENOSYS, EPERM
+lazy from typing import Never
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.jail.mount_points import read_mount_id
@@ -25,11 +27,6 @@ from lowsuper.linux import mount, native, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import WITHOUT_LINKS
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Never
 
 DEVICES = {
     "null": (1, 3),
@@ -164,7 +161,7 @@ def _is_visible(info: proc.MountInfo) -> bool:
     """Return whether a mount's path leads to it, rather than to a mount that covers it."""
     try:
         fd = os.open(info.mount_point, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     with closing_fd(fd):
         return read_mount_id(fd) == info.mount_id

@@ -28,14 +28,11 @@ from lowsuper.legion.sandbox import confine
 from lowsuper.legion.udp.cipher import disable_unused_legacy_provider
 from lowsuper.legion.udp.driver import UdpDriver
 from lowsuper.linux import native
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.record import Record
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.spec.legion import LegionSpec
-    from lowsuper.legion.agent_config import AgentConfig
-
+lazy from lowsuper.core.base.record import Record
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.spec.legion import LegionSpec
+lazy from lowsuper.legion.agent_config import AgentConfig
+lazy from lowsuper.legion.etcd.driver import EtcdDriver
 
 MAX_QUEUED = 256
 """Length of the send queue at which nonessential messages to the master are dropped."""
@@ -205,8 +202,6 @@ def create_driver(
 ) -> ElectionDriver:
     """Create the UDP or etcd driver for a legion."""
     if legion.etcd is not None:
-        from lowsuper.legion.etcd.driver import EtcdDriver  # slow to import
-
         return EtcdDriver(legion, config.name, timeout, channel.send, store)
     return UdpDriver(legion, config.name, config.pid, timeout, send=channel.send, store=store)
 
@@ -258,7 +253,7 @@ def main() -> int:
     channel = MasterChannel(sock)
     try:
         prepare(channel, config).run(awaits_join=config.awaits_join)
-    except (MasterGoneError, LowsuperError):
+    except MasterGoneError, LowsuperError:
         return 1
     return 0
 

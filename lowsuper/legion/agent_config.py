@@ -6,17 +6,14 @@ are omitted, because the agent is exposed to the network and does not need them.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+lazy from typing import Any
+
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
 from lowsuper.core.spec.values import NO_ORIGIN, Endpoint, Secret
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any
-
-    from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 CHANNEL_FD = 3
 CONFIG_FD = 4

@@ -6,14 +6,12 @@ The agent reads them only at its start, because it then gives up the privileges 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Collection, Iterable
+lazy from hashlib import sha256
 
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from lowsuper.core.spec.legion import LegionSpec
+lazy from lowsuper.core.spec.legion import LegionSpec
+lazy from lowsuper.legion.etcd.tls import check_tls_files
+lazy from lowsuper.linux.paths import pathpolicy
 
 _MAX_FILE_SIZE = 4 * 1024 * 1024  # bytes; a system's whole CA bundle is far smaller
 
@@ -36,8 +34,6 @@ class CertificateFiles:
         stamps = _stamp_legions(legions)
         if stamps in (self.stamps, self._refused):
             return False
-        from lowsuper.legion.etcd.tls import check_tls_files  # lazy for fast startup
-
         for legion in legions:
             for problem in check_tls_files(legion, must_open=True):
                 self._log_line(f"legion {legion.name}: keeping the old TLS files: {problem.reason}")
@@ -59,8 +55,6 @@ def _stamp_legions(legions: Iterable[LegionSpec]) -> dict[str, str]:
 
 def _stamp_file(path: str) -> str:
     """Return a digest, because deployment tools also rewrite files that have not changed."""
-    from hashlib import sha256  # lazy for fast startup
-
     try:
         fd = pathpolicy.open_path(path, "read", os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
         try:

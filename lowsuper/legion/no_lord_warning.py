@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.legion.messages import LegionStatus
+lazy from lowsuper.legion.messages import LegionStatus
 
 WARNING_INTERVAL = Ns(60 * SECOND)
 

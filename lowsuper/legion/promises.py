@@ -9,19 +9,14 @@ by JSON. Content that is corrupt or from an earlier boot is ignored.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from zlib import crc32
+lazy from typing import Any
 
 from lowsuper.core.base import jsonline
 from lowsuper.core.base.units import Ns
 from lowsuper.legion.udp.states import Member, SavedPromises
 from lowsuper.linux import proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any, TypeVar
-
-    T = TypeVar("T")
 
 MAX_SIZE = 65536
 _CANDIDATE_FIELDS = ("valor", "name", "uuid", "seen", "unix", "seq")
@@ -45,7 +40,7 @@ class PromiseFile:
         """Return the promises that the previous agent saved for a legion, or None."""
         return self.read_entry(legion, _parse_entry)
 
-    def read_entry(self, legion: str, parse: Callable[[Any], T]) -> T | None:
+    def read_entry[T](self, legion: str, parse: Callable[[Any], T]) -> T | None:
         """Return the previous agent's entry for a legion, or None if it is missing or invalid.
 
         An unprivileged process wrote the file, so call this only after dropping privileges.
@@ -56,7 +51,7 @@ class PromiseFile:
         try:
             document = jsonline.decode(line.decode("ascii"))
             return parse(document["legions"][legion]) if document["boot"] == self._boot else None
-        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
+        except ArithmeticError, AttributeError, LookupError, TypeError, ValueError:
             return None
         except RecursionError:
             return None

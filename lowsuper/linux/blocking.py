@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.linux.local_files import LocalFiles
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.linux.local_files import Share
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.linux.shares import Shares
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.linux.local_files import Share
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.linux.shares import Shares
 
 
 class _Mounts:
@@ -42,8 +39,6 @@ def get_shares(loop: EventLoop) -> Shares:
     """Return the workers that wait for shares, importing and creating them on first use."""
     mounts = loop.get_singleton(_Mounts)
     if mounts.shares is None:
-        from lowsuper.linux.shares import Shares
-
         mounts.shares = Shares(loop, mounts.files)
     return mounts.shares
 

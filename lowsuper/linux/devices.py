@@ -6,6 +6,7 @@ No function here reads from a disk other than the root file system, because that
 from __future__ import annotations
 
 import os
+from collections.abc import Container
 from contextlib import closing
 from errno import ENOBUFS, ENODEV
 from fcntl import ioctl
@@ -16,10 +17,6 @@ from lowsuper.linux import proc
 from lowsuper.linux.files import MAX_LINKS, suppress_errno
 from lowsuper.linux.netlink import NETLINK
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container
 
 UEVENT = 15  # NETLINK_KOBJECT_UEVENT
 IFF_UP = 0x1

@@ -12,6 +12,7 @@ it and exits; see `lowsuper_discard`. To be closed, a socket is sent in such a m
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import closing, suppress
 from errno import EBUSY
 from select import POLLIN
@@ -22,10 +23,6 @@ from lowsuper.linux.files import close_all
 from lowsuper.linux.native import lib, poll_fd
 from lowsuper.linux.primitives import _socket
 from lowsuper.linux.unix import pack_fds
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MAX_CHILDREN = 64  # that are blocked while they exit
 EXIT_TIMEOUT_MS = 100

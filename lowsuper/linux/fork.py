@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import gc
 import os
+from collections.abc import Callable
 from errno import EAGAIN
+lazy from typing import NoReturn
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.linux import native
 from lowsuper.linux.loading.pinning import pin_modules
 from lowsuper.linux.loop import format_traceback
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import NoReturn
 
 CHANNEL_FD = 3
 

@@ -15,11 +15,8 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import subordinate_ids
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import RESOLVE_NO_SYMLINKS, openat2
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.paths import PathUse
+lazy from lowsuper.core.spec.paths import PathUse
+lazy from lowsuper.linux.paths import pathpolicy
 
 _LOOKUP = os.O_PATH | os.O_CLOEXEC
 _REPLACED = "it was replaced, or mounted after the first image had started; restart the master"

@@ -7,13 +7,11 @@ the wake-up itself. See io_submit(2).
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+lazy from typing import Any
+
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import ffi, lib
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import Any
 
 CAPACITY = 1024  # counts against fs.aio-max-nr
 CANCEL_TIMEOUT_MS = 100

@@ -13,20 +13,18 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+lazy import grp
+lazy import pwd
+lazy from typing import Any
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux import native
 from lowsuper.linux.files import closing_fd
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from typing import Any, TypeVar
-
-    LookupCache = dict[tuple[object, ...], Any]
-    Signature = tuple[tuple[int, ...], ...]
-    T = TypeVar("T")
+type LookupCache = dict[tuple[object, ...], Any]
+type Signature = tuple[tuple[int, ...], ...]
 
 _MAX_FILE_SIZE = 1 << 22
 
@@ -159,7 +157,7 @@ def resume(cached: tuple[tuple[Any, ...], ...]) -> None:
         _cache[tuple(query)] = result
 
 
-def _cached_lookup(key: str, look_up: Callable[..., T], *arguments: object) -> T:
+def _cached_lookup[T](key: str, look_up: Callable[..., T], *arguments: object) -> T:
     """Run a lookup through the cache. `key` is part of the re-exec state and must not change."""
     query = (key, *arguments)
     if query in _cache:
@@ -223,11 +221,9 @@ def find_user_by_uid(uid: int) -> User | None:
 
 
 def _find_user(user: str | int) -> User | None:
-    import pwd
-
     try:
         entry = pwd.getpwnam(user) if isinstance(user, str) else pwd.getpwuid(user)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     return User(entry.pw_name, entry.pw_uid, entry.pw_gid, entry.pw_dir, entry.pw_shell)
 
@@ -241,11 +237,9 @@ def find_group(name: str) -> int | None:
 
 
 def _find_group(name: str) -> int | None:
-    import grp
-
     try:
         return grp.getgrnam(name).gr_gid
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 
@@ -253,8 +247,6 @@ def list_users() -> list[str]:
     """Return the names of all users."""
     if _files is not None:
         return [user.pw_name for user in _files.users]
-    import pwd
-
     return [entry.pw_name for entry in pwd.getpwall()]
 
 
@@ -262,8 +254,6 @@ def list_groups() -> list[str]:
     """Return the names of all groups."""
     if _files is not None:
         return list(_files.groups)
-    import grp
-
     return [entry.gr_name for entry in grp.getgrall()]
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from errno import EACCES, EINVAL, ENOENT, ENOTTY, EPERM, ESRCH
 from fcntl import ioctl
@@ -25,13 +26,7 @@ from lowsuper.core.spec.identity import ProcessId, ProcessInfo
 from lowsuper.linux import native, proc
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.pidfd import has_exited
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.base.units import Ns
-
+lazy from lowsuper.core.base.units import Ns
 
 MAX_CMDLINE = 4096
 MAX_ENVIRON = 64 * 1024

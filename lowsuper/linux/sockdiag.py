@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from errno import EADDRNOTAVAIL
 from struct import Struct
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.netlink import ACK, DUMP, read_attributes
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.linux.netlink import NetlinkClient
+lazy from lowsuper.linux.netlink import NetlinkClient
 
 _BY_FAMILY = 20  # SOCK_DIAG_BY_FAMILY
 _TCP = 6

@@ -12,11 +12,9 @@ import os
 from contextlib import ExitStack, suppress
 from errno import EIO
 
-from lowsuper.linux.paths import pathpolicy, safepath
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.linux.primitives import _socket
+from lowsuper.linux.paths import safepath
+lazy from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.linux.primitives import _socket
 
 _READ_DIRECTORY_NOFOLLOW = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Container
 from stat import S_IWGRP, S_IWOTH
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container
 
 # See acl(5) and linux/posix_acl_xattr.h.
 _ACL = "system.posix_acl_access"

@@ -10,17 +10,15 @@ import os
 import stat
 from contextlib import ExitStack, closing, suppress
 
-from lowsuper.linux import discard, listener, process_identity, sockdiag
+from lowsuper.linux import discard, process_identity, sockdiag
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.holders import link_target, read_link, search_holders
 from lowsuper.linux.native import lib, move_high
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.values import Endpoint
+lazy from lowsuper.core.spec.values import Endpoint
+lazy from lowsuper.linux import listener
 
 
 def recover(endpoint: Endpoint, pid: int, pidfd: int) -> bool:

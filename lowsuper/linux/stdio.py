@@ -6,6 +6,7 @@ import os
 import stat
 from contextlib import suppress
 from select import PIPE_BUF, POLLOUT, poll
+lazy import socket
 
 from lowsuper.core.base.errors import KernelError
 
@@ -43,8 +44,6 @@ class PartialWriter:
 
     def __init__(self, fd: int) -> None:
         """Write to `fd`. A further descriptor for it stays open until the process exits."""
-        import socket  # too slow for the commands that only call `write`
-
         self._fd = fd
         mode = os.fstat(fd).st_mode
         self._socket = socket.socket(fileno=os.dup(fd)) if stat.S_ISSOCK(mode) else None

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+lazy import pwd
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import proc
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 _KINDS = ("uid", "gid")
 _NOBODY = 65534  # the highest ID that images commonly use
@@ -91,8 +89,6 @@ def describe_deletion(path: str) -> str:
 
 
 def _find_name() -> str:
-    import pwd  # slow to import
-
     with suppress(KeyError):
         return pwd.getpwuid(os.geteuid()).pw_name
     return str(os.geteuid())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+lazy import subprocess
 
 MAIN_PID_VARIABLE = "SYSTEMD_EXEC_PID"
 QUERY_TIMEOUT = 5.0  # seconds
@@ -26,13 +27,11 @@ def is_journal(fd: int) -> bool:
 
 def read_unit(unit: str, *properties: str) -> dict[str, str]:
     """Return those properties of a system unit that can be read. This blocks."""
-    import subprocess
-
     argv = ["systemctl", "show", f"--property={','.join(properties)}", "--", unit]
     try:
         output = subprocess.check_output(
             argv, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=QUERY_TIMEOUT
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return {}
     return dict(line.split("=", 1) for line in os.fsdecode(output).splitlines() if "=" in line)

@@ -8,18 +8,14 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Mapping, Sequence
 from select import POLLIN, poll
 from struct import Struct
 from time import CLOCK_BOOTTIME, clock_gettime_ns
 
 from lowsuper.linux.native import lib
 from lowsuper.log.drain import count_unread
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 OUTPUTS = (0, 1)  # their rings hold the lines that are staged for writing
 RING_BYTES = lib.LOWSUPER_TEE_BYTES

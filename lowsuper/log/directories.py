@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from errno import ENOENT
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.protection import is_below
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.paths.safepath import canonical_path, locate_file
 from lowsuper.process.user import resolve_master
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.process.plan import UserIdentity
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.process.plan import UserIdentity
-
-    FindUser = Callable[[DaemonSpec], UserIdentity | None]
+type FindUser = Callable[[DaemonSpec], UserIdentity | None]
 
 RESERVED_ADVICE = "log-mkdir does not create the working directory of a daemon"
 

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
+
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.log.tee_message import TeeMessage
+lazy from lowsuper.core.saved_state import SavedOutputs, SavedTeeFiles
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from lowsuper.core.saved_state import SavedOutputs, SavedTeeFiles
-
-    PipeState = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
-    """A daemon's ring slot, its target outputs, and its read and write descriptors by output."""
+type PipeState = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
+"""A daemon's ring slot, its target outputs, and its read and write descriptors by output."""
 
 
 def pack(

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from errno import EINVAL
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.linux import inotify
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.native import ffi, lib, move_high
-from lowsuper.log import streams
 from lowsuper.log.streams import FIFO_FLAGS, RUN_SEPARATOR, UNBREAKABLE_FLAGS, WRITER_FLAGS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.log.logger_process import LoggerConnection
+lazy from lowsuper.linux import inotify
+lazy from lowsuper.log import streams
+lazy from lowsuper.log.logger_process import LoggerConnection
 
 RING_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 

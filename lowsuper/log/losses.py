@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from time import monotonic, monotonic_ns
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 KEPT_SECONDS = 3600
 

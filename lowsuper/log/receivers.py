@@ -12,9 +12,9 @@ from lowsuper.linux import discard, sockdiag
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.linux.native import poll_fd
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.backlog import open_sock_diag
+lazy from lowsuper.linux.paths import pathpolicy
 
 _ANY4 = bytes(4)
 _ANY6 = bytes(16)

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from stat import S_ISREG
 
 from lowsuper.core.base.units import SECOND
-from lowsuper.linux import inotify
 from lowsuper.linux.native import lib
 from lowsuper.log.losses import OutputLosses
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.log.master import MasterLog
+lazy from lowsuper.linux import inotify
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.log.master import MasterLog
 
 DELAY = SECOND // 5  # a new file would make a running `rm -r` fail
 MAX_RESCUED_BYTES = 4 << 20

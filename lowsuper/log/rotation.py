@@ -6,13 +6,10 @@ the backups of the others. So all writers get the limits that keep the most.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+
 from lowsuper.linux.native import lib
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.log.streams import LogStream
+lazy from lowsuper.log.streams import LogStream
 
 # From the naming that keeps the fewest backups to the one that keeps all.
 _NAMINGS = (lib.LOWSUPER_LOG_FIXED, lib.LOWSUPER_LOG_NUMBERED, lib.LOWSUPER_LOG_TIME)

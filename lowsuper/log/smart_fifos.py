@@ -10,20 +10,16 @@ A relay also copies a smart daemon's default output to one of its rings.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 
 from lowsuper.linux.files import closing_fd
-from lowsuper.linux.paths import statedir
 from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.log.streams import FIFO_FLAGS, UNBREAKABLE_FLAGS, state_directory
 from lowsuper.pidfile.records import make_key
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.linux.paths import statedir
 
 
 def directory_of(master: MasterSpec, pidfile: str) -> str:

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Container, Iterable
 
 from lowsuper.core.base.errors import escape_output
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable
-
-    from lowsuper.core.saved_state import SavedTag
+lazy from lowsuper.core.saved_state import SavedTag
 
 MAX_TAGS = 1024
 MAX_TAG_LENGTH = 64

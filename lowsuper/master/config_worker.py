@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 from _pickle import UnpicklingError
+from collections.abc import Callable, Iterator, Mapping
 from io import BytesIO
 
-from lowsuper.check import changes, problems
 from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
 from lowsuper.control.spec_transfer import TIMEOUT, dump, load, pack, unpack
 from lowsuper.control.worker import start_task, timeout_message
@@ -21,20 +21,16 @@ from lowsuper.linux import passwd, ports
 from lowsuper.linux.fork import CHANNEL_FD, die_with
 from lowsuper.linux.loop import format_traceback
 from lowsuper.linux.primitives import _signal
+lazy from lowsuper.check import changes, problems
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.hooks.new_directories import FormerDirectory
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.process.worker import Worker
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import ConfigProblem
-    from lowsuper.hooks.new_directories import FormerDirectory
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.worker import Worker
-
-    ReadConfig = Callable[[], MasterSpec]
-    Judge = Callable[[MasterSpec, MasterSpec], list[ConfigProblem]]
-    ResultCallback = Callable[[MasterSpec | None, list[str]], None]
+type ReadConfig = Callable[[], MasterSpec]
+type Judge = Callable[[MasterSpec, MasterSpec], list[ConfigProblem]]
+type ResultCallback = Callable[[MasterSpec | None, list[str]], None]
 
 MAX_WORKERS = 8  # includes killed workers that have not exited yet
 TIMER_KEY = "reading"
@@ -134,7 +130,7 @@ class ConfigWorker:
             next(steps)
         except StopIteration:
             return
-        except (EOFError, UnpicklingError):
+        except EOFError, UnpicklingError:
             self._finish(None, ["cannot read the configuration: the worker exited unexpectedly"])
             return
         self._loop.set_timer(TIMER_KEY, self._loop.now(), lambda: self._process_batch(steps))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 
 from lowsuper.control.disabled_record import configured_directory, find_record
@@ -13,15 +14,11 @@ from lowsuper.linux import proc
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.user import resolve_master
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.control.disabled_record import DisabledRecord
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons.early import EarlyBootDaemons
+lazy from lowsuper.control.disabled_record import DisabledRecord
+lazy from lowsuper.core.spec.machine import FALLBACK
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.master.daemons.early import EarlyBootDaemons
 
 UNDER_RUN = "lowsuper run keeps no record of disabled daemons; use stop and start"
 
@@ -94,8 +91,6 @@ def locate(
 
 
 def _is_fallback(spec: MasterSpec) -> bool:
-    from lowsuper.core.spec.machine import FALLBACK  # only under lowsuper-init
-
     return spec.files[:1] == (FALLBACK,)
 
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.master.config_loader import find_checksum
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 def has_same_files(spec: MasterSpec) -> bool:

@@ -5,20 +5,16 @@ The record lies beside that of the disabled daemons. Each of its lines has a nam
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.model import is_scheduled
-from lowsuper.linux import blocking
 from lowsuper.master.disabled import NoRecordError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.control.disabled_record import DisabledRecord
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.control.disabled_record import DisabledRecord
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.linux import blocking
+lazy from lowsuper.linux.loop import EventLoop
 
 MAX_DIGITS = 12
 

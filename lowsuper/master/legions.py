@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from time import monotonic_ns
 
 from lowsuper.core.events import LordChanged
 from lowsuper.core.master import is_inactive
 from lowsuper.core.master.states import START
 from lowsuper.legion.master import LegionManager
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.events import MasterEvent
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.legion.messages import Vacancy
-    from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons.manager import DaemonRunner
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.events import MasterEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.legion.messages import Vacancy
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.master.daemons.manager import DaemonRunner
 
 
 class LegionCallbacks:

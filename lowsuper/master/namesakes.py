@@ -8,11 +8,8 @@ from contextlib import suppress
 from lowsuper.control import discovery
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.process.signals import list_descendants
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.spec.values import BindMount
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import BindMount
 
 
 def list_namesakes(spec: MasterSpec) -> list[int]:

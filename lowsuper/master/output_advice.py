@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from lowsuper.log import streams, tail
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.log.master import MasterLog
-    from lowsuper.master.logs import LogManager
+from lowsuper.log import tail
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.log import streams
+lazy from lowsuper.log.master import MasterLog
+lazy from lowsuper.master.logs import LogManager
 
 
 def advise_on_output(spec: DaemonSpec, logs: LogManager, master_log: MasterLog) -> str:

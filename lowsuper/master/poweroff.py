@@ -7,6 +7,7 @@ as for a stop of the unit, which smart daemons must survive, so the master has t
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
@@ -15,17 +16,13 @@ from lowsuper.core.events import SmartFateChanged
 from lowsuper.core.master.decode import ReloadRequest, decode_request
 from lowsuper.core.master.states import LEAVE, STOP, UNDECIDED
 from lowsuper.core.spec.model import outlives_master
-from lowsuper.linux import proc, systemd
+from lowsuper.linux import proc
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.process import worker
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.events import MasterEvent
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.master.runtime import ProcessRuntime
+lazy from lowsuper.core.events import MasterEvent
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.linux import systemd
+lazy from lowsuper.master.runtime import ProcessRuntime
 
 TIMER = "system state"
 RETRY_TIMER = "system state retry"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterable, Mapping
 from time import monotonic_ns
 
 from lowsuper.core.report.log_events import (
@@ -12,16 +13,12 @@ from lowsuper.core.report.log_events import (
     MainProcessKilled,
     ProcessOomKilled,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon import State
-    from lowsuper.core.report.history import DaemonHistory
-    from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.log.master import MasterLog
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.report import messages
+lazy from lowsuper.core.report.history import DaemonHistory
+lazy from lowsuper.core.report.log_events import LogEvent
+lazy from lowsuper.log.master import MasterLog
 
 KILL_EVENTS = (DaemonKilled, MainProcessKilled, DaemonDied, ProcessOomKilled)
 """The events that can be a loss; see `EventReporter._record_loss`."""
@@ -54,8 +51,6 @@ class EventReporter:
     @property
     def histories(self) -> dict[str, DaemonHistory]:
         """The history of each daemon, updated lazily to keep its import out of startup."""
-        from lowsuper.core.report.history import DaemonHistory
-
         histories = self._histories
         if histories is None:
             load, self._load_histories = self._load_histories, dict
@@ -121,8 +116,6 @@ class EventReporter:
 
     def log_states(self, states: Mapping[str, State]) -> None:
         """Log the state of every daemon."""
-        from lowsuper.core.report import messages
-
         now = monotonic_ns()
         for name, state in states.items():
             entry = self.histories.get(name)

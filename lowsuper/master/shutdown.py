@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import is_inactive
 from lowsuper.core.master.states import STOP
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.linux.loop import EventLoop
 
 TIMER = "ending"
 

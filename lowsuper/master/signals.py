@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 
 from lowsuper.core.base.signals import (
@@ -19,13 +20,8 @@ from lowsuper.core.events import SignalReceived
 from lowsuper.linux import proc
 from lowsuper.linux.loop import DuplicateSignals, EventLoop
 from lowsuper.linux.primitives import _signal
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.events import MasterEvent
-    from lowsuper.linux.native import SignalInfo
+lazy from lowsuper.core.events import MasterEvent
+lazy from lowsuper.linux.native import SignalInfo
 
 STOP_SIGNALS = (SIGTERM, SIGINT, SIGQUIT)  # the second one kills the daemons
 DUPLICATE_WINDOW = 250_000_000  # short, because a script may repeat the signal on purpose

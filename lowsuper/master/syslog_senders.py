@@ -11,23 +11,20 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.cgroup import paths
 from lowsuper.core.base.aliases import strip_alias
 from lowsuper.linux import process_identity
 from lowsuper.linux.pidfd import exit_info, is_running
 from lowsuper.log.syslog_messages import TagTable
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.spawn import peek_main_pid
+lazy from lowsuper.cgroup import paths
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.master.daemons.manager import DaemonRunner
+lazy from lowsuper.sdnotify.peers import TrackedRun
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import RunId
-    from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons.manager import DaemonRunner
-    from lowsuper.sdnotify.peers import TrackedRun
-
-    Runs = list[tuple[str, TrackedRun]]
-    SenderKey = tuple[str, int]
+type Runs = list[tuple[str, TrackedRun]]
+type SenderKey = tuple[str, int]
 
 MAX_RECENT = 4096
 

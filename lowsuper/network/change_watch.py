@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import closing
 from time import process_time_ns
 
@@ -11,12 +12,7 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
 from lowsuper.linux.netlink import NETLINK
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.linux.loop import EventLoop
 
 _INTERVAL = SECOND // 10  # between reactions, once the burst is used up
 _BURST = 50 * _INTERVAL

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import closing, suppress
 from errno import ENODEV
 
@@ -28,12 +29,7 @@ from lowsuper.network.netlink import (
     set_mtu,
 )
 from lowsuper.network.resolv_conf import update_name_servers
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Mapping, Sequence
-
-    from lowsuper.core.spec.machine import HostInterface
+lazy from lowsuper.core.spec.machine import HostInterface
 
 MODE = 0o755
 MIN_MTU = 576  # some routers announce this minimum by mistake, which would disable IPv6

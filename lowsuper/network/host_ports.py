@@ -7,10 +7,7 @@ from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.namespaces import open_socket_in
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.publish import PublishedPort
+lazy from lowsuper.core.spec.publish import PublishedPort
 
 _BACKLOG = 65535  # the kernel lowers it to net.core.somaxconn
 _ADVICE = {

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Sequence
 from errno import ESRCH
 from zlib import crc32
 
@@ -27,15 +28,9 @@ from lowsuper.process.command_run import KILL_TIMEOUT, CommandPolicy, CommandRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.python_helper import build_command
 from lowsuper.process.spawn import wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.core.spec.values import NetworkLink
-    from lowsuper.process.command_run import CommandResult
-    from lowsuper.process.context import ProcessContext
-
+lazy from lowsuper.core.spec.values import NetworkLink
+lazy from lowsuper.process.command_run import CommandResult
+lazy from lowsuper.process.context import ProcessContext
 
 MODULE = "lowsuper.network.link_helper"
 OPTION = "namespace-net-link"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import select
 import socket
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from errno import EADDRNOTAVAIL, EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV, ESRCH
 from struct import Struct
@@ -16,12 +17,7 @@ from time import monotonic
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import suppress_errno
 from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient, read_attributes
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.core.spec.values import NetworkLink
+lazy from lowsuper.core.spec.values import NetworkLink
 
 _LINK = Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change
 _ADDRESS = Struct("=BBBBi")  # struct ifaddrmsg: family, prefix, flags, scope, index

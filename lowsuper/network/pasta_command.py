@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Sequence
 from errno import EADDRINUSE
 
 from lowsuper.core.base.errors import KernelError, UnsupportedError
@@ -10,13 +11,8 @@ from lowsuper.core.spec import publish
 from lowsuper.linux import proc
 from lowsuper.network.host_ports import check_bind, is_redirected
 from lowsuper.process.plan import DEFAULT_PATH
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.publish import PublishedPort
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.core.spec.publish import PublishedPort
 
 AUGUST_2024 = "2024_08_21"
 OCTOBER_2024 = "2024_10_30"

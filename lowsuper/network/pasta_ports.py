@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import socket
 from array import array
+from collections.abc import Mapping
 from contextlib import closing
 from errno import EBADF, ENOENT, ENOTSOCK, ESRCH
 from struct import pack
@@ -18,14 +19,9 @@ from lowsuper.core.base import bpf
 from lowsuper.linux.files import closing_fd, suppress_errno
 from lowsuper.linux.native import lib
 from lowsuper.linux.pidfd import open_pidfd
+lazy from lowsuper.core.spec.publish import PortProtocol
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.core.spec.publish import PortProtocol
-
-    HostPort = tuple[int, PortProtocol]
+type HostPort = tuple[int, PortProtocol]
 
 _SO_ATTACH_FILTER = 26
 _SO_DETACH_FILTER = 27

@@ -7,6 +7,7 @@ in a separate file, and these files are merged into resolv.conf.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from errno import EACCES, EDQUOT, ENOENT, ENOSPC, EROFS
 from fcntl import LOCK_EX, flock
@@ -17,10 +18,6 @@ from lowsuper.hooks.file_actions import perform_action
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 PATH = "/etc/resolv.conf"
 FALLBACK_PATH = "/run/resolv.conf"

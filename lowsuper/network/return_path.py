@@ -12,6 +12,7 @@ A member's new rule thus comes first for a moment, in which pasta can reset a bu
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import closing
 from errno import EEXIST, ENOENT
 from struct import Struct
@@ -21,10 +22,6 @@ from lowsuper.core.spec.publish import ADDRESS
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno
 from lowsuper.linux.netlink import DUMP, NetlinkClient, read_attributes
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MARK = 0x6C73
 FAMILIES = _socket.AF_INET, _socket.AF_INET6

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Mapping
 
 from lowsuper.core.spec.identity import is_same_process
 from lowsuper.core.spec.model import script_shell_of
@@ -12,18 +13,13 @@ from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches
 from lowsuper.process import program
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.core.spec.identity import ProcessInfo
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.linux.process_identity import OpenedProcess
-    from lowsuper.pidfile.domain import KillDomainFinder
-    from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
-    from lowsuper.process.context import ProcessContext
-    from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.core.spec.identity import ProcessInfo
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.linux.process_identity import OpenedProcess
+lazy from lowsuper.pidfile.domain import KillDomainFinder
+lazy from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
+lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.plan import UserIdentity
 
 
 class EvidenceCollector:

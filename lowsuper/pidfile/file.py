@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from errno import (
     EACCES,
@@ -38,15 +39,10 @@ from lowsuper.core.base.errors import KernelError
 from lowsuper.core.report.log_events import PIDFILE_MISSING
 from lowsuper.linux import native, proc
 from lowsuper.linux.files import closing_fd, kernel_errors, suppress_errno, write_and_rename
-from lowsuper.linux.paths import pathpolicy, safepath
+from lowsuper.linux.paths import safepath
 from lowsuper.pidfile.verify import PidfileContents
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.core.spec.paths import PathUse
-
+lazy from lowsuper.core.spec.paths import PathUse
+lazy from lowsuper.linux.paths import pathpolicy
 
 MODE = 0o644
 MAX_LINE = 64

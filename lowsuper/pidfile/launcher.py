@@ -7,20 +7,17 @@ identity and, once it has exited, its status.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.core.events import PidfileChanged
 from lowsuper.linux import process_identity
 from lowsuper.linux.loop import HANGUP, READ
 from lowsuper.linux.pidfd import exit_status, may_report_status
 from lowsuper.pidfile.domain import open_exact_process
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.identity import ProcessId
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.identity import ProcessId
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
 
 
 class LauncherWatch:

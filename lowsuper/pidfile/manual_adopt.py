@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Container, Generator, Iterator
 from errno import EPERM
 
 from lowsuper.core.base.errors import AdoptionError, KernelError
@@ -12,15 +13,10 @@ from lowsuper.linux.paths.safepath import locate_file
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.pidfile import records
 from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches, refusal_reason
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Generator, Iterator
-
-    from lowsuper.core.spec.identity import ProcessInfo
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.pidfile.domain import KillDomainFinder
-    from lowsuper.pidfile.registry import PidfileRegistry
+lazy from lowsuper.core.spec.identity import ProcessInfo
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.pidfile.domain import KillDomainFinder
+lazy from lowsuper.pidfile.registry import PidfileRegistry
 
 
 class ManualAdoptions:

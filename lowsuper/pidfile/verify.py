@@ -7,6 +7,8 @@ view of the process, lowsuper's own record and the configured program. This modu
 
 from __future__ import annotations
 
+lazy from typing import Literal
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.report.log_events import PIDFILE_STALE
 from lowsuper.core.spec.identity import (
@@ -17,12 +19,7 @@ from lowsuper.core.spec.identity import (
     is_same_process,
 )
 from lowsuper.process.script import find_script
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    from lowsuper.core.spec.values import DomainType
+lazy from lowsuper.core.spec.values import DomainType
 
 
 class DaemonRecord(Record):

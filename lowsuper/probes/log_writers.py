@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from lowsuper.core.spec.model import is_rotated, master_log_of
 from lowsuper.linux.paths.safepath import canonical_path, locate_file
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 class LogWriters:

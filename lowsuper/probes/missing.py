@@ -6,18 +6,15 @@ has nothing to keep alive yet, and would wait forever.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
+
 from lowsuper.core.master import is_inactive
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.probes.runner import MissingProgram
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.probes.runner import MissingProgram
 
 
 class MissingProbes:

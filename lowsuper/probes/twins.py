@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Iterable
 from contextlib import suppress
 
 from lowsuper.linux import proc, process_identity
 from lowsuper.linux.holders import describe_process, link_target, read_link
 from lowsuper.linux.native import move_high
 from lowsuper.process.signals import list_descendants
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _KEY_BYTES = 32  # the end of a socket's path; an abstract name has at most 107 bytes
 

@@ -9,13 +9,10 @@ the operator and stays stopped; a daemon that imitates a name only gets itself c
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.core.base.signals import SIGCONT
 from lowsuper.linux.pidfd import stopped_child
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 GUARD = "lowsuper-guard"
 _HELPERS = ("child", "spare", "shim", "nsinit", "guard", "logger", "tee", "relay", "hold")
@@ -65,7 +62,7 @@ def _auxiliary_name(pid: int) -> str:
     try:
         name = _read(pid, "comm").rstrip("\n")
         argv = _read(pid, "cmdline").split("\0")
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return ""
     # A process that has only just started has not set its name yet.
     matches = [each for each in (name, argv[0]) if each in _NAMES]

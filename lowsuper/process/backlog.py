@@ -6,6 +6,7 @@ daemon's own probes could have made some of the connections, it must accept all 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import closing, suppress
 
 from lowsuper.core.spec.values import CONNECTING_PROBES
@@ -13,14 +14,9 @@ from lowsuper.linux import sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.spawn import wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import ProbeKind
-    from lowsuper.linux.listener import Listener
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.values import ProbeKind
+lazy from lowsuper.linux.listener import Listener
 
 _MAY_CONNECT: tuple[ProbeKind, ...] = (*CONNECTING_PROBES, "exec")
 

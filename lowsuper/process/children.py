@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import peek_status
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.linux.loop import EventLoop
 
 
 class Children:

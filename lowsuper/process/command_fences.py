@@ -7,20 +7,16 @@ master renews the timer, so it needs no channel to the shims; that of `exec` bel
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from errno import ETIME
 from time import CLOCK_BOOTTIME, clock_gettime_ns
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.linux.inherited_fds import InheritedFd
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.saved_state import SavedCommandFences
-    from lowsuper.process.children import Children
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.saved_state import SavedCommandFences
+lazy from lowsuper.process.children import Children
 
 
 class CommandFences:

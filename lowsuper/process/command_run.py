@@ -7,7 +7,9 @@ command's descendants are tracked even across sessions.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
+lazy from typing import Literal
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGKILL
@@ -18,18 +20,12 @@ from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import NSINIT, SHIM, SpawnPlan
 from lowsuper.process.secret_files import mount_credentials
 from lowsuper.process.spawn import ChildProcess, send_fence, send_survive
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Literal
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.saved_state import SavedRun
-    from lowsuper.core.spec.values import DomainType
-    from lowsuper.process.context import ProcessContext
-    from lowsuper.process.spawn import Spawner
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.saved_state import SavedRun
+lazy from lowsuper.core.spec.values import DomainType
+lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.spawn import Spawner
 
 KILL_TIMEOUT: Ns = 5 * SECOND  # a process that survives SIGKILL this long is stuck in the kernel
 TIMER = "command"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 
 from lowsuper.core.spec.container import (
@@ -12,10 +13,6 @@ from lowsuper.core.spec.container import (
     build_hosts,
 )
 from lowsuper.linux.mount import METACOPY_XATTR
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 INODE_LAYER = "inodes"
 SYSTEM_CACHE = "/var/lib/lowsuper/images"

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.process.children import Children
 from lowsuper.process.env.environment import ExecContext
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.command_fences import CommandFences
-    from lowsuper.process.daemon_run import DaemonRun
-    from lowsuper.process.plan import SpawnLimit
-    from lowsuper.process.spawn import Spawner
+lazy from lowsuper.core.report.log_events import LogEvent
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.process.command_fences import CommandFences
+lazy from lowsuper.process.daemon_run import DaemonRun
+lazy from lowsuper.process.plan import SpawnLimit
+lazy from lowsuper.process.spawn import Spawner
 
 
 class ProcessContext:

@@ -10,6 +10,7 @@ can be started, every fenced cgroup is killed, so that none runs without its dea
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from errno import ECONNRESET, ENOENT, ENOSPC, ETIMEDOUT
 from time import monotonic_ns
@@ -27,16 +28,10 @@ from lowsuper.process.guard import (
     publish_deadline,
 )
 from lowsuper.process.spawn import ChannelClosed, wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.saved_state import SavedFence, SavedFences
-    from lowsuper.process.guard import GuardProcess
-
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.saved_state import SavedFence, SavedFences
+lazy from lowsuper.process.guard import GuardProcess
 
 TIMEOUT: Ns = TIMEOUT_MS * 1_000_000
 

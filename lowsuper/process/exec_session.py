@@ -10,6 +10,7 @@ See `commands.execute` for the client's half.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from errno import ENOENT, ENOTDIR, EPERM
 from fcntl import ioctl
@@ -31,15 +32,9 @@ from lowsuper.linux.native import RESOLVE_IN_ROOT, openat2
 from lowsuper.process.command_run import spawn_command
 from lowsuper.process.plan import FdSource, describe_step
 from lowsuper.process.spawn import ExecOk, StepFailed, read_outcome
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.process.context import ProcessContext
-    from lowsuper.process.namespaces import NamespaceView
-    from lowsuper.process.plan import SpawnPlan
-
+lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.namespaces import NamespaceView
+lazy from lowsuper.process.plan import SpawnPlan
 
 # See ioctl_tty(2); Linux 4.13.
 TIOCSPTLCK = 0x40045431

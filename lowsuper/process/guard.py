@@ -16,11 +16,8 @@ from lowsuper.linux.files import closing_fd, kernel_errors
 from lowsuper.linux.native import ffi, lib, poll_fd
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 from lowsuper.process.spawn import ChannelClosed, pack, wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.process.spawn import ChildProcess, Spawner
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.process.spawn import ChildProcess, Spawner
 
 _SIZE = ffi.sizeof("struct lowsuper_guard_msg")
 _passed_fd = ffi.new("int32_t *")

@@ -7,18 +7,14 @@ the write end until the last reader has gone.
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import HANGUP
 from lowsuper.process.plan import FdSource
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.process.plan import SpawnPlan
 
 
 class InputPipes:

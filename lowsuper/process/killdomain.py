@@ -7,14 +7,12 @@ once, when the first daemon needs it.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from errno import EBUSY, EOPNOTSUPP, ETIME, ETIMEDOUT
 from time import CLOCK_BOOTTIME, clock_gettime_ns
 from zlib import crc32
 
-from lowsuper.cgroup import leaf as leaves
-from lowsuper.cgroup import limits, paths
-from lowsuper.cgroup import tree as trees
 from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
@@ -25,20 +23,18 @@ from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.guard import GuardProcess, start_guard
 from lowsuper.process.plan import EXEC, NSINIT, SHIM
 from lowsuper.process.spawn import ChildProcess, wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.cgroup.limits import MasterCgroup
-    from lowsuper.cgroup.tree import CgroupTree
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.saved_state import SavedKillDomainManager
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import CgroupSetting, DomainType
-    from lowsuper.process.context import ProcessContext
-    from lowsuper.process.deadlines import FenceRegistry
+lazy from lowsuper.cgroup import leaf as leaves
+lazy from lowsuper.cgroup import limits, paths
+lazy from lowsuper.cgroup import tree as trees
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.cgroup.limits import MasterCgroup
+lazy from lowsuper.cgroup.tree import CgroupTree
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.saved_state import SavedKillDomainManager
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import CgroupSetting, DomainType
+lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.deadlines import FenceRegistry, fence_unsupported_error
 
 COMMAND_LINE = "cmdline"
 TIMEOUT_MS = 5000  # for the guard to exit
@@ -321,8 +317,6 @@ class KillDomainManager:
             OSError: The cgroup cannot be created or the guard cannot be started.
         """
         if self._tree is None:
-            from lowsuper.process.deadlines import fence_unsupported_error
-
             raise fence_unsupported_error(name)
         if self._guard is None and not smart:
             self._start_guard(self._tree)
@@ -381,8 +375,6 @@ class KillDomainManager:
 
     def _ensure_fences(self) -> FenceRegistry:
         if self._fences is None:
-            from lowsuper.process.deadlines import FenceRegistry
-
             self._fences = FenceRegistry(self._ensure_guard, self._replace_guard, self._log_line)
             if self._guard is not None:
                 self._loop.watch(self._guard.channel_fd, READ, self._on_guard_message)

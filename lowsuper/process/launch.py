@@ -8,22 +8,18 @@ from __future__ import annotations
 
 import os
 import resource
+from collections.abc import Callable, Container, Iterable
 from errno import EMFILE
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
 from lowsuper.process.plan import EXEC
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable
-
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.spec.values import CgroupSetting, DomainType
-    from lowsuper.process.killdomain import KillDomainManager
-    from lowsuper.process.plan import SpawnPlan
-    from lowsuper.process.spawn import ChildProcess, Spawner
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.core.base.units import Ns, RunId
+lazy from lowsuper.core.spec.values import CgroupSetting, DomainType
+lazy from lowsuper.process.killdomain import KillDomainManager
+lazy from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.process.spawn import ChildProcess, Spawner
 
 
 class PreparedStart(Record):

@@ -19,11 +19,8 @@ from lowsuper.linux.process_identity import (
     list_start_directories,
 )
 from lowsuper.process.script import find_script, needs_script
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.identity import ProcessInfo
-    from lowsuper.core.spec.values import Command
+lazy from lowsuper.core.spec.identity import ProcessInfo
+lazy from lowsuper.core.spec.values import Command
 
 
 def look_up_program(
@@ -121,7 +118,7 @@ def _find_in_path(name: str, path: tuple[str, ...], directory: str) -> str:
         candidate = f"{entry or '.'}/{name}"
         try:
             status = os.stat(os.path.join(directory, candidate))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if S_ISREG(status.st_mode) and status.st_mode & 0o111:
             return candidate
@@ -139,7 +136,7 @@ def _read_head(file: str) -> bytes:
         fd = os.open(file, READ | os.O_NONBLOCK | os.O_NOCTTY)
     except PermissionError:
         return ELF
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
     try:
         return os.read(fd, HEAD_BYTES)

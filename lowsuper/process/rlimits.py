@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import resource
+from collections.abc import Iterable
 
 from lowsuper.process.plan import SpawnLimit
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.values import ResourceLimit
+lazy from lowsuper.core.spec.values import ResourceLimit
 
 
 def read_limit(number: int) -> tuple[int, int]:

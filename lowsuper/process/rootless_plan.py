@@ -7,6 +7,7 @@ opens the logs and the sources of the mounts, and the helper receives descriptor
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from stat import S_ISFIFO, S_ISVTX
 
@@ -14,16 +15,11 @@ from lowsuper.linux import mount, subordinate_ids
 from lowsuper.linux.files import closing_fd
 from lowsuper.linux.host_paths import HostPath
 from lowsuper.linux.native import lib
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.linux.paths.safepath import canonical_path
 from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG, FdSource
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.paths import PathUse
-    from lowsuper.process.plan import SpawnMount, SpawnPlan
+lazy from lowsuper.core.spec.paths import PathUse
+lazy from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.process.plan import SpawnMount, SpawnPlan
 
 _NOT_BIND = lib.LOWSUPER_MOUNT_NEW | lib.LOWSUPER_MOUNT_PROTECT | lib.LOWSUPER_MOUNT_SYMLINK
 

@@ -8,10 +8,7 @@ from errno import ENOSYS
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED, SECCOMP_OFF
 from lowsuper.core.spec.seccomp import build_filter
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.process.plan import SpawnPlan
 
 _MAX_CACHED = 64
 _cache: dict[tuple[object, ...], bytes] = {}

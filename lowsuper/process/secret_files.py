@@ -21,12 +21,9 @@ from lowsuper.linux.files import closing_fd, write_all
 from lowsuper.linux.native import RESOLVE_IN_ROOT, lib, openat2
 from lowsuper.linux.paths.pathpolicy import ResolvedPath
 from lowsuper.linux.paths.safepath import make_directory
-from lowsuper.process.env import envfile
 from lowsuper.process.plan import SpawnMount
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.process.env import envfile
+lazy from lowsuper.process.plan import SpawnPlan
 
 CALL = "credential"
 MAX_BYTES = 1 << 20  # total per daemon, as in systemd

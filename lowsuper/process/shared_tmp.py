@@ -12,6 +12,7 @@ single-threaded.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from errno import EINVAL, EPERM
 
@@ -22,13 +23,8 @@ from lowsuper.linux.files import close_all, closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import lib, move_high
 from lowsuper.process.plan import SpawnMount, encode
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.process.plan import SpawnPlan
 
 _TARGETS = tuple(map(encode, TMP_DIRECTORIES))
 _PATH_DIRECTORY = os.O_PATH | os.O_DIRECTORY

@@ -7,6 +7,7 @@ the first signal are signalled: those in another group, or created later.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from errno import EMFILE, ENFILE, ESRCH
 
 from lowsuper.core.base.errors import KernelError
@@ -16,12 +17,7 @@ from lowsuper.linux import native, proc
 from lowsuper.linux.files import close_all
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 from lowsuper.linux.process_identity import is_descendant, parent_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.core.saved_state import SavedRecipients
+lazy from lowsuper.core.saved_state import SavedRecipients
 
 PF_FORKNOEXEC = 0x40
 BATCH_SIZE = 64  # each process needs one pidfd
@@ -162,14 +158,14 @@ class Suspension:
 def _is_in_state(pid: int, states: str) -> bool:
     try:
         return proc.stat(pid).state in states
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "X" in states
 
 
 def _snapshot(pid: int) -> ProcessSnapshot | None:
     try:
         stat = proc.stat(pid)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None  # the process has exited
     return ProcessSnapshot(stat.pgrp, stat.starttime, bool(stat.flags & PF_FORKNOEXEC))
 

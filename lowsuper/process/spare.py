@@ -11,6 +11,7 @@ exits or reloads, or when its daemon is stopped.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 
 from lowsuper.core.base.record import Record
@@ -20,18 +21,13 @@ from lowsuper.core.daemon.spare_policy import find_dependencies, stays_active, w
 from lowsuper.linux.files import close_all
 from lowsuper.linux.pidfd import reap, send_signal
 from lowsuper.process.spawn import ChildProcess, wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.process.context import ProcessContext
-    from lowsuper.process.launch import DaemonLauncher, PreparedStart
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.core.base.units import Ns, RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.launch import DaemonLauncher, PreparedStart
+lazy from lowsuper.process.plan import SpawnPlan
 
 TIMER = "spare"
 MIN_UPTIME: Ns = 4 * SECOND  # a daemon that exits sooner is not restarted immediately anyway

@@ -12,10 +12,7 @@ from lowsuper.core.base.signals import SIGCONT, SIGINT, SIGSTOP, SIGTERM
 from lowsuper.linux import proc
 from lowsuper.process import signals
 from lowsuper.process.script import base_name, split_shell
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.process.signals import ProcessSnapshot, SignalRecipients
+lazy from lowsuper.process.signals import ProcessSnapshot, SignalRecipients
 
 _PROGRAMS = ("su", "runuser")
 

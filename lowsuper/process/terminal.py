@@ -17,17 +17,14 @@ from __future__ import annotations
 
 import os
 import termios
+from collections.abc import Callable
 from contextlib import suppress
 from select import POLLIN, poll
+lazy from typing import Never
 
 from lowsuper.core.base.errors import EXIT_FAILED
 from lowsuper.linux import native, proc
 from lowsuper.linux.primitives import _signal, _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Never
 
 HANG_UP_MS = 2000  # from SIGHUP to SIGKILL after the caller has exited
 _PACKET_SIZE = 64

@@ -9,23 +9,19 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from errno import EACCES, EADDRINUSE, EADDRNOTAVAIL, EAFNOSUPPORT, ECONNREFUSED
 from ipaddress import ip_address
 from pathlib import Path
 from threading import Event, Lock, Thread
-from typing import TYPE_CHECKING
 
 from lowsuper.client.launch import LaunchError
 from lowsuper.core.spec.values import bracket_ipv6
 from lowsuper.linux.holders import describe_tcp_holder
 from lowsuper.pytest_remote.agent import Listener
 from lowsuper.pytest_remote.channel import MachineError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.pytest_remote.ssh import Connection
+lazy from lowsuper.pytest_remote.ssh import Connection
 
 POLL_INTERVAL = 0.2
 FIRST_EPHEMERAL_PORT = 32768

@@ -10,9 +10,10 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -23,11 +24,7 @@ from lowsuper.client.overrides import Overrides
 from lowsuper.client.program import find_package
 from lowsuper.pytest_remote.channel import Channel, MachineError
 from lowsuper.pytest_remote.client import PidGuard, RemoteClient, RemoteRun
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.client.launch import Launched
+lazy from lowsuper.client.launch import Launched
 
 PROGRAM = (
     "import sys; sys.path.append(sys.argv.pop()); "

@@ -6,16 +6,13 @@ import os
 import stat
 import tarfile
 import tempfile
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from lowsuper.pytest_remote.channel import MachineError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from lowsuper.pytest_remote.ssh import Connection
+lazy from lowsuper.pytest_remote.ssh import Connection
 
 EXCLUDED_NAMES = {".git", ".hg", ".vagrant", ".tox", ".nox", "__pycache__", "machine-logs"}
 EXCLUDING_MARKERS = ("pyvenv.cfg", "CACHEDIR.TAG")

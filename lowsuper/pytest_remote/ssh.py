@@ -6,16 +6,14 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Timer
-from typing import IO, TYPE_CHECKING, Any, Literal
+from typing import IO, Any, Literal
 
 from lowsuper.pytest_remote import agent
 from lowsuper.pytest_remote.channel import Channel, MachineError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 OPTIONS = (
     *("BatchMode=yes", "LogLevel=ERROR", "ConnectTimeout=60"),

@@ -10,6 +10,7 @@ next master. Any user can bind an abstract name first, so a random name serves a
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from stat import S_IXGRP, S_IXOTH, S_IXUSR
 from zlib import crc32
@@ -19,17 +20,13 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.model import has_private_mounts, uses_host_network
 from lowsuper.core.spec.protection import hides
-from lowsuper.linux import discard, inotify
+from lowsuper.linux import discard
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.namespaces import open_socket_in
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.linux import inotify
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.process.plan import UserIdentity
 
 RECREATE_DELAY = SECOND // 20  # lets a cleaner finish removing the directory
 RECREATE_RETRY_DELAY = 10 * SECOND

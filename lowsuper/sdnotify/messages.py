@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon.notifications import Message
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 MAX_STATUS = 200  # characters that are kept
 MAX_WATCHDOG: Ns = 100 * 365 * 86_400 * SECOND

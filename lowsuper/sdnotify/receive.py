@@ -12,6 +12,7 @@ senders block in the kernel.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
@@ -34,24 +35,19 @@ from lowsuper.sdnotify.peers import (
     is_main_process,
     is_unreported_main,
 )
+lazy from lowsuper.core.base.units import Ns, RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.saved_state import SavedNotifications
+lazy from lowsuper.core.spec.identity import ProcessInfo
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.process.plan import UserIdentity
+lazy from lowsuper.sdnotify.addresses import FileGuard
+lazy from lowsuper.sdnotify.peers import TrackedRun
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.saved_state import SavedNotifications
-    from lowsuper.core.spec.identity import ProcessInfo
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.plan import UserIdentity
-    from lowsuper.sdnotify.addresses import FileGuard
-    from lowsuper.sdnotify.peers import TrackedRun
-
-    MainPidHandler = Callable[[str, int, ProcessInfo], None]
-    """Receives a daemon's name, and a pidfd and the attributes of the process that it has named."""
+type MainPidHandler = Callable[[str, int, ProcessInfo], None]
+"""Receives a daemon's name, and a pidfd and the attributes of the process that it has named."""
 
 
 MAX_DATAGRAM = 4096  # bytes, as in systemd

@@ -7,6 +7,7 @@ blocks: messages are queued and retried.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
 from errno import EAGAIN, EINVAL, ENOBUFS
 
@@ -15,13 +16,8 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.linux import discard
 from lowsuper.linux.loop import READ
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, MutableMapping
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.linux.loop import EventLoop
 
 BOOTING = "booting"
 

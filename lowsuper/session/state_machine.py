@@ -7,14 +7,12 @@ supplies the events. The daemons are supervised by the master, a separate proces
 
 from __future__ import annotations
 
+lazy from typing import Final, Literal
+
 from lowsuper.core.base.errors import EXIT_CONFIG, EXIT_FAILED, assert_never
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import SIGHUP, SIGINT, SIGKILL, SIGTERM
 from lowsuper.core.base.units import SECOND, Ns
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Final, Literal
 
 TERMINATION_SIGNALS = (SIGHUP, SIGINT, SIGTERM)
 STOP_TIMEOUT: Ns = 10 * SECOND
@@ -126,28 +124,27 @@ class ExitRunner(Record):
     code: int
 
 
-if TYPE_CHECKING:
-    Event = (
-        AllDaemonsReady
-        | StartupFailed
-        | DaemonFailed
-        | MasterStopping
-        | MasterExited
-        | CommandExited
-        | SignalReceived
-        | StopTimedOut
-        | CleanupFinished
-    )
-    Action = (
-        RunCommand
-        | SignalCommand
-        | SetStopTimer
-        | StopMaster
-        | KillLeftovers
-        | PrintMessage
-        | ExitRunner
-    )
-    Result = tuple[RunnerState, tuple[Action, ...]]
+type Event = (
+    AllDaemonsReady
+    | StartupFailed
+    | DaemonFailed
+    | MasterStopping
+    | MasterExited
+    | CommandExited
+    | SignalReceived
+    | StopTimedOut
+    | CleanupFinished
+)
+type Action = (
+    RunCommand
+    | SignalCommand
+    | SetStopTimer
+    | StopMaster
+    | KillLeftovers
+    | PrintMessage
+    | ExitRunner
+)
+type Result = tuple[RunnerState, tuple[Action, ...]]
 
 
 # one case per event

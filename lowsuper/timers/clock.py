@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from errno import ECANCELED
 from time import CLOCK_BOOTTIME, CLOCK_REALTIME, clock_gettime_ns
 
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.timers.decide import ClockReading
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.linux.loop import EventLoop
 
 
 class AlarmClock:

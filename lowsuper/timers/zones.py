@@ -60,7 +60,7 @@ def _read_zone(path: str) -> ZoneInfo | None:
             return None
         # zoneinfo loops forever on a truncated file that lacks the final newline.
         return ZoneInfo.from_file(io.BytesIO(os.read(fd, _MAX_FILE_SIZE) + b"\n\n"), key=path)
-    except (AssertionError, OSError, ValueError, struct.error):
+    except AssertionError, OSError, ValueError, struct.error:
         return None
     finally:
         os.close(fd)

@@ -11,10 +11,7 @@ from lowsuper.check.jail import find_inner_conditions
 from lowsuper.check.programs import Launcher
 from lowsuper.core.spec.model import find_hooks
 from lowsuper.process.plan import build_environment
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 
 MOUNTPOINT = "program mountpoint"
 

@@ -6,6 +6,7 @@ Each probe runs in a child process with private namespaces; see `check.doctor.ke
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 
 from lowsuper.check.doctor.kernel_features import (
     DEGRADED,
@@ -23,10 +24,6 @@ from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.jail.root import attach_and_chdir
 from lowsuper.jail.target import CLONE_FLAGS
 from lowsuper.linux import mount
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 def probe_namespaces() -> Iterator[ReportRow]:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+lazy import json
+
 from lowsuper.config import secrets
 from lowsuper.core.base.errors import ConfigError, SpawnPlanError, escape_unprintable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 SCHEMA = 1
 """Version of the JSON output; incremented when a field is removed or changes meaning."""
@@ -112,8 +110,6 @@ def describe_daemon(daemon: DaemonSpec) -> dict[str, object]:
 
 def format_json(problems: Iterable[ConfigProblem], spec: MasterSpec | None) -> str:
     """Format the result of `lowsuper check` as JSON; `spec` is None if loading failed."""
-    import json  # lazy for fast startup
-
     daemons = () if spec is None else spec.daemons
     report = {
         "schema": SCHEMA,

@@ -6,6 +6,8 @@ warning, because the user has to replace it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from lowsuper.config import secrets
 from lowsuper.config.advice.hints import advise_on_file
 from lowsuper.config.advice.unknown_names import suggest_option
@@ -15,13 +17,8 @@ from lowsuper.config.daemon.builder import NEED_PIDFILE
 from lowsuper.config.instance import options
 from lowsuper.config.read.keyval import format_items, parse_items
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.config.read.option import Option, RawConfig
-    from lowsuper.core.spec.hook import Hook
+lazy from lowsuper.config.read.option import Option, RawConfig
+lazy from lowsuper.core.spec.hook import Hook
 
 _MAX_NAMES = 50
 _UNKNOWN = "unknown option or unused placeholder"

@@ -6,6 +6,7 @@ warning at every start, and so send mail from cron.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 from lowsuper.config.read import repeated
@@ -13,15 +14,11 @@ from lowsuper.config.read.ini import DAEMON_PREFIX
 from lowsuper.config.read.requests import CheckPath, FileContents, ReadFile, ResolvePath, join_path
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import CONNECTING_PROBES, ConfigOrigin, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from lowsuper.config.read.ini import ParsedFile
-    from lowsuper.config.read.option import RawConfig
-    from lowsuper.config.read.requests import RequestGenerator
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.config.read.ini import ParsedFile
+lazy from lowsuper.config.read.option import RawConfig
+lazy from lowsuper.config.read.requests import RequestGenerator
+lazy from lowsuper.core.spec.dotenv import DotenvError, read_definitions
+lazy from lowsuper.core.spec.model import MasterSpec
 
 _MAX_NAMES = 3
 
@@ -80,8 +77,6 @@ def _find_hidden_values(
 
     An application's own dotenv library keeps every variable that is already set.
     """
-    from lowsuper.core.spec.dotenv import DotenvError, read_definitions  # it imports `re`
-
     path = f"{file}.local"
     # Frameworks do not read the local file in tests either.
     is_for_tests = any(f"{file}.{suffix}" in spec.dotenv_files for suffix in ("test", "testing"))

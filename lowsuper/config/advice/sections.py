@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator, Mapping
+
 from lowsuper.config import secrets
 from lowsuper.config.instance import options
 from lowsuper.config.read.ini import MACHINE_SECTION, SECTIONS, is_daemon_or_machine
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
-
-    from lowsuper.config.read.ini import ParsedFile
+lazy from lowsuper.config.read.ini import ParsedFile
 
 
 def find_misspelled(parsed: ParsedFile, wanted: Collection[str]) -> dict[str, str]:

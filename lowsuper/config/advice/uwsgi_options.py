@@ -6,9 +6,7 @@ ignored with a warning. A few are rejected, because ignoring them would change w
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
 
 _APPLICATION = """
 add-cache-item add-header after-request-call after-request-hook alarm alarm-backlog alarm-cheap

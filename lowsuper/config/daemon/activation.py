@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 from lowsuper.config.key_problem import KeyProblem
 from lowsuper.config.values import parse_choice
 from lowsuper.core.base.units import format_duration
@@ -15,12 +17,7 @@ from lowsuper.core.spec.model import (
     min_uptime_of,
 )
 from lowsuper.core.spec.values import CONNECTING_PROBES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 START_MODES = (WITH_MASTER, EARLY, ON_DEMAND, MANUAL)
 _ALIASES = {

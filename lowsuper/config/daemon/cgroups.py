@@ -5,6 +5,8 @@ Values are converted to the format of the cgroup v2 interface files; see cgroups
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
+
 from lowsuper.config.values import parse_sparing_boot
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import (
@@ -15,12 +17,7 @@ from lowsuper.core.base.units import (
     parse_size,
 )
 from lowsuper.core.spec.values import CgroupSetting, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.option import Option
 
 UNLIMITED = ("max", "unlimited", "infinity", "none")
 PERIOD = 100_000  # microseconds; the kernel's default

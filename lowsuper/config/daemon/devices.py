@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.core.spec.devices import LINK, MOUNT
 from lowsuper.core.spec.model import is_dhcp_client
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 _MAX_INTERFACE_LENGTH = 15
 

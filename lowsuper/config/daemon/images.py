@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+
 from lowsuper.core.spec.command import ends_with_exec, parse_command, split_literal
 from lowsuper.core.spec.model import EARLY
 from lowsuper.core.spec.values import Command, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin
 
 FILE_TRANSPORTS = ("oci", "oci-archive", "docker-archive", "dir", "sif", "tarball")
 _TRANSPORTS = ("docker", "docker-daemon", "containers-storage", "ostree", *FILE_TRANSPORTS)

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
+
 from lowsuper.config.values import parse_path_list, require_mount_source
 from lowsuper.core.base.capabilities import CAPABILITIES, parse_capability
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import SECOND, parse_duration, parse_int, parse_size
 from lowsuper.core.spec.model import PROTECTION_KEYS
 from lowsuper.core.spec.values import BindMount, ResourceLimit
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 NAMESPACES = ("pid", "mount", "net", "uts", "ipc", "cgroup")
 MAX_HOSTNAME_LENGTH = 64

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from lowsuper.config.instance import options
 from lowsuper.config.read.ini import ALL_DAEMONS, OF_OPTION, is_shared
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.config.read.option import Option
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def name_daemons(

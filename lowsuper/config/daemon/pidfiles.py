@@ -6,17 +6,14 @@ lock.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.config.daemon import keys
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import AmbiguousValueError
 from lowsuper.core.spec.values import normalize_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.spec.model import MasterSpec
 
 _SYNTAX = "expected PIDFILE COMMAND or PIDFILE,FREQ COMMAND"
 _OTHER_FORM = "needs attach-daemon2 or a [daemon:NAME] section"

@@ -8,10 +8,7 @@ from __future__ import annotations
 from lowsuper.config.read.expand import find_references
 from lowsuper.config.read.requests import FindPort, RequestFailure
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.config.read.requests import RequestGenerator
+lazy from lowsuper.config.read.requests import RequestGenerator
 
 PREFIX = "port:"
 FREE_PREFIX = "free-port:"

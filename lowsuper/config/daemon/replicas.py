@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
+
 from lowsuper.config.values import MAX_NAME_LENGTH
 from lowsuper.core.spec.model import ON_DEMAND
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.core.spec.values import ConfigProblem, EnvChange
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin
 
 VARIABLE = "REPLICA"
 

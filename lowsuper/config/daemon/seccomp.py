@@ -6,6 +6,8 @@ starts a comment.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from lowsuper.config.build import build_spec
 from lowsuper.config.read.requests import SECCOMP_FILE, FileContents, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
@@ -13,15 +15,10 @@ from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF, SECCOMP_STRICT
 from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, INCLUDE_DEFAULT, syscall_names
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.config.read.option import RawConfig
-    from lowsuper.config.read.requests import RequestGenerator
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.spec.values import EnvChange
+lazy from lowsuper.config.read.option import RawConfig
+lazy from lowsuper.config.read.requests import RequestGenerator
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import EnvChange
 
 _MAX_ERRORS = 20
 """Maximum errors reported per file; a file with more is probably not a policy file."""

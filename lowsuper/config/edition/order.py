@@ -8,6 +8,7 @@ files, so a line is an error if the order makes a difference to it.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
 
 from lowsuper.config.daemon import keys
 from lowsuper.config.edition.reader import EditionReader
@@ -15,20 +16,15 @@ from lowsuper.config.instance import options
 from lowsuper.config.read import blocks
 from lowsuper.config.read.ini import OF_OPTION
 from lowsuper.config.read.requests import restore_literal
+lazy from lowsuper.config.daemon.keys import KeyDefinition
+lazy from lowsuper.config.read.expand import LookUp
+lazy from lowsuper.config.read.ini import ParsedFile
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.report import ReadReport
+lazy from lowsuper.config.read.requests import RequestGenerator
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from lowsuper.config.daemon.keys import KeyDefinition
-    from lowsuper.config.read.expand import LookUp
-    from lowsuper.config.read.ini import ParsedFile
-    from lowsuper.config.read.option import Option
-    from lowsuper.config.read.report import ReadReport
-    from lowsuper.config.read.requests import RequestGenerator
-
-    Substitute = Callable[[Option], str]  # expands variables and declared placeholders
-    Opened = tuple[Option, blocks.ControlBlock]  # a block and its first line
+type Substitute = Callable[[Option], str]  # expands variables and declared placeholders
+type Opened = tuple[Option, blocks.ControlBlock]  # a block and its first line
 
 _OTHER_REFERENCES = ("@(", "%(replica)", "%(start-dir)", "%(port:", "%(free-port:")
 """What only the full expansion resolves, apart from `%(daemon)`."""

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from lowsuper.config import secrets
 from lowsuper.config.edition import settings
 from lowsuper.config.read.ini import DAEMON_PREFIX, LITERAL_MARK
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.config.read.ini import ParsedFile
-    from lowsuper.config.read.option import ConfigFile, Option
-    from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.config.read.ini import ParsedFile
+lazy from lowsuper.config.read.option import ConfigFile, Option
+lazy from lowsuper.core.spec.values import ConfigProblem
 
 
 def translate(

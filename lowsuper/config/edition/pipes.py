@@ -6,17 +6,14 @@ SIGPIPE then kills the server before it saves its data.
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterator
+
 from lowsuper.config.paths import find_origin
 from lowsuper.core.spec.command import has_pipeline
 from lowsuper.core.spec.lifecycle import LIFECYCLE_KEYS, expand_mode_of, parse_lifecycle_command
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin
 
 _REASON = "a pipe hides the failure of every program but the last"
 _ADVICE = "write bash -o pipefail -c '...', or sh -c '...' if only the last one counts"

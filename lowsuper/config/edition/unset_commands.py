@@ -6,6 +6,8 @@ not read yet, `check.start` decides that.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Sequence
+
 from lowsuper.config import secrets
 from lowsuper.config.edition.env import VARIABLE
 from lowsuper.config.paths import find_origin, list_hook_paths
@@ -15,16 +17,11 @@ from lowsuper.core.spec.hook import Exec, SetVariable
 from lowsuper.core.spec.lifecycle import LIFECYCLE_KEYS, expand_mode_of, parse_lifecycle_command
 from lowsuper.core.spec.required_variables import list_required, require_variables
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
-
-    from lowsuper.config.read.option import Option
-    from lowsuper.core.spec.hook import Hook
-    from lowsuper.core.spec.legion import LegionHook
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import Command, ConfigOrigin
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.core.spec.hook import Hook
+lazy from lowsuper.core.spec.legion import LegionHook
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import Command, ConfigOrigin
 
 # The master or the shell may set these variables at a start.
 _LATE_NAMES = (

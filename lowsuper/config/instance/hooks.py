@@ -6,6 +6,8 @@ errors are reported at load time rather than when the hook runs.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.config.instance.parsers import UwsgiValueError
 from lowsuper.core.base.suggest import nearest_name
 from lowsuper.core.base.units import parse_mode
@@ -28,12 +30,7 @@ from lowsuper.core.spec.hook import (
     WriteFile,
 )
 from lowsuper.core.spec.values import NO_ORIGIN, Command, ConfigOrigin, EnvChange
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.hook import HookAction, HookPhase
+lazy from lowsuper.core.spec.hook import HookAction, HookPhase
 
 # Values from linux/mount.h; see mount(2).
 MOUNT_FLAGS = {

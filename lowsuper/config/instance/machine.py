@@ -5,6 +5,8 @@ A new key needs a row here, a field in the machine specification and a step in `
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable, Iterator, Sequence
+
 from lowsuper.config import values
 from lowsuper.config.daemon.isolation import parse_absolute_path, parse_hostname
 from lowsuper.config.daemon.keys import KeyDefinition, normalize
@@ -32,14 +34,10 @@ from lowsuper.core.spec.machine import (
 )
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigProblem, ProbeSpec
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Sequence
-
-    from lowsuper.config.read.option import Option
-    from lowsuper.config.read.requests import RequestGenerator
-    from lowsuper.core.spec.values import ConfigOrigin, NetworkLink
+lazy from lowsuper.config.instance.network import PLAIN, build_link, parse_server
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.requests import RequestGenerator
+lazy from lowsuper.core.spec.values import ConfigOrigin, NetworkLink
 
 SYSCTLS = "/proc/sys/"
 NONE = "none"
@@ -118,8 +116,6 @@ def parse_directory(text: str) -> tuple[MakeDirectories, ...]:
 
 def parse_interface(text: str) -> tuple[HostInterface, ...]:
     """Parse a network interface: `NAME,dhcp` or `NAME,address=...,gateway=...`."""
-    from lowsuper.config.instance.network import PLAIN, build_link  # lazy for fast startup
-
     name, *items = (part.strip() for part in text.split(","))
     static_items = [item for item in items if item != DHCP]
     link, reasons = build_link(PLAIN, name, static_items)
@@ -133,8 +129,6 @@ def parse_interface(text: str) -> tuple[HostInterface, ...]:
 
 def parse_nameservers(text: str) -> tuple[str, ...]:
     """Parse a non-empty list of DNS server addresses."""
-    from lowsuper.config.instance.network import parse_server
-
     servers = tuple(map(parse_server, text.replace(",", " ").split()))
     if not servers:
         raise ValueError("must not be empty")

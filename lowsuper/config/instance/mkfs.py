@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.machine import FormatDisk
-    from lowsuper.core.spec.values import ConfigOrigin
+lazy from lowsuper.core.spec.machine import FormatDisk
+lazy from lowsuper.core.spec.values import ConfigOrigin
 
 _SEPARATORS = str.maketrans(dict.fromkeys("'\";()&|<>=,", " "))
 _EXPANDING = frozenset("*?[{$`")

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from lowsuper.config.daemon.keys import SOCKET
 from lowsuper.config.instance.stats import parse_endpoint
 from lowsuper.core.spec.values import ConfigProblem, ListenSocket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.config.daemon.builder import DaemonBuilder
-    from lowsuper.config.read.option import Option
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import Endpoint
+lazy from lowsuper.config.daemon.builder import DaemonBuilder
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import Endpoint
 
 
 def resolve_sockets(

@@ -6,7 +6,9 @@ condition is evaluated only once, at the opening line.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from functools import lru_cache
+lazy import re
 
 from lowsuper.config.instance.options import find_reader_option, is_extension
 from lowsuper.config.read.expand import read_source
@@ -14,17 +16,12 @@ from lowsuper.config.read.ini import is_daemon_or_machine
 from lowsuper.config.read.requests import CheckPath, GetHostInfo, ListGlob, RequestFailure
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.config.read.ini import ConfigLine, ParsedFile
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.requests import RequestGenerator
+lazy from lowsuper.core.spec.values import ConfigOrigin
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from lowsuper.config.read.ini import ConfigLine, ParsedFile
-    from lowsuper.config.read.option import Option
-    from lowsuper.config.read.requests import RequestGenerator
-    from lowsuper.core.spec.values import ConfigOrigin
-
-    OpenBlock = tuple["ControlBlock", ConfigOrigin]  # with the location of its first line
+type OpenBlock = tuple[ControlBlock, ConfigOrigin]  # with the location of its first line
 
 LOOP_OPENERS = frozenset(("for", "for-glob", "for-times", "for-readline"))
 END_MARKERS = frozenset(("end", "endfor", "end-for", "endif", "end-if"))
@@ -268,8 +265,6 @@ def _evaluate(kind: str, value: str) -> RequestGenerator[bool | RequestFailure]:
 
 
 def _matches(pattern: str, text: str) -> bool | RequestFailure:
-    import re  # lazy for fast startup
-
     try:
         return re.search(pattern, text) is not None
     except re.error as error:

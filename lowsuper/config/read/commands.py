@@ -5,16 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
+from collections.abc import Mapping
 
 from lowsuper.config.read import streams
 from lowsuper.config.read.streams import TooLargeError, UnreadableError
 from lowsuper.core.base.signals import SIGKILL
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.config.read.requests import RunCommand
+lazy from lowsuper.config.read.requests import RunCommand
 
 
 def run_command(command: RunCommand, environ: Mapping[str, str]) -> str:
@@ -40,7 +36,7 @@ def run_command(command: RunCommand, environ: Mapping[str, str]) -> str:
             _kill_group(process.pid)
             reason = f"command output is larger than {streams.MAX_BYTES >> 20} MiB"
             raise UnreadableError(f"{reason}; let it print only the value") from None
-        except (UnreadableError, subprocess.TimeoutExpired):
+        except UnreadableError, subprocess.TimeoutExpired:
             _kill_group(process.pid)
             raise UnreadableError(f"command timed out after {streams.TIMEOUT:.0f} s") from None
     if status:

@@ -6,15 +6,12 @@ that becomes part of a string value, such as a path, is reported separately.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.config.read.ini import may_contain_comment
 from lowsuper.core.base.units import AmbiguousValueError, strip_comment
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.option import Option
 
 ADVICE = "put comments on a separate line"
 _COMMENT_STARTS = (" ;", " #", "\t;", "\t#")

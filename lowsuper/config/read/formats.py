@@ -8,6 +8,12 @@ supported.
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Iterator
+lazy from json import JSONDecoder
+lazy from typing import Any
+lazy from xml.parsers import expat
+
+lazy import yaml
 
 from lowsuper.config.read.blocks import END_MARKERS
 from lowsuper.config.read.expand import SizeBudget
@@ -23,14 +29,9 @@ from lowsuper.config.read.ini import (
     is_daemon_or_machine,
 )
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import Any, TypeAlias
-
-    Entry: TypeAlias = tuple[int, str, str | None, bool]
-    """A tuple of line number, key, raw value (None for null) and whether the value is missing."""
-    Section: TypeAlias = tuple[int, str, Iterator[Entry]]
+type Entry = tuple[int, str, str | None, bool]
+"""A tuple of line number, key, raw value (None for null) and whether the value is missing."""
+type Section = tuple[int, str, Iterator[Entry]]
 
 _CONSTANTS = {"true": "1", "false": "0", "null": None}
 _BARE_DIRECTIVES = END_MARKERS | {"else", "if-reload", "if-not-reload"}
@@ -127,7 +128,7 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401, C901  # PyYAML has no types
         def scan_flow_scalar_non_spaces(self, *args: object) -> list[str]:
             try:  # like libyaml, reject the escapes of surrogates and of codes beyond Unicode
                 return ["".join(super().scan_flow_scalar_non_spaces(*args)).encode().decode()]
-            except (ValueError, OverflowError):
+            except ValueError, OverflowError:
                 reason = "invalid YAML: found invalid Unicode character escape code"
                 raise _YamlSyntaxError(self.line + 1, reason) from None
 
@@ -164,8 +165,6 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401, C901  # PyYAML has no types
 
 def _check_yaml_size(events: Iterator[Any]) -> None:
     """Enforce the limits before any node is built; deep nesting crashes PyYAML's C composer."""
-    import yaml
-
     depth = 0
     for count, event in enumerate(events):
         depth += isinstance(event, yaml.CollectionStartEvent)
@@ -252,8 +251,6 @@ class _JsonScanner:
     """Scans the top two levels of a JSON document, tracking line numbers."""
 
     def __init__(self, text: str) -> None:
-        from json import JSONDecoder  # lazy for fast startup
-
         self._text = text
         self._decoder = JSONDecoder()
         self._counted = 0
@@ -353,8 +350,6 @@ class _XmlReader:
     """Collects the options of the first matching XML section from expat events."""
 
     def __init__(self, selected: str) -> None:
-        from xml.parsers import expat  # lazy for fast startup
-
         self._selected = selected
         self._path: list[str] = []  # stack of open elements
         self._depth = 0  # depth of the option elements; 0 outside the section

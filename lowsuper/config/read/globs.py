@@ -6,14 +6,11 @@ lost+found, but not where it would silently drop a part of the configuration.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 
 from lowsuper.config.read.requests import join_path
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 
 class NeededDirectory(Record):

@@ -5,15 +5,13 @@ A token can contain any character, and the parser must tell it from a `$NAME` of
 
 from __future__ import annotations
 
-from lowsuper.config.daemon import headers
 from lowsuper.config.instance.options import normalize
-from lowsuper.config.read import expand, keyval
+from lowsuper.config.read import expand
 from lowsuper.config.read.requests import restore_literal
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.config.read.option import Option
-    from lowsuper.config.read.requests import RequestGenerator
+lazy from lowsuper.config.daemon import headers
+lazy from lowsuper.config.read import keyval
+lazy from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.requests import RequestGenerator
 
 _KEY = "probe-header"
 

@@ -10,10 +10,7 @@ from lowsuper.config.daemon import keys
 from lowsuper.config.instance.options import find_reader_option
 from lowsuper.config.read.blocks import END_MARKERS, is_block_line
 from lowsuper.config.read.ini import DAEMON_PREFIX
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.config.read.ini import ConfigLine, ParsedFile
+lazy from lowsuper.config.read.ini import ConfigLine, ParsedFile
 
 FIELDS = ("command", "ready", "health")
 

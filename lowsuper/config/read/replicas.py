@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from lowsuper.config.read import expand
 from lowsuper.config.read.ini import MACHINE
 from lowsuper.config.read.keyval import parse_items, unquote
 from lowsuper.config.values import MAX_REPLICAS
 from lowsuper.core.base.units import parse_int, strip_comment
 from lowsuper.core.spec.values import ConfigProblem
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.config.read.option import Option
+lazy from lowsuper.config.read.option import Option
 
 KEY = "replicas"
 

@@ -5,16 +5,13 @@ Otherwise a value that is built on a replaced variable would name the developmen
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
+
 from lowsuper.config.read.requests import make_literal, restore_literal
+lazy from lowsuper.config.read.option import Derive, Option
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from lowsuper.config.read.option import Derive, Option
-
-    ExpandAgain = Callable[[Option, Mapping[str, str]], str]
-    """Expands a line as written, with other values for some variables."""
+type ExpandAgain = Callable[[Option, Mapping[str, str]], str]
+"""Expands a line as written, with other values for some variables."""
 
 
 def follow(

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+
 from lowsuper.config.read.ini import DAEMON_PREFIX
 from lowsuper.config.read.requests import BY_MASTER, CONFIG_FILE, DOTENV_FILE, VARIABLE_FILE
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.config.read.ini import ParsedFile
-    from lowsuper.config.read.option import RawConfig
-    from lowsuper.config.read.requests import InputFile, Use
+lazy from lowsuper.config.read.ini import ParsedFile
+lazy from lowsuper.config.read.option import RawConfig
+lazy from lowsuper.config.read.requests import InputFile, Use
 
 
 def add_uses(

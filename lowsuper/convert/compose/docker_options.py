@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.convert.compose.project import as_list, as_mapping
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.convert.compose.project import Mapping
-    from lowsuper.convert.compose.yaml_loader import Scalar, Value
+lazy from lowsuper.convert.compose.project import Mapping
+lazy from lowsuper.convert.compose.yaml_loader import Scalar, Value
 
 _SHORT = {
     "d": "detach",

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections.abc import Callable, Iterable
 
 from lowsuper.convert.compose.kept_variables import WORD
 from lowsuper.convert.compose.project import as_list
 from lowsuper.convert.compose.values import as_env_text, is_respelled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.convert.compose.project import Mapping
-    from lowsuper.convert.compose.yaml_loader import Value
+lazy from lowsuper.convert.compose.project import Mapping
+lazy from lowsuper.convert.compose.yaml_loader import Value
 
 EXPRESSION = re.compile(r"\$\{\{((?:'[^']*'|[^'}$]|\}(?!\}))*)\}\}")
 _PART = re.compile(r"\.([\w-]+)|\[\s*(?:'([\w./-]+)'|(\d+))\s*\]")

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 
 from lowsuper.config.read.expand import is_variable_name
 from lowsuper.convert.model import SECRET
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.convert.deferred import DeferredTexts
+lazy from lowsuper.convert.deferred import DeferredTexts
 
 WORD = re.compile(r"[\w.:/@+-]*", re.ASCII)
 """A default that needs no quotes in a template, a command or an ini file."""

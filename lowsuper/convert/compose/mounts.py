@@ -15,11 +15,8 @@ from lowsuper.convert.model import RELATIVE_MARK, has_variable, starts_with_vari
 from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.protection import is_below
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.compose.values import ServiceValues
-    from lowsuper.convert.compose.yaml_loader import Value
+lazy from lowsuper.convert.compose.values import ServiceValues
+lazy from lowsuper.convert.compose.yaml_loader import Value
 
 _HARMLESS_MODES = {"ro", "rw", "cached", "delegated", "consistent", "nocopy", "z", "Z", ""}
 _CONVERTED_OPTIONS = {"bind": {"create_host_path"}, "volume": {"nocopy"}}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
 
@@ -12,14 +13,9 @@ from lowsuper.convert.compose.project import as_list, as_mapping
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.dotenv import parse_dotenv
 from lowsuper.core.spec.template import expand
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from lowsuper.convert.compose.project import Mapping
-    from lowsuper.convert.compose.values import ServiceValues
-    from lowsuper.convert.compose.yaml_loader import Value
+lazy from lowsuper.convert.compose.project import Mapping
+lazy from lowsuper.convert.compose.values import ServiceValues
+lazy from lowsuper.convert.compose.yaml_loader import Value
 
 _PORT_VARIABLE = re.compile(r"PORT(_NUMBER)?$")
 

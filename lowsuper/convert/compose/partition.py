@@ -7,15 +7,11 @@ those that connect to each other must be together.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Iterator, Mapping
 
 from lowsuper.convert.compose.network import find_conflicts
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from lowsuper.convert.compose.network import PortRange
+lazy from lowsuper.convert.compose.network import PortRange
 
 _HOST_VARIABLE = re.compile(r"(HOST(NAME)?|SERVER|ADDR(ESS)?|NODE|SEED)S?$", re.IGNORECASE)
 _ACCOUNT_VARIABLE = re.compile(r"USER|PASS|(DB|DATABASE|NAME|SCHEMA)$", re.IGNORECASE)

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.convert.compose.yaml_loader import Loader, Scalar
 from lowsuper.convert.model import ConvertError
+lazy from lowsuper.convert.compose.yaml_loader import Value
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.convert.compose.yaml_loader import Value
-
-    Mapping = dict[str, Value]
+type Mapping = dict[str, Value]
 
 _DEFAULT_NAMES = ("compose.yml", "compose.yaml", "docker-compose.yml", "docker-compose.yaml")
 _REPLACED = ("command", "entrypoint", "test")

@@ -8,10 +8,7 @@ from lowsuper.convert.compose import partition, servers
 from lowsuper.convert.compose.network import LOOPBACK, list_names
 from lowsuper.convert.compose.project import as_mapping
 from lowsuper.core.base.units import SECOND, parse_duration
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.compose.outline import Outline
+lazy from lowsuper.convert.compose.outline import Outline
 
 _OTHER_LOOPBACK = "127.0.0.2"
 """Reaches a server on all addresses, but no temporary one, which listens on 127.0.0.1 at most."""

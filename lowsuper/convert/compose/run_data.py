@@ -12,13 +12,10 @@ from lowsuper.convert.compose.values import locate
 from lowsuper.convert.model import variable_marker
 from lowsuper.convert.quoting import has_placeholder, mkdirs_hook
 from lowsuper.core.spec.protection import is_below
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.compose.outline import Outline
-    from lowsuper.convert.compose.values import ServiceValues
-    from lowsuper.convert.compose.yaml_loader import Value
-    from lowsuper.convert.model import ConvertedConfig
+lazy from lowsuper.convert.compose.outline import Outline
+lazy from lowsuper.convert.compose.values import ServiceValues
+lazy from lowsuper.convert.compose.yaml_loader import Value
+lazy from lowsuper.convert.model import ConvertedConfig
 
 _REPLACED = "not mounted, because it is a server's data directory; each run starts without data"
 _STAYS = "stays a writable bind mount, so a run can change these files of the host"

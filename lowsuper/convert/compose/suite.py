@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
+
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert.compose import network, partition, readiness, servers
 from lowsuper.convert.compose.project import as_mapping
 from lowsuper.convert.compose.run_data import RunData
 from lowsuper.convert.compose.values import locate
 from lowsuper.convert.model import MAX_DAEMONS, REFERENCE, ConvertError, variable_marker
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from lowsuper.convert.compose.network import PortRange
-    from lowsuper.convert.compose.outline import Outline
-    from lowsuper.convert.model import ConvertedConfig
+lazy from lowsuper.convert.compose.network import PortRange
+lazy from lowsuper.convert.compose.outline import Outline
+lazy from lowsuper.convert.model import ConvertedConfig
 
 _FIRST_SAMPLE_PORT = 61_000
 _NOT_AWAITED = (

@@ -9,11 +9,8 @@ from lowsuper.convert import harm
 from lowsuper.convert.compose.project import as_mapping
 from lowsuper.convert.model import has_variable
 from lowsuper.core.spec.protection import is_below
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.compose.project import Mapping
-    from lowsuper.convert.model import ConvertedConfig
+lazy from lowsuper.convert.compose.project import Mapping
+lazy from lowsuper.convert.model import ConvertedConfig
 
 _BINDS = {"bind", "rbind"}
 _NOT_FILLED = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Callable
 
 from lowsuper.convert.compose import docker_options, kept_variables
 from lowsuper.convert.compose.expressions import EXPRESSION, Translator, UnknownExpressionError
@@ -13,14 +14,9 @@ from lowsuper.convert.compose.yaml_loader import Loader, Scalar
 from lowsuper.convert.harm import UNSUPPORTED
 from lowsuper.convert.model import ConvertError, variable_marker
 from lowsuper.core.spec.template import expand, list_variables
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.convert.compose.project import Mapping
-    from lowsuper.convert.compose.yaml_loader import Value
-    from lowsuper.convert.model import ConvertedConfig
+lazy from lowsuper.convert.compose.project import Mapping
+lazy from lowsuper.convert.compose.yaml_loader import Value
+lazy from lowsuper.convert.model import ConvertedConfig
 
 _TOP_LEVEL = re.compile(r"""^["']?(jobs|services|include)["']?[ \t]*:""", re.MULTILINE)
 _PLACE = re.compile("\0(\\d+)\0")  # of an expression, while its text is split into words

@@ -5,16 +5,12 @@ Implicit typing is bypassed because `1.50`, `010` and `yes` must reach the daemo
 
 from __future__ import annotations
 
+lazy import yaml
+
 from lowsuper.config.read.formats import FormatError, compose_yaml
 from lowsuper.convert.model import ConvertError
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import TypeAlias
-
-    import yaml
-
-    Value: TypeAlias = "str | list[Value] | dict[str, Value] | None"
+type Value = str | list[Value] | dict[str, Value] | None
 
 MAX_BYTES = 1 << 18
 """Maximum input size. PyYAML needs about one second to parse a file of this size."""
@@ -75,8 +71,6 @@ class Loader:
 
     def _build(self, node: yaml.Node, depth: int) -> Value:
         """Return the value of a node; each use of an alias counts towards the limits."""
-        import yaml
-
         self._value_count += 1
         if self._value_count > MAX_VALUES or depth > _MAX_DEPTH:
             raise ConvertError(

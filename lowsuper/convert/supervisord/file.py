@@ -6,6 +6,7 @@ import configparser
 import os
 import re
 import shlex
+from collections.abc import Callable, Iterator, Mapping
 
 from lowsuper.convert.model import (
     FROM_ENVIRONMENT,
@@ -15,12 +16,7 @@ from lowsuper.convert.model import (
     has_variable,
     variable_marker,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from lowsuper.convert.model import ConvertedConfig, DaemonSection
+lazy from lowsuper.convert.model import ConvertedConfig, DaemonSection
 
 _FORMAT = re.compile(r"%(?:%|\(([^()]*)\)([-0+ #]{0,3}\d{0,3}(?:\.\d{1,3})?)([sdiuxXofr]))?")
 _MAX_VALUE_LENGTH = 1 << 17

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from lowsuper.convert.supervisord.file import BOOLEANS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.supervisord.file import Section
+lazy from lowsuper.convert.model import DaemonSection
+lazy from lowsuper.convert.supervisord.file import Section
 
 _DEFAULT_RETRIES = 3
 _MAX_RETRIES = 10

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 
 from lowsuper.convert import harm
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _TESTS: dict[str, tuple[str, Callable[[str], bool]]] = {  # the operator of test(1), and its meaning
     "PathExists": ("-e", os.path.exists),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 
 from lowsuper.config.validate import KEEP_CONFLICTS
 from lowsuper.convert.model import (
@@ -27,10 +28,6 @@ from lowsuper.convert.systemd.triggers import Triggers, triggered_service
 from lowsuper.convert.systemd.unit import INSTANCE, Unit, find_unit, resolve_link
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.command import parse_command
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([^}:]*)(\}|:|\Z))")

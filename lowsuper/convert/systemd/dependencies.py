@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable, Container, Sequence
 
 from lowsuper.config.daemon.keys import sanitize_name
 from lowsuper.convert import harm
@@ -19,12 +20,7 @@ from lowsuper.convert.systemd.unit import (
     unescape_name,
 )
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
-
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _MAX_OTHERS = 50  # each is converted in full, and one template can stand for any number of them
 _DAEMON_UNITS = (".service", ".socket")

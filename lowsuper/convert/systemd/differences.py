@@ -11,11 +11,8 @@ from lowsuper.convert import harm
 from lowsuper.convert.model import ConvertError, Setting
 from lowsuper.convert.systemd.syntax import BOOLEANS, read_lines
 from lowsuper.convert.systemd.unit import is_installed
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.systemd.syntax import UnitSetting
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.syntax import UnitSetting
+lazy from lowsuper.convert.systemd.unit import Unit
 
 SYSTEM_CONFIG = "/etc/systemd/system.conf"
 _OTHER_COMMANDS = ("ExecCondition", "ExecStartPre", "ExecReload", "ExecStop", "ExecStopPost")

@@ -20,10 +20,7 @@ from lowsuper.convert.systemd.syntax import BOOLEANS, split_words, unquote
 from lowsuper.convert.systemd.unit import INSTANCE
 from lowsuper.core.base.capabilities import CAPABILITIES
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _DIRECTORIES = {
     "RuntimeDirectory": "/run",

@@ -14,10 +14,7 @@ from lowsuper.config.daemon.keys import NAMES
 from lowsuper.convert.model import ConvertError
 from lowsuper.convert.systemd.syntax import convert_time
 from lowsuper.core.base.capabilities import CAPABILITIES
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _CGROUP_KEYS = {
     "MemoryMax": "memory_max",

@@ -7,17 +7,13 @@ mount instead exposes the host's files, so it must not cover a protection or ano
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Iterator
 
 from lowsuper.convert import harm
 from lowsuper.convert.quoting import mkdirs_hook, quote_hook_path
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.model import DaemonSection
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _HOMES = ("/home", "/root", "/run/user")
 _TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108  # nothing is created there

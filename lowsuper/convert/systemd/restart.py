@@ -8,10 +8,7 @@ import re
 from lowsuper.convert.model import ConvertError
 from lowsuper.convert.systemd.syntax import convert_time
 from lowsuper.core.base.signals import signal_numbers
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _POLICIES = {
     **dict.fromkeys(("no", "on-success"), "never"),

@@ -7,17 +7,13 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable, Iterator
 
 from lowsuper.convert.quoting import join
 from lowsuper.convert.systemd import services
 from lowsuper.convert.systemd.unit import find_aliases
 from lowsuper.core.spec.protection import is_below
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _KEY = "RuntimeDirectory"
 _PLAIN_PATH = re.compile(r"/run/[\w@+./-]+", re.ASCII)  # such as /run/app/1; it needs no quotes

@@ -6,18 +6,14 @@ import errno
 import glob
 import os
 import socket
+from collections.abc import Iterator
 from contextlib import suppress
 
 from lowsuper.convert.model import ConvertError
 from lowsuper.convert.systemd.syntax import read_lines
 from lowsuper.convert.systemd.unit import REQUIRING_KEYS, find_unit, search_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.convert.systemd.syntax import UnitSetting
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.syntax import UnitSetting
+lazy from lowsuper.convert.systemd.unit import Unit
 
 SYSLOG_SOCKET = "/dev/log"
 _BUS_UNITS = {"dbus.service", "dbus.socket"}

@@ -5,18 +5,14 @@ from __future__ import annotations
 import grp
 import os
 import re
+from collections.abc import Sequence
 from functools import reduce
 from operator import and_
 
 from lowsuper.convert.model import ConvertError, find_user, user_name
 from lowsuper.convert.quoting import mkdirs_hook
 from lowsuper.convert.systemd.syntax import BOOLEANS
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _REASONS = {
     "ListenDatagram": (
@@ -84,7 +80,7 @@ def _find_group(group: str, user: str) -> str:
         return str(entry.pw_gid) if (entry := find_user(user)) else user
     try:
         return str(grp.getgrnam(group).gr_gid)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return group
 
 

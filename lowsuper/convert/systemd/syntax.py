@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 
 from lowsuper.convert.model import ConvertError
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 BOOLEANS = {
     **dict.fromkeys(("1", "yes", "y", "true", "t", "on"), "true"),

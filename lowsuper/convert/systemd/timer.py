@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from lowsuper.convert.model import ConvertError
 from lowsuper.convert.systemd.syntax import convert_time
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.systemd.syntax import UnitSetting
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.model import DaemonSection
+lazy from lowsuper.convert.systemd.syntax import UnitSetting
+lazy from lowsuper.convert.systemd.unit import Unit
 
 _SHORTHANDS = {
     "minutely": "* * * * *",

@@ -10,6 +10,7 @@ import glob
 import os
 import re
 import stat
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePath
 
@@ -21,13 +22,8 @@ from lowsuper.convert.systemd.unit import SYSTEM_SPECIFIERS, is_installed
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.protection import is_below
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from lowsuper.convert.model import DaemonSection
-    from lowsuper.convert.systemd.unit import Unit
+lazy from lowsuper.convert.model import DaemonSection
+lazy from lowsuper.convert.systemd.unit import Unit
 
 SEARCH_PATH = (
     *("/etc/tmpfiles.d", "/run/tmpfiles.d", "/usr/local/lib/tmpfiles.d"),

@@ -6,14 +6,11 @@ Packages ship such units disabled, so a file next to the service does not show t
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from lowsuper.convert.systemd import socket as systemd_socket
 from lowsuper.convert.systemd import timer as systemd_timer
 from lowsuper.convert.systemd.unit import DEPENDENCY_KEYS, Unit, find_enabled, find_unit
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _SUFFIXES = (".socket", ".timer")
 

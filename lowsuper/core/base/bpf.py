@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import struct
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
 
 Instruction = tuple[int, int, int, int]
 """struct sock_filter: opcode, jump offset if true, jump offset if false, operand."""

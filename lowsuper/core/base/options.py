@@ -6,13 +6,12 @@ the configuration parser, which implements uWSGI's syntax.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator, Sequence
+
 from lowsuper.core.base.record import Record
+lazy from lowsuper.core.base.suggest import nearest_name
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    _Parsed = tuple[str, str]  # long option name or OPERAND, and the value
+type _Parsed = tuple[str, str]  # long option name or OPERAND, and the value
 
 OPERAND = ""
 """The name that the parser yields for an argument that is not an option."""
@@ -113,8 +112,6 @@ class OptionParser:
     def _lookup(self, flag: str) -> OptionSpec:
         if flag in self._specs:
             return self._specs[flag]
-        from lowsuper.core.base.suggest import nearest_name
-
         nearest = nearest_name(flag[2:], self._names)  # of a letter, nothing is left to compare
         hint = f"; did you mean --{nearest}?" if nearest else ""
         raise OptionError(f"unknown option {flag}{hint}")

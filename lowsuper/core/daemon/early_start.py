@@ -6,13 +6,10 @@ lowsuper-init(8).
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from lowsuper.core.spec.model import EARLY
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 SUPPORTED_FIELDS = frozenset(
     (

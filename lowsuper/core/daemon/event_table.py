@@ -20,14 +20,11 @@ from lowsuper.core.daemon.states import (
     Up,
 )
 from lowsuper.core.daemon.transitions import is_smart
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.states import State
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.states import State
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 _ACTIVE = (Starting, SpawnAborted, AwaitingPidfile, Up, Stopping)
 """The states in which the daemon may have processes."""

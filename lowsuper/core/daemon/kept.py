@@ -6,23 +6,20 @@ other processes, so the state machine sees a run without any. `core.master.kept`
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.daemon.states import Starting, Stopping, Up
 from lowsuper.core.daemon.transitions import graceful_signal, stop_timeout
 from lowsuper.core.events import Exited, KillProcesses, Log, RunKept, SendSignal, SignalMain
 from lowsuper.core.report.log_events import DaemonKilled, MainProcessKilled
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.states import State
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonAction, DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.states import State
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonAction, DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
-
-    Step = Callable[[DaemonSpec, State, DaemonEvent, Ns], Result]
+type Step = Callable[[DaemonSpec, State, DaemonEvent, Ns], Result]
 
 
 def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns, plain_step: Step) -> Result:

@@ -6,15 +6,12 @@ from lowsuper.core.daemon.states import KILL_TIMEOUT, Stopping
 from lowsuper.core.events import KillProcesses, Log, SendSignal, SetTimer
 from lowsuper.core.report.log_events import DaemonKilled, DaemonStopping
 from lowsuper.core.spec.lifecycle import POST_STOP
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.kept import Step
-    from lowsuper.core.daemon.states import State
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonAction, DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.kept import Step
+lazy from lowsuper.core.daemon.states import State
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonAction, DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns, plain_step: Step) -> Result:

@@ -12,14 +12,11 @@ from lowsuper.core.daemon.transitions import handle_exit, stop_run
 from lowsuper.core.events import Exited, KillDomainEmpty, Log, PolicyChanged, SetTimer, TimerExpired
 from lowsuper.core.report.log_events import DaemonInBackground, StartTimedOut
 from lowsuper.core.spec.model import has_succeeded, is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.states import State
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.states import State
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def must_wait(spec: DaemonSpec, event: Exited) -> bool:

@@ -36,13 +36,10 @@ from lowsuper.core.events import (
     TimerExpired,
 )
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def step(

@@ -23,12 +23,9 @@ from lowsuper.core.daemon.commands import start_timeout
 from lowsuper.core.daemon.states import State, Up
 from lowsuper.core.daemon.transitions import ONESHOT
 from lowsuper.core.events import Ready, WatchdogMissed
+lazy from lowsuper.core.spec.model import DaemonSpec
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import DaemonSpec
-
-    Result = tuple["NotifyState", tuple[Ready | WatchdogMissed, ...]]
+type Result = tuple[NotifyState, tuple[Ready | WatchdogMissed, ...]]
 
 # The values of `NotifyState.phase`. A re-exec saves them.
 RELOADING = "reloading"

@@ -89,13 +89,10 @@ from lowsuper.core.report.log_events import (
 )
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import has_restart_policy, has_succeeded
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 _SHORTAGES = (EAGAIN, ENOMEM, ENFILE, EMFILE, ETXTBSY)
 

@@ -36,13 +36,10 @@ from lowsuper.core.events import (
     StopIfRunning,
     Terminate,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.daemon.states import State
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.daemon.states import State
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def step(

@@ -44,12 +44,9 @@ from lowsuper.core.report.log_events import (
     WaitingForPidfile,
 )
 from lowsuper.core.spec.backoff import restart_delay
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def step_checking(spec: DaemonSpec, state: CheckingPidfile, event: DaemonEvent, now: Ns) -> Result:

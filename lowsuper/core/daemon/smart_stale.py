@@ -19,13 +19,10 @@ from lowsuper.core.events import (
     SetTimer,
     TimerExpired,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.daemon.states import AwaitingPidfile, Up
-    from lowsuper.core.daemon.transitions import Result
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.daemon.states import AwaitingPidfile, Up
+lazy from lowsuper.core.daemon.transitions import Result
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 STALE_TIMEOUT = 10 * SECOND  # limited, because gunicorn keeps a file that has its own pid
 STALE_DETAIL = "its pidfile was left by the previous run, which had the same pid"

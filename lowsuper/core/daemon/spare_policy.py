@@ -10,12 +10,9 @@ from lowsuper.core.daemon.states import DOWN, RELOADED, Down, Finished, Stopping
 from lowsuper.core.spec.backoff import QUICK_EXIT, restart_delay
 from lowsuper.core.spec.model import STDIN_PIPE, is_scheduled
 from lowsuper.core.spec.replicas import replica_set_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 MAX_SPARES = 50
 

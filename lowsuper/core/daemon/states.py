@@ -30,16 +30,14 @@ A smart daemon has a pidfile check before each start and waits for its pidfile a
 
 from __future__ import annotations
 
+lazy from typing import Final, Literal
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns, RunId
 from lowsuper.core.events import SpawnFailed
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Final, Literal
-
-    AfterStop = Literal["down", "reloaded", "again", "crashed", "unready"]
-    Outcome = Literal["done", "exited", "failed"]
+type AfterStop = Literal["down", "reloaded", "again", "crashed", "unready"]
+type Outcome = Literal["done", "exited", "failed"]
 
 SLOW_SPAWN_TIMEOUT = 10 * SECOND  # warn if the spawn helper has not reached execve by then
 KILL_TIMEOUT = 10 * SECOND  # warn about, and later abandon, processes that survive SIGKILL

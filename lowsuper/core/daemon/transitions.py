@@ -77,16 +77,13 @@ from lowsuper.core.spec.model import (
     matches_codes,
     min_uptime_of,
 )
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon.states import AfterStop, Outcome, State
+lazy from lowsuper.core.events import DaemonAction, Exited, Kill, Stop, Terminate
+lazy from lowsuper.core.spec.model import DaemonSpec
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon.states import AfterStop, Outcome, State
-    from lowsuper.core.events import DaemonAction, Exited, Kill, Stop, Terminate
-    from lowsuper.core.spec.model import DaemonSpec
-
-    Actions = tuple[DaemonAction, ...]
-    Result = tuple[State, Actions]
+type Actions = tuple[DaemonAction, ...]
+type Result = tuple[State, Actions]
 
 
 ONESHOT = "oneshot"

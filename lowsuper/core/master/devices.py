@@ -8,12 +8,9 @@ from lowsuper.core.master.deploy import overlap
 from lowsuper.core.master.pending import is_stopped, map_running_specs
 from lowsuper.core.master.states import ENDED, START, STOPPING
 from lowsuper.core.spec.index import index_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.events import DeviceChanged
-    from lowsuper.core.master.states import Daemons, MasterState, Names, Result
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.events import DeviceChanged
+lazy from lowsuper.core.master.states import Daemons, MasterState, Names, Result
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 def record(state: MasterState, event: DeviceChanged) -> MasterState:

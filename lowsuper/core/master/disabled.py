@@ -6,16 +6,13 @@ are not configured at present.
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
+
 from lowsuper.core.base.wildcards import matches
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.replicas import replica_set_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
-
-    from lowsuper.core.master.states import MasterState, Names
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.master.states import MasterState, Names
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def is_disabled(daemon: DaemonSpec, disabled: Container[str]) -> bool:

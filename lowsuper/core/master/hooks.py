@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.report.log_events import HookFailed, HookOutput, HookStarted
-from lowsuper.core.spec import hook as actions
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.events import HookFinished
-    from lowsuper.core.spec.hook import Hook
+lazy from lowsuper.core.events import HookFinished
+lazy from lowsuper.core.spec import hook as actions
+lazy from lowsuper.core.spec.hook import Hook
 
 EXIT_HOOK = 1
 """The exit code after a fatal failure of a hook."""

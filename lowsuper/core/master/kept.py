@@ -7,6 +7,8 @@ so that its dependencies wait for them.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.daemon.states import KILL_TIMEOUT
 from lowsuper.core.daemon.transitions import graceful_signal, stop_timeout
@@ -24,15 +26,10 @@ from lowsuper.core.master.pending import is_stopped
 from lowsuper.core.master.states import STOPPING, KeptRun
 from lowsuper.core.report.log_events import DaemonKilled, DaemonStuck, KeptProcessesSignalled
 from lowsuper.core.spec.index import index_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.events import KeptRunEnded, MasterAction, MasterEvent, RunKept
-    from lowsuper.core.master.states import Actions, Daemons, MasterState, Result
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.events import KeptRunEnded, MasterAction, MasterEvent, RunKept
+lazy from lowsuper.core.master.states import Actions, Daemons, MasterState, Result
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 def add(state: MasterState, event: RunKept) -> MasterState:

@@ -15,12 +15,9 @@ from lowsuper.core.master.states import ENDED, STOPPING, LostRun
 from lowsuper.core.report.log_events import ScheduledRunLost
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
-    from lowsuper.core.report.log_events import LossCause
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.master.states import Actions, Daemons, MasterState, Names, Result
+lazy from lowsuper.core.report.log_events import LossCause
+lazy from lowsuper.core.spec.model import MasterSpec
 
 TOLERATED_WAIT = Ns(3600 * SECOND)
 """A lost run is only logged if the next one follows within this time."""

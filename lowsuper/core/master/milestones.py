@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Mapping
 
 from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.daemon import Backoff, Down, Finished, Stopping, Up
@@ -13,15 +14,10 @@ from lowsuper.core.master.pending import find_dropped
 from lowsuper.core.master.states import reuse_latest
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons, MasterState
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Daemons, MasterState
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def judge_launch(daemon: DaemonSpec, state: State, *, has_failed_attempt: bool) -> bool | None:

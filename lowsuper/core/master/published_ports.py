@@ -6,6 +6,8 @@ therefore changes when a deployment reaches the member, and returns if the membe
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.master import disabled, legion, selection
 from lowsuper.core.master.conditions import is_serving
 from lowsuper.core.master.pending import find_pending, find_waiting, is_stopped
@@ -13,14 +15,9 @@ from lowsuper.core.master.states import RELOADING
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL, connector_name
 from lowsuper.core.spec.publish import select_for_pasta
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.master.states import Daemons, MasterState
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.publish import PortProtocol, PublishedPort
+lazy from lowsuper.core.master.states import Daemons, MasterState
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.publish import PortProtocol, PublishedPort
 
 
 def is_connected(spec: MasterSpec, state: MasterState, connector: str, daemons: Daemons) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.events import Dispatch, StopIfRunning
@@ -22,14 +24,9 @@ from lowsuper.core.master.states import (
     MasterState,
 )
 from lowsuper.core.spec.index import index_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Actions, Daemons, Result
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Actions, Daemons, Result
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def only_awaits_readiness(state: MasterState, daemons: Daemons, *, or_pre_start: bool) -> bool:

@@ -7,17 +7,14 @@ It also names each complete replica set, which covers the replicas that are adde
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.master.dependencies import with_dependencies
 from lowsuper.core.master.states import MasterState
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.master.states import Names, NameSet
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.master.states import Names, NameSet
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 def is_left_out(spec: MasterSpec, state: MasterState, name: str) -> bool:

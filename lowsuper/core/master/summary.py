@@ -6,12 +6,9 @@ from lowsuper.core.daemon import Backoff, Stopping, Up
 from lowsuper.core.master import conditions
 from lowsuper.core.master.pending import find_serving_old_instances, find_waiting, is_set_aside
 from lowsuper.core.spec.model import starts_with_master
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons, MasterState
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Daemons, MasterState
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 MAX_NAMES = 5  # for each label
 

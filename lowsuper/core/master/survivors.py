@@ -7,6 +7,8 @@ SIGHUP also spares the daemons that a failed deployment has held back.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import ONE_TIME_READINESS
 from lowsuper.core.master import dependencies, stop_order
@@ -20,14 +22,9 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import NONE, RELOAD, START
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled, outlives_master, starts_with_master
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def choose(spec: MasterSpec, state: MasterState, changed: Names, daemons: Daemons) -> MasterState:

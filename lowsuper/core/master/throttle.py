@@ -7,18 +7,15 @@ An action over the limit is delayed, never dropped. `core.spec.backoff` defines 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.events import Log, SetTimer
 from lowsuper.core.report.log_events import ActionThrottled
 from lowsuper.core.spec.backoff import INTERVAL, take_token
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.master.states import Actions, MasterState, Result
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.master.states import Actions, MasterState, Result
-
-    Buckets = tuple[tuple[str, Ns], ...]
+type Buckets = tuple[tuple[str, Ns], ...]
 
 
 def admit(buckets: Buckets, action: str, now: Ns) -> Buckets | ActionThrottled:

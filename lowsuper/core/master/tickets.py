@@ -6,19 +6,16 @@ from then on, so that a client misses nothing, however late it begins to wait.
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable, Iterator
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.master.pending import find_owner
 from lowsuper.core.master.states import MasterState
 from lowsuper.core.master.verdicts import Goal, Judge, Reached, Verdict, Withdrawn, follow_restart
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator
-
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Daemons
+lazy from lowsuper.core.spec.model import MasterSpec
 
 MAX_TICKETS = 256  # one for each connection; most clients with --no-block never come back
 FRESH_TICKETS = 8  # older ones are concluded once they are decided, to free their goals

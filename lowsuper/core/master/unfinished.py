@@ -14,13 +14,10 @@ from lowsuper.core.master.conditions import is_inactive
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import STOP
 from lowsuper.core.spec.model import ON_DEMAND, has_succeeded, is_connector, is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.daemon import State
-    from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.master.states import Daemons, MasterState
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.master.states import Daemons, MasterState
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 EXIT_INTERRUPTED = 128 + SIGTERM
 

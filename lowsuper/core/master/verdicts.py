@@ -8,6 +8,7 @@ must be settled: between an event and its follow-ups, a daemon can seem to be do
 from __future__ import annotations
 
 from functools import cached_property
+lazy from typing import Literal
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.daemon import AwaitingPidfile, Backoff, Down, Finished, Starting, Stopping, Up
@@ -25,17 +26,12 @@ from lowsuper.core.master.pending import find_pending, replacements_of
 from lowsuper.core.master.states import ENDED, SKIPPED, START, STOPPING
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Daemons, MasterState
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons, MasterState
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-
-    Kind = Literal["start", "restart", "overlap", "deploy", "launch", "stop"]
+type Kind = Literal["start", "restart", "overlap", "deploy", "launch", "stop"]
 
 FAILURES = {
     "run": "{name} failed to start",

@@ -23,12 +23,9 @@ from lowsuper.core.report.log_events import (
     WatchdogExpired,
     WatchLoopDetected,
 )
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.spec.values import DomainType
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.report.log_events import LogEvent
+lazy from lowsuper.core.spec.values import DomainType
 
 MAX_RECENT_EVENTS = 10  # per daemon
 _FAULTS = (StartTimedOut, WatchdogExpired, HealthCheckFailed)

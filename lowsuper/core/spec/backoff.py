@@ -11,10 +11,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.core.spec.model import has_succeeded, min_uptime_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 QUICK_EXIT = 3 * SECOND
 STABLE_UPTIME = 30 * SECOND

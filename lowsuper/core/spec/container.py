@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.spec.model import is_alias
 from lowsuper.core.spec.replicas import replica_set_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 KERNEL_MOUNT_POINTS = ("/proc", "/sys")
 """These must not be symbolic links: the paths below them could then lead past their mounts."""

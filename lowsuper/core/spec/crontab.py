@@ -6,12 +6,9 @@ The caller supplies the time and the time zone. cronsim and datetime are importe
 from __future__ import annotations
 
 from datetime import UTC, datetime
+lazy from datetime import tzinfo
 
 from lowsuper.core.base.units import SECOND, Ns
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from datetime import tzinfo
 
 MAX_LENGTH = 200
 """The maximum length of a schedule, in characters."""

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 MOUNT = "mount:"
 LINK = "link:"

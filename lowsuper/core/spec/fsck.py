@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
+
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.core.spec.hook import Mount
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from lowsuper.core.spec.values import Command
+lazy from lowsuper.core.spec.values import Command
 
 AnyMount = Mount | FstabMount
 

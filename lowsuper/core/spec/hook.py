@@ -5,29 +5,26 @@ An action that takes a path declares its `path_use`; see `core.spec.paths`.
 
 from __future__ import annotations
 
+lazy from typing import Literal
+
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import source_use
 from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
+lazy from lowsuper.core.spec.paths import PathUse
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal
-
-    from lowsuper.core.spec.paths import PathUse
-
-    # Those of `HOOK_PHASES`; "legion" for a legion's hook; "" until the option's phase is known.
-    HookPhase = Literal[
-        "asap",
-        "pre-jail",
-        "post-jail",
-        "in-jail",
-        "as-root",
-        "as-user",
-        "as-user-atexit",
-        "touch",
-        "legion",
-        "",
-    ]
+# Those of `HOOK_PHASES`; "legion" for a legion's hook; "" until the option's phase is known.
+type HookPhase = Literal[
+    "asap",
+    "pre-jail",
+    "post-jail",
+    "in-jail",
+    "as-root",
+    "as-user",
+    "as-user-atexit",
+    "touch",
+    "legion",
+    "",
+]
 
 MS_RDONLY = 0x1
 MS_REMOUNT = 0x20

@@ -6,21 +6,17 @@ their number does not grow with the number of replicas at either end.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cached_property
 
 from lowsuper.core.base import wildcards
 from lowsuper.core.spec.model import MANUAL, is_connector
 from lowsuper.core.spec.replicas import find_members
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import Endpoint
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import Endpoint
-
-    Names = tuple[str, ...]
-    NameSet = frozenset[str]
+type Names = tuple[str, ...]
+type NameSet = frozenset[str]
 
 
 class Cohort:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.command import parse_command
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import Command, ExpandMode
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.values import Command, ExpandMode
 
 PRE_START = "pre_start"
 POST_STOP = "post_stop"

@@ -6,12 +6,8 @@ from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
 from lowsuper.core.spec.values import Command
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.spec.values import NetworkLink
-
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.spec.values import NetworkLink
 
 RUNTIME_DIR = "/run/lowsuper"
 BOOT_RECORD = f"{RUNTIME_DIR}/booted"

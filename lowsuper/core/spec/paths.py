@@ -6,41 +6,39 @@ derives from it what a user must be able to do before root follows that user's l
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Literal, TypeAlias
+lazy from typing import Literal
 
-    from lowsuper.core.spec.jail import JailSpec
-    from lowsuper.core.spec.values import BindMount
+lazy from lowsuper.core.spec.jail import JailSpec
+lazy from lowsuper.core.spec.values import BindMount
 
-    PathUse: TypeAlias = Literal[
-        "enter",  # change into the directory
-        "read",
-        "write",  # write to the file, or create it
-        "modify",  # read and write the file, or anything in the directory
-        "own",  # change the owner or mode, or use the owner's rights
-        "entry",  # create, replace or remove the name, without following a link there
-        "replace",  # rename or mount over the file that the path leads to
-        "create",  # create the file or directory unless it exists
-        "inspect",  # look at the name without following a link there, and reveal no contents
-        "stat",  # look at the status of the file that the path leads to
-        "input",  # read a file for a daemon; see csrc/common/logfile.c
-        "log",  # append a daemon's output, likewise
-        "rotated-log",
-        "master-log",
-        "owned-log",  # the master's log with `logfile-chown` or `logfile-chmod`
+type PathUse = Literal[
+    "enter",  # change into the directory
+    "read",
+    "write",  # write to the file, or create it
+    "modify",  # read and write the file, or anything in the directory
+    "own",  # change the owner or mode, or use the owner's rights
+    "entry",  # create, replace or remove the name, without following a link there
+    "replace",  # rename or mount over the file that the path leads to
+    "create",  # create the file or directory unless it exists
+    "inspect",  # look at the name without following a link there, and reveal no contents
+    "stat",  # look at the status of the file that the path leads to
+    "input",  # read a file for a daemon; see csrc/common/logfile.c
+    "log",  # append a daemon's output, likewise
+    "rotated-log",
+    "master-log",
+    "owned-log",  # the master's log with `logfile-chown` or `logfile-chmod`
+]
+type Declaration = (
+    PathUse
+    | Literal[
+        "",  # the value contains no path
+        "mount",  # a source, whose use depends on the kind of mount, and a target
+        "hook",  # each action declares its own `path_use`
+        "private",  # no other user may control any part; see `linux.paths.safepath`
+        "watch",  # never opened; a file whose changes cause an action is used as "stat"
+        "trusted",  # a program, a cgroup, or a name in a directory that is checked already
     ]
-    Declaration: TypeAlias = (
-        PathUse
-        | Literal[
-            "",  # the value contains no path
-            "mount",  # a source, whose use depends on the kind of mount, and a target
-            "hook",  # each action declares its own `path_use`
-            "private",  # no other user may control any part; see `linux.paths.safepath`
-            "watch",  # never opened; a file whose changes cause an action is used as "stat"
-            "trusted",  # a program, a cgroup, or a name in a directory that is checked already
-        ]
-    )
+)
 
 
 def source_use(*, is_writable: bool) -> PathUse:

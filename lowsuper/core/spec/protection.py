@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.spec.values import normalize_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 TMP_DIRECTORIES = ("/tmp", "/var/tmp")  # noqa: S108
 HOMES = ("/home", "/root", "/run/user")

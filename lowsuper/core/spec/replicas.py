@@ -6,11 +6,9 @@ existing replica nor a dependent.
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable
 
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def replica_set_of(spec: DaemonSpec) -> str:

@@ -6,12 +6,9 @@ The shell would take the reference for a command, which fails and leaves an empt
 from __future__ import annotations
 
 import re
+from collections.abc import Container, Iterator
 
 from lowsuper.core.spec.command import REQUIRED, list_simple_commands, parse_command
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
 
 _REFERENCE = re.compile(r"(?<!\$)\$\(([A-Z_][A-Z0-9_]*)\)")  # unlike $(date)
 _REQUIRED = re.compile(r"\$\{(\w+)\?unset\}")

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container, Mapping
 from contextlib import suppress
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
 
 MAX_LENGTH = 1 << 17  # the per-argument limit of execve(2)
 MAX_DEPTH = 32

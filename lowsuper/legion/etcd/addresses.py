@@ -11,12 +11,9 @@ from contextlib import suppress
 from threading import Lock, Thread, local
 from time import monotonic
 from urllib.parse import urlsplit
+lazy from typing import Any
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    Address = tuple[socket.AddressFamily, tuple[Any, ...]]
+type Address = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 
 class ServerAddresses:

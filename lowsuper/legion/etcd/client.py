@@ -10,8 +10,10 @@ from __future__ import annotations
 import socket
 import ssl
 from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 from urllib.parse import quote_from_bytes, urlsplit
+lazy from typing import Any
 
 import requests
 from etcd3gw import Etcd3Client
@@ -48,14 +50,8 @@ from lowsuper.legion.etcd.states import (
 )
 from lowsuper.legion.etcd.tls import create_tls_context
 from lowsuper.legion.etcd.transport import create_session
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from typing import Any
-
-    from lowsuper.core.spec.legion import EtcdSpec
-    from lowsuper.legion.etcd.states import ElectionConfig, PendingRequest, Response
+lazy from lowsuper.core.spec.legion import EtcdSpec
+lazy from lowsuper.legion.etcd.states import ElectionConfig, PendingRequest, Response
 
 MAX_MEMBERS = 1024
 MAX_TTL = Ns(600 * SECOND)
@@ -167,7 +163,7 @@ class EtcdClient:
             return RequestFailed(pending.serial, reason, is_full=_NO_SPACE in text)
         except ResponseError as error:
             return RequestFailed(pending.serial, str(error))
-        except (LookupError, ValueError, TypeError, AttributeError, RecursionError):
+        except LookupError, ValueError, TypeError, AttributeError, RecursionError:
             return RequestFailed(pending.serial, "invalid etcd response")
 
     def close(self) -> None:
@@ -433,7 +429,7 @@ def read_holder(pair: dict[str, Any]) -> LordKeyHolder:
     try:
         document = jsonline.decode(b64decode(pair.get("value", "")).decode())
         uuid, term, ttl = document["uuid"], document["term"], document["ttl"]
-    except (LookupError, ValueError, TypeError, RecursionError):
+    except LookupError, ValueError, TypeError, RecursionError:
         return LordKeyHolder("", 0, MAX_TTL, revision)
     is_valid = isinstance(uuid, str) and type(term) is int and type(ttl) is int
     if not is_valid or len(uuid) > MAX_NAME or not 0 <= ttl <= MAX_TTL:
@@ -447,7 +443,7 @@ def read_member(uuid: bytes, pair: dict[str, Any], max_scroll: int) -> Member | 
         document = jsonline.decode(b64decode(pair.get("value", "")).decode())
         name, valor, scroll = document["name"], document["valor"], document["scroll"]
         text = uuid.decode("ascii")
-    except (LookupError, ValueError, TypeError, RecursionError):
+    except LookupError, ValueError, TypeError, RecursionError:
         return None
     is_valid = isinstance(name, str) and isinstance(scroll, str) and type(valor) is int
     if not is_valid or not 0 <= valor <= 65535 or max(len(name), len(text)) > MAX_NAME:
@@ -470,7 +466,7 @@ def server_message(error: BaseException) -> str:
         # etcd 3.6 sends `error` only in streamed responses, where it is an object.
         document = document.get("error", document)
         return str(document["message"] if isinstance(document, dict) else document)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return detail
 
 

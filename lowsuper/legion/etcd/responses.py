@@ -33,10 +33,7 @@ from lowsuper.legion.etcd.states import (
 )
 from lowsuper.legion.states import FOLLOWER, LogLine, ReportStatus
 from lowsuper.legion.step import ElectionStep
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.legion.etcd.states import Request, Response
+lazy from lowsuper.legion.etcd.states import Request, Response
 
 ERROR_LOG_INTERVAL = Ns(10 * SECOND)  # minimum time between logged errors for one server
 WATCH_RETRY_DELAY = Ns(SECOND)

@@ -7,10 +7,7 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.legion.etcd.states import CheckHistory, CheckSpace
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.legion.etcd.states import NodeState, Request, Storage
+lazy from lowsuper.legion.etcd.states import NodeState, Request, Storage
 
 MANY_REVISIONS = 100_000
 WARNING_INTERVAL = Ns(24 * 3600 * SECOND)

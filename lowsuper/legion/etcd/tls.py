@@ -8,11 +8,8 @@ from errno import EINVAL, EISDIR
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import ConfigProblem
-from lowsuper.linux.paths import pathpolicy
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
+lazy from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
+lazy from lowsuper.linux.paths import pathpolicy
 
 
 def create_tls_context(etcd: EtcdSpec) -> ssl.SSLContext | None:

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
+lazy import socket
+lazy import ssl
+lazy from typing import Any
 
 import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.connection import HTTPConnection, HTTPSConnection
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import socket
-    import ssl
-    from typing import Any
-
-    from lowsuper.legion.etcd.addresses import ServerAddresses
+lazy from lowsuper.legion.etcd.addresses import ServerAddresses
 
 
 def create_session(addresses: ServerAddresses, context: ssl.SSLContext | None) -> requests.Session:

@@ -6,10 +6,7 @@ from lowsuper.legion.states import LORD
 from lowsuper.legion.udp.packet import Packet
 from lowsuper.legion.udp.receive import PacketHandler, has_uwsgi_member
 from lowsuper.legion.udp.states import Member, NodeState, RejoinGroup, SendPacket, SentPacket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 MAX_SENT = 1024
 

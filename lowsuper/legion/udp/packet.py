@@ -6,11 +6,9 @@ lowsuper ignore unknown keys, so lowsuper can add its own.
 
 from __future__ import annotations
 
-from lowsuper.core.base.record import Record
+lazy from typing import Any
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
+from lowsuper.core.base.record import Record
 
 Acks = tuple[tuple[str, int], ...]
 

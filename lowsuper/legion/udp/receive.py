@@ -7,11 +7,8 @@ from lowsuper.legion.states import LogLine
 from lowsuper.legion.step import ElectionStep
 from lowsuper.legion.udp.packet import MAX_ACKS, NULL_UUID
 from lowsuper.legion.udp.states import ElectionConfig, Member, NodeState, Tombstone, TriggerHooks
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.legion.udp.packet import Packet
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.legion.udp.packet import Packet
 
 MAX_MEMBERS = MAX_TOMBSTONES = MAX_ACKS
 WARNING_INTERVAL = 60 * SECOND

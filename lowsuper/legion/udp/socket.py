@@ -11,20 +11,16 @@ import socket
 import struct
 from contextlib import suppress
 from errno import EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
+lazy from typing import Any
 
 from lowsuper.core.base import bpf
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.linux.files import kernel_errors
+lazy from lowsuper.core.spec.legion import LegionSpec
+lazy from lowsuper.core.spec.values import Endpoint
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from lowsuper.core.spec.legion import LegionSpec
-    from lowsuper.core.spec.values import Endpoint
-
-    Address = tuple[Any, ...]
+type Address = tuple[Any, ...]
 
 DATAGRAM_MAX = 65535
 BUFFER_SIZE = 1 << 20

@@ -8,6 +8,7 @@ name the exposed directories, in which a link of root's may be that of a contain
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from errno import EINVAL, ENOENT
 from stat import S_IFIFO, S_IFMT, S_IFSOCK
@@ -15,13 +16,8 @@ from stat import S_IFIFO, S_IFMT, S_IFSOCK
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.files import close_all, closing_fd
 from lowsuper.linux.native import ffi, lib
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper._native import Path, Refusal
-    from lowsuper.core.spec.paths import PathUse
+lazy from lowsuper._native import Path, Refusal
+lazy from lowsuper.core.spec.paths import PathUse
 
 _READ = lib.LOWSUPER_PATH_READ
 _WRITE = lib.LOWSUPER_PATH_WRITE

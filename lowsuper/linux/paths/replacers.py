@@ -9,15 +9,12 @@ from __future__ import annotations
 import os
 import stat
 import struct
+from collections.abc import Collection
 from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import MAX_LINKS
 from lowsuper.linux.paths.safepath import PATH_FLAGS, absolute_path, describe_fd, has_other_writers
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 EVERYONE = -1  # in place of a group
 # See acl(5) and linux/posix_acl_xattr.h.

@@ -21,7 +21,7 @@ from errno import ELOOP, ENOTDIR
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux.files import MAX_LINKS, closing_fd
 from lowsuper.linux.native import lib
-from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.linux.paths import pathpolicy
 
 PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 CREATE_MODE = 0o755
@@ -86,7 +86,7 @@ def canonical_path(path: str) -> str:
     """
     try:
         return os.path.realpath(path)  # noqa: TID251
-    except (RecursionError, OSError):
+    except RecursionError, OSError:
         return os.path.abspath(path)
 
 
@@ -125,7 +125,7 @@ def is_trusted(path: str, dir_fd: int) -> bool:
     """Return whether `path` resolves to `dir_fd` and other users cannot redirect it."""
     try:
         fd = open_trusted(path)
-    except (OSError, UntrustedPathError):
+    except OSError, UntrustedPathError:
         return False
     with closing_fd(fd):
         return os.path.samestat(os.fstat(fd), os.fstat(dir_fd))

@@ -8,6 +8,7 @@ the existing process is killed and replaced.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from functools import partial
 from struct import Struct
 from time import monotonic_ns
@@ -19,15 +20,10 @@ from lowsuper.linux.native import lib
 from lowsuper.linux.pidfd import peek_status, send_signal
 from lowsuper.process.plan import FdSource
 from lowsuper.process.spawn import ChildProcess, pack, wait_readable
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.master.context import MasterContext
-    from lowsuper.process.launch import PreparedStart
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.process.launch import PreparedStart
+lazy from lowsuper.process.plan import SpawnPlan
 
 PLAN_PATH = "/etc/lowsuper/init.plan"
 """The early-boot plan, written by `lowsuper boot --plan` and read by lowsuper-init."""

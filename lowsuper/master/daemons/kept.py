@@ -6,13 +6,10 @@ from contextlib import suppress
 
 from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.base.signals import SIGCONT, SIGKILL
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import RunId
-    from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons.run_table import RunTable
-    from lowsuper.master.daemons.signaller import RunSignaller
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.master.daemons.run_table import RunTable
+lazy from lowsuper.master.daemons.signaller import RunSignaller
 
 
 class KeptRuns:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from select import POLLIN
 
@@ -17,14 +18,9 @@ from lowsuper.linux import discard, sockdiag
 from lowsuper.linux.holders import link_target
 from lowsuper.linux.native import poll_fd
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.linux.listener import Listener
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.linux.listener import Listener
+lazy from lowsuper.linux.loop import EventLoop
 
 ROUNDS = 3  # the new process may win the race for one connection
 ROUND_TIME = SECOND // 5
@@ -144,11 +140,11 @@ def _list_sockets(pids: Iterable[int]) -> set[str]:
     for pid in pids:
         try:
             descriptors = os.listdir(f"/proc/{pid}/fd")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         for fd in descriptors:
             try:
                 targets.add(os.readlink(f"/proc/{pid}/fd/{fd}"))
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
     return {each for each in targets if each.startswith("socket:")}

@@ -12,12 +12,9 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.core.report.log_events import ProcessOomKilled
 from lowsuper.linux.loop import URGENT
 from lowsuper.linux.native import move_high
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.master.context import MasterContext
-    from lowsuper.master.daemons.run_table import RunTable
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.master.daemons.run_table import RunTable
 
 INTERVAL = SECOND // 10  # a rate limit, since the file also changes whenever memory is reclaimed
 

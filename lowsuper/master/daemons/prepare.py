@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
@@ -17,19 +18,14 @@ from lowsuper.core.spec.model import (
 from lowsuper.master.daemons.plan_builder import PlanBuilder
 from lowsuper.master.daemons.resources import DaemonResources
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
-from lowsuper.process import release
-from lowsuper.process.env import envfile
 from lowsuper.process.launch import PreparedStart
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from lowsuper.core.base.serialize import Plain, SharedValues
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.core.spec.values import EnvChange
-    from lowsuper.master.context import MasterContext
-    from lowsuper.process.plan import SpawnPlan, UserIdentity
+lazy from lowsuper.core.base.serialize import Plain, SharedValues
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.values import EnvChange
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.process import release
+lazy from lowsuper.process.env import envfile
+lazy from lowsuper.process.plan import SpawnPlan, UserIdentity
 
 
 class StartPreparer:

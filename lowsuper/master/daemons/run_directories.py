@@ -8,28 +8,24 @@ master therefore holds that directory open for the duration of a run.
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 
 from lowsuper.core.daemon import Backoff, Down, Finished, Stopping, Up
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
-from lowsuper.linux.paths import pathpolicy
 from lowsuper.process.namespaces import current_directory, has_own_root
 from lowsuper.process.plan import encode
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.values import ProbeSpec
+lazy from lowsuper.linux.paths import pathpolicy
+lazy from lowsuper.master.context import MasterContext
+lazy from lowsuper.pidfile.smart_run import SmartDaemonRun
+lazy from lowsuper.process.daemon_run import DaemonRun
+lazy from lowsuper.process.plan import SpawnPlan
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.spec.values import ProbeSpec
-    from lowsuper.master.context import MasterContext
-    from lowsuper.pidfile.smart_run import SmartDaemonRun
-    from lowsuper.process.daemon_run import DaemonRun
-    from lowsuper.process.plan import SpawnPlan
-
-    AnyRun = DaemonRun | SmartDaemonRun
+type AnyRun = DaemonRun | SmartDaemonRun
 
 
 class RunDirectories:

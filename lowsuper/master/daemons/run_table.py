@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.base.errors import KernelError
 from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.launch import FdReserve
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.cgroup.leaf import LeafCgroup
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.pidfile.smart_run import SmartDaemonRun
-    from lowsuper.process.context import ProcessContext
-
+lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.pidfile.smart_run import SmartDaemonRun
+lazy from lowsuper.process.context import ProcessContext
 
 RELEASE_BATCH = 64  # runs per event loop iteration
 RELEASE_TIMER = "close"

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from lowsuper.core.daemon import Starting, commands
-from lowsuper.linux import blocking
 from lowsuper.linux.paths.safepath import absolute_path
 from lowsuper.linux.shares import REVIEW_INTERVAL
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.master.context import MasterContext
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.linux import blocking
+lazy from lowsuper.master.context import MasterContext
 
 TIMER = "stuck start"
 

@@ -10,11 +10,8 @@ from lowsuper.core.event_rules import cancellation_of
 from lowsuper.linux import passwd
 from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.process import worker
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.events import RunCommands, Spawn
-    from lowsuper.master.context import MasterContext
+lazy from lowsuper.core.events import RunCommands, Spawn
+lazy from lowsuper.master.context import MasterContext
 
 TIMER = "users"
 TIMEOUT = 5 * SECOND  # less than SLOW_SPAWN_TIMEOUT, after which the start would count as failed

@@ -20,15 +20,12 @@ from lowsuper.core.master.dependencies import Availability, find_unmet_devices
 from lowsuper.core.master.disabled import is_disabled
 from lowsuper.core.master.verdicts import Goal
 from lowsuper.core.report.messages import describe_state
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.control.protocol import ControlRequest, ErrorCode
-    from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.core.daemon import State
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.master.handlers.context import RequestContext
+lazy from lowsuper.control.protocol import ControlRequest, ErrorCode
+lazy from lowsuper.control.server import ClientConnection, ResponseJob
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.master.handlers.context import RequestContext
 
 
 def adopt(

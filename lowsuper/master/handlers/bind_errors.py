@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 from lowsuper.core.base.output_text import split_colors
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 _IN_USE = re.compile(r"\bin use\b|EADDRINUSE", re.IGNORECASE)
 # As in `:::3000`, `('127.0.0.1', 8000)` and `Port 5000`.

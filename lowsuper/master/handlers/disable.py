@@ -6,6 +6,8 @@ stopped or started with the ordinary commands. In a jail, the outer process writ
 
 from __future__ import annotations
 
+from collections.abc import Generator
+
 from lowsuper.control.disable import RecordWriter, change_names
 from lowsuper.control.protocol import NOT_POSSIBLE, RequestError, success_response
 from lowsuper.control.server import LATER
@@ -16,16 +18,11 @@ from lowsuper.core.master.conditions import run_of
 from lowsuper.core.master.legion import is_disallowed
 from lowsuper.core.master.verdicts import Goal
 from lowsuper.core.spec.model import starts_with_master
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from lowsuper.control.protocol import ControlRequest
-    from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.control.worker import WorkerPool
-    from lowsuper.core.base.units import RunId
-    from lowsuper.master.handlers.context import RequestContext
+lazy from lowsuper.control.protocol import ControlRequest
+lazy from lowsuper.control.server import ClientConnection, ResponseJob
+lazy from lowsuper.control.worker import WorkerPool
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.master.handlers.context import RequestContext
 
 
 class DisableHandler:

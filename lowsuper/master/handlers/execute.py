@@ -20,14 +20,11 @@ from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.master.pending import find_serving_old_instances
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.linux import unix
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.control.protocol import ControlRequest
-    from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.master.handlers.context import RequestContext
+lazy from lowsuper.control.protocol import ControlRequest
+lazy from lowsuper.control.server import ClientConnection, ResponseJob
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.master.handlers.context import RequestContext
 
 
 def execute(

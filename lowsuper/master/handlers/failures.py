@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Generator
 from time import monotonic_ns, time_ns
 
-from lowsuper.control import describe, explanations
+from lowsuper.control import describe
 from lowsuper.core.base.output_text import MAX_BYTES, bound
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Stopping, Up
@@ -19,16 +20,14 @@ from lowsuper.core.spec.model import has_succeeded, matches_codes
 from lowsuper.log.master import format_rfc3339
 from lowsuper.master.handlers.failure_marks import FailedOutput
 from lowsuper.master.handlers.follow import OutputReader, with_stderr_log
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from lowsuper.control.server import ClientConnection
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.spec.model import DaemonSpec
-    from lowsuper.master.handlers.context import RequestContext
+lazy from lowsuper.control import explanations
+lazy from lowsuper.control.probe_advice import explain_redirect, explain_refusal, explain_unproven
+lazy from lowsuper.control.server import ClientConnection
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.report.log_events import LogEvent
+lazy from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.master.handlers.bind_errors import explain_own_bind
+lazy from lowsuper.master.handlers.context import RequestContext
 
 WHY_LOG_TIMEOUT: Ns = 3 * SECOND
 
@@ -86,10 +85,6 @@ class FailureReporter:
             return {}
         advice = ""
         if spec.listen:
-            from lowsuper.master.handlers.bind_errors import (
-                explain_own_bind,  # only this needs `re`
-            )
-
             advice = explain_own_bind(spec, lines)
         advice = advice or explanations.explain_session_error(spec, lines)
         return {"advice": advice} if advice else {}
@@ -103,8 +98,6 @@ class FailureReporter:
         if stage in ("failed", "reverted"):  # the response then describes that failure
             advice = self._refusals.get(name, advice)
         if not (advice or is_well):
-            from lowsuper.control.probe_advice import explain_unproven
-
             history = self._master.histories.get(name)
             advice = explain_unproven(self._supervisor.specs[name], state, history, monotonic_ns())
         return {"advice": advice} if advice else {}
@@ -149,8 +142,6 @@ class FailureReporter:
         state = self._supervisor.states.get(name)
         if state is None or not (statuses := self._master.runs.http_statuses(name, state.run)):
             return ""
-        from lowsuper.control.probe_advice import explain_redirect, explain_refusal
-
         spec = self._supervisor.specs[name]
         redirect = explain_redirect(spec, statuses) if with_redirects else ""
         return explain_refusal(spec, statuses) or redirect

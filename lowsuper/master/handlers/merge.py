@@ -7,19 +7,15 @@ objects in one line.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator
 from functools import partial
 
 from lowsuper.control.protocol import RequestError, error_response
 from lowsuper.control.server import PARK
+lazy from lowsuper.control.server import ClientConnection, ResponseJob
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-
-    from lowsuper.control.server import ClientConnection, ResponseJob
-
-    JobFactory = Callable[[Callable[[], None]], ResponseJob]
-    """Returns a job, given the function that resumes it."""
+type JobFactory = Callable[[Callable[[], None]], ResponseJob]
+"""Returns a job, given the function that resumes it."""
 
 SWEEP_INTERVAL = 1000  # turns; a flood must not starve the jobs that need an event to be resumed
 
@@ -46,7 +42,7 @@ class MergedJobs:
         self._due.add(index)
         self._wake()
 
-    def run(self) -> Generator[bytes | int, None, None]:
+    def run(self) -> Generator[bytes | int]:
         """Yield the output of all jobs until the generator is closed, which finalizes them."""
         count = 0
         try:

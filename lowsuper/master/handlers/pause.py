@@ -10,15 +10,12 @@ from lowsuper.control.protocol import NOT_POSSIBLE, RequestError, success_respon
 from lowsuper.control.server import HOLD, PARK
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.control.protocol import ControlRequest
-    from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.linux.loop import EventLoop
-    from lowsuper.master.handlers.context import RequestContext
+lazy from lowsuper.control.protocol import ControlRequest
+lazy from lowsuper.control.server import ClientConnection, ResponseJob
+lazy from lowsuper.core.base.units import Ns, RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.master.handlers.context import RequestContext
 
 POLL_INTERVAL: Ns = SECOND // 100
 STOP_TIMEOUT: Ns = 5 * SECOND  # a process in uninterruptible sleep stops only when it wakes up

@@ -7,13 +7,10 @@ from lowsuper.core.master import find_pending
 from lowsuper.core.master.conditions import has_failed
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import RunId
-    from lowsuper.core.daemon import State
-    from lowsuper.core.saved_state import SavedUnproven
-    from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.saved_state import SavedUnproven
+lazy from lowsuper.core.supervisor import Supervisor
 
 
 class UnprovenStarts:

@@ -5,6 +5,8 @@ A waiting client's job is suspended until one of its daemons changes state.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator, Mapping
+from collections.abc import Set as AbstractSet
 from time import monotonic_ns
 
 from lowsuper.control import describe
@@ -27,18 +29,12 @@ from lowsuper.core.master import milestones
 from lowsuper.core.master.conditions import has_finished, run_of
 from lowsuper.core.master.pending import find_owner, find_stand_in
 from lowsuper.linux import pidfd
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Mapping
-    from collections.abc import Set as AbstractSet
-
-    from lowsuper.control.protocol import ControlRequest, Goal
-    from lowsuper.control.server import ClientConnection, ResponseJob
-    from lowsuper.core.base.units import Ns, RunId
-    from lowsuper.core.report.log_events import LogEvent
-    from lowsuper.core.supervisor import Supervisor
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.control.protocol import ControlRequest, Goal
+lazy from lowsuper.control.server import ClientConnection, ResponseJob
+lazy from lowsuper.core.base.units import Ns, RunId
+lazy from lowsuper.core.report.log_events import LogEvent
+lazy from lowsuper.core.supervisor import Supervisor
+lazy from lowsuper.linux.loop import EventLoop
 
 MAX_LISTED = 20  # daemons per shutdown progress report
 MIN_REPORT_INTERVAL: Ns = SECOND // 5  # between shutdown progress reports

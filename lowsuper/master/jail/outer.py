@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
 from lowsuper.jail.channel import receive, send
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from lowsuper.jail.channel import InnerChannel
-    from lowsuper.process.plan import SpawnPlan
+lazy from lowsuper.jail.channel import InnerChannel
+lazy from lowsuper.process.plan import SpawnPlan
 
 TIMEOUT = 2.0  # seconds; the outer process may be stopped
 

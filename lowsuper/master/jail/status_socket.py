@@ -7,6 +7,7 @@ changes anything, because root in a jail has fewer privileges than the master.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 
 from lowsuper.control.discovery import PARENT_VARIABLE
@@ -16,14 +17,11 @@ from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
 from lowsuper.linux.primitives import _socket
 from lowsuper.process.user import resolve_master
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from lowsuper.control.server import ControlServer
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.control.permissions import ClientIdentity
+lazy from lowsuper.control.server import ControlServer
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.linux.acceptor import ACCEPT_RETRY_DELAY
+lazy from lowsuper.linux.loop import EventLoop
 
 PATH = "/dev/.lowsuper.sock"
 TIMER = "status socket"
@@ -66,12 +64,9 @@ class StatusSocket:
         self._loop.watch(self._socket.fileno(), READ, self._accept)
 
     def _accept(self) -> None:
-        from lowsuper.control.permissions import ClientIdentity
-        from lowsuper.linux.acceptor import ACCEPT_RETRY_DELAY
-
         try:
             fd, _ = self._socket._accept()  # type: ignore[attr-defined]
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except OSError:  # out of descriptors
             self._loop.unwatch(self._socket.fileno())

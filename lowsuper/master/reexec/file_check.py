@@ -7,28 +7,25 @@ this release refuses the files. The operator must learn that before the next boo
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from errno import ENOENT
 from stat import S_ISREG
+lazy from typing import Any
 
-from lowsuper.config.advice import diagnostics
 from lowsuper.config.read.expand import OPERAND_ADVICE
 from lowsuper.core.base.errors import WARNING, ConfigError, LowsuperError, SpawnPlanError
 from lowsuper.core.report.evidence import Fault
 from lowsuper.core.spec.values import COMMAND_LINE
 from lowsuper.linux.local_files import LocalFiles
 from lowsuper.master.config_loader import find_checksum, read_owners
+lazy from lowsuper.check.inputs import list_paths
+lazy from lowsuper.config.advice import diagnostics
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.master.context import MasterContext
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from typing import Any
-
-    from lowsuper.core.spec.model import MasterSpec
-    from lowsuper.core.spec.values import ConfigProblem
-    from lowsuper.master.context import MasterContext
-
-    FindProblems = Callable[[], Sequence[ConfigProblem]]
+type FindProblems = Callable[[], Sequence[ConfigProblem]]
 
 MAX_LINES = 50  # of errors, in the log and in each `hello`
 MAX_LOCATIONS = 3  # in the text of the problem
@@ -98,8 +95,6 @@ def check_files(
 
 def _take_fingerprint(spec: MasterSpec) -> list[int]:
     """Return numbers that change with the text, owner or mode of an input on a local disk."""
-    from lowsuper.check.inputs import list_paths  # lazy, because the dry run does not need it
-
     paths = {*spec.files, *spec.absent, *spec.dotenv_files, *list_paths(spec, ())}
     local = []
     with closing(LocalFiles()) as files:  # the master must not wait for a file server

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Mapping
 from errno import EINVAL
 
 import lowsuper
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.paths.safepath import canonical_path
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 SEARCH_PATHS = ("PATH", "PYTHONPATH", "LD_LIBRARY_PATH")
 """The variables that locate the interpreter, its modules and its libraries."""

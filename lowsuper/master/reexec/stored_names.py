@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+lazy from typing import Any
+
 from lowsuper.core.base.record import Record
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from lowsuper.core.saved_state import SavedState
+lazy from lowsuper.core.saved_state import SavedState
 
 
 class _Renaming(Record):

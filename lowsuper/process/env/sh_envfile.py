@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from errno import EINVAL
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.values import EnvChange
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 COMMENT_ADVICE = "quote the value, or set envfile_syntax to compose or systemd"
 _CALL = "envfile"

@@ -8,14 +8,11 @@ from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 from lowsuper.core.reload.changes import Attempt
 from lowsuper.core.report.log_events import DaemonDied
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.daemon_table import DaemonTable
-    from lowsuper.core.master.states import MasterState
-    from lowsuper.core.report.evidence import Evidence
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon_table import DaemonTable
+lazy from lowsuper.core.master.states import MasterState
+lazy from lowsuper.core.report.evidence import Evidence
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 MARGIN = 10 * SECOND
 

@@ -6,6 +6,8 @@ attempt may also hang, and then the `apply` is the repair. The wait therefore ha
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Starting, Stopping, Up
 from lowsuper.core.master import stop_order, throttle
@@ -14,14 +16,9 @@ from lowsuper.core.master.states import TERMINATE
 from lowsuper.core.reload.changes import Attempt
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from lowsuper.core.base.units import Ns
-    from lowsuper.core.master.states import Daemons, MasterState, Result
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.master.states import Daemons, MasterState, Result
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def stop_afterwards(

@@ -6,18 +6,14 @@ A mistyped password thus fails a smoke test, and not the daemon that serves.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Mapping
 
 from lowsuper.core.master.deploy.plan import can_revert
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from lowsuper.core.master.states import MasterState
-    from lowsuper.core.spec.index import DaemonIndex
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.master.states import MasterState
+lazy from lowsuper.core.spec.index import DaemonIndex
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 def list_held_back(spec: MasterSpec, state: MasterState) -> list[str]:

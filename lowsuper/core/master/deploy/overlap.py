@@ -10,6 +10,8 @@ to finish.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from lowsuper.core.base.aliases import is_alias_of, make_alias, strip_alias
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
@@ -28,13 +30,8 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import FAILED, RETIRE, START, TERMINATE, MasterState
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.master.states import Actions, Daemons, Names, Result
+lazy from lowsuper.core.spec.model import MasterSpec
 
 MAX_CONCURRENT_RUNS = 100  # per daemon, so that a job that never exits cannot exhaust the host
 

@@ -18,12 +18,9 @@ from lowsuper.core.master.pending import find_pending
 from lowsuper.core.master.states import FAILED, TERMINATE, Inquiry
 from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.index import index_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.daemon import State
-    from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
+lazy from lowsuper.core.spec.model import MasterSpec
 
 
 def hold(

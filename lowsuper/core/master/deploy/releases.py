@@ -14,12 +14,9 @@ from lowsuper.core.master.states import UNCONFIRMED
 from lowsuper.core.report.log_events import RolloutFinished
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import starts_with_master
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from lowsuper.core.events import RunFailed
-    from lowsuper.core.master.states import Daemons, MasterState, Names, Result
-    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.events import RunFailed
+lazy from lowsuper.core.master.states import Daemons, MasterState, Names, Result
+lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
 def is_rejection(spec: MasterSpec, state: MasterState, event: RunFailed, daemons: Daemons) -> bool:

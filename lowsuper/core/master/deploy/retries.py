@@ -6,6 +6,8 @@ error. The run counts as an automatic restart, so repeating `apply` cannot defea
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff
 from lowsuper.core.master.conditions import awaits_dependencies
@@ -13,14 +15,9 @@ from lowsuper.core.master.dependencies import Availability
 from lowsuper.core.reload.changes import START
 from lowsuper.core.spec.backoff import max_restart_delay
 from lowsuper.core.spec.index import index_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.master.states import Daemons, MasterState, Names
-    from lowsuper.core.reload.changes import Replacement
-    from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.master.states import Daemons, MasterState, Names
+lazy from lowsuper.core.reload.changes import Replacement
+lazy from lowsuper.core.spec.model import MasterSpec
 
 MAX_SKIPPED_DELAY = 30 * SECOND  # a delay that can grow further may respect a rate limit
 

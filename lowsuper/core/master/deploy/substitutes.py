@@ -5,18 +5,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.reload.succession import Wait, find_writable_mounts, have_common_files
 from lowsuper.core.spec.model import is_alias
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from lowsuper.core.master.states import MasterState
-    from lowsuper.core.reload.succession import Resolver
-    from lowsuper.core.spec.index import DaemonIndex
-    from lowsuper.core.spec.model import DaemonSpec
+lazy from lowsuper.core.master.states import MasterState
+lazy from lowsuper.core.reload.succession import Resolver
+lazy from lowsuper.core.spec.index import DaemonIndex
+lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def select(state: MasterState, old: DaemonSpec, required: list[DaemonSpec]) -> list[DaemonSpec]:
