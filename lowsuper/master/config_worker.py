@@ -1,7 +1,7 @@
 """Reread the configuration in a worker process and pass the result to the master.
 
 Reading files, running commands and parsing thousands of daemons must not block the event loop.
-Nor must loading the checker, so only the worker executes its modules; see `importer.DEFERRED`.
+Nor must loading the checker, so only the worker executes its modules.
 """
 
 from __future__ import annotations

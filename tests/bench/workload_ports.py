@@ -164,7 +164,7 @@ def count_failures(
             for pair in pairs:
                 try:
                     converse(*pair)
-                except (OSError, AssertionError):
+                except OSError, AssertionError:
                     failures += 1
     return failures
 

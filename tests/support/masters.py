@@ -522,7 +522,7 @@ def is_alive(pid: int) -> bool:
     """Return whether a process with this pid runs; a zombie does not."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return state not in ("Z", "X")
 
@@ -649,7 +649,7 @@ def send(pid: int, number: int) -> None:
 def name_of(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 
@@ -657,7 +657,7 @@ def cmdline_of(pid: int) -> str:
     """Return a process's NUL-terminated arguments, or "" if it has exited."""
     try:
         return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

@@ -27,7 +27,7 @@ def parse_elf(data: bytes) -> Elf:
     """Parse an ELF file, or raise ValueError if it is truncated or malformed."""
     try:
         return _parse(data)
-    except (struct.error, LookupError, ValueError, OverflowError):
+    except struct.error, LookupError, ValueError, OverflowError:
         raise ValueError("truncated or malformed ELF file") from None
 
 

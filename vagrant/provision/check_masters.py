@@ -136,7 +136,7 @@ def main(pids: set[int]) -> int:
             else:
                 result = EXIT_INCOMPLETE
                 text = f"not checked: it has no lock file; if it is a master, then {BY_HAND}"
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue  # it has exited
         except PermissionError as error:
             result, text = EXIT_INCOMPLETE, f"not checked: {error}\n{BY_HAND}"

@@ -41,7 +41,7 @@ def list_above_matches(prefix: str, pattern: str, lost: Iterable[str]) -> Iterat
     parts = _split(pattern)
     for path in sorted(each for each in lost if each.startswith(prefix)):
         names = _split(path.removeprefix(prefix))
-        if len(names) == len(parts) and all(map(fnmatchcase, names, parts)):
+        if len(names) == len(parts) and all(map(fnmatchcase, names, parts, strict=False)):
             advice = f"the running configuration uses {path}, so let the master read the directory"
             yield from (each.replace(advice=advice) for each in _walk(prefix, names, parts))
 

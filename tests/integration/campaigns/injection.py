@@ -206,7 +206,7 @@ def find_running(masters: Masters) -> dict[str, int]:
     try:
         with Client(socket_of(masters)) as client:
             return list_running(client.ask("status"))
-    except (OSError, ValueError, AssertionError):
+    except OSError, ValueError, AssertionError:
         return {}
 
 

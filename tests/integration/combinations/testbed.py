@@ -184,7 +184,7 @@ class Testbed:
         for line in self.reader.data.decode(errors="replace").splitlines():
             try:
                 timeline.append("{monotonic:.3f}     master: {message}".format(**json.loads(line)))
-            except (ValueError, TypeError, KeyError):
+            except ValueError, TypeError, KeyError:
                 if not line.endswith(("xyz>", "accepting connections")):
                     other.append(line)
         for run in (run for subject in self.subjects for run in subject.runs[-30:]):

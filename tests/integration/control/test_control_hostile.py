@@ -71,7 +71,7 @@ def send(client, data: bytes) -> int:
     """Send as much as the socket takes."""
     try:
         return client.send(data)
-    except (BlockingIOError, BrokenPipeError, ConnectionResetError):
+    except BlockingIOError, BrokenPipeError, ConnectionResetError:
         return 0
 
 

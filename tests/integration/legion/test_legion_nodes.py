@@ -98,7 +98,7 @@ def wait_agent(legion, number):
     while True:
         try:
             return legion.agent_of(number)
-        except (AssertionError, FileNotFoundError, ProcessLookupError):
+        except AssertionError, FileNotFoundError, ProcessLookupError:
             assert time.monotonic() < end, "no agent again"
             legion.pass_time(0.05)
 

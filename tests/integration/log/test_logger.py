@@ -49,7 +49,7 @@ def wait_lines(path: Path, count: int) -> list[bytes]:
     def enough():
         try:
             lines = read_all(path)
-        except (FileNotFoundError, AssertionError):
+        except FileNotFoundError, AssertionError:
             return None  # in the middle of a rotation
         return lines if len(lines) >= count else None
 

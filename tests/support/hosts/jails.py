@@ -47,7 +47,7 @@ def is_namespace_init(pid: int) -> bool:
     """Return whether a process still exists and is PID 1 of its namespace."""
     try:
         return status_of(pid)["NSpid"].split()[-1] == "1"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

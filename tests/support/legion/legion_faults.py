@@ -300,7 +300,7 @@ class FaultRunner:
             return self.stop(self.legion.nodes[number].pid)
         try:
             agent = self.legion.agent_of(number)
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             return None  # the agent is restarting
         if kind == "stop agent":
             return self.suspend_agent(agent)

@@ -55,5 +55,5 @@ def read_idle_fds(pid: int) -> dict[int, str]:
 def _is_sleeping(pid: int) -> bool:
     try:
         return status_of(pid)["State"].startswith("S")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False

@@ -242,6 +242,6 @@ def connect(address, timeout=20):
         try:
             client.connect(address)
             break
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             client.close()
     return client

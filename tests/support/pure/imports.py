@@ -21,7 +21,8 @@ MODULES = {module_of(path): path for path in sorted(ROOT.rglob("*.py"))}
 class Imports(ast.NodeVisitor):
     """The imports of a module: top-level, function-level, and for type checking only."""
 
-    def __init__(self):
+    def __init__(self, used):
+        self.used = used
         self.found = {"now": set(), "called": set(), "types": set()}
         self.when = "now"
 
@@ -40,11 +41,19 @@ class Imports(ast.NodeVisitor):
         self._visit_as("called" if self.when == "now" else self.when, node.body)
 
     def visit_Import(self, node):
-        self.found[self.when].update(alias.name for alias in node.names)
+        for alias in node.names:
+            self.found[self._classify(node, alias)].add(alias.name)
 
     def visit_ImportFrom(self, node):
         assert node.level == 0, "imports are absolute"
-        self.found[self.when].update(f"{node.module}.{alias.name}" for alias in node.names)
+        for alias in node.names:
+            self.found[self._classify(node, alias)].add(f"{node.module}.{alias.name}")
+
+    def _classify(self, node, alias):
+        if not node.is_lazy:
+            return self.when
+        name = alias.asname or alias.name.partition(".")[0]
+        return "called" if name in self.used else "types"
 
     def _visit_as(self, when, nodes):
         before, self.when = self.when, when
@@ -53,10 +62,22 @@ class Imports(ast.NodeVisitor):
         self.when = before
 
 
+def list_evaluated_names(node):
+    """Yield the names that the code reads, apart from annotations and type aliases."""
+    if isinstance(node, ast.Name):
+        yield node.id
+    elif not isinstance(node, ast.TypeAlias):
+        types = (getattr(node, "annotation", None), getattr(node, "returns", None))
+        for child in ast.iter_child_nodes(node):
+            if child not in types:
+                yield from list_evaluated_names(child)
+
+
 @functools.cache
 def read_imports(name):
-    visitor = Imports()
-    visitor.visit(ast.parse(MODULES[name].read_text(encoding="utf-8")))
+    tree = ast.parse(MODULES[name].read_text(encoding="utf-8"))
+    visitor = Imports(set(list_evaluated_names(tree)))
+    visitor.visit(tree)
     return visitor.found
 
 

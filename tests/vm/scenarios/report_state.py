@@ -27,7 +27,7 @@ def find_daemons():
     try:
         with lowsuper.connect() as master:
             return {daemon.name: daemon.pid for daemon in master.status().values() if daemon.pid}
-    except (lowsuper.ClientError, OSError):
+    except lowsuper.ClientError, OSError:
         return {}
 
 
