@@ -17,12 +17,12 @@ from lowsuper.core.master.decode import ReloadRequest, decode_request
 from lowsuper.core.master.states import LEAVE, STOP, UNDECIDED
 from lowsuper.core.spec.model import outlives_master
 from lowsuper.linux import proc
-from lowsuper.linux.fork import CHANNEL_FD
-from lowsuper.process import worker
 lazy from lowsuper.core.events import MasterEvent
 lazy from lowsuper.core.spec.model import MasterSpec
 lazy from lowsuper.linux import systemd
+lazy from lowsuper.linux.fork import CHANNEL_FD
 lazy from lowsuper.master.runtime import ProcessRuntime
+lazy from lowsuper.process import worker
 
 TIMER = "system state"
 RETRY_TIMER = "system state retry"

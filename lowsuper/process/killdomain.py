@@ -17,7 +17,6 @@ from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedErr
 from lowsuper.core.base.signals import SIGKILL
 from lowsuper.core.base.units import SECOND
 from lowsuper.linux import pidfd as process
-from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.guard import GuardProcess, start_guard
@@ -33,6 +32,7 @@ lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.saved_state import SavedKillDomainManager
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 lazy from lowsuper.core.spec.values import CgroupSetting, DomainType
+lazy from lowsuper.linux.inherited_fds import InheritedFd
 lazy from lowsuper.process.context import ProcessContext
 lazy from lowsuper.process.deadlines import FenceRegistry, fence_unsupported_error
 

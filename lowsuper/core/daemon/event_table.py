@@ -7,7 +7,7 @@ also ignores events that belong to a different run.
 from __future__ import annotations
 
 from lowsuper.core import events
-from lowsuper.core.daemon import kept, kill_request, lifecycle, plain, smart
+from lowsuper.core.daemon import plain
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     Backoff,
@@ -21,6 +21,7 @@ from lowsuper.core.daemon.states import (
 )
 from lowsuper.core.daemon.transitions import is_smart
 lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon import kept, kill_request, lifecycle, smart
 lazy from lowsuper.core.daemon.states import State
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent

@@ -6,13 +6,13 @@ It stays in the Up state until then, with `background`. If they must be stopped,
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 from lowsuper.core.daemon.states import UNREADY, Up
 from lowsuper.core.daemon.transitions import handle_exit, stop_run
 from lowsuper.core.events import Exited, KillDomainEmpty, Log, PolicyChanged, SetTimer, TimerExpired
 from lowsuper.core.report.log_events import DaemonInBackground, StartTimedOut
 from lowsuper.core.spec.model import has_succeeded, is_scheduled
 lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 lazy from lowsuper.core.daemon.states import State
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent

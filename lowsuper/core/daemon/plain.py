@@ -17,7 +17,6 @@ from errno import EAGAIN, EMFILE, ENFILE, ENOMEM, ETXTBSY
 
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.daemon import leftovers, running
 from lowsuper.core.daemon.states import (
     CRASHED,
     DOWN,
@@ -90,6 +89,7 @@ from lowsuper.core.report.log_events import (
 from lowsuper.core.spec.lifecycle import PRE_START
 from lowsuper.core.spec.model import has_restart_policy, has_succeeded
 lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon import leftovers, running
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent
 lazy from lowsuper.core.spec.model import DaemonSpec

@@ -14,9 +14,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import Ns
-from lowsuper.core.daemon.smart_awaiting import on_early_exit, on_exec_ok, step_awaiting
-from lowsuper.core.daemon.smart_checking import step_checking, step_checking_to_stop
-from lowsuper.core.daemon.smart_up import step_up
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     CheckingPidfile,
@@ -36,6 +33,9 @@ from lowsuper.core.events import (
     StopIfRunning,
     Terminate,
 )
+lazy from lowsuper.core.daemon.smart_awaiting import on_early_exit, on_exec_ok, step_awaiting
+lazy from lowsuper.core.daemon.smart_checking import step_checking, step_checking_to_stop
+lazy from lowsuper.core.daemon.smart_up import step_up
 lazy from lowsuper.core.daemon.states import State
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent

@@ -43,9 +43,9 @@ from lowsuper.core.report.log_events import (
     PidfileProblem,
     WaitingForPidfile,
 )
-from lowsuper.core.spec.backoff import restart_delay
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.spec.backoff import restart_delay
 lazy from lowsuper.core.spec.model import DaemonSpec
 
 

@@ -7,8 +7,6 @@ process may be serving all the same. The daemon is therefore Up, and only its re
 from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.daemon import running
-from lowsuper.core.daemon.smart_checking import next_check, start_deadline
 from lowsuper.core.events import (
     FindRunning,
     LookupFailed,
@@ -19,6 +17,8 @@ from lowsuper.core.events import (
     SetTimer,
     TimerExpired,
 )
+lazy from lowsuper.core.daemon import running
+lazy from lowsuper.core.daemon.smart_checking import next_check, start_deadline
 lazy from lowsuper.core.daemon.states import AwaitingPidfile, Up
 lazy from lowsuper.core.daemon.transitions import Result
 lazy from lowsuper.core.events import DaemonEvent

@@ -12,7 +12,6 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.signals import FAILED_STATUS, SIGTERM
 from lowsuper.core.base.units import SECOND, Ns, format_duration
-from lowsuper.core.daemon import commands
 from lowsuper.core.daemon.states import (
     CRASHED,
     DONE,
@@ -63,12 +62,6 @@ from lowsuper.core.report.log_events import (
     DaemonStopped,
     DaemonStopping,
 )
-from lowsuper.core.spec.backoff import (
-    MAX_DOUBLINGS,
-    count_spawns,
-    is_completed_batch,
-    restart_delay,
-)
 from lowsuper.core.spec.lifecycle import POST_STOP, PRE_START, STOP_COMMAND
 from lowsuper.core.spec.model import (
     has_succeeded,
@@ -78,8 +71,15 @@ from lowsuper.core.spec.model import (
     min_uptime_of,
 )
 lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.core.daemon import commands
 lazy from lowsuper.core.daemon.states import AfterStop, Outcome, State
 lazy from lowsuper.core.events import DaemonAction, Exited, Kill, Stop, Terminate
+lazy from lowsuper.core.spec.backoff import (
+    MAX_DOUBLINGS,
+    count_spawns,
+    is_completed_batch,
+    restart_delay,
+)
 lazy from lowsuper.core.spec.model import DaemonSpec
 
 type Actions = tuple[DaemonAction, ...]

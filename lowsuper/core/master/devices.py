@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from lowsuper.core.master import start_order
 from lowsuper.core.master.conditions import is_going_down
-from lowsuper.core.master.deploy import overlap
 from lowsuper.core.master.pending import is_stopped, map_running_specs
 from lowsuper.core.master.states import ENDED, START, STOPPING
 from lowsuper.core.spec.index import index_of
 lazy from lowsuper.core.events import DeviceChanged
+lazy from lowsuper.core.master.deploy import overlap
 lazy from lowsuper.core.master.states import Daemons, MasterState, Names, Result
 lazy from lowsuper.core.spec.model import MasterSpec
 

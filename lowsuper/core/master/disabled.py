@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
-from lowsuper.core.base.wildcards import matches
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.replicas import replica_set_of
+lazy from lowsuper.core.base.wildcards import matches
 lazy from lowsuper.core.master.states import MasterState, Names
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 

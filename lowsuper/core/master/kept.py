@@ -20,7 +20,6 @@ from lowsuper.core.events import (
     SignalKept,
     TimerExpired,
 )
-from lowsuper.core.master import stop_order, throttle
 from lowsuper.core.master.conditions import is_inactive
 from lowsuper.core.master.pending import is_stopped
 from lowsuper.core.master.states import STOPPING, KeptRun
@@ -28,6 +27,7 @@ from lowsuper.core.report.log_events import DaemonKilled, DaemonStuck, KeptProce
 from lowsuper.core.spec.index import index_of
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.events import KeptRunEnded, MasterAction, MasterEvent, RunKept
+lazy from lowsuper.core.master import stop_order, throttle
 lazy from lowsuper.core.master.states import Actions, Daemons, MasterState, Result
 lazy from lowsuper.core.spec.model import MasterSpec
 

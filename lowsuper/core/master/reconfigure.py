@@ -7,12 +7,7 @@ from collections.abc import Iterable
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Stopping
 from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.events import Dispatch, StopIfRunning
-from lowsuper.core.master import (
-    disabled,
-    legion,
-    start_order,
-    survivors,
-)
+from lowsuper.core.master import start_order, survivors
 from lowsuper.core.master.conditions import has_finished, is_inactive, is_start_pending
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import (
@@ -25,6 +20,7 @@ from lowsuper.core.master.states import (
 )
 from lowsuper.core.spec.index import index_of
 lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master import disabled, legion
 lazy from lowsuper.core.master.states import Actions, Daemons, Result
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 

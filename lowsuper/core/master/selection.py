@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from lowsuper.core.master.dependencies import with_dependencies
 from lowsuper.core.master.states import MasterState
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import MANUAL
+lazy from lowsuper.core.master.dependencies import with_dependencies
 lazy from lowsuper.core.master.states import Names, NameSet
 lazy from lowsuper.core.spec.model import MasterSpec
 

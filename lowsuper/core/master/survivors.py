@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 
 from lowsuper.core.daemon import AwaitingPidfile, Starting, Up
 from lowsuper.core.daemon.transitions import ONE_TIME_READINESS
-from lowsuper.core.master import dependencies, stop_order
 from lowsuper.core.master.conditions import is_going_down, is_inactive, is_start_pending
 from lowsuper.core.master.pending import (
     find_predecessors,
@@ -23,6 +22,7 @@ from lowsuper.core.master.states import NONE, RELOAD, START
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled, outlives_master, starts_with_master
 lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master import dependencies, stop_order
 lazy from lowsuper.core.master.states import Daemons, MasterState, Names, NameSet, Result
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 
 from lowsuper.core.events import Log, SetTimer
 from lowsuper.core.report.log_events import ActionThrottled
-from lowsuper.core.spec.backoff import INTERVAL, take_token
 lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.master.states import Actions, MasterState, Result
+lazy from lowsuper.core.spec.backoff import INTERVAL, take_token
 
 type Buckets = tuple[tuple[str, Ns], ...]
 

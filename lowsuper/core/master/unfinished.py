@@ -9,13 +9,13 @@ from lowsuper.core.base.signals import SIGTERM
 from lowsuper.core.daemon import Down, Finished, Starting, Stopping
 from lowsuper.core.daemon.states import DOWN, FAILED
 from lowsuper.core.events import Exited
-from lowsuper.core.master import selection
 from lowsuper.core.master.conditions import is_inactive
 from lowsuper.core.master.pending import select_autostart
 from lowsuper.core.master.states import STOP
 from lowsuper.core.spec.model import ON_DEMAND, has_succeeded, is_connector, is_scheduled
 lazy from lowsuper.core.daemon import State
 lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.master import selection
 lazy from lowsuper.core.master.states import Daemons, MasterState
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 

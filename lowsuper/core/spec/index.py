@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cached_property
 
-from lowsuper.core.base import wildcards
 from lowsuper.core.spec.model import MANUAL, is_connector
 from lowsuper.core.spec.replicas import find_members
+lazy from lowsuper.core.base import wildcards
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 lazy from lowsuper.core.spec.values import Endpoint
 

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.base.serialize import find_classes, from_plain, to_plain
 from lowsuper.core.spec import values
 from lowsuper.core.spec.lifecycle import parse_lifecycle_command
 from lowsuper.core.spec.model import (
@@ -19,7 +18,13 @@ from lowsuper.master.daemons.plan_builder import PlanBuilder
 from lowsuper.master.daemons.resources import DaemonResources
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
 from lowsuper.process.launch import PreparedStart
-lazy from lowsuper.core.base.serialize import Plain, SharedValues
+lazy from lowsuper.core.base.serialize import (
+    Plain,
+    SharedValues,
+    find_classes,
+    from_plain,
+    to_plain,
+)
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 lazy from lowsuper.core.spec.values import EnvChange
 lazy from lowsuper.master.context import MasterContext

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.base.errors import KernelError
-from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.launch import FdReserve
 lazy from lowsuper.cgroup.leaf import LeafCgroup
+lazy from lowsuper.core.base.aliases import make_alias
 lazy from lowsuper.core.base.units import RunId
 lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.pidfile.smart_run import SmartDaemonRun
 lazy from lowsuper.process.context import ProcessContext
+lazy from lowsuper.process.daemon_run import DaemonRun
 
 RELEASE_BATCH = 64  # runs per event loop iteration
 RELEASE_TIMER = "close"

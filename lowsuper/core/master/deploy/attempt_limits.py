@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Starting, Up
-from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
-from lowsuper.core.reload.changes import Attempt
 from lowsuper.core.report.log_events import DaemonDied
 from lowsuper.core.spec.model import is_scheduled
 lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 lazy from lowsuper.core.daemon_table import DaemonTable
 lazy from lowsuper.core.master.states import MasterState
+lazy from lowsuper.core.reload.changes import Attempt
 lazy from lowsuper.core.report.evidence import Evidence
 lazy from lowsuper.core.spec.model import DaemonSpec
 

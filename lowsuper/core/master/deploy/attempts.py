@@ -10,14 +10,14 @@ from collections.abc import Collection
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Starting, Stopping, Up
-from lowsuper.core.master import stop_order, throttle
 from lowsuper.core.master.pending import select_enabled
 from lowsuper.core.master.states import TERMINATE
-from lowsuper.core.reload.changes import Attempt
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
 lazy from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.master import stop_order, throttle
 lazy from lowsuper.core.master.states import Daemons, MasterState, Result
+lazy from lowsuper.core.reload.changes import Attempt
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 

@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 
-from lowsuper.core.master.dependencies import Availability, list_missing_devices
-from lowsuper.core.reload.changes import ADD, IN_PLACE
 from lowsuper.core.spec.index import index_of
+lazy from lowsuper.core.master.dependencies import Availability, list_missing_devices
 lazy from lowsuper.core.master.states import Daemons, MasterState, Names
-lazy from lowsuper.core.reload.changes import Replacement
+lazy from lowsuper.core.reload.changes import ADD, IN_PLACE, Replacement
 lazy from lowsuper.core.spec.index import DaemonIndex
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 

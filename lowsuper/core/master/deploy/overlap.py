@@ -12,13 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from lowsuper.core.base.aliases import is_alias_of, make_alias, strip_alias
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import RenameOldInstance, RestoreOldInstance
-from lowsuper.core.master import start_order, stop_order
+from lowsuper.core.master import start_order
 from lowsuper.core.master.conditions import is_healthy, is_serving
-from lowsuper.core.master.dependencies import find_unmet, with_dependents
-from lowsuper.core.master.deploy import trials
 from lowsuper.core.master.pending import (
     find_owner,
     find_pending,
@@ -30,6 +27,10 @@ from lowsuper.core.master.pending import (
 from lowsuper.core.master.states import FAILED, RETIRE, START, TERMINATE, MasterState
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import is_scheduled
+lazy from lowsuper.core.base.aliases import is_alias_of, make_alias, strip_alias
+lazy from lowsuper.core.master import stop_order
+lazy from lowsuper.core.master.dependencies import find_unmet, with_dependents
+lazy from lowsuper.core.master.deploy import trials
 lazy from lowsuper.core.master.states import Actions, Daemons, Names, Result
 lazy from lowsuper.core.spec.model import MasterSpec
 

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 from lowsuper.core.daemon.states import UNREADY, Stopping, Up
 from lowsuper.core.events import CheckHealth, Dispatch, Log
-from lowsuper.core.master import start_order, stop_order
+from lowsuper.core.master import start_order
 from lowsuper.core.master.conditions import can_share_check, is_coming_up, is_inactive, is_serving
-from lowsuper.core.master.deploy import overlap, trials
 from lowsuper.core.master.pending import find_pending
 from lowsuper.core.master.states import FAILED, TERMINATE, Inquiry
 from lowsuper.core.report.log_events import RecoveryStarted
 from lowsuper.core.spec.index import index_of
 lazy from lowsuper.core.daemon import State
+lazy from lowsuper.core.master import stop_order
+lazy from lowsuper.core.master.deploy import overlap, trials
 lazy from lowsuper.core.master.states import Daemons, MasterState, NameSet, Result
 lazy from lowsuper.core.spec.model import MasterSpec
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from lowsuper.core.events import Log
 from lowsuper.core.master.conditions import has_failed
-from lowsuper.core.master.deploy import rollout, trials
 from lowsuper.core.master.pending import replacements_of
 from lowsuper.core.master.states import UNCONFIRMED
 from lowsuper.core.report.log_events import RolloutFinished
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.model import starts_with_master
 lazy from lowsuper.core.events import RunFailed
+lazy from lowsuper.core.master.deploy import rollout, trials
 lazy from lowsuper.core.master.states import Daemons, MasterState, Names, Result
 lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 

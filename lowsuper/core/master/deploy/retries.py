@@ -11,12 +11,11 @@ from collections.abc import Iterable
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff
 from lowsuper.core.master.conditions import awaits_dependencies
-from lowsuper.core.master.dependencies import Availability
-from lowsuper.core.reload.changes import START
-from lowsuper.core.spec.backoff import max_restart_delay
 from lowsuper.core.spec.index import index_of
+lazy from lowsuper.core.master.dependencies import Availability
 lazy from lowsuper.core.master.states import Daemons, MasterState, Names
-lazy from lowsuper.core.reload.changes import Replacement
+lazy from lowsuper.core.reload.changes import START, Replacement
+lazy from lowsuper.core.spec.backoff import max_restart_delay
 lazy from lowsuper.core.spec.model import MasterSpec
 
 MAX_SKIPPED_DELAY = 30 * SECOND  # a delay that can grow further may respect a rate limit

@@ -8,10 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from lowsuper.core.master.pending import select_autostart
-from lowsuper.core.reload.succession import Wait, find_writable_mounts, have_common_files
 from lowsuper.core.spec.model import is_alias
 lazy from lowsuper.core.master.states import MasterState
-lazy from lowsuper.core.reload.succession import Resolver
+lazy from lowsuper.core.reload.succession import (
+    Resolver,
+    Wait,
+    find_writable_mounts,
+    have_common_files,
+)
 lazy from lowsuper.core.spec.index import DaemonIndex
 lazy from lowsuper.core.spec.model import DaemonSpec
 
