@@ -49,7 +49,7 @@ def format_table(table: Table) -> str:
 def _format_rows(rows: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rule = "  ".join("=" * width for width in widths)
-    head, *body = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    head, *body = ("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows)
     return "\n".join((rule, head, rule, *body, rule))
 
 

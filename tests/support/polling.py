@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from tests.support.masters import Master
 
-T = TypeVar("T")
 
 DEADLINE = 20.0
 """Default timeout in seconds; generous because test hosts may be busy."""
@@ -32,7 +31,7 @@ def attempts(
         time.sleep(interval)
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     failure: str = "the condition is still false",
     timeout: float = DEADLINE,
@@ -47,7 +46,7 @@ def wait_until(
     return result
 
 
-def retry(function: Callable[[], T], *errors: type[Exception], timeout: float = DEADLINE) -> T:
+def retry[T](function: Callable[[], T], *errors: type[Exception], timeout: float = DEADLINE) -> T:
     """Call a function until it raises none of `errors`, and return its result."""
     seen: list[Exception] = []
     for _ in attempts(lambda: f"timed out; last error: {seen[-1]!r}", timeout):

@@ -375,8 +375,7 @@ def test_plugin_works_with_the_distributions_pytest(project, tmp_path):
         f"import os, pytest\nassert os.path.realpath(pytest.__file__).startswith('{packages}')"
     )
     options = ("-o", "lowsuper_on_crash=fail", "--junitxml=junit.xml", "test_a.py")
-    if sys.version_info >= (3, 12):  # that pytest rewrites assertions with the obsolete ast.Str
-        options += ("--assert=plain",)
+    options += ("--assert=plain",)
     project({**CRASHES, "conftest.py": conftest}, *options, code=1)
     assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
 

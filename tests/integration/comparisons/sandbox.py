@@ -16,12 +16,10 @@ from collections.abc import Callable
 from fcntl import ioctl
 from pathlib import Path
 from struct import pack
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from lowsuper.linux import mount
 from tests.integration.combinations.runner import private_cgroup
-
-T = TypeVar("T")
 
 HOME = Path("/run/site")
 NOBODY = 65534
@@ -31,7 +29,7 @@ _NAMESPACES = mount.NEWNS | mount.NEWPID | mount.NEWNET | mount.NEWUTS | mount.N
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 
 
-def call_in_sandbox(function: Callable[..., T], *arguments: object) -> T:
+def call_in_sandbox[T](function: Callable[..., T], *arguments: object) -> T:
     """Return the result of a function, or raise AssertionError with its traceback."""
     with private_cgroup() as cgroup:
         read_fd, write_fd = os.pipe()
