@@ -1,1 +1,0 @@
-include $(sort $(wildcard $(BR2_EXTERNAL_LOWSUPER_PATH)/package/*/*.mk))
