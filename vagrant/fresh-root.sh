@@ -1,16 +1,21 @@
 #!/bin/sh
 # Run a command in a freshly bootstrapped minimal Debian 12, as root:
 #
-#   sh vagrant/fresh-root.sh [--keep DIRECTORY] COMMAND [ARGUMENT...]
+#   sh vagrant/fresh-root.sh [--keep DIRECTORY] [--no-guests] COMMAND [ARGUMENT...]
 #
-# The new root file system has only the essential packages, git and python3. The command starts in
-# /src, a copy of this checkout without the files that git ignores. It runs in new mount, PID, UTS
-# and IPC namespaces and uses the host's network, cgroups, Debian mirrors, proxies, pip
-# configuration and CA certificates. This is a clean environment, not a security sandbox.
+# The new root file system has only the essential packages, git, Debian's python3 and copies of the
+# host's Python 3.15 and Node.js. The command starts in /src, a copy of this checkout without the
+# files that git ignores. It runs in new mount, PID, UTS and IPC namespaces and uses the host's
+# network, cgroups, Debian mirrors, proxies, pip configuration and CA certificates. This is a clean
+# environment, not a security sandbox.
+#
+# Appliances, bundles, packages and virtual machines contain Debian's Python 3.15, which the host's
+# apt downloads for the root. --no-guests omits that, unless the root needs this Python itself.
 #
 # The root is removed afterwards. With --keep, it is created in DIRECTORY and reused by later runs.
 # DEBIAN_SUITE=trixie selects Debian 13.
 
+# shellcheck disable=SC2034,SC2154
 set -eu
 
 suite=${DEBIAN_SUITE:-bookworm}
@@ -19,6 +24,7 @@ checkout=${here%/*}
 home=${HOME:-/root}
 pip_files="/etc/pip.conf /etc/xdg/pip/pip.conf $home/.pip/pip.conf $home/.config/pip/pip.conf"
 marker=.lowsuper-fresh-root
+python_link=/usr/local/bin/python3.15
 essential=var/lib/lowsuper-essential # a second, smaller system; see test_jail_debian.py
 
 # Indexing manual pages and unpacking documentation would slow down every installation. This is a
@@ -32,10 +38,11 @@ for pattern in "man/*/*.gz" "locale/*/*.mo" "doc/*"; do
 done
 echo "path-include=/usr/share/doc/*/copyright" >>"$1/etc/dpkg/dpkg.cfg.d/no-documentation"'
 
-# shellcheck disable=SC1091
-. "$here/provision/checkout.sh"
-# shellcheck disable=SC1091
-. "$here/provision/mirrors.sh"
+python=${PYTHON:-python3} wheels=''
+for part in common checkout mirrors packages python tools; do
+  # shellcheck disable=SC1090
+  . "$here/provision/$part.sh"
+done
 
 die() {
   printf 'fresh-root: %s\n' "$*" >&2
@@ -61,13 +68,14 @@ bootstrap() {
   copy=$!
   # The package lists are kept, so that an update need not download them again.
   run_or_give_up bootstrap_debian "$suite" "$root" --variant=minbase \
-    --include=git,python3,ca-certificates --dpkgopt=force-unsafe-io \
+    --include=git,python3,ca-certificates,libatomic1 --dpkgopt=force-unsafe-io \
     --extract-hook="$exclude_documentation" --skip=cleanup/apt \
     --essential-hook="mkdir \"\$1/$essential\" && tar -cC \"\$1\" --one-file-system \
       --exclude=./$essential --exclude='./var/*/apt' . | tar -xC \"\$1/$essential\""
   wait "$copy"
   mv "$temporary/src" "$root/src"
   copy_host_configuration
+  copy_node
   touch "$root/$marker"
 }
 
@@ -78,6 +86,62 @@ copy_host_configuration() {
   for path in /etc/ssl/certs /usr/share/ca-certificates /usr/local/share/ca-certificates; do
     [ ! -d "$path" ] || cp --parents --recursive --remove-destination "$path" "$root"
   done
+}
+
+# Debian's Node.js is old, so it serves only if the host has none that works in the root. The official
+# build is one file, which needs libatomic1.
+copy_node() {
+  node=$(node --print process.execPath 2>/dev/null) || return 0
+  cp "$node" "$root/usr/local/bin/node"
+  chroot "$root" /usr/local/bin/node --version >/dev/null 2>&1 || rm "$root/usr/local/bin/node"
+}
+
+# copy_python INTERPRETER: copy an installation without its packages, and keep it if it works in the
+# root. It keeps its path, which is compiled into it. That of a distribution is spread over /usr.
+copy_python() {
+  prefix=$("$1" -c 'import os, sys; print(os.path.realpath(sys.base_prefix))')
+  [ "$prefix" != /usr ] || return 0
+  mkdir -p "$root$prefix"
+  tar -cC "$prefix" --exclude=./bin --exclude=./sbin --exclude=./envs --exclude=./pkgs \
+    --exclude='site-packages/*' . | tar -xC "$root$prefix"
+  install -D "$1" "$root$1"
+  # The tests also run it as other users.
+  chmod -R go+rX "$root$prefix"
+  while prefix=${prefix%/*} && [ -n "$prefix" ]; do chmod go+x "$root$prefix"; done
+  if ! chroot "$root" "$1" -c 'import ctypes, ensurepip, sqlite3, ssl' 2>/dev/null; then
+    echo "fresh-root: $1 does not work in Debian $suite, so Debian's Python is used" >&2
+    rm "$root$1"
+  elif [ "$1" != "$python_link" ]; then
+    ln -sf "$1" "$root$python_link"
+  fi
+}
+
+has_python() {
+  chroot "$root" "$python_link" -c '' 2>/dev/null
+}
+
+# download_for_root private|image: see copy_host_download. The root's apt lacks the host's settings
+# and keys. If the host is not Debian, it has no mirror to ask, and the root downloads by itself.
+download_for_root() {
+  architecture=$(dpkg --print-architecture)
+  destination=$root$host_downloads/$1-$architecture
+  [ ! -d "$destination" ] && can_provide_python || return 0
+  echo "fresh-root: downloading Python 3.15 from Debian $python_suite ($1)" >&2
+  [ -n "$(list_mirrors "$python_suite")" ] ||
+    run_or_give_up apt-get -qq -o DPkg::Lock::Timeout=300 update
+  collect_archives "$temporary/$1" "download_$1_python" "$architecture" >"$temporary/log" 2>&1 || {
+    tail -n 40 "$temporary/log" >&2
+    has_python || die "the download failed; $python_advice"
+    die 'the download failed; to run the default tests without it, add --no-guests'
+  }
+  mkdir -p "${destination%/*}"
+  mv "$temporary/$1" "$destination"
+}
+
+add_python() {
+  [ -z "$best" ] || has_python || copy_python "$best"
+  if "$has_guests" || ! has_python; then download_for_root private; fi
+  if "$has_guests"; then download_for_root image; fi
 }
 
 # Print the local paths in pip's configuration: wheel directories, constraints and certificates.
@@ -129,6 +193,7 @@ reset_environment() {
   for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p'); do
     case $name in
     PIP_* | *_proxy | *_PROXY | LOWSUPER_COMPARE_FOR | LOWSUPER_EFFORT | LOWSUPER_REQUIRE_ALL | SEED) ;;
+    TEST_SKIP_LINTERS) ;;
     *) unset "$name" ;;
     esac
   done
@@ -158,13 +223,10 @@ clean_up() {
     wait "$child" || :
   fi
   wait # for the copy of the checkout
-  [ -n "$temporary" ] || return 0
-  # On a file system with the option discard, the removal of each file waits for the disk.
-  find "$temporary" -xdev -type f -print0 | xargs -0 --max-procs=16 --max-args=500 rm -f || :
-  rm -rf --one-file-system "$temporary"
+  [ -z "$temporary" ] || remove_root "$temporary"
 }
 
-root='' temporary='' child=''
+root='' temporary='' child='' has_guests=true
 case ${1:-} in
 --enter) # internal: the second stage
   [ $$ -eq 1 ] || die '--enter is for internal use'
@@ -177,6 +239,10 @@ case ${1:-} in
   shift 2
   ;;
 esac
+if [ "${1:-}" = --no-guests ]; then
+  has_guests=false
+  shift
+fi
 case ${1:--} in
 -*)
   sed -n '2,/^$/s/^# \{0,1\}//p' "$0" >&2
@@ -184,6 +250,7 @@ case ${1:--} in
   ;;
 esac
 [ "$(id -u)" -eq 0 ] || die 'must be run as root'
+find_python
 
 trap clean_up EXIT
 trap 'exit 129' HUP
@@ -194,6 +261,7 @@ temporary=$(mktemp -d "${TMPDIR:-/var/tmp}/lowsuper-root.XXXXXX")
 chmod 755 "$temporary" # apt downloads as an unprivileged user
 root=${root:-$temporary/root}
 if [ -e "$root/$marker" ]; then copy_checkout "$checkout" "$root/src"; else bootstrap; fi
+add_python
 
 # Run in the background so that the traps can interrupt the wait. That would redirect stdin and
 # ignore SIGINT and SIGQUIT, so restore them.

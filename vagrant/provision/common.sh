@@ -26,6 +26,13 @@ is_public() (
   done
 )
 
+# remove_root DIRECTORY: remove a large tree, but no file system that is mounted in it.
+remove_root() {
+  # On a file system with the option discard, the removal of each file waits for the disk.
+  find "$1" -xdev -type f -print0 | xargs -0 --max-procs=16 --max-args=500 rm -f || :
+  rm -rf --one-file-system "$1"
+}
+
 create_log() {
   log=$(mktemp "${TMPDIR:-/tmp}/lowsuper-provision.XXXXXX")
 }
