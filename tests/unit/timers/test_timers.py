@@ -180,7 +180,7 @@ def test_other_settings_do_not_drop_a_delayed_run(begin, monkeypatch, jitter, zo
 def test_reload_follows_a_zone_whose_file_has_changed(begin, monkeypatch):
     job = daemon(at=("0 14 * * *",))
     table, _, _ = begin(job)
-    monkeypatch.setattr(zones, "find_zone", lambda *_: find_zone("CET-1"))
+    monkeypatch.setattr(scheduler, "find_zone", lambda *_: find_zone("CET-1"))
     reconfigure(table, job)
     assert table.next_run("a") == at("2026-12-23 13:00")
 
@@ -320,7 +320,7 @@ def test_jitter_longer_than_the_interval_drops_no_run(begin, schedule):
 
 def test_job_keeps_its_schedule_when_its_zone_cannot_be_read_again(begin, monkeypatch):
     table, clock, owner = begin(daemon(at=("0 14 * * *",), timezone="CET-1"))
-    monkeypatch.setattr(zones, "find_zone", lambda *_: find_zone("No/Such"))
+    monkeypatch.setattr(scheduler, "find_zone", lambda *_: find_zone("No/Such"))
     clock.sleep_until_alarm()
     assert owner.due == ["a"]
     assert table.next_run("a") == at("2026-12-24 13:00")
