@@ -5,6 +5,7 @@ Run with lowsuper's interpreter. Only the client is measured; this process acts 
 
 from __future__ import annotations
 
+import json
 import os
 import statistics
 import subprocess
@@ -20,8 +21,6 @@ COUNT = 1000
 
 def fill(master: FakeMaster, pid: int, count: int = COUNT) -> bytes:
     """Add realistic daemons to the fake master and return its `status` response."""
-    import json
-
     for number in range(count):
         last = exit_of(3) if number % 3 == 0 else None
         name = f"daemon-{number:04}"

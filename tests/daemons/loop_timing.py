@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TextIO
 
 from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.cli import main as lowsuper
 
 SCHEDSTAT = Path("/proc/thread-self/schedstat")
 
@@ -60,8 +61,6 @@ def main() -> int:
         loop._epoll = TimedEpoll(loop._epoll, report)
 
     EventLoop.__init__ = make_watched
-    from lowsuper.cli import main as lowsuper
-
     return lowsuper()
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Down, SpawnAborted, Starting, Stopping, Up
-from lowsuper.core.events import Boot, ControlCommand, SignalReceived
+from lowsuper.core.events import Boot, ControlCommand, SignalReceived, SpawnFailed
 from lowsuper.core.master import RUNNING, STOPPING
 from lowsuper.core.report.log_events import (
     DaemonDied,
@@ -152,8 +152,6 @@ def test_second_sigterm_kills_immediately(seed):
 def test_second_sigterm_kills_a_helper_that_hangs_after_failing(seed):
     """A helper that reports its failure and then hangs has no separate deadline."""
     world = start(daemon("a"), seed=seed, scripts={"a": [Behaviour(exec_after=None)]})
-    from lowsuper.core.events import SpawnFailed
-
     world.supervisor.post_daemon("a", SpawnFailed(1, "chdir", ENOENT, "/x", cloned=True))
     world.run()
     assert isinstance(world.state("a"), SpawnAborted)

@@ -694,8 +694,6 @@ def count_switches(pid: int) -> int:
 
 def wait_file(path: Path, timeout: float = DEADLINE, *, gone: bool = False) -> Path:
     """Wait with inotify until a file exists or, with `gone`, is removed."""
-    from lowsuper.linux import native
-
     fd = native.inotify_create()
     try:
         native.inotify_add(fd, str(path.parent), 0x80 | 0x100 | 0x200 | 0x40)
@@ -711,8 +709,6 @@ def wait_file(path: Path, timeout: float = DEADLINE, *, gone: bool = False) -> P
 
 def wait_match(directory: Path, pattern: str, timeout: float = DEADLINE) -> Path:
     """Wait by inotify until one file in a directory matches `pattern`; return it."""
-    from lowsuper.linux import native
-
     fd = native.inotify_create()
     try:
         native.inotify_add(fd, str(directory), 0x80 | 0x100)
@@ -729,8 +725,6 @@ def wait_match(directory: Path, pattern: str, timeout: float = DEADLINE) -> Path
 
 def wait_text(path: Path, pattern: Pattern, timeout: float = DEADLINE) -> re.Match[str]:
     """Wait with inotify until a file contains an event or a pattern; return the match."""
-    from lowsuper.linux import native
-
     matcher = re.compile(pattern, re.MULTILINE) if isinstance(pattern, str) else pattern
     fd = native.inotify_create()
     try:

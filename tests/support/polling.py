@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from tests.support.masters import Master
-
+lazy from tests.support.masters import Master
 
 DEADLINE = 20.0
 """Default timeout in seconds; generous because test hosts may be busy."""

@@ -6,16 +6,12 @@ import contextlib
 import grp
 import pwd
 import re
+from collections.abc import Iterable
+lazy from pathlib import Path
+lazy from types import SimpleNamespace
 
 from image import report, run_quietly
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-    from types import SimpleNamespace
-
-    from image import Archive
+lazy from image import Archive
 
 PASSWORD_HASH = re.compile(
     r"\$(5|6)\$(rounds=\d+\$)?[./\w]{1,16}\$([./\w]{43}|[./\w]{86})", re.ASCII

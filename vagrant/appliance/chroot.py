@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import subprocess
+lazy from pathlib import Path
 
 from image import SITE, BuildError, list_libraries
 from target import PACKAGE, SEARCH_PATH
+lazy from image import Archive
+lazy from target import Target
 
 from lowsuper.core.base.errors import EXIT_CONFIG
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from image import Archive
-    from target import Target
 
 # Arguments: TREE, the emulator's files, "--", COMMAND. The mounts are private to the command.
 ENTER = """

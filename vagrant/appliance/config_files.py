@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from image import report
+lazy from image import Archive
 
 from lowsuper.config.read.arguments import parse_command_line
 from lowsuper.config.read.files import RequestExecutor, load_config
 from lowsuper.config.read.reader import ConfigReader
 from lowsuper.config.read.requests import FileContents, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from image import Archive
-
-    from lowsuper.config.read.option import RawConfig
+lazy from lowsuper.config.read.option import RawConfig
 
 PRIVATE_NAMES = (".env", ".env.local")
 """The files in which a project's directory usually has a developer's own secrets."""

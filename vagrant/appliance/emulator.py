@@ -14,17 +14,13 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
+lazy import argparse
 
 from image import MissingError, report, run_quietly
 from target import ARCHITECTURES, HOST
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Sequence
-
-    from target import Architecture
+lazy from target import Architecture
 
 COMMAND_LINE = "quiet panic=-1 no_timer_check"
 """The kernel command line. On a busy host, the timer check fails and the boot hangs."""

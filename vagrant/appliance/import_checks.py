@@ -5,15 +5,11 @@ from __future__ import annotations
 import ast
 import os
 import sys
+from collections.abc import Iterator, Mapping, Sequence
 
 from image import SITE, BuildError
 from imports import list_imports
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from image import Archive
+lazy from image import Archive
 
 
 def check_script(archive: Archive, name: str) -> None:

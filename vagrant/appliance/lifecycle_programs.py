@@ -9,27 +9,23 @@ from __future__ import annotations
 import os
 import shlex
 import stat
+from collections.abc import Container, Iterator, Sequence
 from types import SimpleNamespace
 
 from image import BuildError, MissingError, is_below, report
 from import_checks import check_modules, check_script
 from requirements import locate
 from shell_programs import find_optional_programs, find_pipe_readers, find_programs
+lazy from image import Archive
+lazy from programs import Programs
+lazy from runtime import Runtime
+lazy from target import Target
 
 from lowsuper.config.advice.diagnostics import format_problem
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
-
-    from image import Archive
-    from programs import Programs
-    from runtime import Runtime
-    from target import Target
-
-    Needs = SimpleNamespace  # one object of the output of requirements.py
-    Command = SimpleNamespace  # an item of its `lifecycle` or `lookups`, with `mount_points`
+type Needs = SimpleNamespace  # one object of the output of requirements.py
+type Command = SimpleNamespace  # an item of its `lifecycle` or `lookups`, with `mount_points`
 
 ERRORS = (BuildError, MissingError, OSError)
 

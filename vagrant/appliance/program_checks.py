@@ -6,23 +6,19 @@ import os
 import re
 import shlex
 import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
+lazy from pathlib import Path
 
 from image import BuildError, report
 from shell_programs import find_programs, find_tested_words
+lazy from image import Archive
+lazy from target import Target
 
 from lowsuper.core.spec.command import parse_command
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from image import Archive
-    from target import Target
-
-    Needs = SimpleNamespace  # one object of the output of requirements.py
-    Command = SimpleNamespace  # an item of its `lifecycle` or `lookups`, with `mount_points`
+type Needs = SimpleNamespace  # one object of the output of requirements.py
+type Command = SimpleNamespace  # an item of its `lifecycle` or `lookups`, with `mount_points`
 
 _LITERAL = re.compile(r"(?!\d+$)[A-Za-z0-9./][\w./+@-]*")
 """Matches a word that is no file descriptor, and in which the shell expands nothing."""

@@ -5,18 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from elf import MAGIC, parse_elf
 from image import BuildError, Entry, MissingError, run_quietly
 from target import HOST, SEARCH_PATH
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from image import Archive
-    from target import Target
+lazy from image import Archive
+lazy from target import Target
 
 POWER_COMMANDS = ("halt", "poweroff", "reboot")
 """Commands whose busybox versions work only with busybox's own init."""

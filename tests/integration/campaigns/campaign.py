@@ -40,6 +40,10 @@ from pathlib import Path
 
 import prctl
 
+lazy from tests.sim.legion_chaos import Chaos, Operator
+lazy from tests.sim.legion_chaos import play as simulate
+lazy from tests.support.legion import legion_faults as faults
+
 COUNTS = {"simulation": 500, "faults": 30, "takeovers": 30, "stills": 10, "outages": 5}
 KINDS = {"simulation": ("lowsuper",), "outages": ("lowsuper", "etcd")}
 LINES = {
@@ -56,9 +60,6 @@ def print_line(text: str) -> None:
 def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
     """Run one schedule in this process."""
     if what == "simulation":
-        from tests.sim.legion_chaos import Chaos, Operator
-        from tests.sim.legion_chaos import play as simulate
-
         found = [simulate(each, (Chaos, Operator)[each % 2]) for each in range(seed, seed + 50)]
         overlaps = sum(bool(world.overlaps) for world in found)
         # Downtime after the faults stopped, and the allowed maximum.
@@ -69,8 +70,6 @@ def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
             "nobody": max((took / most for took, most in calm), default=0),
             "seconds": max((took for took, _ in calm), default=0) / 1e9,
         }
-    from tests.support.legion import legion_faults as faults
-
     with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as directory:
         if what == "outages":
             return faults.measure_outages(Path(directory), seed, etcd=kind == "etcd")

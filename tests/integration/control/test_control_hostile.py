@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
 import select
 import socket
 import struct
@@ -362,8 +363,6 @@ def test_shutdown_is_confirmed_even_if_the_loop_ends_first(wait, responses):
 
 def test_every_request_gets_a_response(site):
     """Each line of arbitrary bytes gets one response, and the server survives."""
-    import random
-
     rng = random.Random(11)
     text = b"""{"do": "status" "wait" } , "names": ["web1"] \0 1e9 "for": "stopped" [ ] "timeout": 0
         null "why" "name": "logs" "web1" \xc3 "\\u true"""

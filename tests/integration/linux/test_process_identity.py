@@ -8,7 +8,9 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from errno import ENOTTY
 from pathlib import Path
 
 import pytest
@@ -393,7 +395,6 @@ os.wait()
 @pytest.mark.parametrize("search", [False, True])
 def test_pid_of_an_inner_namespace_is_translated(search, monkeypatch):
     if search:
-        from errno import ENOTTY
 
         def refuse(*_):
             raise OSError(ENOTTY, "before Linux 6.11")
@@ -571,8 +572,6 @@ def test_unreadable_program_is_treated_as_a_binary(tmp_path):
     with contextlib.ExitStack() as stack:
         directory = tmp_path
         if os.geteuid() == 0:
-            import tempfile
-
             name = stack.enter_context(tempfile.TemporaryDirectory(prefix="inspect-"))
             directory = Path(name)
             directory.chmod(0o755)

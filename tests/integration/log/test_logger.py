@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.log.streams import read_ring
 from tests.support.live.logs import read_all, wait_logger
 from tests.support.masters import needs_root, status_of, wait_gone
 from tests.support.polling import wait_until
@@ -209,8 +210,6 @@ def test_full_disk_does_not_block_and_is_recorded_in_the_log(masters, tmp_path, 
 
 
 def test_ring_keeps_the_last_lines_and_survives(masters, tmp_path, done):
-    from lowsuper.log.streams import read_ring
-
     text = writer("web", 0, 10_000, 100, done, log="ring:64k")
     master = start(masters, text)
     wait_done(done)

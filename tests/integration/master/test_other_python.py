@@ -10,6 +10,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from coverage import CoverageData
 
 from tests.support.hosts.jails import PatchedMaster
 from tests.support.masters import PROGRAM, ROOT, RUNTIME, Master, is_alive, needs_root
@@ -116,8 +117,6 @@ def test_profile_is_written(masters, tmp_path):
 
 @pytest.mark.slow
 def test_coverage_includes_forked_workers(masters, tmp_path):
-    from coverage import CoverageData
-
     program = (sys.executable, "-m", "coverage", "run", f"--rcfile={ROOT}/pyproject.toml", SCRIPT)
     master = launch(masters, program, masters.write(DAEMON)).wait_ready()
     masters.write(f"{DAEMON}env = A=b\n")

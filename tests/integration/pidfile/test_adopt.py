@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 
+import lowsuper
 from tests.support.control import Client, socket_of
 from tests.support.live.smart_daemons import PYTHON
 from tests.support.masters import DAEMONS, NOBODY, is_alive, needs_root, wait_text
@@ -212,8 +213,6 @@ def test_socket_owner_can_adopt_only_its_own_processes(open_masters):
             place = os.path.dirname(socket_of(scene.masters))
             os.chmod(place, 0o755)
             os.chmod(socket_of(scene.masters), 0o666)
-            import lowsuper
-
             package = [os.path.dirname(os.path.dirname(lowsuper.__file__))]
             text = code.format(path=package, socket=socket_of(scene.masters), pid=pid)
             done = subprocess.run(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import random
@@ -622,8 +623,6 @@ def test_holder_in_another_pid_namespace_is_identified_by_the_lock_text(store):
     lock = store.lock(PIDFILE, "outside")
 
     def act():
-        import ctypes
-
         assert ctypes.CDLL(None).unshare(0x20000000) == 0
         pid = os.fork()
         if pid == 0:

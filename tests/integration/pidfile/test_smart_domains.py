@@ -434,11 +434,7 @@ class DomainMaster:
 
     @staticmethod
     def _fork(spec, still, leaves, writer) -> int:
-        import warnings
-
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)
-            pid = os.fork()
+        pid = os.fork()
         if pid:
             return pid
         try:

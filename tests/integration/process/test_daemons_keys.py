@@ -1,8 +1,11 @@
 """Daemon keys and their interaction with instance options."""
 
 import errno
+import grp
 import os
+import pwd
 import re
+import resource
 import signal
 import stat
 import time
@@ -286,8 +289,6 @@ def test_shell_daemon_has_no_ignored_signal(masters):
 
 @pytest.mark.slow
 def test_daemon_keeps_the_limit_of_open_files(masters):
-    import resource
-
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (300, before[1]))
     try:
@@ -499,9 +500,6 @@ def test_daemon_runs_as_its_user(open_masters, keys, wanted):
 @needs_root
 def test_daemon_of_a_user_gets_the_users_groups(open_masters):
     """The first user of the machine that is in another group than its own, as initgroups does."""
-    import grp
-    import pwd
-
     for group in grp.getgrall():
         members = [name for name in group.gr_mem if name in {e.pw_name for e in pwd.getpwall()}]
         if members and pwd.getpwnam(members[0]).pw_gid != group.gr_gid:

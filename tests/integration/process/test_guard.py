@@ -413,11 +413,7 @@ def start_guarding_master(
     noted: bool = False,
     locked: bool = False,
 ) -> int:
-    import warnings
-
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
-        pid = os.fork()
+    pid = os.fork()
     if pid:
         return pid
     try:

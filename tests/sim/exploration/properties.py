@@ -28,8 +28,6 @@ diff
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from tests.sim.exploration.records import (
     ANSWERED_FOR,
     HANGING,
@@ -44,9 +42,7 @@ from tests.sim.exploration.records import (
     Process,
 )
 from tests.sim.exploration.systems import GOOD, RELIABLE, load, service_of
-
-if TYPE_CHECKING:
-    from tests.sim.exploration.model import Step
+lazy from tests.sim.exploration.model import Step
 
 AVAILABILITY, CONVERGENCE, RESULT, DIFF = "availability", "convergence", "result", "diff"
 WRITERS, RECOVERY, REJECTION = "writers", "recovery", "rejection"

@@ -14,6 +14,8 @@ import tarfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+lazy from tests.support.masters import need
+
 _MEDIA = "application/vnd.oci.image"
 _APPLETS = "sh cat chown env grep head id ls mkdir sleep stat test touch tr unshare"
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
@@ -25,8 +27,6 @@ ACCOUNTS = {
 
 def require(name: str) -> str:
     """Return the path of a program, or skip the test."""
-    from tests.support.masters import need  # imports pytest, which is slow in a campaign
-
     path = shutil.which(name) or shutil.which(name, path="/usr/sbin")
     need(path is not None, name)
     return path

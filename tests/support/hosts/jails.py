@@ -7,16 +7,13 @@ import itertools
 import os
 import shutil
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 from lowsuper.linux import mount, native
 from tests.support.events import JAIL_DIED, Event
 from tests.support.hosts.mounts import MountSnapshot
 from tests.support.masters import IS_ROOT, Master, Masters, children_of, need, status_of
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 MS_REC, MS_SHARED = 1 << 14, 1 << 20
 

@@ -11,13 +11,10 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.support.masters import DEADLINE, ROOT, need
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SERVER = Path(sys.prefix) / "sshd"
 

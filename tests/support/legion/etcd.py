@@ -26,8 +26,21 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
+lazy from datetime import UTC, datetime, timedelta
+lazy from ipaddress import ip_address
+
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+lazy from cryptography.x509.oid import NameOID
 
 from lowsuper.linux.native import pidfd_open
+lazy from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin, Secret
+lazy from lowsuper.legion import messages
+lazy from lowsuper.legion.etcd.driver import EtcdDriver
+lazy from lowsuper.legion.promises import PromiseFile
 
 if __name__ != "__main__":  # the subprocesses cannot import the tests, and do not poll
     from tests.support.pidfds import pidfd_send_signal
@@ -204,17 +217,10 @@ class Certificates:
         self.context.load_cert_chain(*self.client)
 
     def _build(self, name: str, key, issuer, sign_with, *, is_ca: bool):
-        from datetime import UTC, datetime, timedelta
-        from ipaddress import ip_address
-
-        from cryptography import x509
-        from cryptography.hazmat.primitives import hashes
-        from cryptography.x509.oid import NameOID
-
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)] if name else [])
         now = datetime.fromtimestamp(self._now, UTC)
         address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
-        # Since Python 3.13, the default context requires the extensions of RFC 5280.
+        # The default context requires the extensions of RFC 5280.
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
         issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(sign_with.public_key())
         usage = x509.KeyUsage(
@@ -246,12 +252,6 @@ class Certificates:
         return subject, certificate
 
     def _write(self, name: str, key, certificate) -> tuple[str, str]:
-        from cryptography.hazmat.primitives.serialization import (
-            Encoding,
-            NoEncryption,
-            PrivateFormat,
-        )
-
         paths = (self.directory / f"{name}.pem", self.directory / f"{name}.key")
         paths[0].write_bytes(certificate.public_bytes(Encoding.PEM))
         paths[1].write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
@@ -270,8 +270,6 @@ class Certificates:
 
     @staticmethod
     def _make_key():
-        from cryptography.hazmat.primitives.asymmetric import ec
-
         return ec.generate_private_key(ec.SECP256R1())
 
 
@@ -486,12 +484,6 @@ def now_boot() -> int:
 
 def contend(orders: dict) -> None:
     """Run a node: the election engine and a minimal master."""
-    from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
-    from lowsuper.core.spec.values import ConfigOrigin, Secret
-    from lowsuper.legion import messages
-    from lowsuper.legion.etcd.driver import EtcdDriver
-    from lowsuper.legion.promises import PromiseFile
-
     etcd = EtcdSpec(
         tuple(orders["servers"]),
         int(orders["ttl"] * SECOND),

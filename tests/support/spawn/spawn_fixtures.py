@@ -20,6 +20,8 @@ import pytest
 from once import find_shared, make_once
 
 from tests.support.polling import attempts
+lazy from lowsuper.process import spawn
+lazy from tests.support.spawn.spawning import build_program, compile_objects
 
 HELPERS = {
     "installed": (),
@@ -47,8 +49,6 @@ def needs_compiler() -> None:
 @pytest.fixture(scope="session")
 def objects(needs_compiler, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the object file of every C file, compiled once per test run."""
-    from tests.support.spawn.spawning import compile_objects
-
     return make_once(find_shared(tmp_path_factory) / "objects", compile_objects)
 
 
@@ -71,8 +71,6 @@ def public_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactor
 @pytest.fixture(scope="session")
 def make_program(public_program, request: pytest.FixtureRequest):
     """Return a function that provides a lowsuper C program in a `HELPERS` build variant."""
-    from lowsuper.process import spawn
-    from tests.support.spawn.spawning import build_program
 
     def make(kind: str, name: str) -> str:
         if kind == "installed":
@@ -115,8 +113,6 @@ def reap_orphans() -> None:
 @pytest.fixture
 def spawner(helper: str):
     """A spawner for each build of the helper."""
-    from lowsuper.process import spawn
-
     made = spawn.Spawner(helper=helper)
     yield made
     made.close()
@@ -126,8 +122,6 @@ def spawner(helper: str):
 @pytest.fixture
 def plain_spawner():
     """A spawner that uses the installed helper."""
-    from lowsuper.process import spawn
-
     made = spawn.Spawner()
     yield made
     made.close()

@@ -16,7 +16,10 @@ from lowsuper.core.events import (
     KillDomainEmpty,
     Log,
     NotReady,
+    ProcessFound,
+    ProcessNotFound,
     Ready,
+    RemoveDaemonPidfile,
     ResetFailures,
     Restart,
     SendSignal,
@@ -367,8 +370,6 @@ def test_restart_and_halt_are_not_failures():
 
 
 def test_halt_stops_a_smart_daemon():
-    from lowsuper.core.events import ProcessFound, ProcessNotFound, RemoveDaemonPidfile
-
     play = Play(pidfile="/p", daemonize=True)
     play(Start())
     play(ProcessNotFound(1, "none", has_processes=False, should_log=False))

@@ -3,6 +3,7 @@
 import os
 import subprocess
 from pathlib import Path
+lazy import ctypes
 
 import inside
 
@@ -33,8 +34,6 @@ def find_daemons():
 
 def load_next_kernel():
     """Load NEXT_KERNEL, as kexec(8) would."""
-    import ctypes
-
     code = ctypes.create_string_buffer(NEXT_KERNEL)
     segment = (ctypes.c_size_t * 4)(ctypes.addressof(code), len(code), LOAD_ADDRESS, PAGE)
     if ctypes.CDLL(None, use_errno=True).syscall(KEXEC_LOAD, LOAD_ADDRESS, 1, segment, 0):
