@@ -30,10 +30,12 @@ import re
 import sys
 import textwrap
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = str(ROOT), str(ROOT / "docs")
+
+from collections.abc import Iterable, Iterator, Mapping
 
 import target_needs
 
@@ -43,9 +45,6 @@ from lowsuper.config.instance import (
     options,
 )
 from lowsuper.core.verbs import REQUESTS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 PAGES = sorted(ROOT.glob("docs/*.5.rst"))
 SCHEMA_FILE = ROOT / "lowsuper/schema/control-1.json"
@@ -212,12 +211,11 @@ def replace_blocks(text: str, blocks: Mapping[str, Iterable[str]]) -> str:
 
 
 def update_appliance_guide() -> str:
-    """Return the guide with current lists. Only the Python that it names can list the modules."""
+    """Return the guide with current lists."""
     items = (f"- {name}: ``{' '.join(x)}``" for name, x in target_needs.list_applets().items())
     blocks = {"applets": [*(line for x in items for line in wrap(x, SOURCE_WIDTH, "", "  ")), ""]}
-    if sys.version_info[:2] == target_needs.PYTHON:
-        modules = wrap(" ".join(target_needs.list_modules()), SOURCE_WIDTH)
-        blocks["modules"] = ["::", "", *modules, ""]
+    modules = wrap(" ".join(target_needs.list_modules()), SOURCE_WIDTH)
+    blocks["modules"] = ["::", "", *modules, ""]
     return replace_blocks(APPLIANCE_GUIDE.read_text(encoding="utf-8"), blocks)
 
 

@@ -16,10 +16,9 @@ from imports import list_names
 from lowsuper.config.instance.hooks import _TESTS, _WAIT_SCRIPT
 from lowsuper.network.dhcp import RETRY_SCRIPT
 
-PYTHON = (3, 11)
-"""The version for which the guide lists the modules."""
-
-_IMPORT = re.compile(r"(?m)^ *(?:from ([\w.]+) import (\w*)|import ([\w.]+)(?:$| as |  #))")
+_IMPORT = re.compile(
+    r"(?m)^ *(?:lazy )?(?:from ([\w.]+) import (\w*)|import ([\w.]+)(?:$| as |  #))"
+)
 _SPAWN = re.compile(r'(?:run_command\(\(|find_program\()"(\w+)"|"busybox (\w+)')
 _COMMAND = re.compile(
     r"(?m)(?:^|[|;&{]|(?<=[ $])\() *(?:(?:if|elif|then|else|until|do) +)?([a-z]\w*|\[)(?= |$|\))"

@@ -15,7 +15,7 @@ import tempfile
 from contextlib import suppress
 from errno import ENOENT
 from pathlib import Path, PurePosixPath
-from typing import IO
+lazy from typing import IO
 
 from lowsuper.client import pack
 from lowsuper.client.connection import ClientError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from lowsuper.convert.model import ConvertedConfig
+lazy from lowsuper.convert.model import ConvertedConfig
 
 # For example, "celery -A shop beat --pidfile=celery.pid". Celery expands %n and %I itself.
 _CELERY_PIDFILE = re.compile(r"\bcelery\s.*--pidfile[= ]([\w./][\w./-]*)(?:\s|$)")

@@ -12,7 +12,6 @@ from contextlib import closing
 
 from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.base.signals import SIGCHLD
-from lowsuper.core.events import HookFinished
 from lowsuper.core.master.hooks import EXIT_HOOK, advance, check
 from lowsuper.core.report.messages import (
     format_jail_hook,
@@ -23,6 +22,7 @@ from lowsuper.hooks.runner import HookRunner
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import EventLoop
 from lowsuper.process.context import ProcessContext
+lazy from lowsuper.core.events import HookFinished
 lazy from lowsuper.core.spec.hook import Hook
 lazy from lowsuper.core.spec.values import EnvChange
 lazy from lowsuper.linux.native import SignalInfo

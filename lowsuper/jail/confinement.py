@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from errno import EINVAL, ENOENT, ENOTDIR
 
+lazy import prctl
+
 from lowsuper.core.spec.container import KERNEL_CONTROLS
 from lowsuper.core.spec.protection import is_below
 from lowsuper.core.spec.seccomp import JAIL_CAPS
@@ -126,8 +128,6 @@ def hide_master() -> None:
     /proc/1/exe is the host's Python. See "Ptrace access mode checking" in ptrace(2).
     """
     capabilities.require_prctl()
-    import prctl
-
     prctl.set_dumpable(False)
 
 

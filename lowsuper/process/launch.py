@@ -40,7 +40,6 @@ class PreparedStart(Record):
 RESERVED_FDS = 32  # descriptors kept free for the master's own work
 FDS_PER_START = 8  # descriptors that one start uses temporarily
 AMPLE_FACTOR = 16  # with a limit this many times the demand, counting is unnecessary
-_UNLIMITED = 1 << 30  # stands in for RLIM_INFINITY, which is -1 before Python 3.15
 
 
 class DaemonLauncher:
@@ -119,8 +118,7 @@ class FdReserve:
 
     def __init__(self) -> None:
         """Read RLIMIT_NOFILE, which the master has already raised as far as possible."""
-        soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._limit = _UNLIMITED if soft_limit < 0 else soft_limit
+        self._limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._min_free = min(RESERVED_FDS, self._limit // 4) + FDS_PER_START
         self._holders: set[str] = set()  # daemons with a reservation
         self._share = 0  # descriptors reserved for each of them

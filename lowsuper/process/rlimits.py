@@ -10,10 +10,7 @@ lazy from lowsuper.core.spec.values import ResourceLimit
 
 
 def read_limit(number: int) -> tuple[int, int]:
-    """Return a soft and a hard limit of this process; -1 means unlimited, as in a configuration.
-
-    RLIM_INFINITY is -1 only before Python 3.15.
-    """
+    """Return a soft and a hard limit of this process; -1 means unlimited, as in a configuration."""
     soft, hard = (-1 if x == resource.RLIM_INFINITY else x for x in resource.getrlimit(number))
     return soft, hard
 

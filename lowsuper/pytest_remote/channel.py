@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from json import dumps, loads  # a test that patches the module does not affect these names
 from threading import Lock
-from typing import Any
+lazy from typing import Any
 
 from lowsuper.client.launch import LaunchError
 from lowsuper.linux.primitives import _socket

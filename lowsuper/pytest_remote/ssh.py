@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Timer
-from typing import IO, Any, Literal
+lazy from typing import IO, Any, Literal
 
 from lowsuper.pytest_remote import agent
 from lowsuper.pytest_remote.channel import Channel, MachineError

@@ -22,7 +22,6 @@ from lowsuper.linux.files import closing_fd
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import has_exited, is_running
-from lowsuper.linux.primitives import _socket
 from lowsuper.process.spawn import wait_readable
 from lowsuper.sdnotify.addresses import NotifySockets
 from lowsuper.sdnotify.messages import parse_message, parse_number, split_fields, update_status
@@ -42,6 +41,7 @@ lazy from lowsuper.core.saved_state import SavedNotifications
 lazy from lowsuper.core.spec.identity import ProcessInfo
 lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.linux.loop import EventLoop
+lazy from lowsuper.linux.primitives import _socket
 lazy from lowsuper.process.plan import UserIdentity
 lazy from lowsuper.sdnotify.addresses import FileGuard
 lazy from lowsuper.sdnotify.peers import TrackedRun

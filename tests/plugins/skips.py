@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import platform
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -51,8 +50,8 @@ if platform.machine() != "x86_64":
     ALLOWED.append(r"needs: .*x86[-_]64")
 if not is_debian():
     ALLOWED.append(r"needs: no kernel in ")  # the virtual machines use Debian's kernel packages
-if sys.version_info[:2] != (3, 11):
-    ALLOWED.append(r"needs: Python 3\.11, that of Debian 12")  # to build the wheels of a guest
+if not hasattr(os, "pidfd_open"):  # a Python that was built with an old C library
+    ALLOWED.append(r"needs: a Python with os\.pidfd_open")
 if not GIT.exists() or (GIT / "shallow").exists():
     ALLOWED.append(r"needs: a clone whose history")  # a source archive or a shallow clone
 

@@ -40,7 +40,7 @@ def main():
         for module in modules.read().split():
             run("insmod", module)
     sys.path.insert(0, "/opt/lowsuper")
-    import inside
+    import inside  # noqa: PLC0415  # on the path that was just added
 
     inside.open_port()
     os.set_inheritable(inside.PORT, True)

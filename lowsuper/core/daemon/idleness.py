@@ -11,7 +11,7 @@ suspended at such a moment misses every connection, so a long-overdue sample cou
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.base.units import Ns
+lazy from lowsuper.core.base.units import Ns
 
 SAMPLES = 4  # per timeout
 

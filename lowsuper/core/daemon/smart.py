@@ -13,7 +13,6 @@ This module passes each event to the one for its state: `smart_checking`, `smart
 from __future__ import annotations
 
 from lowsuper.core.base.errors import assert_never
-from lowsuper.core.base.units import Ns
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     CheckingPidfile,
@@ -33,6 +32,7 @@ from lowsuper.core.events import (
     StopIfRunning,
     Terminate,
 )
+lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.daemon.smart_awaiting import on_early_exit, on_exec_ok, step_awaiting
 lazy from lowsuper.core.daemon.smart_checking import step_checking, step_checking_to_stop
 lazy from lowsuper.core.daemon.smart_up import step_up

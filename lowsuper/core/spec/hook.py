@@ -9,8 +9,8 @@ lazy from typing import Literal
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.paths import source_use
-from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
 lazy from lowsuper.core.spec.paths import PathUse
+lazy from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
 
 # Those of `HOOK_PHASES`; "legion" for a legion's hook; "" until the option's phase is known.
 type HookPhase = Literal[

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
-from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
-from lowsuper.core.spec.values import Command
 lazy from lowsuper.core.base.units import Ns
-lazy from lowsuper.core.spec.values import NetworkLink
+lazy from lowsuper.core.spec.hook import MakeDirectories, Mount, WriteFile
+lazy from lowsuper.core.spec.values import Command, NetworkLink
 
 RUNTIME_DIR = "/run/lowsuper"
 BOOT_RECORD = f"{RUNTIME_DIR}/booted"

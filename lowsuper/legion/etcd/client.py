@@ -71,7 +71,7 @@ _VERIFY_ADVICE = {
     **dict.fromkeys(range(80, 95), "; reissue the certificate so that it conforms to RFC 5280"),
 }
 """Hints by OpenSSL X509_V_ERR code: not yet valid, expired; host name or IP mismatch; a failure of
-VERIFY_X509_STRICT, which is the default since Python 3.13."""
+VERIFY_X509_STRICT, which is Python's default."""
 _SET_CERT = "set legion-etcd-cert and legion-etcd-key to credentials that the server accepts"
 _TLS_ADVICE = (
     ("WRONG", "; use an http:// URL if the server does not use TLS"),

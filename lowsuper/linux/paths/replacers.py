@@ -57,7 +57,7 @@ def trace(path: str, trusted: Collection[int] = ()) -> Route:
     with ExitStack() as stack, suppress(OSError):
         names = ["/", *absolute_path(path).split("/")]  # the working directory may be missing
         dir_fd = os.open("/", PATH_FLAGS)
-        stack.callback(os.close, dir_fd)  # `enter_context` imports `inspect` since Python 3.15
+        stack.callback(os.close, dir_fd)  # `enter_context` imports `inspect`
         while names and links <= MAX_LINKS:
             name = names.pop(0) or "."
             try:

@@ -17,7 +17,6 @@ from lowsuper.core.spec.model import (
 from lowsuper.master.daemons.plan_builder import PlanBuilder
 from lowsuper.master.daemons.resources import DaemonResources
 from lowsuper.master.output import INHERITED_OUTPUT, OutputPlan
-from lowsuper.process.launch import PreparedStart
 lazy from lowsuper.core.base.serialize import (
     Plain,
     SharedValues,
@@ -30,6 +29,7 @@ lazy from lowsuper.core.spec.values import EnvChange
 lazy from lowsuper.master.context import MasterContext
 lazy from lowsuper.process import release
 lazy from lowsuper.process.env import envfile
+lazy from lowsuper.process.launch import PreparedStart
 lazy from lowsuper.process.plan import SpawnPlan, UserIdentity
 
 

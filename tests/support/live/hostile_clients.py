@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import tempfile
-import warnings
 from pathlib import Path
 
 import pytest
@@ -46,10 +45,7 @@ def other(act, *, uid: int | None = None, wait: bool = True):
     With `wait`, block until the child calls `ready`.
     """
     reader, writer = os.pipe()
-    with warnings.catch_warnings():
-        # Python 3.12 warns about the test runner's threads, which the child does not use.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        pid = os.fork()
+    pid = os.fork()
     if pid == 0:
         try:
             os.close(reader)

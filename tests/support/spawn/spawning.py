@@ -12,7 +12,6 @@ import signal
 import struct
 import subprocess
 import sysconfig
-import warnings
 from pathlib import Path
 
 from lowsuper.linux import native, pidfd
@@ -121,10 +120,7 @@ def in_child(act, *, uid: int | None = None, limits: dict[int, int] | None = Non
     The result must be a spawn outcome or have a repr that is a Python literal.
     """
     reader, writer = os.pipe()
-    with warnings.catch_warnings():
-        # Python 3.12 warns about the test runner's threads, which the child does not use.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        pid = os.fork()
+    pid = os.fork()
     if pid == 0:
         try:
             for limit, value in (limits or {}).items():

@@ -21,7 +21,7 @@ FILES = {
     f"{CWD}/word.txt": "one\ntwo\n",
 }
 ENVIRON = {"HOME": "/root", "FOO": "bar"}
-SAME = object()
+SAME = sentinel("SAME")
 
 
 class Case:

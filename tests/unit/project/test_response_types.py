@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from lowsuper.client.daemon import Daemon, Exit, Problem
+from lowsuper.control import responses
 from tests.support.masters import ROOT
 
 # A comment names the error that mypy must report for its line. The other lines must pass.
@@ -54,7 +55,4 @@ def test_misspelt_keys_are_refused(tmp_path):
 )
 def test_each_attribute_of_a_result_is_a_key_of_the_response(wrapper, name):
     """A misspelt attribute would silently keep its default."""
-    source = (ROOT / "lowsuper/control/responses.py").read_text(encoding="utf-8")
-    types = {}
-    exec(source.replace("TYPE_CHECKING = False", "TYPE_CHECKING = True"), types)
-    assert wrapper.__annotations__.keys() <= types[name].__annotations__.keys()
+    assert wrapper.__annotations__.keys() <= getattr(responses, name).__annotations__.keys()
