@@ -22,6 +22,7 @@ from lowsuper.client.connection import ClientError
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import rootless
 from lowsuper.linux.paths.safepath import canonical_path
+from lowsuper.linux.removal import remove_tree
 
 
 class MissingFileError(ClientError, FileNotFoundError):
@@ -80,7 +81,7 @@ def _create_directory() -> Path:
     directory: Path | None = plugin.create_directory("fetched") if plugin else None
     if directory is None:
         directory = Path(tempfile.mkdtemp(prefix="lowsuper-fetched-"))
-        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        atexit.register(remove_tree, directory, ignore_errors=True)
     return directory
 
 

@@ -14,13 +14,13 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 
 from lowsuper.image.cache import ImageError, lock, replace_file, unlock
 from lowsuper.image.layout import BLOBS, select_layers
 from lowsuper.image.tools import run_file_tool, run_tool
+from lowsuper.linux.removal import remove_tree
 lazy from lowsuper.image.cache import ImageCache
 lazy from lowsuper.image.layout import Layer, Layout
 
@@ -96,7 +96,7 @@ def _link_tree(source: str, target: str) -> None:
     try:
         run_file_tool("cp", "-al", source, target)
     except ImageError:  # BusyBox has 400 links in each tree, and ext4 allows 65000
-        run_file_tool("rm", "-rf", target)
+        remove_tree(target)
         run_file_tool("cp", "-a", source, target)
 
 
@@ -112,7 +112,7 @@ def _apply(layers: Sequence[Layer], root: str, scratch: str) -> None:
         run_tool([*copy, "--dest-decompress", "oci:layout:image", "dir:plain"], scratch, advice)
         copy.append("--dest-oci-accept-uncompressed-layers")
         run_tool([*copy, "dir:plain", f"oci:{image}"], scratch, advice)
-        shutil.rmtree(f"{scratch}/plain")
+        remove_tree(f"{scratch}/plain")
     before = os.stat(root)
     advice = "the image is damaged or requires a newer version of umoci"
     run_tool(["umoci", "raw", "unpack", "--image", image, root], scratch, advice)

@@ -7,7 +7,6 @@ daemon look reachable. Each forwarding therefore exists only while the daemon is
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -19,6 +18,7 @@ from threading import Event, Lock, Thread
 from lowsuper.client.launch import LaunchError
 from lowsuper.core.spec.values import bracket_ipv6
 from lowsuper.linux.holders import describe_tcp_holder
+from lowsuper.linux.removal import remove_tree
 from lowsuper.pytest_remote.agent import Listener
 from lowsuper.pytest_remote.channel import MachineError
 lazy from lowsuper.pytest_remote.ssh import Connection
@@ -207,6 +207,6 @@ class Forwards:
         self._thread.join()
         with ExitStack() as cleanup:  # continues after an error
             if not self._shares_files:
-                cleanup.callback(shutil.rmtree, self._directory, ignore_errors=True)
+                cleanup.callback(remove_tree, self._directory, ignore_errors=True)
             for listener in self._active:
                 cleanup.callback(self._remove, listener)

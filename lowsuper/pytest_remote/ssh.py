@@ -12,6 +12,7 @@ from pathlib import Path
 from threading import Timer
 lazy from typing import IO, Any, Literal
 
+from lowsuper.linux import removal
 from lowsuper.pytest_remote import agent
 from lowsuper.pytest_remote.channel import Channel, MachineError
 
@@ -43,6 +44,18 @@ exec(source)
 """
 
 
+def _pack_agent() -> bytes:
+    """Return a program that runs the agent with our `removal`, which the guest may lack."""
+    name = removal.__name__
+    lines = (
+        "import sys, types",
+        f"sys.modules[{name!r}] = types.ModuleType({name!r})",
+        f"exec({Path(removal.__file__).read_bytes()!r}, vars(sys.modules[{name!r}]))",
+        f"exec(compile({Path(agent.__file__).read_bytes()!r}, 'agent.py', 'exec'))",
+    )
+    return "\n".join(lines).encode()
+
+
 def _shell(script: str, *arguments: str) -> str:
     return shlex.join(["exec", "sh", "-c", PREAMBLE + script, "sh", *arguments])
 
@@ -59,7 +72,7 @@ class Connection:
             raise MachineError("ssh not found; install the OpenSSH client")
         self._control_path = f"{directory}/control"
         self._log = Path(directory, "log")
-        source = Path(agent.__file__).read_bytes()
+        source = _pack_agent()
         command = [self._program, "-T", "-F", config, "-S", self._control_path]
         command += [f"-o{option}" for option in OPTIONS]
         command += ["--", host, _shell(START_AGENT, LOAD_AGENT.format(size=len(source)))]
