@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from errno import EPERM
 
 from lowsuper.core.base.errors import KernelError
@@ -163,6 +163,13 @@ class MasterFifo:
             return
         for byte in commands:
             self._callback(chr(byte))
+
+
+def is_in_use(path: str) -> bool:
+    """Return whether a path names a FIFO that a process reads, or one that we cannot open."""
+    with suppress(OSError), pathpolicy.ResolvedPath(path, "entry") as entry:
+        return _is_fifo(entry) and (_has_reader(entry) or not os.access(entry.path, os.W_OK))
+    return False
 
 
 def _is_fifo(entry: pathpolicy.ResolvedPath) -> bool:

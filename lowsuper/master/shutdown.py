@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Collection, Container
 
 from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import is_inactive
@@ -22,19 +22,20 @@ class OrderedShutdown:
         supervisor: Supervisor,
         requester: str,
         *,
-        keep_running: Container[str] = (),
+        keep_running: Collection[str] = (),
         stop_last: Container[str] = (),
     ) -> None:
         """Start the shutdown. Call `poll` after each event loop iteration.
 
         Args:
             requester: The origin of the request, for log messages.
-            keep_running: The names of smart daemons that must not be stopped.
+            keep_running: The names of smart daemons that must not be stopped, even as dependents.
             stop_last: The names of daemons that are stopped only after all the others.
         """
         self._loop = loop
         self._supervisor = supervisor
         self._requester = requester
+        self._spared = tuple(keep_running)
         self._stages: list[tuple[str, ...]] = []  # the groups of daemons that are yet to be stopped
         self._stopping: tuple[str, ...] = ()
         specs = supervisor.specs
@@ -60,9 +61,10 @@ class OrderedShutdown:
         """Stop the daemons of the next stage or, after the last one, the master."""
         if self._stages:
             self._stopping = self._stages.pop(0)
-            self._supervisor.post(
-                ControlCommand("stop", self._stopping, self._requester, is_final=True)
+            stop = ControlCommand(
+                "stop", self._stopping, self._requester, callers=self._spared, is_final=True
             )
+            self._supervisor.post(stop)
         else:
             self._stopping = ()
             self._supervisor.post(ControlCommand("shutdown", (), self._requester))

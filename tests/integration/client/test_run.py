@@ -468,6 +468,36 @@ def test_smart_daemons_are_stopped_unless_adopted(masters, begin, tmp_path):
     assert is_alive(pid)
 
 
+@pytest.mark.parametrize("status", [0, 1])
+def test_earlier_smart_daemon_outlasts_its_requirement(masters, begin, tmp_path, status):
+    masters.allow_survivors()
+    smart = "command = sleep 1000\ndaemonize = true\n"
+    text = (
+        f"[daemon:db]\n{smart}pidfile = {tmp_path}/db.pid\nrequires = setup\n"
+        "[daemon:setup]\ntype = oneshot\ncommand = exit "
+    )
+    master = masters.begin(f"{text}0\n")
+    pid = master.wait_started("db")
+    master.wait_ready()
+    assert master.stop() == 0
+    front = begin(f"{text}{status}\n[daemon:own]\n{smart}pidfile = {tmp_path}/own.pid\n", "true")
+    assert (front.wait() != 0) == bool(status)
+    assert is_alive(pid)
+    assert not (tmp_path / "own.pid").exists()
+
+
+def test_pidfile_and_fifo_are_used_unless_a_master_has_them(masters, begin, tmp_path):
+    pidfile = tmp_path / "master.pid"
+    fifo = tmp_path / "fifo"
+    text = f"pidfile = {pidfile}\nmaster-fifo = {fifo}\nvacuum = true\n{ONE}"
+    assert begin(text, "sh", "-c", f"test -s {pidfile} && test -p {fifo}").wait() == 0
+    master = masters.start(text)
+    assert begin(text, *PROGRAM, "apply").wait() == 0
+    assert int(pidfile.read_text()) == master.pid
+    fifo.write_text("q")
+    assert master.wait() == 0
+
+
 def test_smart_dependency_stops_after_dependents(masters, begin, tmp_path):
     masters.allow_survivors()
     log = tmp_path / "log"
