@@ -20,17 +20,23 @@ from lowsuper.core.daemon import AwaitingPidfile, Up
 from lowsuper.core.master.pending import find_serving_old_instances
 from lowsuper.core.spec.replicas import replica_set_of
 from lowsuper.linux import unix
+from lowsuper.process.plan import UserIdentity
 lazy from lowsuper.control.protocol import ControlRequest
 lazy from lowsuper.control.server import ClientConnection, ResponseJob
+lazy from lowsuper.control.worker import WorkerPool
 lazy from lowsuper.core.spec.model import DaemonSpec
 lazy from lowsuper.core.supervisor import Supervisor
 lazy from lowsuper.master.handlers.context import RequestContext
 
 
 def execute(
-    request: ControlRequest, connection: ClientConnection, context: RequestContext
+    request: ControlRequest,
+    connection: ClientConnection,
+    context: RequestContext,
+    workers: WorkerPool,
 ) -> ResponseJob:
     """Start the command, and send its descriptors with the response."""
+    yield from _refresh_user(request, connection, context, workers)
     context.require_running()
     names = yield from context.resolve((request.name,))
     spec = _choose(request.name, names, context.supervisor)
@@ -49,6 +55,38 @@ def execute(
     finally:
         session.close()
     yield response[sent:]
+
+
+def _refresh_user(
+    request: ControlRequest,
+    connection: ClientConnection,
+    context: RequestContext,
+    workers: WorkerPool,
+) -> ResponseJob:
+    """Look the command's user up again if the user database has changed.
+
+    The daemon can start, stop or be removed meanwhile, so the caller must choose it afterwards.
+    """
+    context.require_running()
+    names = yield from context.resolve((request.name,))
+    spec = _choose(request.name, names, context.supervisor)
+    if request.user:
+        user, _, group = request.user.partition(":")
+        spec = spec.replace(user=user, group=group or None)
+    elif isinstance(context.supervisor.states[spec.name], Up | AwaitingPidfile):
+        return  # the command joins a run, which keeps the identity of its start
+    runs = context.master.runs
+    users = runs.users
+    if not users.may_differ(spec):
+        return
+
+    def look_up() -> dict[str, object]:
+        found, _ = users.look_up([spec], runs.spawner.users)
+        return {"identities": list(found.values())}
+
+    result = yield from workers.inspect(connection, look_up)
+    for uid, gid, groups, name, home in result.get("identities", ()):  # or, as at a start, the old
+        users.update_one(spec, UserIdentity(uid, gid, tuple(groups), name, home))
 
 
 def _choose(pattern: str, names: list[str], supervisor: Supervisor) -> DaemonSpec:

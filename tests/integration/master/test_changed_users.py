@@ -56,6 +56,15 @@ def test_run_keeps_its_identity_and_the_next_one_loses_a_group(shell):
     shell.check(Step("xargs <web.log", "54321 54322", retry=True))
 
 
+def test_exec_outside_the_identity_of_a_run_has_the_present_groups(shell):
+    start(shell, f"{WEB}[daemon:job]\nuid = app\ncommand = true\nstart = manual\n")
+    shell.check(Step("sed -i s/54330:app/54330:/ /etc/group"))
+    shell.check(Step("lowsuper exec job -- id -G", "54321"))
+    shell.check(Step("echo new:x:54331:app >>/etc/group"))
+    shell.check(Step("lowsuper exec --user app web -- id -G", "54321 54331"))
+    shell.check(Step(IDS, "54321 54321 54330"))
+
+
 def test_removed_user_keeps_its_ids_with_a_warning(shell):
     start(shell, WEB)
     shell.check(Step("sed -i /^app:/d /etc/passwd; lowsuper restart -q web"))
