@@ -14,7 +14,12 @@ from contextlib import ExitStack, suppress
 
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import MAX_LINKS
-from lowsuper.linux.paths.safepath import PATH_FLAGS, absolute_path, describe_fd, has_other_writers
+from lowsuper.linux.paths.safepath import (
+    PATH_FLAGS,
+    absolute_path,
+    describe_fd,
+    has_writers_besides,
+)
 
 EVERYONE = -1  # in place of a group
 # See acl(5) and linux/posix_acl_xattr.h.
@@ -113,7 +118,8 @@ def list_writers(
 ) -> tuple[set[int], set[int]]:
     """Return the users and the groups that can write to a file or directory."""
     users = {status.st_uid}
-    if not all(has_other_writers(fd, status, uid) for uid in (0, *trusted)):
+    # Our own user is not exempt: a master that has dropped root must judge as its next start will.
+    if not has_writers_besides(fd, status, trusted):
         return users, set()
     if status.st_mode & stat.S_IWOTH:
         return users, {EVERYONE}

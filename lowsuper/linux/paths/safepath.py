@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterable
 from contextlib import suppress
 from errno import ELOOP, ENOTDIR
 
@@ -67,8 +68,9 @@ def absolute_path(path: str, directory: str = "") -> str:
 def locate_file(path: str) -> str:
     """Return the absolute path of a log, pidfile or input file.
 
-    Earlier releases removed ".." as text, even after a link. A path keeps that meaning as long as
-    the resulting directory exists. Otherwise it has the meaning of path_resolution(7).
+    ".." is removed as text if the resulting directory exists, so that "../app.env" lies beside a
+    link in `chdir`. Stored logs and records are found by that name. Otherwise the path has the
+    meaning of path_resolution(7). `config.parent_references` refuses the ambiguous values.
     """
     collapsed = os.path.abspath(path)
     if ".." not in path or os.path.isdir(os.path.dirname(collapsed)):
@@ -92,10 +94,14 @@ def canonical_path(path: str) -> str:
 
 def has_other_writers(fd: int, status: os.stat_result, uid: int = 0) -> bool:
     """Return whether a file's mode lets anyone but its owner, our user and `uid` write to it."""
+    return has_writers_besides(fd, status, (os.geteuid(), uid))
+
+
+def has_writers_besides(fd: int, status: os.stat_result, uids: Iterable[int]) -> bool:
+    """Return whether a file's mode lets anyone but its owner and these users write to it."""
     if not status.st_mode & stat.S_IWGRP or status.st_mode & stat.S_IWOTH:
         return bool(status.st_mode & stat.S_IWOTH)
-    users = {status.st_uid, os.geteuid(), uid}
-    return not any(lib.lowsuper_has_private_group(fd, user) for user in users)
+    return not any(lib.lowsuper_has_private_group(fd, user) for user in {status.st_uid, *uids})
 
 
 def list_log_writers(fd: int) -> set[int]:
