@@ -7,7 +7,7 @@ this release refuses the files. The operator must learn that before the next boo
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from errno import ENOENT
 from stat import S_ISREG
@@ -40,6 +40,7 @@ class FileCheck:
     def __init__(self, context: MasterContext) -> None:
         self._context = context
         self._fingerprint: list[int] | None = None  # of the inputs that were checked
+        self._blamed: list[str] = []  # the files with errors; a specification lists no `@(FILE)`
         self.lines: list[str] = []
         """The errors and changed values, or the reason why the files could not be checked."""
         self.fault: Fault | None = None
@@ -49,7 +50,10 @@ class FileCheck:
         """Return whether the files have not been checked yet, or may have been corrected since."""
         if self._fingerprint is None:
             return True
-        return self.fault is not None and _take_fingerprint(self._context.spec) != self._fingerprint
+        if self.fault is None:
+            return False
+        present = _take_fingerprint(_list_inputs(self._context.spec))
+        return present + _take_fingerprint(self._blamed) != self._fingerprint
 
     def record(self, result: Mapping[str, Any]) -> None:
         """Take the result of `check_files`, which is empty if the worker has not finished."""
@@ -59,6 +63,7 @@ class FileCheck:
                 self._context.log.put(line, WARNING)
         self.lines = lines
         self._fingerprint = result.get("fingerprint", [])
+        self._blamed = result.get("blamed", [])
         if locations := result.get("locations"):
             since = self._context.loop.now() if self.fault is None else self.fault.since
             self.fault = Fault(since, ", ".join(locations))
@@ -70,7 +75,7 @@ def check_files(
     spec: MasterSpec, find_problems: FindProblems, *, has_dropped: bool
 ) -> dict[str, Any]:
     """Return the argument of `FileCheck.record`. This blocks, so it is for a worker."""
-    result: dict[str, Any] = {"fingerprint": _take_fingerprint(spec), "lines": []}
+    result: dict[str, Any] = {"fingerprint": _take_fingerprint(_list_inputs(spec)), "lines": []}
     if any(map(_is_stream, spec.files)):
         return result
     try:
@@ -90,12 +95,17 @@ def check_files(
     shown = errors + [each for each in problems if each.advice == OPERAND_ADVICE]
     result["lines"] = [diagnostics.format_problem(each) for each in shown[:MAX_LINES]]
     result["locations"] = list(locations)[:MAX_LOCATIONS]
+    result["blamed"] = list({each.origin.file for each in errors[:MAX_LINES]})
+    result["fingerprint"] += _take_fingerprint(result["blamed"])
     return result
 
 
-def _take_fingerprint(spec: MasterSpec) -> list[int]:
+def _list_inputs(spec: MasterSpec) -> set[str]:
+    return {*spec.files, *spec.absent, *spec.dotenv_files, *list_paths(spec, ())}
+
+
+def _take_fingerprint(paths: Iterable[str]) -> list[int]:
     """Return numbers that change with the text, owner or mode of an input on a local disk."""
-    paths = {*spec.files, *spec.absent, *spec.dotenv_files, *list_paths(spec, ())}
     local = []
     with closing(LocalFiles()) as files:  # the master must not wait for a file server
         for path in sorted(paths):
