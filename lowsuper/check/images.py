@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from lowsuper.check.doctor import namespaces
 from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, WORKS, ReportRow, run_probe
+from lowsuper.config.spared import make_errors
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.spec.values import ConfigProblem
@@ -30,8 +31,8 @@ def apply_images(spec: MasterSpec) -> tuple[MasterSpec, Sequence[ConfigProblem]]
             spec, fetch=False, is_check=True, volume_directory=directory, typed_file=file
         )
     except ConfigError as error:
-        return error.spec or spec, error.problems
-    return resolved, resolved.notices[len(spec.notices) :]
+        return error.spec or spec, make_errors(error.problems)
+    return resolved, make_errors(resolved.notices[len(spec.notices) :])
 
 
 def release_namespaces() -> None:
