@@ -151,3 +151,13 @@ def test_program_that_binds_the_port_of_listen_gets_advice_until_it_is_repaired(
     assert "example pm2" not in run(masters, "why", "web")[1]
     assert run(masters, "stop", "web")[0] == 0
     assert "example pm2" not in run(masters, "why", "web")[1]
+
+
+def test_rolling_restart_names_what_a_replica_is_waiting_for(masters):
+    web = f"[daemon:web]\n{SLEEP}{QUICK}replicas = 2\nrequires = db-%(replica)\n"
+    start(masters, f"[daemon:db]\n{SLEEP}{QUICK}replicas = 2\n{web}")
+    assert run(masters, "stop", "db-1")[0] == 0
+    assert run(masters, "start", "web-1")[0] == 1
+    status, text = run(masters, "restart", "--rolling", "web-2")
+    assert status == 1
+    assert "db-1" in text
