@@ -137,3 +137,18 @@ def test_truncation_is_a_gap_of_unknown_size(tmp_path):
     with log.follow() as follower:
         log.path.write_bytes(b"new\n")
         assert (read_all(follower), follower.gaps, follower.skipped) == (b"new\n", 1, 0)
+
+
+@pytest.mark.parametrize(
+    ("whole_lines", "recent"), [(True, b"one\nPassword:"), (False, b"one\n")], ids=["lines", "raw"]
+)
+def test_unterminated_line_is_shown_at_once_and_never_split(tmp_path, whole_lines, recent):
+    log = Log(tmp_path / "log", 1)
+    log.write(b"one\nPassword:")
+    with log.follow() as follower:
+        follower.whole_lines = whole_lines
+        assert follower.read_recent(10) == recent
+        first = read_all(follower)
+        assert first == (b"" if whole_lines else b"Password:")
+        log.write(b" ok\n")
+        assert first + read_all(follower) == b"Password: ok\n"
