@@ -107,10 +107,15 @@ def test_renewal_waits_for_the_files_of_every_legion(monkeypatch, tmp_path):
     assert node.is_restarting
 
 
-def test_state_without_stamps_is_no_renewal(node):
-    snapshot = to_plain(LegionSnapshot(messages.PROTOCOL_VERSION))
-    commands = node.manager._commands.save_state()
-    node.manager.resume(node.spec, {"agent": None, "snapshot": snapshot, "commands": commands})
+def test_reexec_is_no_renewal(node):
+    saved = {
+        "agent": None,
+        "snapshot": to_plain(LegionSnapshot(messages.PROTOCOL_VERSION)),
+        "commands": node.manager._commands.save_state(),
+        "tls_stamps": dict(node.manager._certificates.stamps),
+    }
+    node.manager._certificates.stamps = {}
+    node.manager.resume(node.spec, saved)
     node.configure(is_reload=True)
     assert not node.is_restarting
     node.renew(0, 1)
