@@ -11,12 +11,12 @@ from lowsuper.check.doctor.kernel_features import DEGRADED, MISSING, OK, WORKS, 
 from lowsuper.config.spared import make_errors
 from lowsuper.control.discovery import find_logical_directory
 from lowsuper.core.base.errors import ConfigError
-from lowsuper.core.spec.values import ConfigProblem
 from lowsuper.image import declared, requirements
 from lowsuper.image.pull import TOOLS
 from lowsuper.image.resolve import resolve_images
 from lowsuper.linux import rootless, subordinate_ids
 lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import ConfigProblem
 
 ROOTLESS = "images without root"
 ROOTLESS_NETWORK = "networks without root"
