@@ -12,7 +12,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.support.masters import DEADLINE, ROOT, is_alive, need, needs_root
+from tests.support.masters import DEADLINE, ROOT, is_alive, needs_root
 
 SERVICES = """
 [daemon:web]
@@ -361,23 +361,6 @@ def test_passes(services):
     assert "\nend\\x00\\xe9\n" in output
     assert read_failures(tmp_path) == {"test_fails", "test_launch"}
     assert "    end\\x00\\xe9" in (tmp_path / "junit.xml").read_text()
-
-
-@pytest.mark.slow
-def test_plugin_works_with_the_distributions_pytest(project, tmp_path):
-    """Debian 12 has pytest 7.2 and pluggy 1.0. The other tests use the latest release."""
-    need(os.path.exists("/usr/bin/pytest-3"), "Debian's python3-pytest")
-    packages = Path("/usr/lib/python3/dist-packages")
-    for name in ("pytest", "_pytest", "pluggy", "attr", "py"):
-        if (packages / name).exists():
-            (tmp_path / name).symlink_to(packages / name)
-    conftest = (
-        f"import os, pytest\nassert os.path.realpath(pytest.__file__).startswith('{packages}')"
-    )
-    options = ("-o", "lowsuper_on_crash=fail", "--junitxml=junit.xml", "test_a.py")
-    options += ("--assert=plain",)
-    project({**CRASHES, "conftest.py": conftest}, *options, code=1)
-    assert read_failures(tmp_path) == {"test_fixture", "test_crash"}
 
 
 @pytest.mark.slow

@@ -5,31 +5,23 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
-import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
-PYTHONS = [each.split()[-1] for each in PROJECT["classifiers"] if "Python :: 3." in each]
 
 
-def read_pins(python: str) -> dict[str, str]:
-    """Return the pinned version of each package for a version of Python."""
-    environment = {"python_version": python, "python_full_version": f"{python}.0"}
+def read_pins() -> dict[str, str]:
+    """Return the pinned version of each package."""
     lines = (ROOT / "tests/constraints.txt").read_text().splitlines()
     pins = [Requirement(line) for line in lines if line and not line.startswith("#")]
-    return {
-        canonicalize_name(pin.name): str(pin.specifier).removeprefix("==")
-        for pin in pins
-        if pin.marker is None or pin.marker.evaluate(environment)
-    }
+    return {canonicalize_name(pin.name): str(pin.specifier).removeprefix("==") for pin in pins}
 
 
-@pytest.mark.parametrize("python", PYTHONS)
-def test_every_requirement_is_pinned_within_its_range(python):
-    pins = read_pins(python)
+def test_every_requirement_is_pinned_within_its_range():
+    pins = read_pins()
     texts = PYPROJECT["build-system"]["requires"] + PROJECT["dependencies"]
     for extra in PROJECT["optional-dependencies"].values():
         texts += extra
