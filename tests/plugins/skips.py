@@ -50,8 +50,6 @@ if platform.machine() != "x86_64":
     ALLOWED.append(r"needs: .*x86[-_]64")
 if not is_debian():
     ALLOWED.append(r"needs: no kernel in ")  # the virtual machines use Debian's kernel packages
-if not hasattr(os, "pidfd_open"):  # a Python that was built with an old C library
-    ALLOWED.append(r"needs: a Python with os\.pidfd_open")
 if not GIT.exists() or (GIT / "shallow").exists():
     ALLOWED.append(r"needs: a clone whose history")  # a source archive or a shallow clone
 

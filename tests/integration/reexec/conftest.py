@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.masters import RUNTIME
-from tests.support.releases import find_place, find_source, install_release
+from tests.support.releases import OLD_PYTHON, find_place, find_source, install_release
 
 
 @pytest.fixture
@@ -14,7 +14,7 @@ def start_earlier(masters, tmp_path, tmp_path_factory):
 
     def start(commit, text):
         source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
-        release = install_release(source, tmp_path / "old")
+        release = install_release(source, tmp_path / "old", OLD_PYTHON)
         program = tmp_path / "installed"
         program.symlink_to(release.program)
         earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
