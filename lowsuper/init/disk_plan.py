@@ -6,7 +6,7 @@ The same rules apply during the boot and to disks that appear later.
 from __future__ import annotations
 
 from lowsuper.core.spec.devices import PENDING, DeviceStatus
-from lowsuper.core.spec.fsck import ROOT, has_disk, is_read_only, is_remote
+from lowsuper.core.spec.fsck import ROOT, has_disk, is_bind, is_read_only, is_remote
 from lowsuper.core.spec.fstab import FstabMount
 from lowsuper.init import check_plan
 from lowsuper.init.disk_state import (
@@ -20,7 +20,7 @@ from lowsuper.init.disk_state import (
     is_tag,
     mount_key,
 )
-from lowsuper.init.mount_order import find_parents, list_views
+from lowsuper.init.mount_order import find_parents, list_layers, list_views
 from lowsuper.init.steps import DONE, FAILED, RUN, is_standard_mount
 lazy from lowsuper.core.spec.fsck import AnyMount
 lazy from lowsuper.core.spec.values import Command
@@ -217,7 +217,30 @@ def describe(state: DiskState, mount: AnyMount) -> DeviceStatus:
         return DeviceStatus(DAMAGED, detail, is_available, found.device)
     if job.outcome == PROTECTED and not found.accepts_writes:
         return DeviceStatus(FAILED, job.detail)
-    return DeviceStatus("mounted", found.source, is_available=True, identity=found.device)
+    faults = _list_faults_of_sources(state, mount, found)
+    sound = DeviceStatus("mounted", found.source, is_available=True)
+    worst = min(faults, key=lambda each: each.is_available, default=sound)
+    return worst.replace(identity=found.device)
+
+
+def _list_faults_of_sources(
+    state: DiskState, mount: AnyMount, found: MountedFileSystem
+) -> list[DeviceStatus]:
+    """Return the faulty states of the mounts whose files a bind mount or an overlay shows."""
+    sources: list[AnyMount] = []
+    if mount.fstype == "overlay":
+        sources = list_layers(mount, state.mounts)
+    elif is_bind(mount):
+        # The device decides, because the path of the source may lead through a link.
+        for each in state.mounts[: state.mounts.index(mount)]:
+            other = state.mounted.get(each.target)
+            if other is not None and other.device == found.device and not is_bind(each):
+                sources.append(each)
+        is_last_view = not sources and found.device in state.media
+        if is_last_view and (fault := check_plan.find_fault(state, found.device)):
+            return [DeviceStatus(DAMAGED, f"{found.source} {fault}", found.accepts_writes)]
+    states = (describe(state, each) for each in sources)
+    return [each for each in states if each.state in (DAMAGED, FAILED)]
 
 
 def _describe_unmounted(state: DiskState, mount: AnyMount) -> DeviceStatus:

@@ -21,6 +21,8 @@ CORRECTED = 1
 REBOOT = 2
 UNCORRECTED = 4
 
+_REPAIRED = JobState(DONE, "errors were corrected")
+
 
 def look_up(tag: str, state: DiskState) -> JobState:
     """Find the device that has a label or UUID."""
@@ -42,13 +44,28 @@ def _is_applet(name: str) -> bool:
 
 
 def run(argv: Sequence[str]) -> JobState:
-    """Run a check, and interpret its exit status as fsck(8) defines it."""
+    """Run a check, and interpret its exit status as fsck(8) defines it.
+
+    Some checkers, such as fsck.fat(8), also exit with 1 when they give up. A repair therefore
+    counts only if a second run finds nothing.
+    """
+    result = _run_once(argv)
+    if result != _REPAIRED:
+        return result
+    jobs.report(f"{argv[0]} has found errors; checking again")
+    result = _run_once(argv)
+    if result == _REPAIRED:
+        return JobState(DAMAGED, "a second check has found errors too")
+    return _REPAIRED if result.outcome == DONE else result
+
+
+def _run_once(argv: Sequence[str]) -> JobState:
     status = jobs.execute(argv)
     code = os.waitstatus_to_exitcode(status)
     if code >= 0 and not code & ~(CORRECTED | REBOOT):
         if code & REBOOT:
             return JobState(NEEDS_REBOOT, "fsck repaired a mounted file system")
-        return JobState(DONE, "errors were corrected" if code else "")
+        return _REPAIRED if code else JobState(DONE)
     is_damaged = code > 0 and code & UNCORRECTED and code not in SHELL_ERRORS
     return JobState(DAMAGED if is_damaged else FAILED, format_status(status))
 

@@ -50,6 +50,13 @@ def list_views(mount: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
     return found[1:]
 
 
+def list_layers(overlay: AnyMount, mounts: Sequence[AnyMount]) -> list[AnyMount]:
+    """Return the earlier mounts that hold the directories of an overlay."""
+    earlier = mounts[: mounts.index(overlay)]
+    paths = (path for path in _list_shown(overlay) if path.startswith("/"))
+    return [holder for path in paths if (holder := _find_holder(path, earlier)) is not None]
+
+
 def _list_shown(mount: AnyMount) -> Sequence[str]:
     """Return the paths whose files a mount shows."""
     if mount.target == ROOT:

@@ -175,7 +175,7 @@ def test_machine_section_is_applied_before_the_first_daemon(start, tmp_path):
         """
         [machine]
         sysctl = net.ipv4.ip_forward = 1
-        fsck = sh -c "echo looked at disks; exit 1"
+        fsck = sh -c "echo looked at disks"
         fsck = sh -c "exit 4"
         mount = tmp:/tmp:tmpfs:size=64k
         mount = new:/srv/new:tmpfs:ro

@@ -302,3 +302,32 @@ def test_covered_mounts_are_not_visible():
         for number, (parent, point) in enumerate(places, 1)
     ]
     assert [each.mount_point for each in list_visible(table)] == ["/", "/a", "/a/d"]
+
+
+@pytest.mark.parametrize("outcome", [DONE, DAMAGED, PROTECTED])
+@pytest.mark.parametrize(
+    ("view", "device"),
+    [
+        (BIND, "8:0"),
+        (FstabMount("/link/www", "/srv", "none", "bind,ro"), "8:0"),
+        (FstabMount("overlay", "/srv", "overlay", "lowerdir=/usr:/data/www"), "0:50"),
+    ],
+)
+def test_view_of_a_disk_has_its_state(view, device, outcome):
+    mounted = {
+        "/data": MountedFileSystem("/data", "ext4", "/dev/a", "8:0", is_writable=outcome == DONE),
+        "/srv": MountedFileSystem("/srv", "ext4", "/dev/a", device),
+    }
+    state = STATE.replace(mounts=(DATA, view), mounted=mounted)
+    state = with_jobs(state, {mount_key(DATA): JobState(outcome), mount_key(view): JobState(DONE)})
+    status = disk_plan.describe(state, view)
+    assert status.state == disk_plan.describe(state, DATA).state
+    assert status.is_available == (outcome == DONE)
+
+
+def test_bind_mount_stays_damaged_when_its_source_is_unmounted():
+    found = MountedFileSystem("/srv", "ext4", "/dev/a", "8:0", is_writable=False)
+    state = STATE.replace(mounted={"/srv": found})
+    state = with_jobs(state, {disk_key("8:0"): JobState(DAMAGED, media="8:0@2")})
+    status = disk_plan.describe(state, BIND)
+    assert (status.state, status.is_available) == (DAMAGED, False)

@@ -13,6 +13,7 @@ from lowsuper.init import disks, fsck, jobs, steps
 from lowsuper.init.boot import BootRunner, RebootRequiredError
 from lowsuper.init.check_plan import ListedCheck
 from lowsuper.init.disk_state import (
+    DAMAGED,
     NEEDS_REBOOT,
     RUNNING,
     SKIPPED,
@@ -135,3 +136,22 @@ def test_removed_disk_takes_the_mounts_of_its_files_with_it(monkeypatch, tmp_pat
     monkeypatch.setattr(jobs, "start", jobs.perform)
     disks.DiskManager(MachineSpec(fstab=True), tuple(map(FstabEntry, mounts))).advance()
     assert detached == ["/etc", "/img", "/srv", "/data"]
+
+
+@pytest.mark.parametrize(
+    ("codes", "expected"),
+    [
+        ([0], DONE),
+        ([1, 0], DONE),
+        ([1, 1], DAMAGED),
+        ([1, 4], DAMAGED),
+        ([1, 8], FAILED),
+        ([3], NEEDS_REBOOT),
+        ([4], DAMAGED),
+    ],
+)
+def test_repair_counts_only_if_the_disk_then_checks_clean(monkeypatch, codes, expected):
+    remaining = iter(codes)
+    monkeypatch.setattr(jobs, "execute", lambda _: next(remaining) << 8)
+    assert fsck.run(("fsck", "/dev/a")).outcome == expected
+    assert not list(remaining)
