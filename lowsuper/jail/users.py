@@ -38,6 +38,7 @@ DEVICES = {
     "ptmx": (5, 2),
 }
 """Major and minor numbers of the devices that are safe for any program."""
+SHARED_DEVICES = tuple(name for name in DEVICES if name != "ptmx")
 _DIRECTORIES = {"pts": 0o755, "shm": 0o1777}
 _DEVPTS_ATTRIBUTES = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
 _TTY_GID = 5  # GID of the tty group on all distributions
@@ -189,11 +190,12 @@ def attach_submount(mount_point: str, tree_fd: int) -> None:
         mount.attach(tree_fd, target_fd, mount_point)
 
 
-def create_dev(base: int) -> int:
+def create_dev(base: int, *, with_nodes: bool = True) -> int:
     """Return a detached tmpfs for /dev, owned by host ID `base`; the caller closes it.
 
     The nodes are created rather than bind-mounted, because /dev/ptmx allocates terminals in the
-    `pts` directory next to the original node.
+    `pts` directory next to the original node. Unless `with_nodes`, /dev/ptmx is a link, and
+    SHARED_DEVICES are empty files on which the caller mounts the host's nodes.
 
     Raises:
         KernelError: The file system or a node cannot be created.
@@ -203,8 +205,13 @@ def create_dev(base: int) -> int:
     name = ""
     try:
         for name, device in DEVICES.items():
-            os.mknod(name, stat.S_IFCHR, os.makedev(*device), dir_fd=tree_fd)
-            _set_owner_and_mode(name, 0o666, base, tree_fd)
+            if with_nodes:
+                os.mknod(name, stat.S_IFCHR, os.makedev(*device), dir_fd=tree_fd)
+                _set_owner_and_mode(name, 0o666, base, tree_fd)
+            elif name in SHARED_DEVICES:
+                os.mknod(name, stat.S_IFREG, dir_fd=tree_fd)
+            else:
+                os.symlink(f"pts/{name}", name, dir_fd=tree_fd)
         for name, mode in _DIRECTORIES.items():
             os.mkdir(name, dir_fd=tree_fd)
             _set_owner_and_mode(name, mode, base, tree_fd)
