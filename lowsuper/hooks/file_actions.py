@@ -66,10 +66,42 @@ def run_in_worker(action: FileAction, *, is_repeated: bool = False) -> int:
 
 
 def _is_done(action: FileAction) -> bool:
-    """Return whether an action would fail only because its effect is already there."""
-    if isinstance(action, MakeDirectory):
-        return os.path.isdir(action.path)
-    return isinstance(action, Unlink) and not os.path.lexists(action.path)
+    """Return whether the effect of an action is already there, so that it would fail or pile up."""
+    match action:
+        case MakeDirectory(path=path):
+            return os.path.isdir(path)
+        case Unlink(path=path):
+            return not os.path.lexists(path)
+        case Mount():
+            return _is_mounted(action)
+        case Unmount(target=target):
+            return _find_mount(target) is None
+        case _:
+            return False
+
+
+def _find_mount(path: str) -> proc.MountInfo | None:
+    """Return the topmost mount whose mount point is a path."""
+    path = canonical_path(path)
+    found = proc.mount_containing(path)
+    return found if found is not None and found.mount_point == path else None
+
+
+def _is_mounted(action: Mount) -> bool:
+    """Return whether the target of a mount shows its source."""
+    found = _find_mount(action.target)
+    if found is None or action.flags & MS_REMOUNT:
+        return False
+    if action.flags & MS_MOVE:
+        return _find_mount(action.source) is None
+    if action.flags & MS_BIND:
+        return os.path.exists(action.source) and os.path.samefile(action.source, action.target)
+    if action.flags & MS_PROPAGATION or not found.fstype.startswith(action.fstype):  # as nfs4 does
+        return False
+    if action.fstype == "overlay":  # its options name what it shows
+        layers = {each for each in action.data.split(",") if "dir=" in each}
+        return layers.issubset(found.super_options.split(","))
+    return canonical_path(found.source) == canonical_path(action.source)
 
 
 def perform_action(action: FileAction) -> str:
