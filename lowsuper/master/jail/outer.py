@@ -34,10 +34,15 @@ class OuterProcess:
         fields, _ = self._request("files")
         return fields[1:]
 
+    def confirm_offer(self) -> str:
+        """Make the outer process switch to the offered configuration too; return any error."""
+        fields, _ = self._request("applied", self._channel.taken_offer)
+        return "".join(fields[1:])
+
     def start_writer(self, role: int, plan: SpawnPlan, name: str) -> int:
         """Return the channel of a new writer outside the jail, or -1; see `jail.writers`."""
         details = (str(role), name, *map(os.fsdecode, plan.programs))
-        _, fds = self._request("writer", details, tuple(each.fd for each in plan.fds))
+        _, fds = self._request("writer", details=details, fds=tuple(x.fd for x in plan.fds))
         if fds:
             return move_high(fds[0])
         if not self._has_warned:
@@ -49,7 +54,7 @@ class OuterProcess:
         return -1
 
     def _request(
-        self, message: str, details: Sequence[str] = (), fds: tuple[int, ...] = ()
+        self, *message: str, details: Sequence[str] = (), fds: tuple[int, ...] = ()
     ) -> tuple[list[str], list[int]]:
         """Return the fields and descriptors of the response, which are empty after a failure."""
         if os.getpid() != self._pid:
@@ -60,7 +65,7 @@ class OuterProcess:
                 with closing(other):
                     if details:
                         send(own, *details, fds=fds)
-                    self._channel.send(message, fds=(other.fileno(),))
+                    self._channel.send(*message, fds=(other.fileno(),))
                 own.settimeout(TIMEOUT)
                 response = receive(own)
                 with suppress(OSError):

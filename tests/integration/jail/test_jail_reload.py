@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 
 import pytest
 
 from tests.support.control import wait_listening
-from tests.support.hosts.jails import make_root
+from tests.support.hosts.jails import find_jail_init, make_root
 from tests.support.masters import (
     DEADLINE,
     PROGRAM,
@@ -17,6 +18,7 @@ from tests.support.masters import (
     needs_root,
     quote,
 )
+from tests.support.polling import wait_until
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
 
@@ -175,4 +177,93 @@ def test_jail_is_rebuilt_from_the_last_complete_deployment(
         kill_all(children_of(master.pid))
     master.wait_output("^built")
     assert master.wait_output(r"runs (\w+)$")[1] == survivor
+    assert master.stop() == 0
+
+
+def test_reload_repeats_mounts_without_piling_them_up(masters, jail, tmp_path):
+    for name in ("sys", "memory", "view", "old"):
+        (tmp_path / name).mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "old", tmp_path / "old"], check=True)
+    hooks = """
+mount-pre-jail = sysfs sysfs {T}/sys ro
+mount-pre-jail = tmpfs memory {T}/memory
+mount-pre-jail = none {T}/memory {T}/view bind
+umount-pre-jail = {T}/old
+"""
+    master = masters.start(jail + hooks)
+    try:
+        assert ctl(masters, "reload").returncode == 0
+        assert master.stop() == 0
+    finally:  # `own_mounts` reports any second mount
+        subprocess.run(["umount", "sys", "view", "memory"], cwd=tmp_path, check=True)
+
+
+def test_reload_repeats_only_the_job_that_it_interrupts(masters, jail):
+    section = "[daemon:{0}]\nevery = 7d\ncommand = /bin/sh -c 'echo job {0}; {1}'\n"
+    text = jail + section.format("quick", "true") + section.format("slow", "exec sleep 1000")
+    master = masters.begin(text)
+    master.wait_output("^job slow")
+    assert ctl(masters, "wait", "quick").returncode == 0
+    masters.write(text + section.format("new", "true"))
+    for _ in range(2):
+        assert ctl(masters, "reload").returncode == 0
+        master.wait_output("^job slow")
+    wait_until(lambda: master.drain() or "job new\n" in master.text)
+    assert master.stop() == 0
+    master.drain()
+    assert master.text.count("job quick\n") == 1
+
+
+def test_sighup_keeps_a_revert_and_reload_ends_it(masters, jail):
+    def text(web, other):
+        return f"""{jail}hook-as-user = mkdir:/once
+namespace-overlay = true
+auto-revert = true
+[daemon:web]
+command = /bin/sh -c 'echo web {web}; test {web} = good && exec sleep 1000'
+min_uptime = {"1s" if web == "good" else "1h"}
+[daemon:other]
+command = /bin/sh -c 'echo other {other}; exec sleep 1000'
+"""
+
+    master = masters.start(text("good", 0))
+    assert ctl(masters, "wait", "web").returncode == 0
+    masters.write(text("bad", 0))
+    assert ctl(masters, "apply").returncode == 1
+    master.wait_output("^web bad")
+    master.wait_output("^web good")
+    for number in (1, 2):
+        masters.write(text("bad", number))
+        master.signal(signal.SIGHUP)
+        master.wait_output(f"^other {number}")
+        assert ctl(masters, "wait", "web").returncode == 0
+    master.drain()
+    assert master.text.count("web bad\n") == 1
+    before = find_jail_init(master)
+    ctl(masters, "reload", "--no-block")
+    master.wait_output("^web bad")
+    assert find_jail_init(master) != before
+    assert master.stop() == 0
+
+
+@pytest.mark.slow_matrix
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "setns = {T}/misspelled.sock",
+        *(f"exec-{x} = exec sleep 1000" for x in ("pre-jail", "post-jail", "as-root")),
+    ],
+)
+@pytest.mark.parametrize("is_first", [False, True])
+def test_reload_replaces_a_jail_that_never_starts(masters, jail, obstacle, is_first):
+    if is_first:
+        master = masters.begin(f"{jail}{obstacle}\n")
+    else:
+        master = masters.start(jail)
+        masters.write(f"{jail}{obstacle}\n")
+        master.signal(signal.SIGHUP)
+    master.wait_line("waiting for the namespaces|exec sleep 1000")
+    masters.write(jail)
+    assert ctl(masters, "reload").returncode == 0
+    assert ctl(masters, "wait", "--all").returncode == 0
     assert master.stop() == 0

@@ -20,18 +20,17 @@ def pair():
 def offer(pair, number):
     outer, inner = pair
     with TemporaryFile(buffering=0) as file:
-        file.write(number.encode())
+        file.write(b"{}\n" + number.encode())
         channel.send(outer, "daemons", number, fds=(file.fileno(),))
     inner.handle_pending()
 
 
 def test_jail_confirms_the_configuration_that_it_has_read_and_not_a_later_one(pair):
-    outer, inner = pair
+    _, inner = pair
     offer(pair, "1")
     assert inner.take_daemons() == b"1"
     offer(pair, "2")
-    inner.confirm_daemons()
-    assert channel.receive(outer) == (["applied", "1"], [])
+    assert inner.taken_offer == "1"
 
 
 def test_client_is_disconnected_if_a_descriptor_of_its_message_was_lost(pair):

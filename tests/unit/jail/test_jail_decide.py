@@ -30,6 +30,7 @@ from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import ConfigOrigin
 from lowsuper.jail.lifecycle import (
     CreateJail,
+    JailAccepted,
     JailEntered,
     JailExited,
     JailExiting,
@@ -39,12 +40,15 @@ from lowsuper.jail.lifecycle import (
     JailTimerExpired,
     KillJail,
     LogLine,
+    ReviewSetup,
     SetJailTimer,
+    SetupObsolete,
     SignalJail,
     StartJailedMaster,
     StopWatching,
     build_inner_spec,
     is_crash,
+    is_setup_obsolete,
     step,
 )
 
@@ -245,7 +249,7 @@ def test_stop_during_a_reload_does_not_signal_again():
 def test_reload_is_deferred_during_startup():
     play = Play()
     play.do(Boot())
-    assert play.do(SignalReceived(SIGHUP)) == []
+    assert play.do(SignalReceived(SIGHUP)) == [ReviewSetup()]
     assert play.do(JailEntered(), JailReady()) == [
         StartJailedMaster(),
         AnnounceReady(),
@@ -377,7 +381,7 @@ def test_reload_over_the_rate_limit_is_delayed(stops):
 def test_deferred_reload_runs_after_a_failed_setup():
     play = Play().start()
     play.do(SignalReceived(SIGHUP), ConfigReloaded(), JailExited(0, 0))
-    assert play.do(SignalReceived(SIGHUP)) == []
+    assert play.do(SignalReceived(SIGHUP)) == [ReviewSetup()]
     failed = JailExited(125 << 8, 125, "jail: missing mount source")
     assert isinstance(play.do(failed)[-1], RestoreConfig)
     assert play.do(ConfigRestored()) == [SetJailTimer(None), CreateJail()]
@@ -417,5 +421,30 @@ def test_configuration_that_arrives_during_a_recreation_gets_its_own_hooks():
     play.do(KILLED, after=60)
     new = hook("pre-jail", Exec(parse_command("new")))
     play.spec = SPEC.replace(hooks=(new,))
-    assert play.do(ConfigReloaded(), HookFinished(0)) == [RunHook(new)]
+    assert play.do(ConfigReloaded())[0] == KillHook()
+    assert play.do(HookFinished(9), JailTimerExpired()) == [RunHook(new)]
     assert play.do(HookFinished(0)) == [CreateJail()]
+
+
+def test_obsolete_setup_is_replaced_but_a_jail_with_daemons_is_not():
+    play = Play()
+    play.do(Boot(), SignalReceived(SIGHUP))
+    assert play.do(SetupObsolete(), ConfigReloaded()) == [LoadConfig(), KillJail()]
+    assert play.do(KILLED)[-1] == CreateJail()
+    play.do(JailEntered(), SignalReceived(SIGHUP), JailAccepted())
+    assert play.do(SetupObsolete()) == []
+
+
+def test_running_hook_is_obsolete_only_if_the_file_has_lost_it():
+    running = SPEC.replace(hooks=(hook("pre-jail"),))
+    state = JailState(hook=running.hooks[0])
+    assert is_setup_obsolete(state, running, SPEC)
+    assert not is_setup_obsolete(state, running, running.replace(jail=JailSpec("/y")))
+
+
+def test_sighup_keeps_no_revert_if_it_joins_a_deferred_reload():
+    play = Play()
+    play.do(Boot(), SignalReceived(SIGHUP))
+    assert play.state.is_sighup
+    play.do(ControlCommand("reload"), SignalReceived(SIGHUP))
+    assert not play.state.is_sighup
