@@ -5,12 +5,14 @@ from __future__ import annotations
 import subprocess
 
 import pytest
-from built_appliances import build, call
+from built_appliances import CONFIG, build, call
 from emulator import create_root_disks
 from guide_appliance import LEASED, find_block, power_on, without_usb
+from image import find_kernel
 from machine import on_demand
 
 from tests.support.polling import retry
+from tests.support.releases import RELEASES, find_place, find_source, install_release
 
 STATIC = "10.0.2.50"
 LOCAL = f"[machine]\nhostname = field\nlink = eth0,address={STATIC}/24,gateway=10.0.2.2\n"
@@ -83,6 +85,33 @@ def test_blank_disk_changed_address_update_power_cut_and_factory_reset(images, t
         lowsuper wait sensor --timeout 200
         test "$(echo $(hostname) $(ls /data))" = 'sensor log seed'
         test "$(date +%s)" -ge {LATER}
+        """)
+
+
+@on_demand
+def test_device_with_an_earlier_release_is_updated(images, tmp_path, tmp_path_factory, monkeypatch):
+    """It keeps its kernel, its first stage, its boot record and its data."""
+    source = find_source(RELEASES["2.0.0"], find_place(tmp_path_factory.getbasetemp()))
+    (environment := tmp_path / "environment").mkdir()
+    release = install_release(source, environment)
+    monkeypatch.setenv("LOWSUPER_VM_KERNEL", str(find_kernel()[0].parents[1]))
+    confirm = "[daemon:update]\ncommand = update-root confirm ssh app\ntype = oneshot\n"
+    (new := tmp_path / "new").mkdir()
+    build(new, f"{CONFIG}{confirm}env = UPDATE_SETTLE=1\n", "--roots")
+    (old := tmp_path / "old").mkdir()
+    call("cp", new / "key", old)
+    builder = source / "vagrant/appliance/appliance.py"
+    call(release.python, builder, "build", "--roots", "--output", old, new / "init.ini")
+
+    with power_on(old, images.kernel, LEASED) as run, (new / "root").open("rb") as update:
+        run("lowsuper wait app update --timeout 200; echo kept >>/data/log")
+        run("update-root install -; sync", update)
+    with power_on(old, images.kernel, LEASED) as run:
+        run("""
+        lowsuper wait update --timeout 200
+        update-root status | grep 'in use: b; good: b'
+        grep kept /data/log
+        grep '^python3.15-minimal 3.15' /usr/share/lowsuper/python-packages
         """)
 
 
