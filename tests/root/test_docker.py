@@ -38,10 +38,13 @@ pytestmark = pytest.mark.skipif(
 
 # Like python:3.15-slim, this is Debian 13 with a Python into which pip may install.
 BOOTSTRAP = """
-. "$0/vagrant/provision/mirrors.sh"
-bootstrap_debian trixie "$1" --quiet --format=tar --variant=essential --include=python3-pip \
-  --dpkgopt=force-unsafe-io --customize-hook='cd "$1"
-    rm -r usr/lib/python3.*/EXTERNALLY-MANAGED usr/share/doc usr/share/locale usr/share/man'
+for part in mirrors packages python; do . "$0/vagrant/provision/$part.sh"; done
+download_host_python "$PWD/archives"
+unpack_python "$PWD/archives" "$PWD/python" /opt/python
+bootstrap_debian trixie "$1" --quiet --format=tar --variant=essential --dpkgopt=force-unsafe-io \
+  --customize-hook='mv python "$1/opt" && cd "$1" &&
+    chroot . /opt/python/usr/bin/python3.15 -m venv /usr/local &&
+    rm -r usr/share/doc usr/share/locale usr/share/man'
 """
 
 # With DRAIN set, it finishes its stop only when the test creates /dev/shm/leave.
@@ -196,9 +199,10 @@ def guest(tmp_path_factory):
     """Docker, with the image "app" built from the guide's Dockerfile."""
     directory = tmp_path_factory.mktemp("docker")
     PLATFORMS.mkdir(parents=True, exist_ok=True)
+    bootstrap = ("sh", "-euc", BOOTSTRAP, ROOT)
     base = make_once(
         PLATFORMS / "python-image.tar",
-        lambda path: subprocess.run(["sh", "-euc", BOOTSTRAP, ROOT, path], check=True),
+        lambda path: subprocess.run([*bootstrap, path], cwd=directory, check=True),
     )
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DEBIAN_SUITE", "trixie")
