@@ -132,8 +132,7 @@ def test_daemon_without_capabilities_cannot_inspect_a_relay(masters):
     master = masters.start(
         f"[uwsgi]\nimage-dir = {{T}}/images\n{LAYOUTS['namespace-image']}\ncaps = none\n"
         f"command = sleep 0.5; {script}\nbackoff = 50ms\n"
-        "[daemon:other]\ncommand = echo up; sleep 1000\nlog = /tmp/other.log\nready = log:up\n"
-        "overlap = true\n"
+        "[daemon:other]\ncommand = echo up; sleep 1000\nlog = syslog:/tmp/socket\n"
     )
-    master.wait_output("^1$")
+    master.wait_output("^2$")  # one for each stream
     assert master.stop() == 0
