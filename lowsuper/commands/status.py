@@ -13,6 +13,7 @@ from lowsuper.commands.output import (
     print_json,
     render_status,
     report_omitted_masters,
+    report_problems,
     status_exit_code,
 )
 from lowsuper.commands.procs import MemoryUsageReader
@@ -41,6 +42,8 @@ def status(call: Invocation) -> int:
                 text = f"\n{text}"
         if not call.has("quiet"):
             screen.write(text)
+        if not (call.has("quiet") or call.has("json")):
+            report_problems(response)
     return code or status_exit_code(daemons)
 
 

@@ -89,3 +89,25 @@ def test_container_stores_nothing(masters):
     for _ in range(2):
         master.wait_event("DaemonDied", name="backup")
     assert not list(masters.directory.glob("state/*.failed"))
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_every_query_reports_the_failure_without_a_terminal(masters, is_inherited):
+    master = fail_job(masters)
+    if is_inherited:
+        assert master.stop() == 0
+        master = masters.launch(str(masters.directory / "test.ini")).wait_ready()
+    status = masters.run("status")
+    _header, row = status.stdout.splitlines()
+    assert "failed" in row
+    assert "backup" in status.stderr
+    assert masters.run("status", "--quiet").stderr == ""
+    failed = masters.run("is-failed", "backup")
+    assert (failed.returncode, failed.stdout) == (0, "failed\n")
+
+    assert masters.run("reset-failed", "backup").returncode == 0
+    status = masters.run("status")
+    assert "failed" not in status.stdout
+    assert status.stderr == ""
+    assert masters.run("is-failed", "backup").returncode == 3
+    assert master.stop() == 0
