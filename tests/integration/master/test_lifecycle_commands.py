@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from contextlib import contextmanager, nullcontext
 
 import pytest
@@ -203,6 +204,17 @@ def test_exiting_master_delivers_the_alert(masters, trace):
     )
     assert master.wait() == 3
     assert trace.read_text() == "d failed 3\n`last words`\n"
+
+
+@pytest.mark.parametrize(("number", "expected"), [(signal.SIGHUP, "sent\n"), (signal.SIGTERM, "")])
+def test_only_a_request_to_stop_cancels_the_last_alert(masters, trace, number, expected):
+    trace.touch()
+    master = masters.begin(
+        f"[uwsgi]\non-failure = kill -{number:d} $(cat pid); sleep 1; echo sent >{trace}\n"
+        "pidfile = pid\n[daemon:d]\ncommand = false\nrestart = never\non_give_up = exit\n"
+    )
+    assert master.wait() == 1
+    assert trace.read_text() == expected
 
 
 def test_alert_runs_without_the_directory_of_the_daemon(masters, trace):
