@@ -204,27 +204,6 @@ def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
     return ""
 
 
-def runs_command(process: ProcessInfo, argv: tuple[str, ...]) -> bool:
-    """Return whether a process has a command line, or the title of that program's master.
-
-    An interpreter may precede `argv`. An empty word stands for one that the shell expands.
-    """
-    if not (argv and process.argv):
-        return False
-    program, *arguments = argv
-    name = _basename(program)
-    title = process.argv[0]
-    if title.startswith(f"{name}: master"):  # such as "nginx: master process"
-        return True
-    if len(process.argv) < len(argv):
-        return False
-    actual_program, *actual_arguments = process.argv[-len(argv) :]
-    if _basename(actual_program) != name:
-        return False
-    pairs = zip(arguments, actual_arguments, strict=True)
-    return all(wanted in ("", actual) for wanted, actual in pairs)
-
-
 def _basename(path: str) -> str:
     return path.rpartition("/")[2]
 

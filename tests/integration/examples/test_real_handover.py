@@ -159,7 +159,8 @@ def test_upgrade_of_gunicorn(masters, domain_type, command):
         "def post_worker_init(worker):\n    open(f'serving.{worker.ppid}', 'w').close()\n"
     )
     arguments = f"-b 127.0.0.1:{port} app:app"
-    script = f"sleep 1; exec {sys.executable} -m gunicorn {arguments} -p pid"  # see STARTUP_TIME
+    # See STARTUP_TIME for the delay. With a variable, only its workers identify the copy.
+    script = f"sleep 1; exec {sys.executable} -m gunicorn {arguments} -p $PWD/pid"
     (directory / "start.sh").write_text(script)
     keys = "command = " + command.format(f"{sys.executable} {sys.prefix}/bin/gunicorn {arguments}")
     master, pid = begin(masters, domain_type, keys, f"env = HOME={directory}")
