@@ -29,3 +29,11 @@ def test_background_start_prints_the_errors_of_check(host, option):
     errors = re.findall(".*: error: .*", host.output("lowsuper check app.ini", 78))
     assert said.splitlines() == [f"lowsuper: {each}" for each in errors]
     assert host.output("lowsuper shutdown -q; cat reads") == "read\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["ready = notify", "pre_start = sleep 1000"])
+def test_daemonize2_names_the_daemon_that_it_waits_for(host, key):
+    host.write(f"[daemon:web]\ncommand = sleep 1000\n{key}\nstart_timeout = 4s")
+    assert "waiting for web" in host.output("lowsuper app.ini --daemonize2 log")
+    host.output("lowsuper shutdown")
