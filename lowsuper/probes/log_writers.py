@@ -19,6 +19,13 @@ class LogWriters:
         self._counted: MasterSpec | None = None
         self._counts: dict[str, int] = {}
 
+    def is_shared(self, daemon: DaemonSpec) -> bool:
+        """Return whether a daemon's `log` is a file that another daemon or the master writes."""
+        if daemon.log is None or daemon.log.kind != "file":
+            return False
+        path = _resolve(daemon.log.path)
+        return self._count_writers(path) > 1 or _is_master_output(path)
+
     def is_alone(self, daemon: DaemonSpec) -> bool:
         """Return whether a daemon's `log` is a file that only its current run writes."""
         if daemon.log is None or daemon.log.kind != "file":
@@ -26,8 +33,15 @@ class LogWriters:
         # Lines of an earlier run can still arrive, from its processes or through the logger.
         if daemon.overlap or daemon.keep_children or is_rotated(daemon):
             return False
-        path = _resolve(daemon.log.path)
-        return self._count_writers(path) <= 1 and not _is_master_output(path)
+        return not self.is_shared(daemon)
+
+    def needs_capture(self, daemon: DaemonSpec) -> bool:
+        """Return whether a `log:` probe gets a daemon's lines from a relay.
+
+        A log can lose the line, and does not tell who wrote it. But `log_direct` forbids a pipe,
+        and a smart daemon should depend on no relay unless it must.
+        """
+        return not daemon.log_direct and (daemon.pidfile is None or self.is_shared(daemon))
 
     def _count_writers(self, path: str) -> int:
         config = self._get_config()

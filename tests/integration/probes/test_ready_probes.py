@@ -379,6 +379,26 @@ def test_every_probe_type_in_a_jail(masters):
     assert master.stop() == 0
 
 
+@pytest.mark.parametrize("reloads", [False, True])
+def test_smart_daemon_is_ready_only_by_its_own_line(masters, puppet, reloads):
+    masters.allow_survivors()
+    keys = "ready=log:done.variable,pidfile={T}/pid,daemonize,log={T}/log"
+    other = "name=other,cmd=echo done variable,type=oneshot,start=manual,log={T}/log"
+    master = masters.begin(
+        f"state-dir = {{T}}/state\nattach-daemon2 = {other}\n{puppet.line(keys)}"
+    )
+    master.wait_started("puppet")
+    if reloads:
+        master.signal(signal.SIGHUP)
+        master.wait_event("ReloadCompleted")
+    assert masters.run("start", "other").returncode == 0
+    master.expect_no_event("DaemonReady", name="puppet")
+    puppet.send("variable X")
+    master.wait_event("DaemonReady", name="puppet")
+    assert masters.run("stop", "puppet").returncode == 0
+    assert master.stop() == 0
+
+
 @pytest.mark.slow_matrix
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize(

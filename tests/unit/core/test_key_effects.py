@@ -14,6 +14,7 @@ from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.paths import jail_root_use
 from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.publish import PublishedPort, list_port_options
+from lowsuper.probes.log_writers import LogWriters
 from tests.support.pure.config_world import load_text
 
 LEGION = "legion = l 127.0.0.1:9191 5 aes-128-cbc:0123456789abcdef0123456789abcdef"
@@ -95,7 +96,9 @@ def test_timestamps_and_syslog_need_a_process_that_reads_the_output(keys, is_pro
     ],
 )
 def test_log_probe_gets_only_the_lines_of_its_run_where_a_relay_is_possible(keys, is_captured):
-    assert model.captures_output(daemon(f"ready = log:up; {keys}")) == is_captured
+    spec = daemon(f"ready = log:up; {keys}")
+    writers = LogWriters(lambda: model.MasterSpec("a", daemons=(spec,)))
+    assert writers.needs_capture(spec) == is_captured
 
 
 def test_cap_is_a_default_for_daemons_only_with_master_as_root():
