@@ -152,6 +152,8 @@ def _convert_service(unit: Unit, triggers: Triggers) -> None:
     systemd_exec.apply(unit, bypass)
     triggers.apply()
     _convert_leftovers(unit, kind, kill_mode)
+    if triggers.timers and kind != "forking" and not is_held:
+        _convert_job_leftovers(unit, kill_mode)
     stop_steps = max(1, len(commands["stop_command"]), len(commands["post_stop"]))
     systemd_restart.apply(unit, kind, success, stop_steps)
     systemd_tmpfiles.apply(unit)
@@ -425,6 +427,14 @@ def _convert_kill(unit: Unit, *, is_held: bool) -> str:
     if signal:
         unit.daemon.set("stopsignal", signal)
     return mode
+
+
+def _convert_job_leftovers(unit: Unit, kill_mode: str) -> None:
+    """Stop the helpers of a job, such as gpg-agent, where systemd does so without a failure."""
+    daemon = unit.daemon
+    is_job = daemon.get("at") or daemon.get("every") or daemon.get("type") == "oneshot"
+    if is_job and kill_mode in ("control-group", "mixed"):
+        daemon.set("stop_leftovers", "true")
 
 
 def _convert_leftovers(unit: Unit, kind: str, kill_mode: str) -> None:

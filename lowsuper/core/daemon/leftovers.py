@@ -2,9 +2,12 @@
 
 They may be doing the job's work, as under cron, so the run succeeds only when they have exited.
 It stays in the Up state until then, with `background`. If they must be stopped, it has failed.
+With `stop_leftovers`, they are only helpers, and are stopped at once.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from lowsuper.core.daemon.states import UNREADY, Up
 from lowsuper.core.daemon.transitions import handle_exit, stop_run
@@ -15,14 +18,14 @@ lazy from lowsuper.core.base.units import Ns
 lazy from lowsuper.core.daemon.commands import DEFAULT_START_TIMEOUT
 lazy from lowsuper.core.daemon.states import State
 lazy from lowsuper.core.daemon.transitions import Result
-lazy from lowsuper.core.events import DaemonEvent
+lazy from lowsuper.core.events import DaemonAction, DaemonEvent
 lazy from lowsuper.core.spec.model import DaemonSpec
 
 
 def must_wait(spec: DaemonSpec, event: Exited) -> bool:
     """Return whether the exit of a main process leaves the result of its run open."""
-    is_job = is_scheduled(spec) and not spec.control
-    return is_job and event.has_processes and has_succeeded(spec, event.status)
+    may_be_work = is_scheduled(spec) and not (spec.control or spec.stop_leftovers)
+    return may_be_work and event.has_processes and has_succeeded(spec, event.status)
 
 
 def is_waiting(state: State | None) -> bool:
@@ -39,6 +42,15 @@ def begin_wait(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
     waiting = state.replace(background=True, job_status=event.status)
     log_event = DaemonInBackground(spec.name, state.pid, now - state.since, event.status)
     return waiting, (SetTimer(state.run, deadline), Log(log_event))
+
+
+def add_names(action: DaemonAction, describe: Callable[[], str]) -> DaemonAction:
+    """Let a report about leftovers name them. No state machine can see the processes."""
+    match action:
+        case Log(event=StartTimedOut(has_leftovers=True) | DaemonInBackground() as event):
+            return Log(event.replace(detail=describe()))
+        case _:
+            return action
 
 
 def step(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result | None:

@@ -374,7 +374,7 @@ def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
 
 def _kill_leftovers(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Fail a oneshot whose leftovers outlast their stop signal, since SIGKILL may cut work off."""
-    if spec.control:  # the master exits with its status in any case
+    if spec.stop_leftovers or spec.control:  # with `control`, the master exits with its status
         return _escalate_to_sigkill(spec, state, now)
     # A retry would repeat the work of a command that has succeeded.
     failed = state.replace(then=UNREADY, is_hopeless=True, first_attempt=False)

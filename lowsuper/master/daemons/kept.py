@@ -7,6 +7,7 @@ from contextlib import suppress
 from lowsuper.core.base.aliases import make_alias
 from lowsuper.core.base.signals import SIGCONT, SIGKILL
 lazy from lowsuper.core.base.units import RunId
+lazy from lowsuper.linux.holders import describe_processes
 lazy from lowsuper.master.context import MasterContext
 lazy from lowsuper.master.daemons.run_table import RunTable
 lazy from lowsuper.master.daemons.signaller import RunSignaller
@@ -43,6 +44,14 @@ class KeptRuns:
         """Stop tracking a kept run whose processes survive SIGKILL."""
         if (daemon_run := self._table.kept.get(make_alias(name, run))) is not None:
             self._table.defer_release(daemon_run)
+
+    def describe_leftovers(self, name: str) -> str:
+        """Name the processes of a daemon's current run, or return "" if none is visible."""
+        daemon_run = self._table.current.get(name)
+        with suppress(OSError):
+            if daemon_run is not None and not daemon_run.over:
+                return describe_processes(daemon_run.members())
+        return ""
 
     def count_processes(self, name: str) -> int:
         """Return the number of a daemon's kept processes."""

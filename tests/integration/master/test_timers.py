@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import socket
 import time
+
+import pytest
 
 from tests.support.control import Client, socket_of
 from tests.support.events import exited, killed
@@ -55,6 +58,27 @@ def test_job_fails_if_its_background_task_is_stopped(masters):
     master.wait_started("beat")
     assert masters.run("is-healthy").returncode == 3
     assert "left behind" in masters.run("why").stdout
+
+
+@pytest.mark.parametrize("kind", ["at = 0 0 29 2 *", "type = oneshot\nstart = manual"])
+def test_helper_is_named_in_each_report_until_the_job_stops_it(masters, kind):
+    shutil.copy(shutil.which("sleep"), masters.directory / "agent")
+    command = "trap '' TERM; ./agent 1000 & until grep -qx agent /proc/$!/comm; do :; done"
+    text = f"[uwsgi]\n[daemon:job]\ncommand = {command}\n{kind}\nrestart = never\n"
+    text += "start_timeout = 2s\nstop_timeout = 100ms\n"
+    master = masters.start(text)
+    failed = masters.run("start", "job")
+    assert failed.returncode == 1
+    assert "(agent)" in failed.stderr
+    master.wait_line(r"still ran .*\(agent\)")
+    assert "(agent)" in masters.run("is-healthy").stdout
+    assert "(agent)" in masters.run("why", "job").stdout
+
+    masters.write(text + "stop_leftovers = true\n")
+    assert masters.run("apply").returncode == 0
+    assert masters.run("start", "job").returncode == 0
+    assert masters.run("is-healthy").returncode == 0
+    assert master.stop() == 0
 
 
 def test_active_run_skips_schedule_until_harakiri(masters):

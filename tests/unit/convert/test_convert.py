@@ -461,6 +461,18 @@ def test_timer_unit_schedules_its_service():
 
 
 @pytest.mark.parametrize(
+    ("lines", "stops"),
+    [("Type=oneshot", True), ("KillMode=mixed", True), ("Type=oneshot\nKillMode=process", False)],
+)
+def test_job_of_a_timer_stops_its_helpers_where_systemd_does(lines, stops):
+    unit = f"[Service]\n{lines}\nExecStart=/bin/job\n"
+    timer = "[Timer]\nOnCalendar=daily\n"
+    form = systemd.parse(timer, "a.timer", lambda path: unit * (path == "a.service"))
+    (job,) = read_back(form)[0].daemons
+    assert job.stop_leftovers == stops
+
+
+@pytest.mark.parametrize(
     ("lines", "found"),
     [
         ("OnBootSec=5min\nOnUnitActiveSec=2h 30min", (None, 9000)),
