@@ -9,7 +9,7 @@ from lowsuper.config.daemon.keys import KEYS
 from lowsuper.config.instance.options import OPTIONS, SPEC
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.hook import MakeDirectories, Mount, Unmount, mount_source_use
-from lowsuper.core.spec.model import is_rotated, master_log_use, whole_file_origin
+from lowsuper.core.spec.model import DaemonSpec, is_rotated, master_log_use, whole_file_origin
 from lowsuper.core.spec.paths import jail_root_use, keep_mount_use, source_use
 from lowsuper.core.spec.values import (
     ConfigOrigin,
@@ -20,12 +20,13 @@ from lowsuper.core.spec.values import (
     ProbeSpec,
 )
 lazy from lowsuper.core.spec.hook import Hook
-lazy from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+lazy from lowsuper.core.spec.model import MasterSpec
 lazy from lowsuper.core.spec.paths import Declaration, PathUse
 
 ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
 _BEFORE_CHDIR = ("chdir", "logto", "daemonize")
 _AFTER_DROP = ("logto2", "pidfile2")
+_OUTSIDE_JAIL = ("logto", "daemonize", "pidfile", "safe-pidfile", "master-fifo", "touch-reload")
 _PATH_KEYS = tuple(each for each in KEYS if each.path)
 _INSIDE_ROOT = ("chdir", "ready", "health")
 
@@ -71,6 +72,24 @@ def list_master_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:
         for key, file in zip(ETCD_FILES, files, strict=False):
             if file is not None:
                 yield ConfiguredPath(find_origin(spec, (key,), file), file, "read")
+
+
+def is_outside_jail(path: ConfiguredPath) -> bool:
+    """Return whether the master uses a path of its own on the host, even if it has a jail."""
+    return path.origin.key.startswith(_OUTSIDE_JAIL)
+
+
+def list_watched_paths(spec: MasterSpec | DaemonSpec) -> Iterator[ConfiguredPath]:
+    """Yield the files and patterns whose changes the master or a daemon reacts to."""
+    if isinstance(spec, DaemonSpec):
+        for key, values in (("touch", spec.touch), ("watch", spec.watch)):
+            for path in _find_paths(values):
+                yield ConfiguredPath(spec.origin.of_key(key, path), path, "stat", spec.name)
+        return
+    for option in OPTIONS:
+        if option.path == "watch" and option.target == SPEC:
+            for path in _find_paths(getattr(spec, option.field, None)):
+                yield ConfiguredPath(find_origin(spec, option.names, path), path, "stat")
 
 
 def list_private_paths(spec: MasterSpec) -> Iterator[ConfiguredPath]:

@@ -28,10 +28,14 @@ def format_location(origin: ConfigOrigin) -> str:
 
 
 def _hide_secrets(problem: ConfigProblem) -> ConfigProblem:
+    origin = problem.origin
+
+    def hide(text: str) -> str:
+        text = secrets.hide_private(text, origin.list_private())
+        return secrets.hide_passwords(text, origin.value)
+
     return problem.replace(
-        origin=secrets.hide(problem.origin),
-        reason=secrets.hide_passwords(problem.reason, problem.origin.value),
-        advice=secrets.hide_passwords(problem.advice, problem.origin.value),
+        origin=secrets.hide(origin), reason=hide(problem.reason), advice=hide(problem.advice)
     )
 
 

@@ -52,6 +52,7 @@ class ControlBlock(Record):
     is_loop: bool
     absent: str = ""  # the file for lack of which the block is skipped
     is_read_at_start: bool | None = None  # only for `if-reload` and `if-not-reload`
+    is_private: bool = False  # the items are the lines of a private file
 
 
 class BlockState:
@@ -226,7 +227,8 @@ def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | Request
     lines = response.text.removeprefix("\ufeff").split("\n")
     if lines[-1] == "":
         lines.pop()
-    return ControlBlock(tuple(line.rstrip("\r") for line in lines), is_loop=True)
+    items = tuple(line.rstrip("\r") for line in lines)
+    return ControlBlock(items, is_loop=True, is_private=response.is_private)
 
 
 def _open_glob(pattern: str, base: str) -> RequestGenerator[ControlBlock | RequestFailure]:
