@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack, suppress
 from errno import ENODEV, ENOENT, ENOTDIR, ENXIO, EPERM
-from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO
+from stat import S_IMODE, S_ISBLK, S_ISDIR, S_ISFIFO, S_ISREG
 from time import sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
@@ -188,11 +188,27 @@ def _write(path: str, text: str, flags: int) -> None:
     data = text.encode("utf-8", "surrogateescape")
     call = "open"
     try:
-        fd = pathpolicy.open_path(path, "write", os.O_WRONLY | os.O_NOCTTY | flags, 0o666)
+        open_flags = os.O_WRONLY | os.O_NOCTTY | (flags & ~os.O_TRUNC)
+        fd = pathpolicy.open_path(path, "write", open_flags, 0o666)
         call = "write"
+        status = os.fstat(fd)
+        if S_ISREG(status.st_mode):
+            if stream := _find_own_stream(status):
+                fd = stream  # which has the log's offset, so that neither overwrites the other
+            elif flags & os.O_TRUNC:
+                os.ftruncate(fd, 0)
         write_all(fd, data)
     except OSError as error:
         raise pathpolicy.wrap(call, path, error) from None
+
+
+def _find_own_stream(status: os.stat_result) -> int | None:
+    """Return the descriptor of the master's output that leads to a file, if there is one."""
+    for fd in (2, 1):
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(fd), status):
+                return fd
+    return None
 
 
 def _is_fixed(path: str) -> bool:

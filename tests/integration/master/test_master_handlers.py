@@ -53,6 +53,23 @@ def test_files_are_created_changed_and_removed(masters):
     assert master.stop() == 0
 
 
+def test_no_hook_erases_the_masters_log(masters):
+    log = masters.directory / "log"
+    log.write_text("yesterday\n")
+    master = masters.begin(
+        "logto = {T}/log\n"
+        "hook-as-user = writen:/dev/stderr one\n"
+        "hook-as-user = writefifo:/dev/stdout two\n"
+        "hook-as-user = create:{T}/log\n"
+        "hook-as-user = writen:{T}/done three\n" + ONE
+    )
+    wait_text(masters.directory / "done", "three\n")
+    assert master.stop() == 0
+    text = log.read_text()
+    assert text.startswith("yesterday\n")
+    assert "one\n" in text
+
+
 @needs_root
 def test_owner_is_changed_by_name_and_number(masters):
     master = masters.start(
