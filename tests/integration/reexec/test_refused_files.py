@@ -71,6 +71,19 @@ def test_reexec_does_not_read_a_stream_again(masters, name):
     assert masters.run("is-healthy").returncode == 0
 
 
+@needs_root
+def test_reexec_reports_an_inserted_file_until_its_owner_is_corrected(open_masters):
+    file = open_masters.directory / "seconds"
+    file.write_text("1000")
+    writer = "[daemon:writer]\nuid = 54321:54321\ncommand = sleep 1000\n"
+    open_masters.start(f"{HEAD}{writer}[daemon:b]\nuid = 54322:54322\ncommand = sleep @({file})\n")
+    shutil.chown(file, 54321)
+    assert str(file) in open_masters.run("reexec", "-q").stderr
+    assert list_reasons(open_masters) == [("(master)", "invalid-config")]
+    shutil.chown(file, 0)
+    assert list_reasons(open_masters) == []
+
+
 def test_reexec_reports_a_removed_include(masters):
     included = masters.write("").parent / "included.ini"
     included.write_text(SSH)
