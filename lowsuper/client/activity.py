@@ -6,11 +6,11 @@ from __future__ import annotations
 from os import O_RDONLY, close, getpgid, read
 from os import open as open_fd
 from signal import SIGKILL, SIGSTOP
-from typing import Literal
+lazy from typing import Literal
 
 from lowsuper.process.signals import list_descendants
 
-Activity = Literal["idle", "busy", "stopped", "dying", "exited"]
+type Activity = Literal["idle", "busy", "stopped", "dying", "exited"]
 
 _PF_DYING = 0x4 | 0x400  # PF_EXITING and PF_SIGNALED in linux/sched.h
 

@@ -8,7 +8,7 @@ from time import monotonic
 
 from lowsuper.client import ClientError
 lazy from lowsuper.client import Client, Daemon
-lazy from lowsuper.client.startup import ProgressCallback
+lazy from lowsuper.client.interface import ProgressCallback
 lazy from lowsuper.commands.progress import ProgressLine
 lazy from lowsuper.commands.subcommands import Invocation
 

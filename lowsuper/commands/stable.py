@@ -12,7 +12,7 @@ from lowsuper.client.startup import EventWaiter
 from lowsuper.commands.devices import find_unavailable, format_devices
 from lowsuper.commands.output import prefer_old_instances
 lazy from lowsuper.client import Client, Daemon
-lazy from lowsuper.client.startup import ProgressCallback
+lazy from lowsuper.client.interface import ProgressCallback
 
 
 def time_left(deadline: float | None) -> float | None:
