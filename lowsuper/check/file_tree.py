@@ -14,6 +14,7 @@ from errno import ENOENT
 from lowsuper.core.base.record import Record
 from lowsuper.linux.files import closing_fd
 from lowsuper.process.namespaces import resolve_links
+lazy from lowsuper.linux.loading.pinning import pin_modules
 lazy from lowsuper.process.plan import UserIdentity
 
 
@@ -195,6 +196,7 @@ def acting_as(user: UserIdentity | None) -> Iterator[None]:
     if user is None or os.geteuid():
         yield
         return
+    pin_modules()  # the user may be unable to read them
     gid = os.getegid()
     groups = os.getgroups()
     with suppress(OSError):  # `doctor` reports a missing capability
