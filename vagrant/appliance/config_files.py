@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
+from chroot import InvalidConfigError
 from image import report
 lazy from image import Archive
 
@@ -29,48 +30,79 @@ class IncludedFiles:
         self._archive = archive
         self._source = source
         self._name = name
-        self._shipped: dict[str, Path] = {}  # the source of each .env file in the image
+        self._targets: dict[Path, list[str]] = {}  # where the image has each of the host's files
 
     def add(self) -> None:
-        """Copy the files that --add has not provided. Warn about those that are left out."""
-        files = _list_files(self._source)
-        env_files, failures = _trace_reads(self._source)
-        for file in filter(Path.is_file, files):
-            target = self._find_target(file)
-            if file in env_files and not self._archive.find(target):
-                self._shipped[target] = file
-                advice = f"to choose the device's values, use --add FILE:{shlex.quote(target)}"
-                self._warn(f"the image contains {file}, with any secrets in it; {advice}")
-            self._archive.copy(file, target)
-        for file in sorted({*env_files, *failures}):
-            target = self._find_target(file)
-            if not self._archive.find(target):
-                reason = failures.get(file, "the configuration is invalid on this host")
-                advice = f"correct that, or use --add FILE:{shlex.quote(target)}"
-                self._warn(f"{file} is left out of the image: {reason}; {advice}")
+        """Copy the files that --add has not provided.
 
-    def check_locations(self, missing: Sequence[str]) -> None:
-        """Warn about a .env file that is not where the image looks for it, as with ../.env.
-
-        `missing` has the optional files that the configuration did not find in the image.
+        Raises:
+            InvalidConfigError: A file cannot be used, so the image would lack it.
         """
-        for target, file in self._shipped.items():
-            base = os.path.dirname(self._name)
-            relative = os.path.relpath(file, self._source.parent.resolve())
-            expected = os.path.normpath(os.path.join(base, relative))
-            if expected in missing:
-                advice = f"use --add {shlex.quote(f'{file}:{expected}')}"
-                self._warn(f"the image has {target}, but reads {expected}; {advice}")
+        files = [*filter(Path.is_file, _list_files(self._source))]
+        env_files, failures = _trace_reads(self._source)
+        text = b"".join(map(Path.read_bytes, (self._source, *files)))
+        is_named_in_full = os.fsencode(f"{self._directory}/") in text
+        for file in dict.fromkeys((*files, *sorted({*env_files, *failures}))):
+            targets = self._list_targets(file, is_named_in_full=is_named_in_full)
+            addition = f"--add FILE:{shlex.quote(targets[0])}"
+            if file in files:
+                self._targets[file] = targets
+            if any(map(self._archive.find, targets)):
+                continue
+            if file not in files:
+                reason = failures.get(file, "the configuration is invalid on this host")
+                problem = f"cannot add {file}: {reason}; correct that, or use {addition}"
+                raise InvalidConfigError(f"{self._source}: error: {problem}")
+            if file in env_files:
+                advice = f"to choose the device's values, use {addition}"
+                self._warn(f"the image contains {file}, with any secrets in it; {advice}")
+            for target in targets:
+                self._copy(file, target)
 
-    def _find_target(self, file: Path) -> str:
-        directory = self._source.absolute().parent
-        is_named_in_full = os.fsencode(f"{directory}/") in self._source.read_bytes()
-        if file.is_relative_to(directory) and not is_named_in_full:
-            return str(Path(self._name).parent / file.relative_to(directory))
-        return str(file)
+    def check_locations(self, includes: Iterable[str]) -> None:
+        """Raise InvalidConfigError if a file is not where the image looks for it, as with ../.env.
+
+        `includes` has the files that the configuration has read in the image.
+        """
+        found = set(map(self._archive.resolve, includes))
+        for file, targets in self._targets.items():
+            expected = self._relocate(file)
+            if found.isdisjoint(map(self._archive.resolve, (*targets, expected))):
+                problem = f"it includes {file} on this host, but not in the image"
+                advice = f"name it with %(here)/, or use --add {shlex.quote(f'{file}:{expected}')}"
+                raise InvalidConfigError(f"{self._source}: error: {problem}; {advice}")
+
+    @property
+    def _directory(self) -> Path:
+        return Path(os.path.abspath(self._source)).parent
+
+    def _relocate(self, file: Path) -> str:
+        """Return the path in the image of a file that is named relative to the configuration."""
+        relative = os.path.relpath(file, self._directory)
+        return os.path.normpath(os.path.join(os.path.dirname(self._name), relative))
+
+    def _list_targets(self, file: Path, *, is_named_in_full: bool) -> list[str]:
+        """Return each path at which the image may look for a file."""
+        relocated = self._relocate(file)
+        if not file.is_relative_to(self._directory):
+            return [relocated if self._archive.find(relocated) else str(file)]
+        return [relocated, str(file)] if is_named_in_full else [relocated]
+
+    def _copy(self, file: Path, target: str) -> None:
+        """Copy a file, and the modes of its directories below that of the configuration."""
+        pairs = zip(file.parents, Path(target).parents, strict=False)
+        inner = [each for each in pairs if self._directory in each[0].parents]
+        for directory, name in reversed(inner):
+            self._archive.directory(str(name), read_mode(directory))
+        self._archive.copy(file, target)
 
     def _warn(self, text: str) -> None:
         report(f"{self._source}: warning: {text}")
+
+
+def read_mode(path: Path) -> int:
+    """Return the mode for a copy of a configuration or its directory. Only root may change them."""
+    return path.stat().st_mode & 0o755
 
 
 def warn_of_private_files(names: Iterable[str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from elf import MAGIC, parse_elf
@@ -35,6 +35,7 @@ class Programs:
         self._resolved: set[str] = set()
         self.library_path: list[str] = []  # the configured values of LD_LIBRARY_PATH
         self.python_scripts: list[str] = []
+        self.leaves_out: Callable[[Path], bool] = lambda _: False  # for the entries of a tree
 
     def add_busybox(self) -> None:
         """Add busybox and a link for each applet."""
@@ -75,7 +76,7 @@ class Programs:
             yield name
         elif stat.S_ISDIR(entry.mode):
             for child in sorted(source.iterdir()):
-                if child.name != "__pycache__":
+                if child.name != "__pycache__" and not self.leaves_out(child):
                     yield from self._copy_tree(child, os.path.join(name, child.name))
 
     def add_binary(self, source: Path, name: str, inherited: Sequence[Directory] = ()) -> None:
