@@ -199,13 +199,14 @@ def test_smart_daemon_records_are_removed_after_run(begin):
 
 
 @pytest.mark.slow
-def test_status_survives_a_directory_that_is_too_deep_to_remove(begin):
+def test_deep_directory_is_removed_and_the_status_survives(begin):
     script = "echo $OWN; cd ${OWN#* } && mkdir -p $0 && exit 7"
     with begin(PORTS, "sh", "-c", script, "d/" * 1500) as run:
         directory = run.stdout.readline().split()[1]
         try:
             run.communicate(timeout=DEADLINE)
             assert run.returncode == 7
+            assert not Path(directory).exists()
         finally:
             subprocess.run(["rm", "-rf", directory], check=True)
 
