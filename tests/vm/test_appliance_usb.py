@@ -203,7 +203,7 @@ def test_replugged_adapter_and_sticks_in_turn(tmp_path):
         with (blank := tmp_path / "blank").open("wb") as file:
             file.truncate(VOLUME_SIZE)
         with device.plug_stick(blank):
-            device.wait("lowsuper status export | grep failed")
+            device.wait("lowsuper status export | grep -E '^export +failed'")
         for name, has_partition in (("partitioned", True), ("whole", False)):
             stick = create_stick(tmp_path / name, has_partition=has_partition)
             device.run(f"echo for-{name} >>/data/log")
@@ -229,7 +229,7 @@ def test_empty_reader_efi_partition_and_failing_sticks(tmp_path):
         device.wait("lowsuper status export | grep stopped")  # not done, for the next stick
 
         with device.plug_stick(create_stick(tmp_path / "worn", has_partition=True), is_worn=True):
-            device.wait("lowsuper status export | grep -E 'done|failed'")
+            device.wait("lowsuper status export | grep -E '^export +(done|failed)'")
             device.run("lowsuper is-failed export")
 
         # The command runs before mdev has handled the removal.
@@ -238,7 +238,7 @@ def test_empty_reader_efi_partition_and_failing_sticks(tmp_path):
             device.wait("grep /run/stick /proc/mounts && pidof sleep")
             device.run("kill -STOP $(pidof mdev); echo 1 >/sys/block/sdb/device/delete")
             device.run("rm /run/hold")
-            device.wait("lowsuper status export | grep -E 'done|failed'")
+            device.wait("lowsuper status export | grep -E '^export +(done|failed)'")
             device.run("lowsuper is-failed export; kill -CONT $(pidof mdev)")
 
 
