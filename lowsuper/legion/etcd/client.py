@@ -68,10 +68,8 @@ _SET_CA = "; set legion-etcd-ca to the CA that signed the server's certificate"
 _VERIFY_ADVICE = {
     **dict.fromkeys((9, 10), "; check the clocks or renew the server's certificate"),
     **dict.fromkeys((62, 64), "; use a host name or address listed in the server's certificate"),
-    **dict.fromkeys(range(80, 95), "; reissue the certificate so that it conforms to RFC 5280"),
 }
-"""Hints by OpenSSL X509_V_ERR code: not yet valid, expired; host name or IP mismatch; a failure of
-VERIFY_X509_STRICT, which is Python's default."""
+"""Hints by OpenSSL X509_V_ERR code: not yet valid, expired; host name or IP mismatch."""
 _SET_CERT = "set legion-etcd-cert and legion-etcd-key to credentials that the server accepts"
 _TLS_ADVICE = (
     ("WRONG", "; use an http:// URL if the server does not use TLS"),

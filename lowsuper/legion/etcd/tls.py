@@ -28,6 +28,8 @@ def create_tls_context(etcd: EtcdSpec) -> ssl.SSLContext | None:
                 for file in (etcd.ca, etcd.certificate, etcd.key)
             )
             context = ssl.create_default_context(cafile=ca)
+            # Like etcd, accept what RFC 5280 only forbids a CA to issue, such as no key usage.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if certificate is not None:
                 path = etcd.certificate or path
                 context.load_cert_chain(certificate, key, password="")

@@ -214,26 +214,14 @@ class Certificates:
         self.named = self._make("named", ca_key)
         _, _, self.other_ca = self._make_ca("other")
         self.context = ssl.create_default_context(cafile=self.ca)
+        self.context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         self.context.load_cert_chain(*self.client)
 
     def _build(self, name: str, key, issuer, sign_with, *, is_ca: bool):
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)] if name else [])
         now = datetime.fromtimestamp(self._now, UTC)
         address = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
-        # The default context requires the extensions of RFC 5280.
-        key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-        issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(sign_with.public_key())
-        usage = x509.KeyUsage(
-            digital_signature=True,
-            content_commitment=False,
-            key_encipherment=False,
-            data_encipherment=False,
-            key_agreement=False,
-            key_cert_sign=is_ca,
-            crl_sign=False,
-            encipher_only=False,
-            decipher_only=False,
-        )
+        # As with the defaults of openssl(1), the key usage that RFC 5280 demands is missing.
         certificate = (
             x509.CertificateBuilder()
             .subject_name(subject)
@@ -244,9 +232,6 @@ class Certificates:
             .not_valid_after(now + timedelta(hours=1))
             .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
             .add_extension(address, critical=False)
-            .add_extension(key_id, critical=False)
-            .add_extension(issuer_id, critical=False)
-            .add_extension(usage, critical=True)
             .sign(sign_with, hashes.SHA256())
         )
         return subject, certificate

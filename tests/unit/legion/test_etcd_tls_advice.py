@@ -14,8 +14,8 @@ from lowsuper.legion.etcd import client  # noqa: E402
     ("code", "message", "advice"),
     [
         (20, "unable to get local issuer certificate", "set legion-etcd-ca"),
-        (85, "Missing Authority Key Identifier", "reissue the certificate"),
-        (92, "CA cert does not include key usage extension", "reissue the certificate"),
+        (10, "certificate has expired", "check the clocks"),
+        (64, "IP address mismatch", "use a host name or address"),
     ],
 )
 def test_only_an_unknown_issuer_calls_for_another_ca(code, message, advice):
