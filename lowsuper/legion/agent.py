@@ -12,6 +12,7 @@ immediately with status 1; the guard then kills the daemons before their leases 
 
 from __future__ import annotations
 
+import fcntl
 import select
 import signal
 import socket
@@ -24,9 +25,10 @@ from lowsuper.legion import messages
 from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, PROMISE_FD, decode_config
 from lowsuper.legion.driver import ElectionDriver, now_boot
 from lowsuper.legion.promises import PromiseFile
-from lowsuper.legion.sandbox import confine
+from lowsuper.legion.sandbox import SIOCOUTQ, confine
 from lowsuper.legion.udp.cipher import disable_unused_legacy_provider
 from lowsuper.legion.udp.driver import UdpDriver
+from lowsuper.legion.udp.socket import is_tied_to_link
 from lowsuper.linux import native
 lazy from lowsuper.core.base.record import Record
 lazy from lowsuper.core.base.units import Ns
@@ -52,6 +54,7 @@ class MasterChannel:
         self._socket = sock
         self._queued: dict[object, bytes] = {}
         self._counter = 0
+        self._unread_since: Ns = 0
 
     def fileno(self) -> int:
         """Return the descriptor."""
@@ -61,6 +64,12 @@ class MasterChannel:
     def has_queued(self) -> bool:
         """Whether any messages are queued for sending."""
         return bool(self._queued)
+
+    def measure_silence(self, now: Ns) -> Ns:
+        """Return for how long the master has had unread messages, as far as these calls show."""
+        if self._unread_since and not any(fcntl.ioctl(self._socket, SIOCOUTQ, bytes(4))):
+            self._unread_since = 0
+        return now - self._unread_since if self._unread_since else 0
 
     def send(self, message: Record) -> None:
         """Send a message, or queue it if the socket is full.
@@ -97,6 +106,7 @@ class MasterChannel:
             if error.errno in (EPIPE, ECONNRESET):
                 raise MasterGoneError from None
             raise
+        self._unread_since = self._unread_since or now_boot()
         return True
 
     def receive(self) -> list[Record]:
@@ -156,11 +166,15 @@ class Agent:
         drivers = [*self._drivers.items()]
         wake_times = (driver.next_wake() for _, driver in drivers if not driver.is_dormant)
         ready = self._wait(min(wake_times, default=None))
+        silence = self._channel.measure_silence(now_boot())  # before anything more is sent
         for _, driver in drivers:
+            driver.check_master(silence)
             if driver.fileno() in ready:
                 driver.on_readable()
         now = now_boot()
         for name, driver in drivers:
+            if driver.renew_socket():
+                self._epoll.register(driver.fileno(), select.EPOLLIN)
             if not driver.is_dormant:
                 driver.on_timer(now)
             if driver.is_finished:
@@ -226,12 +240,13 @@ def prepare(channel: MasterChannel, config: AgentConfig) -> Agent:
             raise
     agent = Agent(channel, drivers)
     threads = sum(driver.max_threads for driver in drivers.values())
+    renews_sockets = any(map(is_tied_to_link, config.legions))
 
     def report(problem: str) -> None:
         channel.send(messages.LogMessage(config.legions[0].name, f"agent sandbox: {problem}"))
 
     try:
-        problems = confine(config.uid, config.gid, threads=threads)
+        problems = confine(config.uid, config.gid, threads=threads, renews_sockets=renews_sockets)
     except LowsuperError as error:
         report(str(error))
         raise

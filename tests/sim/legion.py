@@ -21,6 +21,7 @@ from lowsuper.legion.states import (
     BusyReported,
     HookFailed,
     LogLine,
+    MasterChecked,
     QuitRequested,
     Resign,
     SetTimer,
@@ -484,6 +485,15 @@ class LowsuperNode(SimulatedNode):
     def stop_master(self) -> None:
         self.master_stopped = True
         self.world.note(self.number, "master stopped")
+        self.later(self.world.plan.tolerance * SECOND // 2, self._check_master)
+
+    def _check_master(self) -> None:
+        """Tell the agent whether the master reads its messages, as long as it does not."""
+        if self.agent_up:
+            self.words.append(MasterChecked(responds=not self.master_stopped))
+            self.later(0, self._pump, self.agent_life)
+        if self.master_stopped:
+            self.later(self.world.plan.freq * SECOND, self._check_master)
 
     def continue_master(self) -> None:
         if self.master_stopped:

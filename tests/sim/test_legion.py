@@ -720,3 +720,18 @@ def test_restarted_arbiter_without_a_quorum_keeps_its_promise(seed):
     world.run(60 * SECOND)
     assert list(world.running) == [1], world.format_trace()
     check_safety(world)
+
+
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_node_whose_master_hangs_is_elected_only_once_it_responds(quorum):
+    world = LegionSimulation(Plan(quorum=quorum, stubborn=0, ends=MS), 1).start_all()
+    world.run(60 * SECOND)
+    world.nodes[1].stop_master()
+    world.run(world.plan.tolerance * SECOND)
+    world.nodes[0].quit()
+    world.run(4 * SECOND)
+    assert list(world.running) == [2], world.format_trace()
+    world.nodes[1].continue_master()
+    world.run(60 * SECOND)
+    assert list(world.running) == [1], world.format_trace()
+    check_safety(world)

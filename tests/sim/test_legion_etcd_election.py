@@ -55,6 +55,7 @@ from lowsuper.legion.states import (
     BusyReported,
     HookFailed,
     LogLine,
+    MasterChecked,
     QuitRequested,
     Resign,
     SetTimer,
@@ -393,6 +394,13 @@ class Low:
 
     def stop_master(self):
         self.master_stopped = True
+        self.world.at(self.world.plan.ttl // 2, self.check_master)
+
+    def check_master(self):
+        """Tell the agent whether the master reads its messages, as long as it does not."""
+        self.feed(MasterChecked(responds=not self.master_stopped))
+        if self.master_stopped:
+            self.world.at(self.world.plan.ttl // 6, self.check_master)
 
     def cont_master(self):
         self.master_stopped = False
@@ -787,6 +795,20 @@ def test_hung_master_delays_the_failover_by_one_stop_timeout():
         world = settle_three(seed, ttl=15 * SECOND, stop_timeout=5 * SECOND)
         world.lows[0].stop_master()
         world.run(23 * SECOND)
+        assert [*world.running] == [1], f"seed {seed}"
+        assert not world.overlaps
+
+
+def test_node_whose_master_hangs_is_elected_only_once_it_responds():
+    for seed in range(times(10)):
+        world = settle_three(seed, ttl=15 * SECOND, stop_timeout=5 * SECOND, nopreempt=False)
+        world.lows[1].stop_master()
+        world.run(15 * SECOND)
+        world.lows[0].crash()
+        world.run(20 * SECOND)
+        assert [*world.running] == [2], f"seed {seed}"
+        world.lows[1].cont_master()
+        world.run(30 * SECOND)
         assert [*world.running] == [1], f"seed {seed}"
         assert not world.overlaps
 

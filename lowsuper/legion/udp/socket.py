@@ -10,7 +10,7 @@ import fcntl
 import socket
 import struct
 from contextlib import suppress
-from errno import EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
+from errno import EADDRNOTAVAIL, EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
 lazy from typing import Any
 
 from lowsuper.core.base import bpf
@@ -38,6 +38,15 @@ _UDP_HEADER = 8
 def is_ipv6(endpoint: Endpoint) -> bool:
     """Return whether an endpoint uses IPv6."""
     return endpoint.kind == "udp6"
+
+
+def _zone_of(endpoint: Endpoint) -> str:
+    return endpoint.host.partition("%")[2]
+
+
+def is_tied_to_link(legion: LegionSpec) -> bool:
+    """Return whether bind(2) may tie a legion's socket to the present index of an interface."""
+    return legion.address is not None and bool(_zone_of(legion.address))
 
 
 def socket_address(endpoint: Endpoint) -> Address:
@@ -94,15 +103,16 @@ class LegionSocket:
         self._endpoint = legion.address
         # Resolve interface names now, because the sandbox prevents it later.
         self._address = socket_address(self._endpoint)
-        self._link = legion.link or self._endpoint.host.partition("%")[2]
+        self._link = legion.link or _zone_of(self._endpoint)
         self._addresses = {node: socket_address(node) for node in legion.nodes}
         families = {is_ipv6(node) for node in legion.nodes} | {is_ipv6(self._endpoint)}
         self._sockets = {family: _create_socket(family) for family in sorted(families)}
         self._main = self._sockets[is_ipv6(self._endpoint)]
         self._is_bound = False
-        self._set_up(first_bytes)
+        self._filter = build_packet_filter(first_bytes)
+        self._set_up()
 
-    def _set_up(self, first_bytes: tuple[int, ...]) -> None:
+    def _set_up(self) -> None:
         for family, sock in self._sockets.items():
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
             hops = min(255, max(0, self._legion.multicast_ttl))
@@ -122,7 +132,32 @@ class LegionSocket:
             self._main.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_SIZE)
         except PermissionError:
             self._main.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_SIZE)
-        native.attach_filter(self._main.fileno(), build_packet_filter(first_bytes))
+        native.attach_filter(self._main.fileno(), self._filter)
+
+    def follow_links(self) -> bool:
+        """Update the link-local addresses whose interface has been created again.
+
+        Returns:
+            Whether the receiving socket is a new one. A bound socket keeps its interface, so it
+            is replaced, and `rejoin` binds the next.
+        """
+        for node, address in self._addresses.items():
+            self._addresses[node] = self._update_zone(node, address)
+        address = self._update_zone(self._endpoint, self._address)
+        if address == self._address:
+            return False
+        self._address = address
+        self._main.close()  # first, because the sandbox permits no further descriptor
+        self._main = self._sockets[True] = _create_socket(ipv6=True)
+        self._is_bound = False
+        self._set_up()
+        return True
+
+    def _update_zone(self, endpoint: Endpoint, address: Address) -> Address:
+        if zone := _zone_of(endpoint):
+            with suppress(OSError):  # the interface is missing at present
+                return (*address[:3], self._find_index(zone))
+        return address
 
     def open(self) -> None:
         """Bind the socket and join the multicast group, if any. Safe to retry.
@@ -148,7 +183,7 @@ class LegionSocket:
     def _join(self) -> None:
         """Join the multicast group on the configured interface, or the one chosen by routing."""
         main = self._main
-        link = self._find_index()
+        link = self._find_index(self._link)
         if is_ipv6(self._endpoint):
             main.setsockopt(socket.IPPROTO_IPV6, _IPV6_MULTICAST_ALL, 0)
             if link:
@@ -178,26 +213,29 @@ class LegionSocket:
             return socket.inet_pton(socket.AF_INET6, host) + struct.pack("=i", link)
         return socket.inet_pton(socket.AF_INET, host) + struct.pack("=4xi", link)
 
-    def _find_index(self) -> int:
-        """Return the current index of the configured interface, or 0 if none is configured."""
-        if not self._link or self._link.isdigit():
-            return int(self._link or 0)
+    def _find_index(self, link: str) -> int:
+        """Return the current index of an interface, or 0 if `link` is empty."""
+        if not link or link.isdigit():
+            return int(link or 0)
         # if_nametoindex() creates a socket, which the sandbox forbids. See netdevice(7).
-        ifreq = struct.pack("16s24x", self._link.encode())
+        ifreq = struct.pack("16s24x", link.encode())
         return int(struct.unpack_from("=i", fcntl.ioctl(self._main, _SIOCGIFINDEX, ifreq), 16)[0])
 
     def rejoin(self, *, leave_first: bool = False) -> None:
-        """Join the multicast group again, in case its interface has changed.
+        """Bind a replaced socket, and join the multicast group again, whose link may be new.
 
         Args:
             leave_first: Drop the membership first, because a re-created interface can reuse the old
                 index.
         """
+        if not self._is_bound:
+            with suppress(KernelError):  # the address may not exist yet; the next packet retries
+                self.open()
         if not self._legion.multicast:
             return
         try:
             if leave_first:
-                self._leave(self._find_index())
+                self._leave(self._find_index(self._link))
             self._join()
         except OSError as error:
             if error.errno == ENOBUFS:
@@ -227,6 +265,8 @@ class LegionSocket:
 
     def send(self, endpoint: Endpoint, datagram: bytes) -> int:
         """Send a datagram without blocking; return 0 on success or the errno."""
+        if not self._is_bound:
+            return EADDRNOTAVAIL  # sending would bind the socket to a random port
         try:
             self._sockets[is_ipv6(endpoint)].sendto(datagram, self._addresses[endpoint])
         except OSError as error:
@@ -248,7 +288,7 @@ def format_address(address: Address) -> str:
 def _create_socket(ipv6: bool) -> socket.socket:
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
-        return socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, kind)
+        return socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, kind, socket.IPPROTO_UDP)
     except OSError as error:
         family = "IPv6" if ipv6 else "IPv4"
         raise KernelError("socket", error.errno or 0, f"for {family}") from None

@@ -179,6 +179,49 @@ def test_agents_of_one_host_share_a_multicast_group(agents, network, group):
     assert [node.name for node in low.last(messages.LegionStatus).nodes] == ["node0", "node1"]
 
 
+@needs_root
+@pytest.mark.parametrize("is_multicast", [True, False])
+def test_lord_returns_when_its_interface_is_created_again(agents, network, is_multicast):
+    def create_link():
+        network.busybox("ip", "link", "add", "e0", "type", "veth")
+        network.busybox("ip", "link", "set", "e0", "up")
+        for host in ("fe80::1/64", "fe80::2/64"):
+            network.busybox("ip", "-6", "addr", "add", host, "dev", "e0")
+
+    create_link()
+    hosts = ("ff02::91", "ff02::91") if is_multicast else ("fe80::1", "fe80::2")
+    first, second = (endpoint(f"{host}%e0", 9191) for host in hosts)
+    _, high = (
+        agents.start(
+            make_legion(own, (other,), valor=valor, multicast=is_multicast, tolerance=SECOND),
+            prefix=network.prefix,
+        )
+        for valor, own, other in ((1, first, second), (2, second, first))
+    )
+    wait_lord(agents, high)
+    network.busybox("ip", "link", "del", "e0")
+    agents.wait(lambda: not high.leads)
+    create_link()
+    wait_lord(agents, high)
+
+
+@pytest.mark.timing
+def test_follower_is_suspended_while_its_master_reads_nothing(agents):
+    low, hung, high = start_unicast(agents, 3, tolerance=SECOND)
+    wait_lord(agents, high)
+    agents.all.remove(hung)
+    try:
+        agents.read_for(1)
+        high.send(messages.Quit("the master is stopping"))
+        agents.wait(lambda: low.leads)
+    finally:
+        agents.all.append(hung)
+    agents.wait(lambda: hung.of(messages.LegionStatus, state="suspended"))
+    suspension = hung.received.index(hung.of(messages.LegionStatus, state="suspended")[0])
+    assert not any(isinstance(each, messages.Lease) for each in hung.received[:suspension])
+    wait_lord(agents, hung)
+
+
 def test_agent_of_two_legions_leaves_both(agents):
     first, second, other = free_ports(*LOOPBACK)
     agent = agents.start(

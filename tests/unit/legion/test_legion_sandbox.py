@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from errno import ENOSYS, EPERM
+from socket import AF_INET6, AF_UNIX, IPPROTO_TCP, IPPROTO_UDP, SOCK_DGRAM, SOCK_STREAM
 
 import pytest
 
@@ -74,6 +75,16 @@ def test_calls_that_depend_on_an_argument(machine):
     assert run_filter(machine, "clone", 17, threads=True) == FAIL | EPERM
     assert run_filter(machine, "clone3", threads=True) == FAIL | ENOSYS
     assert run_filter(machine, "clone", 0x3D0F00) == FAIL | EPERM
+
+
+def test_agent_that_renews_sockets_can_create_only_that_kind():
+    code = build_filter(X86, threads=False, renews_sockets=True)
+    call = (code, ARCH[X86], NUMBERS[X86]["socket"])
+    assert run(*call, AF_INET6, SOCK_DGRAM, IPPROTO_UDP) == ALLOW
+    assert run(*call, AF_INET6, SOCK_STREAM, IPPROTO_TCP) == FAIL | EPERM
+    assert run(*call, AF_INET6, SOCK_STREAM, 0) == FAIL | EPERM
+    assert run(*call, AF_UNIX, SOCK_DGRAM, IPPROTO_UDP) == FAIL | EPERM
+    assert run_filter(X86, "socket", AF_INET6, SOCK_DGRAM, IPPROTO_UDP) == FAIL | EPERM
 
 
 def test_resolver_of_musl_may_read_files_with_open():
