@@ -153,6 +153,34 @@ def test_start_failure_is_reported_as_error(project):
 
 
 @pytest.mark.slow
+def test_crash_while_a_custom_fixture_is_set_up_is_reported(project):
+    test = """
+import os, lowsuper, pytest
+
+def crash(master):
+    db = master.status()["db"]
+    os.kill(db.pid, 9)
+    master.wait("db", past={"db": db.run})
+
+@pytest.fixture
+def database():
+    with lowsuper.launch({"db": {"command": "sleep 1000"}}) as master:
+        crash(master)
+        yield master
+
+def test_fixture(database):
+    pass
+
+def test_own_master():
+    with lowsuper.launch({"db": {"command": "sleep 1000"}}) as master:
+        crash(master)
+"""
+    output = project({"test_a.py": test}, "--lowsuper-on-crash=fail", code=1)
+    assert "FAILED test_a.py::test_fixture" in output
+    assert "1 failed, 1 passed" in output
+
+
+@pytest.mark.slow
 def test_custom_fixture_traceback_hides_library_frames(project):
     test = """
 import lowsuper, pytest
