@@ -11,6 +11,9 @@ from lowsuper.core.base.errors import ConfigError, LowsuperError, escape_control
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.values import COMMAND_LINE
 
+_COMMAND_OPTIONS = frozenset(
+    ("--timeout", "--keep-logs", "--quiet", "-q", "--private-localhost", "--allow-socket")
+)
 _MISSING_DASHES = (
     "missing -- before the command; usage: lowsuper run FILE -- COMMAND; "
     "for a daemon of a running master, use lowsuper exec NAME COMMAND"
@@ -47,7 +50,7 @@ def _rewrite_with_only(args: list[str], error: ConfigError) -> list[str]:
 def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
     """Return whether the error suggests a missing `--` in `run FILE -- COMMAND`."""
     invalid_keys = {each.origin.key for each in error.problems if each.origin.file == COMMAND_LINE}
-    if invalid_keys & {"--timeout", "--keep-logs", "--quiet", "-q", "--private-localhost"}:
+    if invalid_keys & _COMMAND_OPTIONS:
         return True
     # A second operand that is not an existing file is probably the command.
     files = [arg for arg in args[:2] if not arg.startswith("-")]

@@ -76,6 +76,27 @@ def test_socket_behind_a_link_is_hidden_under_both_names(host, user):
 
 
 @both_users
+def test_only_needed_and_allowed_sockets_stay_in_reach(host, user):
+    hidden = "/run/a/b/own /run/alias/b/own /run/a/c/container /run/postgresql/.s.PGSQL.1"
+    kept = "/run/a/b/agent /run/nscd/socket /run/postgresql/.s.PGSQL.2"
+    serve = (
+        "import os, socket, sys, time; "
+        "servers = [socket.create_server(x, family=socket.AF_UNIX) for x in sys.argv[1:]]; "
+        "os.fork() or time.sleep(1000)"
+    )
+    host.output("(cd /run && mkdir -p a/b a/c alias inside nscd postgresql)")
+    host.output("mount --bind /run/a /run/alias")
+    host.output(f"python -c '{serve}' /run/a/b/own /run/postgresql/.s.PGSQL.1 {kept}")
+    inside = 'mount --bind /run/a/c /run/inside && python -c "$0" /run/inside/container'
+    host.output(f"unshare --mount --net sh -c '{inside}' '{serve}'")
+    find = f"sh -c 'for each in {hidden} {kept}; do test -S $each && echo $each; done; true'"
+    assert host.output(f"{user} {find}").split() == f"{hidden} {kept}".split()
+    run = f"{user} lowsuper run -q {OPTION} --allow-socket /run/a/b/agent --allow-socket"
+    assert host.output(f"{run} /run/postgresql/.s.PGSQL.2 -- {find}").split() == kept.split()
+    assert "/run/typo" in host.output(f"{run} /run/typo -- true", 125)
+
+
+@both_users
 def test_hosts_other_addresses_are_out_of_reach(host, user):
     host.output(UPLINK)
     host.write(*WEB, owner=user)

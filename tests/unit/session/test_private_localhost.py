@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import stat
 
 import pytest
 
@@ -12,6 +14,7 @@ from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.publish import PublishedPort
 from lowsuper.network import host_ports, pasta_command
 from lowsuper.session import attached, channel, command
+from lowsuper.session.host_sockets import HostSockets
 from tests.support.pure.config_world import load_text
 
 OPTION = "--private-localhost"
@@ -21,13 +24,13 @@ DB = "[daemon:db]\ncommand = db\nnetwork = n\n"
 IMAGE = "image = docker://db\n"
 
 
-def list_refusals(text, run_dir=RUN_DIR):
+def list_refusals(text, run_dir=RUN_DIR, allowed=()):
     """Return the problems with which the master of a run rejects a file."""
     runner = channel.RunnerChannel(-1, None, None)
     runner.directory = run_dir
     spec = load_text(text)
     runner.adapt(spec)  # accepted without the option
-    runner.has_private_localhost = True
+    runner.host_sockets = HostSockets(allowed)
     try:
         runner.adapt(spec)
     except ConfigError as error:
@@ -145,7 +148,7 @@ def test_single_file_is_writable_only_in_the_run_directory(tmp_path):
         each.touch()
     runner = channel.RunnerChannel(-1, None, None)
     runner.directory = f"{tmp_path}/run"
-    runner.has_private_localhost = True
+    runner.host_sockets = HostSockets(())
     spec = runner.adapt(load_text(f"{MAIN}{DB}mounts = {sources[0]}:/a;{sources[1]}:/b\n"))
     assert [each.read_only for x in spec.daemons for each in x.mounts] == [True, False]
 
@@ -205,3 +208,43 @@ def test_busy_port_names_the_option_only_where_it_can_be_added(monkeypatch, kind
         host_ports.check_bind(PublishedPort(*server.getsockname(), 5432))
     assert "%(free-port:NAME)" in raised.value.advice
     assert (OPTION in raised.value.advice) == (kind == "run")
+
+
+@pytest.mark.parametrize("is_relative", [False, True])
+def test_socket_is_found_wherever_it_is_bound(tmp_path, monkeypatch, is_relative):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own").mkdir()
+    path = tmp_path / "own/db.sock"
+    name = "own/new" if is_relative else str(tmp_path / "own/new")
+    with socket.create_server(name, family=socket.AF_UNIX) as server:
+        (tmp_path / "own/new").rename(path)  # as ssh does
+        assert str(path) in HostSockets(()).list_present()
+        for allowed in (path, tmp_path):
+            assert str(path) not in HostSockets([str(allowed)]).list_present()
+        text = f"{MAIN}{DB}{IMAGE}mounts = {tmp_path}:/app:ro\n"
+        (problem,) = list_refusals(text)
+        assert str(path) in problem.reason
+        assert not list_refusals(text, allowed=[str(path)])
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):  # the search has not connected
+            server.accept()
+
+
+def test_socket_of_an_invisible_server_is_found_through_a_variable(tmp_path, monkeypatch):
+    path = tmp_path / "bus"
+    path.touch()
+    monkeypatch.setenv("ADDRESS", f"unix:path={path},guid=1")
+    assert str(path) not in HostSockets(()).list_present()
+    path.unlink()
+    os.mknod(path, stat.S_IFSOCK)
+    os.utime(path, (1, 1))
+    sockets = HostSockets(())
+    assert str(path) in sockets.list_present()
+    path.unlink()  # it was stale, and a daemon of the run takes its place
+    os.mknod(path, stat.S_IFSOCK)
+    assert str(path) not in sockets.list_present()
+
+
+def test_allowed_socket_requires_a_private_localhost():
+    with pytest.raises(ValueError, match=OPTION):
+        command.RunOptions(["--allow-socket", "/run/docker.sock", "--", "true"])
