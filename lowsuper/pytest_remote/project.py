@@ -55,7 +55,7 @@ def _is_excluded(directory: Path) -> bool:
 def _translate_link(path: Path, roots: Sequence[Path]) -> str:
     """Return the target of a link's copy. An absolute path outside the project is the guest's."""
     text = os.readlink(path)
-    target = Path(os.path.realpath(path))
+    target = Path(os.path.realpath(path))  # noqa: TID251
     if os.path.isabs(text) and not _is_below(target, [root.resolve() for root in roots]):
         return text
     return os.path.relpath(target, path.parent.resolve())
