@@ -35,9 +35,12 @@ class OuterProcess:
         return fields[1:]
 
     def confirm_offer(self) -> str:
-        """Make the outer process switch to the offered configuration too; return any error."""
-        fields, _ = self._request("applied", self._channel.taken_offer)
-        return "".join(fields[1:])
+        """Make the outer process switch to the offered configuration too; return any error.
+
+        There is no time limit, because a late response could still be either outcome.
+        """
+        fields, _ = self._request("applied", self._channel.taken_offer, is_timed=False)
+        return fields[1] if fields else "the master outside the jail has not confirmed the change"
 
     def start_writer(self, role: int, plan: SpawnPlan, name: str) -> int:
         """Return the channel of a new writer outside the jail, or -1; see `jail.writers`."""
@@ -54,7 +57,11 @@ class OuterProcess:
         return -1
 
     def _request(
-        self, *message: str, details: Sequence[str] = (), fds: tuple[int, ...] = ()
+        self,
+        *message: str,
+        details: Sequence[str] = (),
+        fds: tuple[int, ...] = (),
+        is_timed: bool = True,
     ) -> tuple[list[str], list[int]]:
         """Return the fields and descriptors of the response, which are empty after a failure."""
         if os.getpid() != self._pid:
@@ -66,8 +73,9 @@ class OuterProcess:
                     if details:
                         send(own, *details, fds=fds)
                     self._channel.send(*message, fds=(other.fileno(),))
-                own.settimeout(TIMEOUT)
+                own.settimeout(TIMEOUT if is_timed else None)
                 response = receive(own)
+                own.settimeout(TIMEOUT)
                 with suppress(OSError):
                     own.recv(1)  # end of file: the outer process has finished
                 return response

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
 from tempfile import TemporaryFile
 
 import pytest
 
 from lowsuper.jail import channel
+from lowsuper.master.jail import outer as requests
 
 
 @pytest.fixture
@@ -31,6 +34,22 @@ def test_jail_confirms_the_configuration_that_it_has_read_and_not_a_later_one(pa
     assert inner.take_daemons() == b"1"
     offer(pair, "2")
     assert inner.taken_offer == "1"
+
+
+@pytest.mark.parametrize("error", ["", "the port is in use", None])
+def test_apply_succeeds_only_if_the_outer_process_confirms_it_however_late(
+    pair, monkeypatch, error
+):
+    outer, inner = pair
+    monkeypatch.setattr(requests, "TIMEOUT", 0.001)
+    with ThreadPoolExecutor() as pool:
+        result = pool.submit(requests.OuterProcess(inner, print).confirm_offer)
+        _, (fd,) = channel.receive(outer)
+        with socket.socket(fileno=fd) as master:
+            time.sleep(0.05)  # the delay is the subject of this test
+            if error is not None:
+                channel.send(master, "error", error)
+    assert bool(result.result()) == (error != "")
 
 
 def test_client_is_disconnected_if_a_descriptor_of_its_message_was_lost(pair):
