@@ -118,3 +118,21 @@ def test_live_upgrade_restarts_nothing_and_locks_the_volume(host):
     host.output("lowsuper restart app")
     host.wait("cat /run/out/result", "2")
     host.stop()
+
+
+def test_oneshot_gets_its_volume_after_a_live_upgrade_without_running_again(host):
+    def find_pid():
+        return json.loads(host.output("lowsuper status web --json"))["daemons"][0]["pid"]
+
+    host.build_cached(Entrypoint=["sh", "-c", COUNT], Volumes={"/data": {}})
+    web = "[daemon:web]\ncommand = sleep 1000\nrequires = app\nstop_first = true"
+    host.write(f"{ONESHOT}command = migrate\n{web}")
+    host.output("ln -s $old program; ./program app.ini >>log 2>&1 & master=$!")
+    host.wait("grep 'web: started' log")
+    before = find_pid()
+    host.output("rm /run/out/result; ln -sf $(command -v lowsuper) program")
+    host.output("lowsuper reexec && lowsuper apply && test ! -e /run/out/result")
+    assert find_pid() == before
+    host.output("lowsuper restart app && lowsuper restart app")
+    assert host.output("cat /run/out/result").strip() == "2"
+    host.stop()
