@@ -38,6 +38,7 @@ ROOT_GROWTH = 4
 
 START_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 120.0
+DISK_MODE = 0o600  # whoever can read an image or a disk can read every file in it
 
 
 def read_architecture(output: Path) -> Architecture:
@@ -187,6 +188,8 @@ def create_root_disks(output: Path) -> None:
     """Create the A/B disks if they are missing, with the built image as root A."""
     record, first, second = (output / name for name in ROOTS)
     if not first.exists():
+        for path in (first, second):
+            path.touch(DISK_MODE)
         shutil.copyfile(output / "root", first)
         size = first.stat().st_size * ROOT_GROWTH
         os.truncate(first, size)
@@ -200,6 +203,7 @@ def create_data_disk(path: Path) -> None:
     if not path.exists():
         partial = path.with_name(f"{path.name}.part")
         partial.unlink(missing_ok=True)
+        partial.touch(DISK_MODE)
         run_quietly("/sbin/mke2fs", "-q", "-t", "ext4", partial, DATA_SIZE)
         partial.rename(path)
 
