@@ -28,7 +28,8 @@ NEEDED = (
     *("/run/systemd/userdb", "/run/systemd/resolve", "/run/avahi-daemon"),
     *("/dev/log", "/run/systemd/journal"),
 )
-_USUAL_DIRECTORIES = ("/run", "/run/*", "/tmp")  # noqa: S108  # only searched
+_TMP = "/tmp"  # noqa: S108  # only searched
+_USUAL_DIRECTORIES = ("/run", "/run/*", _TMP)
 _PATH_IN_TEXT = re.compile(r"/[^\s:;,&?=]+")  # as in unix:path=/run/bus,guid=1
 
 
@@ -44,6 +45,8 @@ class HostSockets:
         served = table.add_aliases(_select_sockets({*self._named, *directories}))
         found = served | table.add_aliases(_select_sockets(_list_likely_paths(table)))
         exempt = table.add_aliases(map(canonical_path, (*NEEDED, *allowed)))
+        self._listed = table.add_aliases(_select_listed(self._named, served))
+        found -= table.add_aliases(_select_leftovers(found - self._listed, table))
         self._versions = {path: _read_version(path) for path in found if not is_below(path, exempt)}
         self._served = served & self._versions.keys()
 
@@ -51,6 +54,13 @@ class HostSockets:
         """Return their paths now. A daemon of the run may have replaced a stale file."""
         versions = self._versions.items()
         return [path for path, was in versions if path in self._named or _read_version(path) == was]
+
+    def list_served(self) -> list[str]:
+        """Return only those with a known server, since a daemon may have to replace any other."""
+        versions = self._versions.items()
+        return [
+            path for path, was in versions if path in self._listed and _read_version(path) == was
+        ]
 
     def find_in(self, source: str) -> str:
         """Return a socket that a mount of this canonical path would show, or ""."""
@@ -127,6 +137,27 @@ def _read_names(pid: int) -> set[str]:
     lines = proc.read_file(f"/proc/{pid}/net/unix").split("\n")[1:]
     rows = (line.split(None, 7) for line in lines)
     return {row[7] for row in rows if len(row) == 8 and not row[7].startswith("@")}
+
+
+def _select_listed(named: set[str], sockets: set[str]) -> set[str]:
+    """Return the sockets that have a listed name, or may have been renamed from one."""
+    intact = {os.path.basename(path) for path in filter(is_socket, named)}
+    lost = (path for path in named if os.path.basename(path) not in intact)
+    directories = {canonical_path(os.path.dirname(path)) for path in lost}
+    paths = set(map(canonical_path, named))
+    return {path for path in sockets if path in paths or os.path.dirname(path) in directories}
+
+
+def _select_leftovers(unlisted: set[str], table: _MountTable) -> Iterator[str]:
+    """Yield the files that the user's earlier tests have left. A hidden one cannot be removed."""
+    directories = {canonical_path(each) for each in (os.curdir, _TMP)}
+    variables = "\0".join(os.environ.values())
+    for path in unlisted:
+        is_passed_in = path in table.by_point or path in variables
+        with suppress(OSError):
+            is_own = os.lstat(path).st_uid == os.geteuid()
+            if is_own and not is_passed_in and os.path.dirname(path) in directories:
+                yield path
 
 
 def _list_likely_paths(table: _MountTable) -> Iterator[str]:

@@ -96,6 +96,19 @@ def test_only_needed_and_allowed_sockets_stay_in_reach(host, user):
     assert "/run/typo" in host.output(f"{run} /run/typo -- true", 125)
 
 
+def test_daemon_without_an_image_reaches_no_server_but_replaces_its_own_socket(host):
+    serve = (
+        "import os, socket, sys, time; "
+        "servers = [socket.create_server(x, family=socket.AF_UNIX) for x in sys.argv[1:]]; "
+        "servers.pop().close(); os.fork() or time.sleep(1000)"
+    )
+    host.output(f"mkdir /run/a && python -c '{serve}' /run/a/db /run/a/agent /run/a/stale")
+    script = "rm /run/a/stale && test -S /run/a/agent && test -c /run/a/db && exec sleep 1000"
+    daemon = ("[daemon:migrate]", "network = n", f"command = sh -c '{script}'")
+    host.write(*daemon, "ready = exec:test ! -e /run/a/stale", owner="root")
+    host.output(f"lowsuper run -q {OPTION} --allow-socket /run/a/agent app.ini -- true")
+
+
 @both_users
 def test_hosts_other_addresses_are_out_of_reach(host, user):
     host.output(UPLINK)

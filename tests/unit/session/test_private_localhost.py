@@ -12,8 +12,9 @@ from lowsuper.client import enclosing
 from lowsuper.client.connection import ClientError
 from lowsuper.core.base.errors import ConfigError, KernelError, UnsupportedError
 from lowsuper.core.spec.publish import PublishedPort
+from lowsuper.linux import proc
 from lowsuper.network import host_ports, pasta_command
-from lowsuper.session import attached, channel, command
+from lowsuper.session import attached, channel, command, host_sockets
 from lowsuper.session.host_sockets import HostSockets
 from tests.support.pure.config_world import load_text
 
@@ -243,6 +244,18 @@ def test_socket_of_an_invisible_server_is_found_through_a_variable(tmp_path, mon
     path.unlink()  # it was stale, and a daemon of the run takes its place
     os.mknod(path, stat.S_IFSOCK)
     assert str(path) not in sockets.list_present()
+
+
+def test_socket_that_an_earlier_test_left_can_be_replaced(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PWD", str(tmp_path))
+    monkeypatch.setattr(proc, "list_pids", lambda: [os.getpid()])
+    monkeypatch.setattr(host_sockets, "_read_names", lambda _pid: {"live"})
+    for name in ("live", "stale", "variable"):
+        os.mknod(name, stat.S_IFSOCK)
+    monkeypatch.setenv("ADDRESS", f"unix:{tmp_path}/variable")
+    hidden = (path for path in HostSockets(()).list_present() if path.startswith(f"{tmp_path}/"))
+    assert sorted(map(os.path.basename, hidden)) == ["live", "variable"]
 
 
 def test_allowed_socket_requires_a_private_localhost():
