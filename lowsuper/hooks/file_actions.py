@@ -47,10 +47,17 @@ UMOUNT_NOFOLLOW = 8
 ATTRIBUTES = 0xF  # ro, nosuid, nodev, noexec: the same bits in mount(2) and mount_setattr(2)
 
 
-def run_in_worker(action: FileAction, *, is_repeated: bool = False) -> int:
-    """Perform an action, write any error or warning to the channel, and return the exit code."""
+def run_in_worker(action: FileAction, *, is_repeated: bool = False, log: str | None = None) -> int:
+    """Perform an action, write any error or warning to the channel, and return the exit code.
+
+    `log` is the path of the master's log. If the logger writes it, no descriptor here leads to it.
+    """
     if is_repeated and _is_done(action):
         return 0
+    if log and isinstance(action, WriteFile):
+        with suppress(OSError):
+            if os.path.samefile(action.path, log):
+                action = action.replace(append=True)
     try:
         text = perform_action(action)
         status = 0

@@ -66,6 +66,7 @@ class _PhaseRunner:
         self._loop = EventLoop()
         self._loop.watch_signals((SIGCHLD,), self._on_signal)
         self._context = ProcessContext(self._loop, spawner, log.put, log.put_event, null_fd=null_fd)
+        self._context.find_log_path = lambda: log.path
         self._exec_context = self._context.exec_context
         self._exec_context.restore(env)
         self._hooks = HookRunner(self._context, self._on_result)

@@ -142,8 +142,9 @@ class HookRunner:
     # File and mount actions.
 
     def _fork(self, action: FileAction, *, is_repeated: bool) -> None:
+        log = self._context.find_log_path()
         try:
-            child = fork(lambda: run_in_worker(action, is_repeated=is_repeated))
+            child = fork(lambda: run_in_worker(action, is_repeated=is_repeated, log=log))
         except KernelError as error:
             self._finish(-1, str(error))
             return

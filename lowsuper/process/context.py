@@ -39,6 +39,7 @@ class ProcessContext:
         self.limits = limits
         self.log_line = log_line
         self.log_event = log_event
+        self.find_log_path: Callable[[], str | None] = lambda: None
         self.exec_context = ExecContext(log_line)
         self.children = Children(loop)
         self.exited: set[int] = set()

@@ -70,6 +70,18 @@ def test_no_hook_erases_the_masters_log(masters):
     assert "one\n" in text
 
 
+def test_no_hook_erases_a_log_that_the_logger_writes(masters):
+    log = masters.directory / "log"
+    log.write_text("yesterday\n")
+    hook = "hook-as-user-atexit = writen:{T}/log last\n"
+    master = masters.begin("logto = {T}/log\nlog-maxsize = 1m\n" + hook + ONE)
+    wait_until(lambda: "ready" in log.read_text())
+    assert master.stop() == 0
+    text = log.read_text()
+    assert text.startswith("yesterday\n")
+    assert "last\n" in text
+
+
 @needs_root
 def test_owner_is_changed_by_name_and_number(masters):
     master = masters.start(
