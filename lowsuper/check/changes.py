@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable
+from errno import EACCES
 
+from lowsuper.check.conditions import START_PHASES
 from lowsuper.check.problems import check_options, check_settings
 from lowsuper.check.start import check_start
 from lowsuper.config.instance.options import SPEC, find_row, name_in_key
 from lowsuper.core.spec.index import index_of
 from lowsuper.core.spec.machine import MEMORY_LOG, NOT_FOR_DATA_DISKS
 lazy from lowsuper.check.conditions import StartConditions
-lazy from lowsuper.core.spec.values import ConfigProblem
+lazy from lowsuper.core.spec.model import MasterSpec
+lazy from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 _LOG_OPTIONS = ("logto", "logto2", "logger", "log-backupname")
 
@@ -43,7 +47,7 @@ def judge_change(
             start one again, its files have changed, so that error counts as new.
         restarts_master: The master's options and hooks take effect again.
     """
-    problems = _judge_options(old, new, stops_daemons=restarts_master and bool(vital))
+    problems = _judge_options(old, new, restarts_master=restarts_master, stops_daemons=bool(vital))
     previous = index_of(old.spec).by_name
     has_moved = (old.directory, old.spec.env) != (new.directory, new.spec.env)
     for daemon in new.spec.daemons:
@@ -63,19 +67,46 @@ def judge_change(
 
 
 def _judge_options(
-    old: StartConditions, new: StartConditions, *, stops_daemons: bool
+    old: StartConditions, new: StartConditions, *, restarts_master: bool, stops_daemons: bool
 ) -> list[ConfigProblem]:
-    """Return the new problems of the master's options; most are errors only if daemons stop."""
+    """Return the new problems of the master's options.
+
+    A reload that stops no daemon may try its hooks. `apply` runs none, so it must refuse those at
+    which the next start would fail.
+    """
     problems = check_options(new)
     problems = problems and select_new(problems, check_options(old))
     if old.spec.logto == MEMORY_LOG and _list_log_options(old) == _list_log_options(new):
         # The master already runs without this log file, and goes on logging to memory.
         problems = [each for each in problems if each.origin.key not in _LOG_OPTIONS]
-    if not stops_daemons:
+    if not restarts_master:
+        late = _list_late_hooks(new.spec)
+        problems = [
+            each.replace(is_error=False) if each.origin in late or _needs_root(each, new) else each
+            for each in problems
+        ]
+    elif not stops_daemons:
         problems = [x if _is_opened(x) else x.replace(is_error=False) for x in problems]
     # These are repeated, because the master announces that [machine] changes at the next boot.
     problems += (each for each in new.spec.notices if each.reason == NOT_FOR_DATA_DISKS)
     return problems
+
+
+def _list_late_hooks(spec: MasterSpec) -> set[ConfigOrigin]:
+    """Return the lines of the hooks that a start does not run."""
+    late = {each.origin for each in spec.hooks if each.phase not in START_PHASES}
+    for legion in spec.legions:
+        late.update(each.origin for each in legion.hooks)
+    return late
+
+
+def _needs_root(problem: ConfigProblem, conditions: StartConditions) -> bool:
+    """Return whether this master has dropped root, with which a start would run a denied hook."""
+    has_dropped = conditions.spec.user is not None and os.geteuid() != 0
+    if not has_dropped or not problem.reason.endswith(os.strerror(EACCES)):
+        return False
+    hooks = conditions.spec.hooks
+    return any(each.origin == problem.origin and each.phase != "as-user" for each in hooks)
 
 
 def _is_opened(problem: ConfigProblem) -> bool:

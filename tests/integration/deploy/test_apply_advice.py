@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support.live.deployments import QUICK, SLEEP, command, connect, run, serving
-from tests.support.masters import DEADLINE
+from tests.support.masters import DEADLINE, needs_root
 from tests.support.ports import free_port
 
 EDITION = "[lowsuper]\nedition = 2\n"
@@ -209,3 +209,23 @@ def test_start_warns_only_of_a_changed_dotenv(masters, directive, exists):
         assert client.restart_warnings == []
         client.apply(wait=True, timeout=DEADLINE)
         assert list_warnings() == []
+
+
+@pytest.mark.parametrize(("hook", "status"), [("exec-asap", 1), ("exec-as-user-atexit", 0)])
+def test_apply_refuses_a_hook_at_which_the_next_start_would_fail(masters, hook, status):
+    daemon = "[daemon:web]\ncommand = sleep 1000\n"
+    start(masters, daemon).close()
+    code, output = apply(masters, f"{hook} = /nonexistent\n{daemon}")
+    assert code == status
+    assert "/nonexistent" in output
+
+
+@needs_root
+def test_apply_accepts_a_root_hook_that_the_masters_user_cannot_run(open_masters):
+    masters = open_masters
+    text = "uid = 2\n{}[daemon:web]\ncommand = sleep 1000\n"
+    (masters.directory / "setup").write_text("#!/bin/sh\n")
+    (masters.directory / "setup").chmod(0o700)
+    start(masters, text.format("")).close()
+    code, output = apply(masters, text.format(f"exec-as-root = {masters.directory}/setup\n"))
+    assert code == 0, output
