@@ -1,16 +1,18 @@
 """Refuse a path in which ".." follows a symbolic link.
 
 For the kernel, that leads to the parent of the link's target; as text, to the link's own directory.
-A leading ".." is accepted even if it starts in a linked `chdir`; see `safepath.locate_file`.
+A leading ".." is accepted even if it starts in a linked `chdir`; see `safepath.locate_file`. So is
+"%(here)/..", in which no link is written either.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from lowsuper.config import paths
 from lowsuper.config.read.requests import ResolvePath, join_path
 from lowsuper.core.spec.values import ConfigProblem, normalize_path
+lazy from lowsuper.config.read.ini import ParsedFile
 lazy from lowsuper.config.read.requests import RequestGenerator
 lazy from lowsuper.core.spec.model import MasterSpec
 lazy from lowsuper.core.spec.values import ConfigOrigin
@@ -18,11 +20,22 @@ lazy from lowsuper.core.spec.values import ConfigOrigin
 REASON = "the path is ambiguous, because .. follows a symbolic link"
 
 
-def advise(path: str, written: Sequence[str]) -> RequestGenerator[str]:
+def list_left_directories(files: Collection[ParsedFile]) -> set[str]:
+    """Return the directories that some line has left with "%(here)/.."."""
+    left: set[str] = set()
+    for file in files:
+        left.update(line.left_directory for line in file.lines if line.left_directory)
+    return left
+
+
+def advise(path: str, written: Sequence[str], left: Collection[str]) -> RequestGenerator[str]:
     """Return the two spellings of an ambiguous path, or "".
 
-    Only a link counts that one of the `written` values has in front of the "..".
+    Only a link counts that one of the `written` values has in front of the "..". `left` is the
+    result of `list_left_directories`.
     """
+    for directory in left:
+        written = [each.replace(f"{directory}/..", "..") for each in written]
     names = path.split("/")
     uncancelled: list[int] = []  # positions in `names`
     for position, name in enumerate(names):
@@ -50,7 +63,7 @@ def _spell(path: str) -> RequestGenerator[str]:
     return f"write {beside_link} to stay beside the link, or {beside_target} to follow it"
 
 
-def find_problems(spec: MasterSpec) -> RequestGenerator[list[ConfigProblem]]:
+def find_problems(spec: MasterSpec, left: Collection[str]) -> RequestGenerator[list[ConfigProblem]]:
     """Return an error for each ambiguous path. At a start, that of a daemon fails only it."""
     problems = []
     for configured, lines in _list_paths(spec):
@@ -58,7 +71,7 @@ def find_problems(spec: MasterSpec) -> RequestGenerator[list[ConfigProblem]]:
             continue
         directory = spec.chdir if configured.is_below_chdir else None
         path = join_path(directory or "", configured.path)
-        if advice := (yield from advise(path, [each.value for each in lines])):
+        if advice := (yield from advise(path, [each.value for each in lines], left)):
             problem = ConfigProblem(configured.origin, REASON, configured.daemon, advice)
             if configured.daemon:
                 problem = problem.replace(is_error=False, spares_boot=True)

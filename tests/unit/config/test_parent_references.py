@@ -53,6 +53,39 @@ def test_refusal_has_both_spellings(load, tmp_path, text):
     assert f" {tmp_path}/releases/x " in problem.advice
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "dotenv = -current/../x",
+        "include = current/../x",
+        "envdir = current/../releases",
+        "early-envdir = current/../v1",
+        "for-glob = current/../*\nendfor =",
+    ],
+)
+def test_start_refuses_an_input_of_the_master(load, tmp_path, text):
+    (tmp_path / "releases/releases").mkdir()
+    with pytest.raises(ConfigError) as caught:
+        load(f"{text}\n{WEB}")
+    assert REASON in [each.reason for each in caught.value.problems if each.is_error]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{WEB}envfile = %(here)/../x",
+        f"{WEB}env = A=@(%(here)/../x)",
+        f"set-placeholder = top=%(here)/..\n{WEB}log = %(top)/x",
+        f"include = %(here)/../x\n{WEB}",
+    ],
+)
+def test_parent_of_a_linked_configuration_directory_is_accepted(load, tmp_path, text):
+    file = tmp_path / "current/a.ini"
+    file.write_text(f"[lowsuper]\nedition = 2\n{text}\n")
+    spec = load_config([str(file)], {}, is_reload=True)
+    assert not any(each.refusal for each in spec.daemons)
+
+
 def test_start_fails_only_the_daemon_with_the_path(load):
     spec = load(f"{WEB}envfile = current/../x\n[daemon:other]\ncommand = true")
     assert [each.name for each in spec.daemons if each.refusal] == ["web"]

@@ -39,6 +39,11 @@ def list_values(old, new):
         (f"include = input\n{WEB}-p%(a)", "[lowsuper]\nedition = 2\nset-placeholder = a={}"),
         (f"for-readline = input\nset-placeholder = a=%(_)\nendfor =\n{WEB}-p%(a)", "{}\n"),
         ("dotenv = input\nattach-daemon2 = name=web,cmd=web -p$(A)", "A={}"),
+        (f"dotenv = input\nif-env = A\nset-placeholder = a=%(_)\nendif =\n{WEB}-p%(a)", "A={}"),
+        (
+            f"include = input\nif-opt = a\nset-placeholder = b=%(_)\nendif =\n{WEB}-p%(b)",
+            "[lowsuper]\nedition = 2\nset-placeholder = a={}",
+        ),
         ("dotenv = input\non-failure = web -p$(A)", "A={}"),
     ],
 )
