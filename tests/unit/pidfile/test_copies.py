@@ -2,7 +2,7 @@
 
 import pytest
 
-from lowsuper.pidfile.copies import runs_command
+from lowsuper.pidfile.copies import parse_final_exec, runs_command
 
 
 @pytest.mark.parametrize(
@@ -21,3 +21,20 @@ from lowsuper.pidfile.copies import runs_command
 )
 def test_copy_runs_the_command_of_its_daemon(actual, command, expected):
     assert runs_command(actual, command) == expected
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("#!/bin/sh\ncd /srv\nexec server \\\n  -v 2>&1\n\n# end\n", ("server", "-v")),
+        ("cd /srv && exec server", ("server",)),
+        ('exec server "$@"', ("server", "-n", "a b")),
+        ("exec php artisan $TASK", ()),
+        ("case $1 in\nexport)\n  exec helper\n  ;;\nesac\nexec worker", ("worker",)),
+        ("(\n  exec helper\n) &\nworker", ()),
+        ("exec helper &", ()),
+        ("", ()),
+    ],
+)
+def test_only_the_last_line_of_a_script_tells_what_it_becomes(script, expected):
+    assert parse_final_exec(script, ("-n", "a b")) == expected
