@@ -40,15 +40,16 @@ def await_startup(spec: MasterSpec, socket_path: str, fd: int) -> bool:
         if status is None:  # as during the setup of a jail
             continue
         pending = list_pending(status)
-        stuck = [each for each in status["problems"] if each["reason"] == "stuck"]
-        if stuck and not pending:
-            print_error(f"gave up waiting for {_describe(stuck)}; the master keeps running")
+        if not pending and _report_stuck(status):
             return False
         # A daemon with a short time must be named before its start fails.
         due = [x for x in pending if elapsed >= min(NOTICE_DELAY, times.get(x["subject"], inf) / 2)]
         if new := [each for each in due if each["subject"] not in named]:
             named.update(each["subject"] for each in new)
             print_error(f"waiting for {_describe(new)}")
+    # The master also ends the wait when a start has timed out.
+    if socket_path != NO_SOCKET and (status := _request_status(socket_path)):
+        _report_stuck(status)
     return True
 
 
@@ -58,8 +59,20 @@ def list_pending(status: StatusResponse) -> list[Finding]:
     starts = [each for each in status.get("notes", ()) if each["reason"] == "starting"]
     active = [each for each in starts if each["subject"] not in waiting]
     # If nothing else is late, they wait for a hook or a device.
-    stuck = {each["subject"] for each in status["problems"] if each["reason"] == "stuck"}
+    stuck = {each["subject"] for each in _list_stuck(status)}
     return active if active or stuck - waiting else starts
+
+
+def _list_stuck(status: StatusResponse) -> list[Finding]:
+    return [each for each in status["problems"] if each["reason"] == "stuck"]
+
+
+def _report_stuck(status: StatusResponse) -> bool:
+    """Name the daemons whose time is over; return whether there are any."""
+    stuck = _list_stuck(status)
+    if stuck:
+        print_error(f"gave up waiting for {_describe(stuck)}; the master keeps running")
+    return bool(stuck)
 
 
 def _request_status(socket_path: str) -> StatusResponse | None:

@@ -41,3 +41,14 @@ def test_wait_ends_with_the_time_of_the_last_daemon(monkeypatch, capfd):
         assert not startup_wait.await_startup(MasterSpec("a", daemons=()), "socket", read_fd)
     assert not responses
     assert "db (no port)" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("reason", "is_named"), [("stuck", True), ("", False)])
+def test_start_that_has_timed_out_is_named_when_the_master_ends_the_wait(
+    monkeypatch, capfd, reason, is_named
+):
+    status = status_of(db=("backoff", reason))
+    monkeypatch.setattr(startup_wait, "_request_status", lambda _: status)
+    with open(os.devnull) as readable:
+        assert startup_wait.await_startup(MasterSpec("a", daemons=()), "socket", readable.fileno())
+    assert ("db" in capfd.readouterr().err) == is_named
