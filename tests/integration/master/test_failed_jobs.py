@@ -100,8 +100,7 @@ def test_every_query_reports_the_failure_without_a_terminal(masters, is_inherite
     status = masters.run("status")
     _header, row = status.stdout.splitlines()
     assert "failed" in row
-    assert "backup" in status.stderr
-    assert masters.run("status", "--quiet").stderr == ""
+    assert status.stderr == ""
     failed = masters.run("is-failed", "backup")
     assert (failed.returncode, failed.stdout) == (0, "failed\n")
 
@@ -110,4 +109,14 @@ def test_every_query_reports_the_failure_without_a_terminal(masters, is_inherite
     assert "failed" not in status.stdout
     assert status.stderr == ""
     assert masters.run("is-failed", "backup").returncode == 3
+    assert master.stop() == 0
+
+
+def test_piped_status_reports_a_problem_without_a_row_on_standard_error(masters):
+    master = masters.start("[daemon:web]\ncommand = sleep 1000\n")
+    masters.write("[daemon:web]\ncommand = sleep 1000\nrestart = sometimes\n")
+    assert masters.run("apply").returncode != 0
+    status = masters.run("status")
+    assert "(master)" in status.stderr
+    assert masters.run("status", "--quiet").stderr == ""
     assert master.stop() == 0
