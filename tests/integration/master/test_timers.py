@@ -65,12 +65,13 @@ def test_helper_is_named_in_each_report_until_the_job_stops_it(masters, kind):
     shutil.copy(shutil.which("sleep"), masters.directory / "agent")
     command = "trap '' TERM; ./agent 1000 & until grep -qx agent /proc/$!/comm; do :; done"
     text = f"[uwsgi]\n[daemon:job]\ncommand = {command}\n{kind}\nrestart = never\n"
-    text += "start_timeout = 2s\nstop_timeout = 100ms\n"
+    text += "start_timeout = 2s\nstop_timeout = 100ms\non_failure = sed 's/^/alert /'\n"
     master = masters.start(text)
     failed = masters.run("start", "job")
     assert failed.returncode == 1
     assert "(agent)" in failed.stderr
     master.wait_line(r"still ran .*\(agent\)")
+    master.wait_line(r"^alert .*\(agent\)")
     assert "(agent)" in masters.run("is-healthy").stdout
     assert "(agent)" in masters.run("why", "job").stdout
 
